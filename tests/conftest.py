@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import gc
 import signal
+import sys
 from typing import Any
 
 from hypothesis import settings
 
 
 def pytest_configure() -> None:
+    sys.dont_write_bytecode = False  # else every worker of every run rewrites the assertions of all files anew
+    gc.set_threshold(20_000)
     settings.register_profile("rostra", deadline=None)  # how long an example takes depends on what else runs here
     settings.load_profile("rostra")
     # A shell starts its background jobs with Ctrl-C ignored, and whatever they start inherits that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # six thousand tests and their modules stay: each full collection would walk them again
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

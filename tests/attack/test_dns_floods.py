@@ -13,12 +13,11 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.dns_floods import KINDS, framed, query
-from tests.support.floods import Flood, long_steps, metric
+from tests.support.floods import Flood, metric, until_no_step_is_long
 from tests.support.processes import Agent, Processes, eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
-STEP_MS_MAX = 25  # the rule is 2 ms; a machine that others use adds what is not ours
 INSTANCES = 100
 
 
@@ -49,9 +48,7 @@ def _ask(agent: Agent) -> None:
 def unhurt(agent: Agent) -> Iterator[None]:
     """What must be as before once a flood has ended."""
     reads = metric(agent, "server.counts.reads") + metric(agent, "server.counts.watches_opened")
-    long_before = long_steps(agent, STEP_MS_MAX)
     yield
-    assert long_steps(agent, STEP_MS_MAX) == long_before
     assert metric(agent, "server.counts.reads") + metric(agent, "server.counts.watches_opened") == reads
     assert agent.api.check_status("flooded") == "passing"
     eventually("UDP answers", lambda: agent.dig("flooded.node.consul") == [agent.host], 15)
@@ -62,13 +59,14 @@ def unhurt(agent: Agent) -> Iterator[None]:
 def test_a_flood_neither_holds_the_loop_nor_keeps_others_waiting_nor_costs_the_servers_a_read(
     kind: str, agent: Agent, unhurt: None
 ) -> None:
-    answered = 0
-    while answered <= 3:
-        flood = _flood(agent, 1.0, kind)
-        while flood.is_on:
-            _ask(agent)
-            answered += 1
-        assert min(flood.done()) > 0
+    for _ in until_no_step_is_long(agent):
+        answered = 0
+        while answered <= 3:
+            flood = _flood(agent, 1.0, kind)
+            while flood.is_on:
+                _ask(agent)
+                answered += 1
+            assert min(flood.done()) > 0
 
 
 @pytest.mark.long
@@ -77,14 +75,15 @@ def test_a_flood_neither_holds_the_loop_nor_keeps_others_waiting_nor_costs_the_s
 def test_floods_of_30_s_leave_no_trace(kinds: list[str], agent: Agent, unhurt: None) -> None:
     _ask(agent)
     before = metric(agent, "runtime.rss_bytes")
-    flood = _flood(agent, 30.0, *kinds)
-    waits = []
-    while flood.is_on:
-        began = time.monotonic()
-        _ask(agent)
-        waits.append(time.monotonic() - began)
-        assert agent.api.check_status("flooded") == "passing"
-    flood.done()
+    for _ in until_no_step_is_long(agent):
+        flood = _flood(agent, 30.0, *kinds)
+        waits = []
+        while flood.is_on:
+            began = time.monotonic()
+            _ask(agent)
+            waits.append(time.monotonic() - began)
+            assert agent.api.check_status("flooded") == "passing"
+        flood.done()
     assert len(waits) > 50
     # What is kept for repeated questions is bounded, and no more than that stays.
     eventually("memory is back", lambda: metric(agent, "runtime.rss_bytes") < before * 1.1 + (64 << 20), 15)

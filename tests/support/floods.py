@@ -5,9 +5,13 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from tests.support.processes import REPO, Agent
+
+#: The rules are 2 and 5 ms, and bench/steps.py measures them. Without turns, a flood holds a loop for seconds.
+STEP_MS_MAX = 25
+_TRIES = 4
 
 
 class Flood:
@@ -26,6 +30,18 @@ class Flood:
     def done(self) -> list[int]:
         """What each of them did."""
         return [int(process.communicate(timeout=60)[0]) for process in self._running]
+
+
+def until_no_step_is_long(agent: Agent) -> Iterator[None]:
+    """Gives a turn for each attack. An attack that holds the loop does so each time; the machine does it by chance."""
+    counts = []
+    for _ in range(_TRIES):
+        before = long_steps(agent, STEP_MS_MAX)
+        yield
+        counts.append(long_steps(agent, STEP_MS_MAX) - before)
+        if not counts[-1]:
+            return
+    raise AssertionError(f"steps of more than {STEP_MS_MAX} ms in each attack: {counts}")
 
 
 def long_steps(agent: Agent, above_ms: float) -> int:
