@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from processes import DNS, ENVIRONMENT, HTTP, ROSTRA, Failure, Fleet, Node, Verdicts, guarded, median, parser, rss_mb
+from write_path import cpu_us
 
 MANAGEMENT = str(uuid.uuid4())
 TOKENS, POLICIES, FLOODS = 200, 5, 6
@@ -48,10 +49,11 @@ request = function()
 end
 """
 Work = tuple[str, str, str | None]
-Rates = dict[str, dict[str, list[float]]]
+#: By what was asked and where, then by fleet: (answers a second, microseconds of processor time for one) of each turn.
+Rates = dict[str, dict[str, list[tuple[float, float]]]]
 WORK: dict[str, Work] = {
-    "KV GET": ("GET", "/v1/kv/bench/%d", None),
     "KV PUT": ("PUT", "/v1/kv/bench/%d", "128"),
+    "KV GET": ("GET", "/v1/kv/bench/%d", None),
     "health": ("GET", "/v1/health/service/web?passing", None),
 }
 
@@ -124,9 +126,9 @@ def _dns_rate(node: Node, questions: Path, seconds: float) -> float:
 
 
 def throughput(fleets: dict[str, Fleet], load: Load, tokens: dict[str, Path], seconds: float, turns: int) -> Rates:
-    """Answers a second, by what was asked and where, then by fleet.
+    """Both fleets run all the time. Each load meets one right after the other, and the order changes.
 
-    Both fleets run all the time and are asked in turn, so that what the machine does besides meets both.
+    The speed of a shared machine drifts within seconds, so only the two figures of one turn can be compared.
     """
     found: Rates = {}
     questions = load.directory / "questions"
@@ -135,18 +137,26 @@ def throughput(fleets: dict[str, Fleet], load: Load, tokens: dict[str, Path], se
         fleet["c1"].put("/v1/agent/service/register", {"Name": "web", "Port": 80})
     for where in ("leader", "client's agent"):
         nodes = {name: fleet.leader() if where == "leader" else fleet["c1"] for name, fleet in fleets.items()}
-        for _ in range(turns):
-            for name, node in nodes.items():
-                assert node is not None
-                for what, work in WORK.items():
-                    one = load.start(node, work, tokens=tokens[name], connections=64, seconds=seconds)
-                    rate, refused = load.rate(one)
-                    if refused and what != "KV GET":
+        for what in (*WORK, "DNS"):
+            for turn in range(turns + 1):
+                for name in sorted(nodes, reverse=bool(turn % 2)):
+                    node, before_us = nodes[name], _cpu_us(fleets[name])
+                    assert node is not None
+                    if what == "DNS":
+                        rate, refused = _dns_rate(node, questions, seconds), 0
+                    else:
+                        one = load.start(node, WORK[what], tokens=tokens[name], connections=64, seconds=seconds)
+                        rate, refused = load.rate(one)
+                    if refused:
                         raise Failure(f"{what}: {refused} refusals")
-                    found.setdefault(f"{what}, {where}", {}).setdefault(name, []).append(rate)
-                rate = _dns_rate(node, questions, seconds)
-                found.setdefault(f"DNS, {where}", {}).setdefault(name, []).append(rate)
+                    if turn:  # the first one fills the caches
+                        cost_us = (_cpu_us(fleets[name]) - before_us) / (rate * seconds)
+                        found.setdefault(f"{what}, {where}", {}).setdefault(name, []).append((rate, cost_us))
     return found
+
+
+def _cpu_us(fleet: Fleet) -> float:
+    return sum(sum(cpu_us(pid)) for node in fleet.nodes.values() for pid in node.tree())
 
 
 def revocations(fleet: Fleet, rounds: int) -> list[float]:
@@ -281,11 +291,14 @@ def main() -> int:
         took = revocations(closed, options.rounds)
         verdicts.most("a right is gone everywhere, longest", max(took) * 1000, 100, "ms", digits=0)
         verdicts.add("  median", f"{median(took) * 1000:.0f} ms")
-        flood(closed, load, tokens["closed"], options.flood, verdicts)
+        if options.flood:
+            flood(closed, load, tokens["closed"], options.flood, verdicts)
         for what, by_fleet in rates.items():
-            before, after = median(by_fleet["open"]), median(by_fleet["closed"])
-            figures = f"{before:,.0f} -> {after:,.0f} a second ({after / before:.2f})"
-            verdicts.add(f"{what}, open -> closed", figures, "≥ 0.9", after / before >= 0.9)
+            shares = sorted(after[0] / before[0] for before, after in zip(by_fleet["open"], by_fleet["closed"]))
+            rate, cost = ([median([one[i] for one in by_fleet[name]]) for name in ("open", "closed")] for i in (0, 1))
+            figures = f"{rate[0]:,.0f} -> {rate[1]:,.0f} a second, {cost[0]:.0f} -> {cost[1]:.0f} µs; by turn"
+            figures += f" {median(shares):.2f} ({shares[0]:.2f} to {shares[-1]:.2f})"
+            verdicts.add(f"{what}, open -> closed", figures, "≥ 0.9", median(shares) >= 0.9)
     return verdicts.finish()
 
 
