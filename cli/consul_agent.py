@@ -28,6 +28,7 @@ _OF_CONSUL = ("ttl", "docker_container_id", "shell")
 class Taken(NamedTuple):
     definitions: Json  # `services` and `checks`
     notes: list[str]  # what is not among them
+    is_server: bool
 
 
 def definitions(source: Client, besides: Container[str] = (), *, takes_over: bool) -> Taken:
@@ -73,7 +74,7 @@ def definitions(source: Client, besides: Container[str] = (), *, takes_over: boo
             "with a token that has agent:read, and end maintenance first. Where a header is secret, or a program came "
             "over HTTP, define the service in another file of our agent: then it is left out here"
         )
-    return Taken({"services": found, "checks": checks}, notes)
+    return Taken({"services": found, "checks": checks}, notes, bool(told.get("ServerMode")))
 
 
 def _service(row: Json, sidecar: Json | None, schema: Any) -> Json:

@@ -8,12 +8,13 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
-from rostra.cli.api import ApiError, Client, parse_address, read_token
+from rostra.cli.api import ApiError, Client, parse_address, path, read_token
 from rostra.cli.command import FORMAT, Call, Command, Flag, note, plain, progress, say
 from rostra.cli.consul_agent import defined_besides, definitions, write
 from rostra.cli.errors import Failed, failing
+from rostra.cli.migration_record import Record, digest
 from rostra.cli.output import columns
-from rostra.cli.resources import BATCH, RESOURCES, Keys, Resource, check_sides, left_behind
+from rostra.cli.resources import BATCH, RESOURCES, Keys, Resource, check_sides, each, left_behind, may_miss
 
 DIFFERS = 2  # exit status
 _SHOWN_MAX = 20
@@ -32,10 +33,15 @@ def _cluster(call: Call) -> int:
     source, until = _source(call), time.monotonic() + call["within"]
     check_sides(source, call.client)
     resources = [of(source, call.client) for of in RESOURCES]
+    record = Record(call["record"], [source.address, call.client.get(path("connect", "ca", "roots"))["TrustDomain"]])
     found: dict[Resource, Pass] = {}
     for resource in resources:
         with failing(f"Error migrating {resource.name}"):
-            found[resource] = _settle(resource, call, until)
+            try:
+                found[resource] = _settle(resource, record.of[resource.name], call, until)
+            finally:
+                if not call["preview"]:
+                    record.save()
     locked = next(one.locked for one in resources if isinstance(one, Keys))
     left = list(left_behind(source, call.client, locked))
     told = {
@@ -47,19 +53,22 @@ def _cluster(call: Call) -> int:
     return DIFFERS if any(one.differ for one in found.values()) else 0
 
 
-def _settle(resource: Resource, call: Call, until: float) -> Pass:
+def _settle(resource: Resource, copied: dict[str, str], call: Call, until: float) -> Pass:
     """Copies what differs, then looks again: what is told is what both have."""
-    if call["preview"]:
-        return _go_over(resource, until)
-    first = _go_over(resource, until, writes=True, prunes=call["prune"])
+    if call["preview"] or not resource.is_copied:
+        return _go_over(resource, copied, until)
+    first = _go_over(resource, copied, until, writes=True, prunes=call["prune"])
     if not first.written:
         return first
-    now = _go_over(resource, until)
+    now = _go_over(resource, copied, until)
     differ = {name: first.differ.get(name, why) for name, why in now.differ.items()}
     return now._replace(written=first.written, differ=differ)
 
 
-def _go_over(resource: Resource, until: float, *, writes: bool = False, prunes: bool = False) -> Pass:
+def _go_over(
+    resource: Resource, copied: dict[str, str], until: float, *, writes: bool = False, prunes: bool = False
+) -> Pass:
+    """`copied`: of each name, the digest of what both had last. Only what was seen on both sides gets there."""
     try:
         there = resource.listed(resource.source)
     except ApiError as e:
@@ -74,18 +83,46 @@ def _go_over(resource: Resource, until: float, *, writes: bool = False, prunes: 
         progress(f"{resource.name}: {batch[0][:60]}")
         wanted = resource.load(resource.source, {name: there[name] for name in batch})
         present = resource.load(resource.target, {name: here[name] for name in batch if name in here})
-        other = {name: one for name, one in wanted.items() if present.get(name) != one}
+        other = {}
+        for name, one in wanted.items():
+            if present.get(name) == one or copied.get(name) == digest(one):
+                continue  # equal, or changed here alone
+            if name in copied and copied[name] != digest(present.get(name)):
+                differ[name] = "has changed on both sides since it was copied: make them equal"
+            else:
+                other[name] = one
         why = {name: _difference(one, present.get(name)) for name, one in other.items()}
         if writes and other:
             why = resource.write_all(other, here)
             written += len(other) - len(why)
         differ |= why
-    only_here = sorted(here.keys() - there.keys())
-    if prunes and resource.can_prune:
-        for name in only_here:
-            resource.delete(name, here[name])
-        written, only_here = written + len(only_here), []
-    return Pass(len(there), written, differ, only_here)
+        if resource.is_copied:
+            copied |= {name: digest(one) for name, one in wanted.items() if present.get(name) == one}
+    only_here = here.keys() - there.keys()
+    is_pruned = prunes and resource.can_prune
+    gone = sorted(only_here if is_pruned else only_here & copied.keys())
+    why = {} if is_pruned else _why_kept(resource, {name: here[name] for name in gone}, copied, writes=writes)
+    why |= each([name for name in gone if name not in why], lambda name: resource.delete(name, here[name]))
+    for name in copied.keys() - there.keys() - why.keys() if writes else ():
+        del copied[name]
+    return Pass(len(there), written + len(gone) - len(why), differ | why, sorted(only_here.difference(gone)))
+
+
+def _why_kept(resource: Resource, gone: dict[str, Any], copied: dict[str, str], *, writes: bool) -> dict[str, str]:
+    """Of what was copied and is in Consul no more: why it is not deleted here, by name."""
+    if not writes:
+        return dict.fromkeys(gone, "was deleted in Consul, and is still here")
+    if gone and may_miss(resource.source):
+        return dict.fromkeys(
+            gone, "was deleted in Consul, or its token may not see it: give one with global-management"
+        )
+    if not resource.can_prune:
+        return {}  # a right that was taken back goes, whatever happened to it here
+    return {
+        name: "was deleted in Consul, and has changed here: delete it here, or write it there"
+        for name, there in gone.items()
+        if digest(resource.load(resource.target, {name: there}).get(name)) != copied[name]
+    }
 
 
 def _difference(wanted: Any, present: Any) -> str:
@@ -126,7 +163,8 @@ def _agent(call: Call) -> None:
         return
     is_new = write(call["out"], taken.definitions, is_preview=call["preview"])
     done = "Unchanged" if not is_new else "It would be written" if call["preview"] else "Written"
-    say(f"{done}: {call['out']} ({len(taken.definitions['services'])} services)")
+    of = "a server" if taken.is_server else "a client"
+    say(f"{done}: {call['out']} ({len(taken.definitions['services'])} services of {of})")
 
 
 def _source(call: Call) -> Client:
@@ -156,6 +194,7 @@ COMMANDS = {
             *_FROM,
             Flag("preview", "Change nothing, and say what differs.", "switch"),
             Flag("prune", "Delete keys, external nodes, intentions and queries that Consul does not have.", "switch"),
+            Flag("record", "File that remembers what was copied: deletions follow, and changes made here stay."),
             Flag("within", "End after this time, in good order. Default: 1h.", "duration", 3600.0),
             FORMAT,
         ),

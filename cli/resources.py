@@ -29,6 +29,7 @@ class Resource:
 
     name = ""
     can_prune = False
+    is_copied = True
 
     def __init__(self, source: Client, target: Client) -> None:
         self.source, self.target = source, target
@@ -91,6 +92,9 @@ class Policies(Resource):
     def write(self, name: str, wanted: Any, there: Any) -> None:
         self.target.put(path("acl", "policy", *([there] if there else [])), wanted)
 
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("acl", "policy", there), method="DELETE")
+
 
 def _links(row: Json) -> Json:
     """What a role or token is given. Policies and roles are meant by name: their ids are other ones."""
@@ -111,6 +115,9 @@ class Roles(Resource):
 
     def write(self, name: str, wanted: Any, there: Any) -> None:
         self.target.put(path("acl", "role", *([there["ID"]] if there else [])), {"Name": name, **wanted})
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("acl", "role", there["ID"]), method="DELETE")
 
 
 class Tokens(Resource):
@@ -137,11 +144,14 @@ class Tokens(Resource):
             body["ExpirationTTL"] = f"{_seconds_until(ends)}s"
         self.target.put(path("acl", "token"), body)
 
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("acl", "token", name), method="DELETE")
+
 
 def _seconds_until(text: str) -> int:
     from datetime import UTC, datetime
 
-    return int((datetime.fromisoformat(text[:19] + "+00:00") - datetime.now(UTC)).total_seconds())
+    return int((datetime.fromisoformat(text) - datetime.now(UTC)).total_seconds())
 
 
 # -- keys --------------------------------------------------------------------------------------------------------------
@@ -325,7 +335,7 @@ class AgentServices(ExternalNodes):
     """Compared alone: `rostra migrate agent` takes them over, on each host."""
 
     name = "agents' services"
-    can_prune = False
+    can_prune = is_copied = False
 
     def listed(self, client: Client) -> dict[str, Any]:
         super().listed(client)
@@ -345,9 +355,6 @@ class AgentServices(ExternalNodes):
             found[name] = {**service, "Status": order[worst]}
         return found
 
-    def write_all(self, wanted: Mapping[str, Any], there: Mapping[str, Any]) -> dict[str, str]:
-        return {}  # what they differ in says what is to be done
-
 
 #: A token needs its policies, so this is also the order of writing.
 RESOURCES = (Policies, Roles, Tokens, Keys, ExternalNodes, Intentions, Queries, AgentServices)
@@ -357,7 +364,7 @@ _GATEWAYS = "ingress-gateway terminating-gateway"
 
 def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[str]:
     """What Consul has and no other cluster can take over, one line for each kind of it."""
-    if _may_miss(source):
+    if may_miss(source):
         yield "what the token of Consul may not read: lists leave it out in silence, so give one with global-management"
     there, here = ({row["Datacenter"] for row in client.get(path("catalog", "nodes"))} for client in (source, target))
     if there != here:
@@ -380,7 +387,7 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
         yield f"{legacy} tokens of before Consul 1.4: make new ones"
 
 
-def _may_miss(source: Client) -> bool:
+def may_miss(source: Client) -> bool:
     """Consul's lists leave out, in silence, what a token may not read."""
     try:
         links = source.get(path("acl", "token", "self")).get("Policies") or ()

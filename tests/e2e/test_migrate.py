@@ -207,6 +207,28 @@ def test_a_further_run_takes_what_has_changed_and_deletes_only_where_told(sides:
     assert "large" not in sides.rostra("GET", "/v1/kv/?keys")
 
 
+def test_with_a_record_what_consul_revokes_goes_and_what_was_written_here_stays(sides: Sides, tmp_path: Path) -> None:
+    record = f"-record={tmp_path / 'record'}"
+    for key in ("moved", "both", "gone"):
+        sides.consul("PUT", f"/v1/kv/{key}", b"1")
+    sides.copy(record)
+    token = sides.consul("GET", f"/v1/acl/token/self?token={secret(9)}")
+    sides.consul("DELETE", f"/v1/acl/token/{token['AccessorID']}")
+    sides.consul("DELETE", f"/v1/acl/policy/{sides.consul('GET', '/v1/acl/policy/name/p8')['ID']}")
+    sides.consul("DELETE", "/v1/kv/gone")
+    sides.consul("PUT", "/v1/kv/both", b"3")
+    for key in ("moved", "both", "own"):
+        sides.rostra("PUT", f"/v1/kv/{key}", b"2")
+    assert list(sides.copy(record, "-preview")["tokens"]["Differ"]) == [token["AccessorID"]]
+
+    differ = {name: why for one in sides.copy(record).values() for name, why in one["Differ"].items()}
+    assert differ == {"both": "has changed on both sides since it was copied: make them equal"}
+    assert sides.agent.api.get(f"/v1/acl/token/self?token={secret(9)}").status == 403
+    assert "p8" not in [one["Name"] for one in sides.rostra("GET", "/v1/acl/policies")]
+    assert "gone" not in sides.rostra("GET", "/v1/kv/?keys")
+    assert {sides.rostra("GET", f"/v1/kv/{key}")[0]["Value"] for key in ("moved", "both", "own")} == {"Mg=="}
+
+
 def test_services_of_an_agent_are_as_healthy_here_before_and_after_ours_takes_over(sides: Sides) -> None:
     up, down = HealthPage("127.0.0.1"), HealthPage("127.0.0.1")
     down.status = 500

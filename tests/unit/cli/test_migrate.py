@@ -77,7 +77,7 @@ def test_a_file_that_the_agent_would_refuse_is_not_written(rostra_cli: Any, cons
     (tmp_path / "own.json").write_text('{"data_dir": "/x", "service": {"name": "db"}}')
     file = tmp_path / "from-consul.json"
     there = consul([service("db"), service("web")], [])
-    assert rostra_cli("migrate", "agent", there, f"-out={file}").out == f"Written: {file} (1 services)\n"
+    assert rostra_cli("migrate", "agent", there, f"-out={file}").out == f"Written: {file} (1 services of a client)\n"
     before = file.read_text()
     script = defined("web", {"ScriptArgs": ["true"], "Interval": "10s"})
     there = consul([service("web")], [check("service:web", "web")], Services=[script])

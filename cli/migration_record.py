@@ -1,0 +1,44 @@
+"""What Consul and this cluster had in common after the last `rostra migrate cluster`: it tells which side has changed.
+
+Without it, a token that was revoked in Consul would stay valid here, and a key that a client has written here would get
+Consul's older value again. The file holds names and hashes, and no value.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+from rostra.cli.errors import Failed
+
+
+class Record:
+    """`of[resource][name]` is a `digest`. One of another pair of clusters counts as empty. Raises Failed."""
+
+    def __init__(self, file: str, sides: list[str]) -> None:
+        self._file, self._sides = file, sides
+        self.of: dict[str, dict[str, str]] = defaultdict(dict)
+        try:
+            found = json.loads(Path(file).read_bytes()) if file else {}
+            if found and found["sides"] == sides:
+                self.of.update({resource: dict(digests) for resource, digests in found["copied"].items()})
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, LookupError, TypeError, AttributeError) as e:
+            raise Failed(f"-record: {file} cannot be read ({e}): without it, Consul's side counts in all") from None
+
+    def save(self) -> None:
+        from rostra.runtime.files import write_if_changed
+
+        try:
+            if self._file:
+                write_if_changed(Path(self._file), json.dumps({"sides": self._sides, "copied": self.of}).encode())
+        except OSError as e:
+            raise Failed(f"-record: {self._file}: {e.strerror}") from None
+
+
+def digest(value: Any) -> str:
+    return hashlib.blake2b(json.dumps(value, sort_keys=True).encode(), digest_size=16).hexdigest()
