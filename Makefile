@@ -2,14 +2,14 @@
 PYTHON ?= python3
 VENV := .venv
 
-.PHONY: compiled demo test unit lab attack fuzz-http fuzz-api sim torture mutants check docs wheelhouse deb release sbom advisories bench venv clean
+.PHONY: compiled demo test unit lab attack fuzz-http fuzz-api sim torture mutants check check-ansible docs wheelhouse deb release sbom advisories bench venv clean
 
 demo: compiled  ## the whole product on this machine, step by step, each step verified
 	@$(VENV)/bin/python -P deploy/local/demo.py
 
 # Many processes are started: where PYTHONDONTWRITEBYTECODE is set, each of them would compile all that it runs.
 compiled: venv
-	@$(VENV)/bin/python -m compileall -q -j 0 $(wildcard src/rostra/*/.) tests
+	@$(VENV)/bin/python -m compileall -q -j 0 $(wildcard src/rostra/*/.) tests -x /test_
 
 test: compiled  ## every test that this machine can run
 	@$(VENV)/bin/pytest -q -n 4 --dist loadfile --no-loadscope-reorder
@@ -36,6 +36,9 @@ check: venv  ## lint and types
 	$(VENV)/bin/ruff check .
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/mypy
+
+check-ansible:  ## the collection by ansible-lint's production profile, and by ansible-test sanity
+	@sh deploy/ansible/tests/check.sh
 
 docs: venv  ## the tables of docs/api.md, from the routes
 	@$(VENV)/bin/python -m tests.support.api_page

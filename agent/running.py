@@ -464,6 +464,9 @@ class RunningAgent:
         except BaseException:
             sync.writing.release()
             raise
+        if self.config.leave_drain_s:
+            log.info("the node has left, and serves what is under way", seconds=self.config.leave_drain_s)
+            await asyncio.sleep(self.config.leave_drain_s)
         log.info("the node has left, the agent ends")
         self._give_up()
 

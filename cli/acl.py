@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from typing import Any
 
 from rostra.cli import auth_method
@@ -209,6 +210,8 @@ def _bootstrap(call: Call, kind: str) -> None:
 
 def _set_agent_token(call: Call, kind: str) -> None:
     name, token = call.args
+    if token == "-":  # noqa: S105 - every user of the host can read arguments
+        token = sys.stdin.readline().strip()
     with failing("Failed to set ACL token"):
         call.client.put(path("agent", "token", name), {"Token": token})
     say(f'ACL token "{name}" set successfully')
@@ -322,7 +325,7 @@ def _commands() -> dict[str, Command]:
             "Gives an agent the token that it uses by itself",
             _set_agent_token,
             takes=2,
-            usage=" TYPE TOKEN",
+            usage=" TYPE TOKEN|-",
             text="TYPE is default, agent, dns, config_file_service_registration, agent_recovery or replication.",
         ),
         "explain": _command(

@@ -1,4 +1,7 @@
-"""`rostra tls`: a CA and certificates for HTTPS, in files with Consul's names. Nodes need none: they have their own."""
+"""`rostra tls`: a CA and certificates for HTTPS, in files with Consul's names. Nodes need none: they have their own.
+
+`seal` and `unseal` bring a secret from one node to another, through hands that must not read it.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +9,14 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from rostra.cli.command import Call, Command, Flag, say
-from rostra.cli.errors import Failed
+from rostra.cli.errors import Failed, UsageError
 
 if TYPE_CHECKING:
     from cryptography import x509
 
 _CA, _CA_KEY = "{}-agent-ca.pem", "{}-agent-ca-key.pem"
+_SEALED = b"rostra tls seal v1"
+_SMALL_BYTES_MAX = 64 << 10
 
 
 def _create_ca(call: Call) -> None:
@@ -137,6 +142,57 @@ def _write(files: tuple[str, str], key: Any, certificate: bytes) -> None:
         say(f"==> Saved {path}")
 
 
+def _seal(call: Call) -> None:
+    from cryptography import x509
+
+    if not call.args:
+        raise UsageError("name the FILE that is to be sealed")
+    secret = _small(call.args[0])
+    try:
+        key = x509.load_pem_x509_certificate(_small(call["for"])).public_key()
+        say(_suite().encrypt(secret, key, info=_SEALED).hex())
+    except (ValueError, TypeError):
+        raise Failed("-for is no certificate of a node: give tls/issued.pem of its data directory") from None
+
+
+def _unseal(call: Call) -> None:
+    from pathlib import Path
+
+    from cryptography.exceptions import InvalidTag
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    from rostra.runtime.files import write_durably
+
+    if not call.args or not call["key"]:
+        raise UsageError("give -key, and name the FILE that is to be written")
+    try:
+        key = load_pem_private_key(_small(call["key"]), None)
+        write_durably(Path(call.args[0]), _suite().decrypt(bytes.fromhex(_small("-").decode()), key, info=_SEALED))
+    except (ValueError, TypeError, InvalidTag):
+        raise Failed(f"{call['key']} does not open it: it was sealed for another node, or is damaged") from None
+    except OSError as e:
+        raise Failed(f"{call.args[0]}: {e.strerror}") from None
+
+
+def _suite() -> Any:
+    """HPKE (RFC 9180) with the kind of key that nodes have."""
+    from cryptography.hazmat.primitives import hpke
+
+    return hpke.Suite(hpke.KEM.P256, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
+
+
+def _small(name: str) -> bytes:
+    """What a file has, or stdin for `-`. Raises Failed."""
+    try:
+        with open(0 if name == "-" else name, "rb", closefd=name != "-") as file:
+            data = file.read(_SMALL_BYTES_MAX + 1)
+    except OSError as e:
+        raise Failed(f"{name}: {e.strerror}") from None
+    if len(data) > _SMALL_BYTES_MAX:
+        raise Failed(f"{name} has more than {_SMALL_BYTES_MAX} bytes: this is for tokens and keys")
+    return data
+
+
 _DOMAIN = Flag("domain", "Domain of the cluster. Default: consul.", default="consul")
 
 COMMANDS = {
@@ -171,5 +227,19 @@ COMMANDS = {
             Flag("key", "Key of the CA. Default: DOMAIN-agent-ca-key.pem."),
         ),
         takes=0,
+    ),
+    "seal": Command(
+        "tls seal [options] FILE",
+        "Prints a small file so that only one node can read it",
+        _seal,
+        (Flag("for", "That node's tls/issued.pem. Default: stdin.", default="-"),),
+        takes=1,
+    ),
+    "unseal": Command(
+        "tls unseal -key=KEY FILE",
+        "Writes into a file what was sealed for this node, and comes on stdin",
+        _unseal,
+        (Flag("key", "This node's tls/node.key."),),
+        takes=1,
     ),
 }

@@ -218,6 +218,8 @@ class Config:
         "Run nothing that 'rostra exec' asks for.")
     leave_on_terminate: bool = reloadable(False, SWITCH, "leave_on_terminate", "",
         "Take the node out of the cluster at SIGTERM, and not only stop.")
+    leave_drain_s: float = reloadable(0.0, DURATION, "performance.leave_drain_time", "",
+        "How long a node that leaves goes on serving, after its services were taken out of all answers.")
     session_ttl_min_s: float = reloadable(10.0, DURATION, "session_ttl_min", "", "Shortest session TTL.")
 
     # Mesh
@@ -292,7 +294,7 @@ UNUSED: tuple[str, ...] = tuple(  # one word each, as prose: a list would be 170
     limits.https_handshake_timeout limits.rpc_client_timeout limits.rpc_handshake_timeout
     limits.rpc_max_burst limits.rpc_max_conns_per_client limits.rpc_rate locality.* log_file
     log_rotate_bytes log_rotate_duration log_rotate_max_files log_sublevels.* partition peering.*
-    performance.grpc_keepalive_interval performance.grpc_keepalive_timeout performance.leave_drain_time
+    performance.grpc_keepalive_interval performance.grpc_keepalive_timeout
     performance.rpc_hold_timeout ports.expose_max_port ports.expose_min_port ports.grpc ports.grpc_tls
     ports.proxy_max_port ports.proxy_min_port ports.serf_wan primary_datacenter primary_gateways
     primary_gateways_interval protocol raft_boltdb.* raft_logstore.* raft_protocol raft_snapshot_interval

@@ -232,8 +232,13 @@ async def _serve(config: Config) -> None:
 
 
 def _command() -> tuple[str, ...]:
-    """Of the version that is installed now; a link to it may point to another one tomorrow."""
-    return str(Path(sys.prefix).resolve() / "bin" / Path(sys.executable).name), "-P", "-m", "rostra.connect_proxy"
+    """Of the version that is installed now.
+
+    The unit starts this program by a link, which an upgrade turns. `sys.executable` stays that of the former version.
+    """
+    beside = Path(sys.argv[0]).resolve().with_name("python")
+    is_installed = (beside.parent.parent / "pyvenv.cfg").exists()
+    return str(beside) if is_installed else sys.executable, "-P", "-m", "rostra.connect_proxy"
 
 
 async def _follow(file: Path, use: Callable[[Wanted], None]) -> None:

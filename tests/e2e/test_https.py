@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import os
 import ssl
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -93,3 +94,18 @@ def test_without_files_an_agent_serves_https_with_its_nodes_certificate(processe
             return False  # the cluster CA has not vouched for it yet
 
     eventually("the node's certificate names its address", trusted, 20)
+
+
+def test_what_is_sealed_for_a_node_opens_with_its_key_and_no_other(tmp_path: Path) -> None:
+    def tls(*words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        return subprocess.run([*ROSTRA, "tls", *words], cwd=tmp_path, input=stdin, capture_output=True, text=True)
+
+    tls("ca", "create", "-domain=a")
+    tls("ca", "create", "-domain=b")
+    (tmp_path / "token").write_text("a secret\n")
+    sealed = tls("seal", "-for=a-agent-ca.pem", "token").stdout
+    assert b"a secret" not in bytes.fromhex(sealed)
+    assert "sealed for another node" in tls("unseal", "-key=b-agent-ca-key.pem", "copy", stdin=sealed).stderr
+    assert not (tmp_path / "copy").exists()
+    assert tls("unseal", "-key=a-agent-ca-key.pem", "copy", stdin=sealed).returncode == 0
+    assert ((tmp_path / "copy").read_text(), (tmp_path / "copy").stat().st_mode & 0o777) == ("a secret\n", 0o600)

@@ -134,3 +134,20 @@ def test_a_node_that_is_terminated_leaves_where_it_is_told_to(processes: Process
         return {row[0]: row[2] for row in rows}["c1"] == status
 
     eventually(f"it has {status}", is_told, 20)
+
+
+def test_a_node_that_drains_is_in_no_answer_and_still_serves(processes: Processes) -> None:
+    drains = '-hcl=leave_on_terminate = true performance { leave_drain_time = "10m" }'
+    cluster = Cluster(processes, ["s1"], ["c1"], drains)
+    cluster.start()
+    cluster.wait_until_healthy()
+    server, client = cluster.agents["s1"], cluster.agents["c1"]
+    client.api.done("/v1/agent/service/register", {"Name": "web"})
+    eventually("it is found", lambda: server.api.get("/v1/catalog/service/web").json(), 10)
+
+    os.kill(client.process.pid, signal.SIGTERM)
+    eventually("it drains", lambda: "serves what is under way" in client.process.log, 20)
+    assert server.api.get("/v1/catalog/service/web").json() == []
+    assert list(client.api.get("/v1/agent/services").json()) == ["web"]
+    for agent in (client, server):
+        agent.process.kill_tree()

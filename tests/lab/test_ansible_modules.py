@@ -103,7 +103,7 @@ def test_a_module_makes_tells_the_truth_before_changes_nothing_twice_and_removes
 def test_what_an_owner_no_longer_names_is_removed_and_nothing_of_others(ansible: Ansible, closed: Agent) -> None:
     def role(**variables: Any) -> dict[str, Any]:
         include = {"name": "rostra.rostra.rostra", "tasks_from": "content.yml"}
-        given = {"rostra_http_port": closed.ports.http, "rostra_operator_host": "localhost", **variables}
+        given = {"rostra_api": closed.api.address, "rostra_operator_host": "localhost", **variables}
         failed = ansible.play(
             {"ansible.builtin.copy": {"content": MANAGEMENT, "dest": str(file), "mode": "0600"}},
             {"ansible.builtin.include_role": include, "vars": {**given, "rostra_token_file": str(file)}},
@@ -131,6 +131,7 @@ def test_what_an_owner_no_longer_names_is_removed_and_nothing_of_others(ansible:
         "policies": ["b", "theirs"],
         "intentions": ["b", "theirs"],
     }
+    closed.api.put(f"/v1/kv/rostra.rostra.site?token={MANAGEMENT}", b'["b", "theirs"]')  # by one who may write that key
     role()
     assert _content(closed) == {name: ["theirs"] for name in ("keys", "policies", "intentions")}
 

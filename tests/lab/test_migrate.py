@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 import uuid
 from pathlib import Path
 
@@ -12,7 +14,7 @@ import pytest
 from tests.lab import hosts
 from tests.lab.conftest import Ansible, installed
 from tests.lab.page import follow
-from tests.support.processes import eventually
+from tests.support.processes import REPO, eventually
 from tests.support.real_consul import CONSUL, needs_consul
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, needs_consul, pytest.mark.timeout(600)]
@@ -31,6 +33,18 @@ SERVICES = {
 #: So that both fit on a host. The first two go when Consul does.
 BESIDE = {"rostra_http_port": 18500, "rostra_dns_port": 18600}
 OWN = {"rostra_config": {"ports": {"server": 18300, "serf_lan": 18301}}}
+#: On a host: fills Consul, asks both until stdin ends, and then compares what clients see of them.
+USERS = """
+import sys
+from tests.e2e.test_migrate import LISTS, asking, clients, seed, seen
+consul, rostra = asking("127.0.0.1", 8500, sys.argv[1]), asking("127.0.0.1", 18500, sys.argv[2])
+seed(consul)
+with clients(consul, rostra):
+    print("asking", flush=True)
+    sys.stdin.read()
+for path in LISTS:
+    assert seen(rostra, path) == seen(consul, path), path
+"""
 
 
 def run_consul(host: hosts.Host, server: str) -> None:
@@ -87,7 +101,13 @@ def test_a_play_takes_over_from_consul_and_stops_it_where_it_is_told(ansible: An
     done = ansible.play("site")
     assert done.returncode == 0, done.stdout + done.stderr
 
-    (said_by_play,) = follow(ansible, "Migrate from Consul")
+    management = server.said("cat", "/etc/rostra/management-token").strip()
+    words = hosts.in_namespace(server.namespace, [sys.executable, "-c", USERS, TOKEN, management])
+    with subprocess.Popen(words, cwd=REPO, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as users:
+        assert users.stdout is not None
+        assert users.stdout.readline() == b"asking\n"
+        (said_by_play,) = follow(ansible, "Migrate from Consul")
+    assert users.returncode == 0
     for port in (8600, 18600):
         said = client.said(
             "dig", "+short", "@127.0.0.1", "-p", str(port), "web.service.consul", "main.db.service.consul"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import stat
@@ -25,7 +26,7 @@ BREAKS = (
     "Install from the wheels",
     "Start the first server",
     "Make a join token for this host alone",
-    "Keep it on every",
+    "Seal the secret for it",
 )
 #: Which ports of a host can be reached.
 REACHED = """
@@ -182,12 +183,30 @@ def test_the_first_server_is_replaced_while_it_is_off(ansible: Ansible) -> None:
     assert ansible.play("destroy", "-e", "rostra_destroy=s3").returncode == 0
 
 
+def test_a_timer_saves_snapshots_and_proxies_can_be_exchanged(ansible: Ansible) -> None:
+    play = ansible.lab.directory / "roles.yml"
+    roles = ["rostra.rostra.rostra_backup", "rostra.rostra.rostra_proxy"]
+    play.write_text(json.dumps([{"hosts": "rostra_servers", "gather_facts": False, "roles": roles}]))
+    assert changes(ansible, str(play)) > 0
+    servers = [ansible.lab.hosts[name] for name in ("s1", "s2", "s4")]
+
+    def saved() -> int:
+        return sum(server.said("ls", "/var/backups/rostra").count(".snap") for server in servers)
+
+    before = saved()
+    for server in servers:
+        server.said("systemctl", "is-active", "rostra-backup.timer")
+        server.said("systemctl", "start", "rostra-backup.service")
+        assert "rostra-secret" not in server.said("ls", "/run")
+    assert saved() > before
+
+
 def test_all_tokens_and_certificates_are_exchanged(ansible: Ansible) -> None:
     host = ansible.lab.hosts
 
     def secrets(name: str) -> list[str]:
         files = ("/var/lib/rostra/acl-tokens.json", "/var/lib/rostra/tls/issued.pem")
-        management = () if name == "web-1" else ("/etc/rostra/management-token",)
+        management = () if name == "web-1" else ("/etc/rostra/management-token", "/etc/rostra/backup-token")
         return [host[name].said("cat", file) for file in (*files, *management)]
 
     names = ("s1", "s2", "s4", "web-1")

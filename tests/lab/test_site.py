@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 import time
@@ -59,14 +60,19 @@ def ansible(lab: hosts.Lab, wheelhouse: Path) -> Ansible:
 
 
 def test_what_cannot_work_is_named_all_at_once_before_anything_is_changed(ansible: Ansible) -> None:
-    wrong = {"rostra_wheelhouse": "gone-1.2.3.tar.gz", "rostra_least_free_mb": 10**9, "rostra_node_name": "same"}
-    done = ansible.play("site", "-e", json.dumps(wrong))
+    wrong = {"rostra_wheelhouse": "gone-1.2.3-py3.9.tar.gz", "rostra_least_free_mb": 10**9, "rostra_node_name": "same"}
+    wrong |= {"rostra_bind_address": "10.0.0.1", "rostra_token_file": "/etc/token"}
+    even = copy.deepcopy(ansible.inventory)
+    even["all"]["children"]["rostra_servers"]["hosts"]["job-1"] = {}
+    done = Ansible(ansible.lab, even).play("site", "-e", json.dumps(wrong))
     assert done.returncode != 0
     assert {changed for changed, _ in ansible.changed(done).values()} == {0}
     for name in ansible.lab.hosts:
         (said,) = re.findall(f'"msg": "{name}: (.*)"', done.stdout)
-        assert "gone-1.2.3.tar.gz is not on the controller; " in said
+        assert "gone-1.2.3-py3.9.tar.gz is not on the controller; " in said
         assert "1000000000 are the least (rostra_least_free_mb)" in said
+        for problem in ("has same, too", "has 10.0.0.1, too", "has 4 hosts", "for another Python", "close /etc to"):
+            assert problem in said
     mistyped = ansible.play("site", "-e", '{"rostra_services": "web"}')
     assert "'rostra_services'" in mistyped.stdout, mistyped.stdout
 
@@ -75,18 +81,20 @@ def test_bare_hosts_become_a_closed_cluster_with_a_mesh(ansible: Ansible) -> Non
     checked = ansible.play("site", "--check", "--diff")
     assert checked.returncode == 0, checked.stdout + checked.stderr
     started = time.monotonic()
-    done = ansible.play("site")
+    done = ansible.play("site", "-v")
     print(f"\nsite.yml on {len(ansible.lab.hosts)} bare hosts: {time.monotonic() - started:.0f} s")
     assert done.returncode == 0, done.stdout + done.stderr
 
     host = ansible.lab.hosts
+    (management,) = {host[name].said("cat", "/etc/rostra/management-token").strip() for name in SERVERS}
+    assert management not in done.stdout
     host["api-1"].said(*APPLICATION)
     members = host["s1"].said("rostra", "members", "-token-file=/etc/rostra/management-token")
     assert sorted(line.split()[0] for line in members.splitlines()[1:]) == sorted(host)
     assert host["web-1"].call("rostra", "kv", "put", "a", "b").returncode != 0  # nobody may do anything without a token
     assert host["s3"].said("rostra", "kv", "get", "-token-file=/etc/rostra/management-token", "web/colour") == "blue\n"
     eventually("web reaches api through the mesh", lambda: host["web-1"].said(*REACH) == "200\n", 30)
-    for unit in ("rostra.service", "rostra-server.service"):
+    for unit in ("rostra.service", "rostra-server.service", "rostra-proxies.service"):
         overall = host["s1"].said("systemd-analyze", "security", "--no-pager", unit).splitlines()[-1]
         assert float(overall.split(":")[1].split()[0]) <= 2.0, overall
 
@@ -95,6 +103,22 @@ def test_bare_hosts_become_a_closed_cluster_with_a_mesh(ansible: Ansible) -> Non
     print(f"again: {time.monotonic() - started:.0f} s")
     assert again.returncode == 0, again.stdout + again.stderr
     assert ansible.changed(again) == {name: (0, 0) for name in host}, again.stdout
+
+
+@pytest.mark.long
+def test_a_data_directory_of_another_cluster_and_a_faulty_file_beside_ours_are_named(ansible: Ansible) -> None:
+    job = ansible.lab.hosts["job-1"]
+    trust, faulty = job.directory / "root/var/lib/rostra/tls/trust.json", job.directory / "root/etc/rostra.d/own.hcl"
+    ours = trust.read_text()
+    trust.write_text(json.dumps(json.loads(ours) | {"anchors_pem": ["the CA of another cluster"]}))
+    refused = ansible.play("site", "--limit=s1,job-1")
+    trust.write_text(ours)
+    assert "job-1: /var/lib/rostra is of another cluster than that of s1" in refused.stdout, refused.stdout
+
+    faulty.write_text("log_levle = 1")
+    refused = ansible.play("site", "--limit=job-1")
+    faulty.unlink()
+    assert (refused.returncode, "own.hcl:1" in refused.stdout) == (2, True), refused.stdout
 
 
 def _versions(ansible: Ansible) -> set[str]:
@@ -190,6 +214,7 @@ def test_another_version_is_taken_into_use_host_by_host_and_back_where_it_does_n
         took_s = time.monotonic() - started
     assert done.returncode == 0, done.stdout + done.stderr
     assert _versions(ansible) == {"9.9.9"} != {former}
+    assert "/opt/rostra/9.9.9/bin/python -P -m rostra.connect_proxy" in host["web-1"].said("ps", "-ewwo", "args")
     acknowledged = {key: when for load in loads.values() for key, when in load["acknowledged"].items()}
     times = sorted(acknowledged.values())
     gap_s = max(later - earlier for earlier, later in pairwise(times))
@@ -213,3 +238,16 @@ def test_another_version_is_taken_into_use_host_by_host_and_back_where_it_does_n
     assert [name for name, (_, bad) in ansible.changed(failed).items() if bad] in (["s1"], ["s2"], ["s3"])
     assert _versions(ansible) == {"9.9.9"}
     eventually("it leads", lambda: host["s1"].said("rostra", "kv", "get", token, "kept") == "through it all\n", 20)
+
+
+@pytest.mark.long
+def test_a_version_with_which_a_check_fails_goes_back_with_its_configuration(ansible: Ansible) -> None:
+    api = ansible.lab.hosts["api-1"]
+    before = api.said("cat", "/etc/rostra.d/rostra.json")
+    broken = SERVICES["api-1"] | {"check": {"http": "http://127.0.0.1:1/", "interval": "1s"}}
+    given = {"rostra_version": "9.9.10", "rostra_services": [broken], "rostra_upgrade_timeout": 3}
+    failed = ansible.play("upgrade", "--limit=api-1", "-e", json.dumps(given))
+    assert "api-1 goes on with 9.9.9" in failed.stdout, failed.stdout
+    assert "these checks of api-1 do not pass: service:api" in failed.stdout
+    assert api.said("cat", "/etc/rostra.d/rostra.json") == before
+    eventually("all is as before", lambda: _is_whole(ansible.lab.hosts), 20)

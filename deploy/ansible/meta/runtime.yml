@@ -11,3 +11,4 @@ action_groups:
     - rostra_service
     - rostra_snapshot
     - rostra_node
+    - rostra_health_info

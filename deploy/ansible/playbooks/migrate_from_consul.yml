@@ -26,9 +26,16 @@
   hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
+  any_errors_fatal: true
   tasks:
-    - name: Exchange the agents
+    - name: Exchange Consul's clients # one that fails goes back, and needs Consul's servers then
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: take_over.yml
-      when: rostra_takes_over | default(false) | bool
+      when: rostra_takes_over | default(false) | bool and not rostra_was_consul_server
+
+    - name: Exchange Consul's servers
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: take_over.yml
+      when: rostra_takes_over | default(false) | bool and rostra_was_consul_server

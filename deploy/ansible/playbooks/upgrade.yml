@@ -8,6 +8,8 @@
     - name: Install it beside the one that runs
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
+      vars:
+        rostra_only_installs: true # each host gets its configuration and units when it is its turn
 
 - name: Find the leader
   hosts: rostra_servers

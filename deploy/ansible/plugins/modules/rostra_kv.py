@@ -25,7 +25,7 @@ options:
   owner:
     description:
       - Makes O(values) all keys of this owner. Those that it wrote before and that are no longer named are deleted.
-      - A key of this name holds their list.
+      - A key of this name holds their list. Each also has a mark in its flags, and no key without it is deleted.
     type: str
   state:
     description: Whether there is such a key.
@@ -76,6 +76,7 @@ names:
 
 import base64
 import json
+import zlib
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.rostra.rostra.plugins.module_utils.api import (
@@ -91,6 +92,12 @@ def read(api, key):
     """Its value. Bytes that are no text come back as no text that anybody could ask for."""
     rows = api.ask("GET", ["kv", *key.split("/")])
     return base64.b64decode(rows[0]["Value"] or "").decode(errors="surrogateescape") if rows else None
+
+
+def is_marked(api, key, mark):
+    """Whoever may write the list of an owner must not get other keys deleted by naming them there."""
+    rows = api.ask("GET", ["kv", *key.split("/")])
+    return bool(rows) and rows[0]["Flags"] == mark
 
 
 def owned(text):
@@ -128,12 +135,13 @@ def main():
         )
     after = {key: text_of(value) for key, value in wanted.items()} if is_present else {}
     names = list(wanted)
+    mark = zlib.crc32(owner.encode()) if owner else 0
     with asking(module, f"key {given['key']}" if given["key"] else "keys") as api:
         if owner:
             if after:  # the list comes last: the next run repairs one that was interrupted
                 after[owner] = json.dumps(sorted(after))
             try:
-                names = [*names, *owned(read(api, owner)), owner]
+                names = [*names, *(key for key in owned(read(api, owner)) if is_marked(api, key, mark)), owner]
             except ValueError as e:
                 module.fail_json(msg=f"key {owner}: {e}")
         before = {key: value for key in dict.fromkeys(names) if (value := read(api, key)) is not None}
@@ -143,7 +151,7 @@ def main():
             if value is None:
                 api.ask("DELETE", path)
             else:
-                api.ask("PUT", path, value.encode(errors="surrogateescape"))
+                api.ask("PUT", path, value.encode(errors="surrogateescape"), query={"flags": mark})
 
         settle(module, before, after, write)
 

@@ -41,6 +41,11 @@ rostra_operator_host: "{{ groups['rostra_servers'] | first }}"
 rostra_least_free_mb: 500
 rostra_firewall: false # whether nftables lets nobody but the nodes reach the ports of the cluster
 
+# Of upgrade.yml: for so many seconds a host's checks have to pass again, within so many. Check states survive a restart,
+# so the first should be longer than their intervals.
+rostra_upgrade_hold: 12
+rostra_upgrade_timeout: 60
+
 # Of migrate_from_consul.yml: the agent of Consul on this host, its unit, and a file on this host with a token of Consul.
 rostra_consul_address: http://127.0.0.1:8500
 rostra_consul_unit: consul.service

@@ -114,6 +114,12 @@ argument_specs:
       rostra_owner:
         type: str
         description: The mark of what plays write for the cluster.
+      rostra_upgrade_hold:
+        type: int
+        description: Seconds for which the checks of an upgraded host have to pass, before the next host is touched.
+      rostra_upgrade_timeout:
+        type: int
+        description: Seconds after which a check that still fails ends the upgrade.
       rostra_consul_address:
         type: str
         description: Where the Consul agent of this host listens.

@@ -24,6 +24,10 @@
   changed_when: not rostra_taken.stdout.startswith('Unchanged')
   check_mode: false
 
+- name: Remember whether Consul has a server here
+  ansible.builtin.set_fact:
+    rostra_was_consul_server: "{{ 'of a server' in rostra_taken.stdout | default('') }}"
+
 - name: Let the agent register them
   ansible.builtin.include_tasks: rights.yml
 

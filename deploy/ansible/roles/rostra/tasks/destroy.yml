@@ -32,7 +32,8 @@
 - name: Find the units
   ansible.builtin.find:
     paths: /etc/systemd/system
-    patterns: rostra*
+    patterns: 'rostra(-server|-proxies|-firewall|-backup)?[.](service|timer)([.]d)?$'
+    use_regex: true
     file_type: any
   register: rostra_found_units
 
@@ -48,11 +49,21 @@
     argv: [apt-get, purge, --yes, rostra]
     removes: /var/lib/dpkg/info/rostra.list
 
+- name: See whether other hosts have their backups in the same place
+  ansible.builtin.command:
+    argv: [stat, --file-system, --format=%T, "{{ rostra_backup_dir }}"]
+  register: rostra_backups
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
 - name: Remove all files
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
-  loop: "{{ rostra_traces + rostra_found_units.files | map(attribute='path') }}"
+  loop: "{{ (rostra_traces + rostra_own_backups + rostra_found_units.files | map(attribute='path')) | select('search', rostra_own_path) }}"
+  vars:
+    rostra_own_backups: "{{ [] if rostra_backups.stdout is search('nfs|cifs|smb|ceph|fuse|gfs|lustre|9p') else [rostra_backup_dir] }}"
 
 - name: See whether the directory of the tokens is empty
   ansible.builtin.find:

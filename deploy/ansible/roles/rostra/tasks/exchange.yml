@@ -16,9 +16,26 @@
     msg: "{{ inventory_hostname }} would go from {{ rostra_proven.stat.lnk_target }} to {{ rostra_version }}"
   when: ansible_check_mode and rostra_is_due
 
-- name: Wait until all servers are healthy
-  ansible.builtin.include_tasks: healthy.yml
+- name: Begin from what works
   when: not ansible_check_mode and rostra_is_due and rostra_current.stat.lnk_target == rostra_proven.stat.lnk_target
+  block:
+    - name: Wait until all servers are healthy
+      ansible.builtin.include_tasks: healthy.yml
+
+    - name: Keep its configuration and units
+      ansible.builtin.command:
+        argv: "{{ ['sh', '-c', 'umask 077; tar --ignore-failed-read -cPf \"$@\"', 'sh', rostra_install_dir ~ '/proven.tar'] + rostra_rewritten }}"
+      changed_when: true
+
+- name: See which of its checks pass
+  rostra.rostra.rostra_health_info:
+    address: "{{ rostra_api }}"
+    token_file: "{{ rostra_token_file }}"
+    node: "{{ rostra_node_name }}"
+  delegate_to: "{{ rostra_operator_host }}"
+  register: rostra_before
+  failed_when: rostra_before.passing is not defined and rostra_current.stat.lnk_target == rostra_proven.stat.lnk_target
+  when: not ansible_check_mode and rostra_is_due
 
 - name: Exchange it
   when: not ansible_check_mode and rostra_is_due
@@ -27,6 +44,9 @@
       ansible.builtin.include_tasks: use.yml
       vars:
         rostra_used: "{{ rostra_version }}"
+
+    - name: Write its configuration and units
+      ansible.builtin.include_tasks: configure.yml
 
     - name: Restart what runs
       ansible.builtin.systemd_service:
@@ -40,6 +60,16 @@
 
     - name: Exchange the proxies
       ansible.builtin.include_tasks: proxies.yml
+
+    - name: See that those checks go on passing
+      rostra.rostra.rostra_health_info:
+        address: "{{ rostra_api }}"
+        token_file: "{{ rostra_token_file }}"
+        node: "{{ rostra_node_name }}"
+        passing: "{{ rostra_before.passing | default(['serfHealth']) }}"
+        hold: "{{ rostra_upgrade_hold if rostra_before.passing | default([]) | length > 1 else 0 }}" # one is the node's own
+        timeout: "{{ rostra_upgrade_timeout }}"
+      delegate_to: "{{ rostra_operator_host }}"
 
     - name: Note that it has proven itself
       ansible.builtin.file:
@@ -65,6 +95,11 @@
       vars:
         rostra_used: "{{ rostra_proven.stat.lnk_target }}"
 
+    - name: Put its configuration and units back
+      ansible.builtin.command:
+        argv: [tar, -xPf, "{{ rostra_install_dir }}/proven.tar"] # noqa: command-instead-of-module
+        removes: "{{ rostra_install_dir }}/proven.tar"
+
     - name: Start it
       ansible.builtin.systemd_service:
         name: "{{ item }}"
@@ -72,8 +107,12 @@
         daemon_reload: true
       loop: "{{ rostra_units }}"
 
+    - name: Bring its proxies back
+      ansible.builtin.include_tasks: proxies.yml
+
     - name: Stop the upgrade
       ansible.builtin.fail:
         msg: >-
           {{ inventory_hostname }} goes on with {{ rostra_proven.stat.lnk_target }}, and no further host is touched:
-          {{ rostra_version }} did not start, or the servers were not healthy. Its last words: {{ rostra_why.stdout }}
+          with {{ rostra_version }}, "{{ ansible_failed_task.name }}" failed: {{ ansible_failed_result.msg | default('') }}.
+          Its last words: {{ rostra_why.stdout }}

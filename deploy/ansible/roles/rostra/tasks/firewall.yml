@@ -1,10 +1,5 @@
 ---
-# Before anything listens. Of a host without such rules, it only looks.
-- name: See whether it has rules of ours
-  ansible.builtin.stat:
-    path: /etc/systemd/system/rostra-firewall.service
-  register: rostra_rules
-
+# Before anything listens.
 - name: Let nobody but nodes reach the cluster's ports
   when: rostra_firewall | bool
   block:
@@ -28,18 +23,18 @@
         group: root
         mode: "0644"
       loop: "{{ {'firewall.nft': rostra_config_dir, 'rostra-firewall.service': '/etc/systemd/system'} | dict2items }}"
-      register: rostra_rules_written
 
     - name: Load them
       ansible.builtin.systemd_service:
         name: rostra-firewall.service
         enabled: true
-        state: "{{ 'restarted' if rostra_rules_written is changed else 'started' }}"
+        state: reloaded # each time, and in one step: an earlier run may have broken off before
         daemon_reload: true
+      changed_when: false
       when: not ansible_check_mode
 
 - name: Take them back
-  when: not rostra_firewall | bool and rostra_rules.stat.exists
+  when: not rostra_firewall | bool and rostra_host.has_rules
   block:
     - name: Remove them from the kernel
       ansible.builtin.systemd_service:

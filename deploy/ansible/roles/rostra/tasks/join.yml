@@ -1,5 +1,15 @@
 ---
 # Of a host that belongs to no cluster yet: it joins when it is started.
+- name: End a check here
+  when: ansible_check_mode
+  block:
+    - name: Say what would follow
+      ansible.builtin.debug:
+        msg: "{{ inventory_hostname }} belongs to no cluster: it would join and start"
+      changed_when: true
+    - name: End the check of this host
+      ansible.builtin.meta: end_host
+
 - name: Free the name of a host that has lost its disk
   rostra.rostra.rostra_node:
     address: "{{ rostra_api }}"

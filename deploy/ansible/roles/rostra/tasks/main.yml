@@ -5,6 +5,7 @@
   ansible.builtin.import_tasks: install.yml
 - name: Configure
   ansible.builtin.import_tasks: configure.yml
+  when: not rostra_only_installs | default(false)
 - name: Close the cluster's ports to others
   ansible.builtin.import_tasks: firewall.yml
 - name: Remember that this host is prepared

@@ -5,12 +5,17 @@
       - /usr/bin/python3
       - -c
       - |
-        import json, os, shutil, sys
+        import hashlib, json, os, shutil, sys
         from importlib.util import find_spec
         place = sys.argv[1]
         while not os.path.exists(place):
             place = os.path.dirname(place)
+        try:
+            anchors = json.load(open(sys.argv[1] + "/tls/trust.json"))["anchors_pem"]
+        except (OSError, ValueError, KeyError):
+            anchors = []
         print(json.dumps({
+            "anchors": [hashlib.sha256(pem.strip().encode()).hexdigest() for pem in anchors],
             "python": "%d.%d" % sys.version_info[:2],
             "is_new_enough": sys.version_info >= (3, 11),
             "free_mb": shutil.disk_usage(place).free // 2**20,
@@ -19,8 +24,11 @@
             "has_systemd": os.path.isdir("/run/systemd/system"),
             "has_package": os.path.exists("/usr/lib/systemd/system/rostra.service"),
             "has_own_unit": os.path.exists("/etc/systemd/system/rostra.service"),
+            "has_version": os.path.exists(sys.argv[2]),
+            "has_rules": os.path.exists("/etc/systemd/system/rostra-firewall.service"),
         }))
       - "{{ rostra_data_dir }}"
+      - "{{ rostra_install_dir }}/{{ rostra_version }}/complete"
   register: rostra_looked
   changed_when: false
   check_mode: false
@@ -31,5 +39,4 @@
     quiet: true
     fail_msg: "{{ inventory_hostname }}: {{ rostra_problems | join('; ') }}"
   vars:
-    rostra_host: "{{ rostra_looked.stdout | from_json }}"
     rostra_problems: "{{ lookup('ansible.builtin.template', 'problems.j2') | default('', true) | split('\n') | map('trim') | select | list }}"

@@ -14,7 +14,7 @@
 
 - name: See which units are here
   ansible.builtin.stat:
-    path: /etc/systemd/system/{{ item }}
+    path: "{{ '/usr/lib' if rostra_is_packaged else '/etc' }}/systemd/system/{{ item }}"
   loop: "{{ rostra_units }}"
   register: rostra_found_units
 

@@ -17,36 +17,51 @@
         name: "{{ rostra_rotates }}"
         rules: 'agent "{{ rostra_node_name }}" { policy = "write" }'
 
+    - name: Forget the secrets of a run that broke off
+      ansible.builtin.file: &forget
+        path: "{{ rostra_on_the_way }}"
+        state: absent
+
     - name: Make a token for that, which ends soon
       rostra.rostra.rostra_acl_token:
         accessor_id: "{{ lookup('ansible.builtin.password', '/dev/null', length=64) | to_uuid }}"
         description: "exchanges the token of {{ rostra_node_name }}"
         policies: ["{{ rostra_rotates }}"]
         expiration_ttl: 5m
-        show_secret: true
+        secret_file: "{{ rostra_on_the_way }}"
       register: rostra_rotating
-      no_log: true
 
-    - name: Make the next token of the agent
+    - name: Make the next token of the agent # its secret is the second line of that file
       ansible.builtin.command:
-        argv: [rostra, acl, token, clone, -format=json, "-id={{ rostra_former.accessor_ids | first }}", "-token-file={{ rostra_token_file }}"]
-      environment:
+        argv:
+          - sh
+          - -c
+          - rostra acl token clone -id="$0" -token-file="$1" | sed -n 's/^SecretID. *//p' | grep . >>"$2"
+          - "{{ rostra_former.accessor_ids | first }}"
+          - "{{ rostra_token_file }}"
+          - "{{ rostra_on_the_way }}"
+      environment: &here
         CONSUL_HTTP_ADDR: "{{ rostra_api }}"
-      register: rostra_next
       changed_when: true
-      no_log: true
-      when: not ansible_check_mode
+
+- name: Bring both to the agent's host
+  ansible.builtin.include_tasks: hand_over.yml
+  vars:
+    rostra_handed: {from: "{{ rostra_operator_host }}", file: "{{ rostra_on_the_way }}", to: "{{ inventory_hostname }}", as: "{{ rostra_on_the_way }}"}
 
 - name: Give it to the agent
-  ansible.builtin.uri:
-    url: http://agent/v1/agent/token/agent
-    unix_socket: "{{ rostra_api | replace('unix://', '') }}"
-    method: PUT
-    body_format: json
-    body: {Token: "{{ (rostra_next.stdout | from_json).SecretID }}"}
-    headers: {X-Consul-Token: "{{ rostra_rotating.secret }}"}
-  no_log: true
-  when: not ansible_check_mode
+  ansible.builtin.command:
+    argv:
+      - sh
+      - -ec
+      - exec <"$0"; rm "$0"; read -r CONSUL_HTTP_TOKEN; export CONSUL_HTTP_TOKEN; rostra acl set-agent-token agent -
+      - "{{ rostra_on_the_way }}"
+  environment: *here
+  changed_when: true
+
+- name: Leave no copy at the server
+  ansible.builtin.file: *forget
+  delegate_to: "{{ rostra_operator_host }}"
 
 - name: Take that right back
   rostra.rostra.rostra_acl_policy:

@@ -1,17 +1,17 @@
 ---
 # The next one is in a file beside the present one, until all other servers have it. Its accessor ID follows from the
 # present one: a run that broke off is gone on with by the next.
-- name: Read the present one
-  ansible.builtin.slurp:
-    src: "{{ rostra_token_file }}"
-  delegate_to: "{{ rostra_operator_host }}"
-  run_once: true
-  register: rostra_token
-  no_log: true
+- name: Refuse to leave a server with a token that counts no more
+  ansible.builtin.assert:
+    that: groups['rostra_servers'] | difference(ansible_play_hosts) | length == 0
+    quiet: true
+    fail_msg: >-
+      {{ groups['rostra_servers'] | difference(ansible_play_hosts) | join(', ') }} take no part in this run, and would not get the
+      next token that may do everything: bring them back, and leave out --limit
 
 - name: See which one it is
   ansible.builtin.command:
-    argv: [rostra, acl, token, read, -self, -format=json, "-token-file={{ rostra_token_file }}"]
+    argv: [sh, -c, 'rostra acl token read -self -token-file="$0" | grep ^AccessorID', "{{ rostra_token_file }}"]
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   delegate_to: "{{ rostra_operator_host }}"
@@ -19,14 +19,13 @@
   register: rostra_present
   changed_when: false
   check_mode: false
-  no_log: true
 
 - name: Make the next one
   rostra.rostra.rostra_acl_token:
     address: "{{ rostra_api }}"
     token_file: "{{ rostra_token_file }}"
-    accessor_id: "{{ rostra_token.content | b64decode | trim | to_uuid }}"
-    description: "{{ rostra_management_purpose }} {{ (rostra_present.stdout | from_json).AccessorID }}"
+    accessor_id: "{{ rostra_present.stdout | split | last | to_uuid }}"
+    description: "{{ rostra_management_purpose }} {{ rostra_present.stdout | split | last }}"
     policies: [global-management]
     secret_file: "{{ rostra_token_file }}.next"
   delegate_to: "{{ rostra_operator_host }}"
@@ -36,24 +35,11 @@
 - name: Exchange it
   when: not ansible_check_mode
   block:
-    - name: Read it
-      ansible.builtin.slurp:
-        src: "{{ rostra_token_file }}.next"
-      delegate_to: "{{ rostra_operator_host }}"
-      run_once: true
-      register: rostra_next_token
-      no_log: true
-
     - name: Give it to the other servers
-      ansible.builtin.copy:
-        dest: "{{ rostra_token_file }}"
-        content: "{{ rostra_next_token.content | b64decode }}"
-        owner: root
-        group: root
-        mode: "0600"
+      ansible.builtin.include_tasks: hand_over.yml
+      vars:
+        rostra_handed: {from: "{{ rostra_operator_host }}", file: "{{ rostra_token_file }}.next", to: "{{ inventory_hostname }}", as: "{{ rostra_token_file }}"}
       when: inventory_hostname != rostra_operator_host
-      no_log: true
-      diff: false
 
     - name: Take it into use
       ansible.builtin.command:

@@ -9,7 +9,11 @@
 
 - name: Let it read its configuration
   ansible.builtin.command: # each time: an earlier run may have broken off before
-    cmd: systemctl reload rostra.service # noqa: command-instead-of-module
+    argv: # a reload by signal does not say that it was refused, and other files may lie beside ours
+      - sh
+      - -ec
+      - rostra validate -quiet "$0"; systemctl reload rostra.service
+      - "{{ rostra_config_dir }}"
   changed_when: false
 
 - name: Remove what was for the first start alone

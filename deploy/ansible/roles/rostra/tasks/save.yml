@@ -1,4 +1,10 @@
 ---
+- name: Refuse a directory that others use, too
+  ansible.builtin.assert:
+    that: rostra_backup_dir is search(rostra_own_path)
+    quiet: true
+    fail_msg: "rostra_backup_dir is closed to others, so take a directory of its own, such as {{ rostra_backup_dir }}/rostra"
+
 - name: Find the cluster
   ansible.builtin.include_tasks: operator.yml
 
@@ -60,5 +66,5 @@
         msg: >-
           {{ rostra_saved.stdout_lines | first }}.
           {{ 'A copy is in ' ~ rostra_backup_fetch_to ~ '.' if rostra_backup_fetch_to else 'No other host has it.' }}
-          Whoever reads it has every key and every token: keep it as secret as the servers.
+          Whoever reads it has every key with its value: keep it as secret as the servers.
       when: rostra_saved is not skipped

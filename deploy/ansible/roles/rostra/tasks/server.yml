@@ -39,13 +39,13 @@
 - name: Run the server and its agent
   ansible.builtin.include_tasks: run.yml
 
-- name: Read the token that may do everything
-  ansible.builtin.slurp:
-    src: "{{ rostra_token_file }}"
-  delegate_to: "{{ rostra_operator_host }}"
-  run_once: true
+- name: See whether it has the token that may do everything
+  ansible.builtin.stat:
+    path: "{{ rostra_token_file }}"
+    checksum_algorithm: sha256
+  delegate_to: "{{ item }}"
+  loop: "{{ [inventory_hostname, rostra_operator_host] | unique }}"
   register: rostra_token
-  no_log: true
 
 - name: Make a place for it
   ansible.builtin.file:
@@ -54,16 +54,13 @@
     owner: root
     group: root
     mode: "0700"
+  when: not rostra_token.results[0].stat.exists
 
 - name: Keep it on every server, for root
-  ansible.builtin.copy:
-    dest: "{{ rostra_token_file }}"
-    content: "{{ rostra_token.content | b64decode }}"
-    owner: root
-    group: root
-    mode: "0600"
-  no_log: true
-  diff: false
+  ansible.builtin.include_tasks: hand_over.yml
+  vars:
+    rostra_handed: {from: "{{ rostra_operator_host }}", file: "{{ rostra_token_file }}", to: "{{ inventory_hostname }}", as: "{{ rostra_token_file }}"}
+  when: rostra_token.results | map(attribute='stat.checksum', default='') | unique | length > 1
 
 - name: Wait until all servers are healthy
   ansible.builtin.include_tasks: healthy.yml

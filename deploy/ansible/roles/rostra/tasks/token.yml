@@ -19,33 +19,26 @@
         state: absent
 
 - name: Have a secret
-  ansible.builtin.copy:
-    dest: "{{ rostra_wanted.file }}"
-    content: "{{ lookup('ansible.builtin.password', '/dev/null', length=64) | to_uuid }}"
-    force: false
-    owner: "{{ rostra_wanted.owner | default('root') }}"
-    group: "{{ rostra_wanted.group | default('root') }}"
-    mode: "0600"
-  no_log: true
-  diff: false
-
-- name: See whether there is one
-  ansible.builtin.stat:
-    path: "{{ rostra_wanted.file }}"
-  register: rostra_has
+  ansible.builtin.command:
+    argv:
+      - sh
+      - -ec
+      - umask 077; rm -f "$0.new"; set -C; cat /proc/sys/kernel/random/uuid >"$0.new"; chown -h "$1" "$0.new"; mv "$0.new" "$0"
+      - "{{ rostra_wanted.file }}"
+      - "{{ rostra_wanted.owner | default('root') }}:{{ rostra_wanted.group | default('root') }}"
+    creates: "{{ rostra_wanted.file }}"
 
 - name: Let the cluster know it
-  when: rostra_has.stat.exists # a check makes none
+  when: not ansible_check_mode
   module_defaults:
     group/rostra.rostra.rostra:
       address: "{{ rostra_api }}"
       token_file: "{{ rostra_token_file }}"
   block:
-    - name: Read the secret
-      ansible.builtin.slurp:
-        src: "{{ rostra_wanted.file }}"
-      register: rostra_secret
-      no_log: true
+    - name: Bring it to the server where plays make tokens
+      ansible.builtin.include_tasks: hand_over.yml
+      vars:
+        rostra_handed: {from: "{{ inventory_hostname }}", file: "{{ rostra_wanted.file }}", to: "{{ rostra_operator_host }}", as: "{{ rostra_on_the_way }}"}
 
     - name: Make its policy
       rostra.rostra.rostra_acl_policy:
@@ -58,5 +51,13 @@
       rostra.rostra.rostra_acl_token:
         description: "{{ rostra_purpose }}"
         policies: ["{{ rostra_wanted.policy }}"]
-        secret: "{{ rostra_secret.content | b64decode }}"
+        secret_file: "{{ rostra_on_the_way }}"
       delegate_to: "{{ rostra_operator_host }}"
+
+  always:
+    - name: Leave no copy there
+      ansible.builtin.file:
+        path: "{{ rostra_on_the_way }}"
+        state: absent
+      delegate_to: "{{ rostra_operator_host }}"
+      changed_when: false

@@ -1,9 +1,4 @@
 ---
-- name: See whether this version is here
-  ansible.builtin.stat:
-    path: "{{ rostra_install_dir }}/{{ rostra_version }}/complete"
-  register: rostra_installed
-
 - name: Make a directory for this version
   ansible.builtin.file:
     path: "{{ rostra_install_dir }}/{{ rostra_version }}/wheels"
@@ -11,10 +6,10 @@
     owner: root
     group: root
     mode: "0755"
-  when: not rostra_installed.stat.exists
+  when: not rostra_host.has_version
 
 - name: Install this version
-  when: not rostra_installed.stat.exists and not ansible_check_mode
+  when: not rostra_host.has_version and not ansible_check_mode
   block:
     - name: Copy the wheels
       ansible.builtin.unarchive:

@@ -4,6 +4,8 @@
 rostra_api: "unix://{{ rostra_data_dir }}/agent.sock"
 # Where Ansible was started: what is relative on the controller is so to this, and not to the collection.
 rostra_here: "{{ lookup('ansible.builtin.env', 'PWD') }}"
+# What preflight.yml has seen. One look costs a tenth of ten tasks that each look at one file.
+rostra_host: "{{ rostra_looked.stdout | from_json }}"
 rostra_is_server: "{{ inventory_hostname in groups['rostra_servers'] }}"
 rostra_all_services: "{{ rostra_services + ([{'name': 'rostra-agent', 'port': rostra_https_port | int}] if rostra_https_port | int else []) }}"
 rostra_units: "{{ ['rostra-server.service', 'rostra.service'] if rostra_is_server else ['rostra.service'] }}"
@@ -13,7 +15,11 @@ rostra_program: "{{ '/usr/bin/rostra' if rostra_is_packaged else rostra_install_
 rostra_from_consul_file: "{{ rostra_config_dir }}/from-consul.json"
 rostra_of_consul: ["-from={{ rostra_consul_address }}", "-from-token-file={{ rostra_consul_token_file }}"]
 rostra_migrate_agent: "{{ ['rostra', 'migrate', 'agent', '-out=' ~ rostra_from_consul_file] + rostra_of_consul }}"
-rostra_migrate_cluster: "{{ ['rostra', 'migrate', 'cluster', '-token-file=' ~ rostra_token_file] + rostra_of_consul }}"
+rostra_migrate_cluster: >-
+  {{ ['rostra', 'migrate', 'cluster', '-token-file=' ~ rostra_token_file, '-record=' ~ rostra_config_dir ~ '/from-consul.record']
+  + rostra_of_consul }}
+# Where a secret for this node lies between two tasks: in memory, and for root alone.
+rostra_on_the_way: "/run/rostra-secret-{{ rostra_node_name }}"
 # What a token of tasks/token.yml is called.
 rostra_purpose: "{{ rostra_wanted.policy }} on {{ rostra_node_name }}"
 rostra_rotates: "rostra-rotates-{{ rostra_node_name | regex_replace('[^A-Za-z0-9_-]', '-') }}"
@@ -23,14 +29,25 @@ rostra_management_purpose: may do everything, for the plays of Ansible, after
 rostra_is_due: "{{ [rostra_proven.stat.lnk_target, rostra_current.stat.lnk_target] != [rostra_version, rostra_version] }}"
 # Whether a play waits until the server of this host has a vote.
 rostra_votes: "{{ rostra_is_server }}"
-# All that the plays leave on a host, but for units, the user and its group.
+# The plays take these over as a whole. So each has to be theirs by its name: not /etc, or /var/backups.
+rostra_own_path: rostra
+rostra_directories:
+  rostra_install_dir: "{{ rostra_install_dir }}"
+  rostra_config_dir: "{{ rostra_config_dir }}"
+  rostra_data_dir: "{{ rostra_data_dir }}"
+  rostra_backup_dir: "{{ rostra_backup_dir }}"
+  rostra_token_file: "{{ rostra_token_file | dirname }}"
+# What an upgrade writes anew besides the program, and puts back where it fails.
+rostra_rewritten: >-
+  {{ [rostra_config_dir ~ '/rostra.json']
+  + ([] if rostra_is_packaged else rostra_unit_files | map('regex_replace', '^', '/etc/systemd/system/') | list) }}
+# All that the plays leave on a host, but for units, backups, the user and its group.
 rostra_traces:
   - /usr/local/bin/rostra
   - "{{ rostra_install_dir }}"
   - "{{ rostra_config_dir }}"
   - "{{ rostra_data_dir }}"
   - "{{ rostra_data_dir }}.before-recovery"
-  - "{{ rostra_backup_dir }}"
   - "{{ rostra_backup_token_file }}"
   - "{{ rostra_token_file }}"
   - /var/lib/systemd/timers/stamp-rostra-backup.timer

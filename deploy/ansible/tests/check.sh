@@ -1,0 +1,16 @@
+#!/bin/sh
+# make check-ansible. Both tools want the collection at the place where it would be installed.
+set -eu
+tools=$PWD/build/ansible-tools
+[ -x "$tools/bin/ansible-lint" ] || {
+    python3 -m venv "$tools"
+    "$tools/bin/pip" install --quiet --disable-pip-version-check ansible-lint "$(grep ^ansible-core== constraints.txt)"
+}
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+mkdir -p "$scratch/ansible_collections/rostra"
+cp -rL deploy/ansible "$scratch/ansible_collections/rostra/rostra"
+cd "$scratch/ansible_collections/rostra/rostra"
+export PATH="$tools/bin:$PATH" ANSIBLE_COLLECTIONS_PATH="$scratch" LC_ALL=C.UTF-8
+ansible-lint --offline --profile=production
+ansible-test sanity --python "$(python -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
