@@ -35,10 +35,14 @@ def _cluster(call: Call) -> int:
     resources = [of(source, call.client) for of in RESOURCES]
     record = Record(call["record"], [source.address, call.client.get(path("connect", "ca", "roots"))["TrustDomain"]])
     found: dict[Resource, Pass] = {}
-    for resource in resources:
+    # A renamed policy or role goes last: its tokens have the new one by then.
+    for resource in [*resources, *(one for one in reversed(resources) if one.is_linked)]:
         with failing(f"Error migrating {resource.name}"):
             try:
-                found[resource] = _settle(resource, record.of[resource.name], call, until)
+                before = found.get(resource)
+                deletes = before is not None or not resource.is_linked
+                now = _settle(resource, record.of[resource.name], call, until, deletes=deletes)
+                found[resource] = now._replace(written=now.written + (before.written if before else 0))
             finally:
                 if not call["preview"]:
                     record.save()
@@ -53,11 +57,11 @@ def _cluster(call: Call) -> int:
     return DIFFERS if any(one.differ for one in found.values()) else 0
 
 
-def _settle(resource: Resource, copied: dict[str, str], call: Call, until: float) -> Pass:
+def _settle(resource: Resource, copied: dict[str, str], call: Call, until: float, *, deletes: bool) -> Pass:
     """Copies what differs, then looks again: what is told is what both have."""
     if call["preview"] or not resource.is_copied:
         return _go_over(resource, copied, until)
-    first = _go_over(resource, copied, until, writes=True, prunes=call["prune"])
+    first = _go_over(resource, copied, until, writes=True, deletes=deletes, prunes=call["prune"])
     if not first.written:
         return first
     now = _go_over(resource, copied, until)
@@ -66,9 +70,15 @@ def _settle(resource: Resource, copied: dict[str, str], call: Call, until: float
 
 
 def _go_over(
-    resource: Resource, copied: dict[str, str], until: float, *, writes: bool = False, prunes: bool = False
+    resource: Resource,
+    copied: dict[str, str],
+    until: float,
+    *,
+    writes: bool = False,
+    deletes: bool = False,
+    prunes: bool = False,
 ) -> Pass:
-    """`copied`: of each name, the digest of what both had last. Only what was seen on both sides gets there."""
+    """`copied`: of each name, the digest of what both had last."""
     try:
         there = resource.listed(resource.source)
     except ApiError as e:
@@ -85,8 +95,10 @@ def _go_over(
         present = resource.load(resource.target, {name: here[name] for name in batch if name in here})
         other = {}
         for name, one in wanted.items():
-            if present.get(name) == one or copied.get(name) == digest(one):
+            if present.get(name) == one or (name not in resource.written and copied.get(name) == digest(one)):
                 continue  # equal, or changed here alone
+            if name in resource.written and copied.get(name) == digest(one):
+                del copied[name]  # it has not arrived as it was sent, and that is no change made here
             if name in copied and copied[name] != digest(present.get(name)):
                 differ[name] = "has changed on both sides since it was copied: make them equal"
             else:
@@ -94,23 +106,25 @@ def _go_over(
         why = {name: _difference(one, present.get(name)) for name, one in other.items()}
         if writes and other:
             why = resource.write_all(other, here)
+            resource.written |= other.keys()
             written += len(other) - len(why)
+            present |= {name: one for name, one in other.items() if name not in why}
         differ |= why
         if resource.is_copied:
             copied |= {name: digest(one) for name, one in wanted.items() if present.get(name) == one}
     only_here = here.keys() - there.keys()
     is_pruned = prunes and resource.can_prune
     gone = sorted(only_here if is_pruned else only_here & copied.keys())
-    why = {} if is_pruned else _why_kept(resource, {name: here[name] for name in gone}, copied, writes=writes)
+    why = {} if is_pruned else _why_kept(resource, {name: here[name] for name in gone}, copied, deletes=deletes)
     why |= each([name for name in gone if name not in why], lambda name: resource.delete(name, here[name]))
     for name in copied.keys() - there.keys() - why.keys() if writes else ():
         del copied[name]
     return Pass(len(there), written + len(gone) - len(why), differ | why, sorted(only_here.difference(gone)))
 
 
-def _why_kept(resource: Resource, gone: dict[str, Any], copied: dict[str, str], *, writes: bool) -> dict[str, str]:
+def _why_kept(resource: Resource, gone: dict[str, Any], copied: dict[str, str], *, deletes: bool) -> dict[str, str]:
     """Of what was copied and is in Consul no more: why it is not deleted here, by name."""
-    if not writes:
+    if not deletes:
         return dict.fromkeys(gone, "was deleted in Consul, and is still here")
     if gone and may_miss(resource.source):
         return dict.fromkeys(

@@ -28,11 +28,13 @@ class Resource:
     """What one cluster has of a kind, and how another gets it."""
 
     name = ""
+    is_linked = False  # tokens lose their link when one is deleted
     can_prune = False
     is_copied = True
 
     def __init__(self, source: Client, target: Client) -> None:
         self.source, self.target = source, target
+        self.written: set[str] = set()  # in this run
 
     def listed(self, client: Client) -> dict[str, Any]:
         """By name whatever `load` needs of it."""
@@ -78,6 +80,7 @@ def bare(value: Any) -> Any:
 
 class Policies(Resource):
     name = "policies"
+    is_linked = True
 
     def listed(self, client: Client) -> dict[str, Any]:
         rows = client.get(path("acl", "policies"))
@@ -106,6 +109,7 @@ def _links(row: Json) -> Json:
 
 class Roles(Resource):
     name = "roles"
+    is_linked = True
 
     def listed(self, client: Client) -> dict[str, Any]:
         return {row["Name"]: row for row in client.get(path("acl", "roles"))}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -65,6 +66,7 @@ def gather(
             "user": lambda: host.owner(data_dir),
             "data_files": lambda: host.data_files(data_dir),
             "disk": lambda: host.disk(data_dir),
+            "sync_s": lambda: host.sync_s(data_dir),
             "data_format": lambda: _format(Path(data_dir)),
             "agent": lambda: host.holder(Path(data_dir) / "agent.lock"),
             "core": lambda: host.holder(Path(data_dir) / "server" / "lock"),
@@ -72,6 +74,9 @@ def gather(
             "servers": lambda: servers.ask(config, peers),
         }
     known = _within(WITHIN_S, probes)
+    sync_s = known.pop("sync_s", math.inf)  # without an answer it hangs
+    if "disk" in known:
+        known["disk"] = known["disk"]._replace(sync_s=sync_s)
     if config.dev:  # there is no lock that says who it is
         own = [one.pid for one in known.get("listeners", ()) if one.number == config.http_port and one.pid]
         known["agent"] = host.process(own[0]) if own else None

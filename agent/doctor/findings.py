@@ -6,6 +6,7 @@ all. One fault has one line: what only follows from another fault is not told (`
 
 from __future__ import annotations
 
+import math
 import re
 import stat
 from collections.abc import Callable, Iterable, Sequence
@@ -110,7 +111,7 @@ def _data_owner(facts: Facts) -> Verdict:
     user = facts.user
     if user is None or facts.config is None:
         return None
-    foreign = [file.path for file in facts.data_files if file.uid != user.uid]
+    foreign = [file.path for file in facts.data_files if file.uid != user.uid and "/lost+found" not in file.path]
     mend = f"chown -R {user.name} {facts.config.data_dir}, and start the agent only as {user.name}"
     return [Fault(f"{_some(foreign)}: not {user.name}'s, who runs the agent", mend)] if foreign else []
 
@@ -147,6 +148,8 @@ def _disk_files(facts: Facts) -> Verdict:
 def _disk_sync(facts: Facts) -> Verdict:
     if facts.disk is None or facts.disk.sync_s is None:
         return None
+    if facts.disk.sync_s == math.inf:
+        return [Fault("a sync fails, or does not end", "see what the kernel says of this disk (dmesg), and replace it")]
     took, most = facts.disk.sync_s * 1000, SYNC_MAX_S * 1000
     return [Fault(f"the fastest sync took {took:.0f} ms; {most:.0f} are the most")] if took > most else []
 

@@ -6,6 +6,7 @@ Nothing is changed: a file for the disk's sake has no name. All of it may block,
 from __future__ import annotations
 
 import errno
+import math
 import os
 import pwd
 import re
@@ -96,11 +97,15 @@ def disk(data_dir: str) -> Disk:
     about = os.statvfs(place)
     free, is_read_only = about.f_bavail * about.f_frsize, bool(about.f_flag & os.ST_RDONLY)
     free_files = about.f_favail if about.f_files else None
-    sync_s = None
-    if place == Path(data_dir) and not is_read_only:
-        with suppress(OSError):  # a full disk is told by its figures
-            sync_s = _sync_s(place)
-    return Disk(free, free_files, is_read_only, sync_s)
+    return Disk(free, free_files, is_read_only)
+
+
+def sync_s(data_dir: str) -> float | None:
+    """Infinite where the disk fails. None where nothing can be written there: other tests say why."""
+    try:
+        return _sync_s(Path(data_dir))
+    except OSError as error:
+        return math.inf if error.errno == errno.EIO else None
 
 
 def _sync_s(directory: Path) -> float:

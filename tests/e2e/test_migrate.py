@@ -215,15 +215,18 @@ def test_with_a_record_what_consul_revokes_goes_and_what_was_written_here_stays(
     token = sides.consul("GET", f"/v1/acl/token/self?token={secret(9)}")
     sides.consul("DELETE", f"/v1/acl/token/{token['AccessorID']}")
     sides.consul("DELETE", f"/v1/acl/policy/{sides.consul('GET', '/v1/acl/policy/name/p8')['ID']}")
+    role = sides.consul("GET", "/v1/acl/role/name/r3")
+    sides.consul("PUT", f"/v1/acl/role/{role['ID']}", {**role, "Name": "renamed"})
     sides.consul("DELETE", "/v1/kv/gone")
     sides.consul("PUT", "/v1/kv/both", b"3")
     for key in ("moved", "both", "own"):
         sides.rostra("PUT", f"/v1/kv/{key}", b"2")
-    assert list(sides.copy(record, "-preview")["tokens"]["Differ"]) == [token["AccessorID"]]
+    assert token["AccessorID"] in sides.copy(record, "-preview")["tokens"]["Differ"]
 
     differ = {name: why for one in sides.copy(record).values() for name, why in one["Differ"].items()}
     assert differ == {"both": "has changed on both sides since it was copied: make them equal"}
     assert sides.agent.api.get(f"/v1/acl/token/self?token={secret(9)}").status == 403
+    assert sides.rostra("GET", f"/v1/acl/token/self?token={secret(3)}")["Roles"][0]["Name"] == "renamed"
     assert "p8" not in [one["Name"] for one in sides.rostra("GET", "/v1/acl/policies")]
     assert "gone" not in sides.rostra("GET", "/v1/kv/?keys")
     assert {sides.rostra("GET", f"/v1/kv/{key}")[0]["Value"] for key in ("moved", "both", "own")} == {"Mg=="}

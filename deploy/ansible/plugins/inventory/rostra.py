@@ -37,8 +37,11 @@ groups:
   web_in_zone_a: "'service_web' in group_names and rostra_node.meta.zone == 'a'"
 """
 
+import re
+
 from ansible.errors import AnsibleParserError
 from ansible.plugins.inventory import BaseInventoryPlugin, Constructable
+from ansible.utils.unsafe_proxy import wrap_var
 from ansible_collections.rostra.rostra.plugins.module_utils.api import asking_with
 
 
@@ -63,7 +66,10 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
                             }
                         )
         for name, node in nodes.items():
-            self._add(name, node)
+            if all(re.fullmatch(r"[\w:][\w.:-]*", text) for text in (name, node["Address"])):
+                self._add(name, node)
+            else:  # a node chooses both, and they become arguments of ssh
+                self.display.warning(f"node {name!r} is left out: its name or address is none of a host")
 
     def _add(self, name, node):
         meta = node["Meta"] or {}
@@ -71,7 +77,7 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
         about.update(meta=meta, services=node["services"])
         self.inventory.add_host(name)
         self.inventory.set_variable(name, "ansible_host", node["Address"])
-        self.inventory.set_variable(name, "rostra_node", about)
+        self.inventory.set_variable(name, "rostra_node", wrap_var(about))
         groups = {f"service_{service['name']}" for service in node["services"]}
         groups |= {f"datacenter_{node['Datacenter']}", *(f"meta_{key}_{value}" for key, value in meta.items() if value)}
         for group in sorted(groups):

@@ -18,10 +18,14 @@ options:
     type: str
     required: true
   passing:
-    description: IDs of checks that have to pass. One that is gone does not.
+    description: IDs of checks that have to pass.
     type: list
     elements: str
     default: []
+  may_be_gone:
+    description: Whether a check of O(passing) may be gone. Otherwise it counts as failing.
+    type: bool
+    default: false
   hold:
     description: For so many seconds on end they have to pass.
     type: int
@@ -67,6 +71,7 @@ def main():
             **ARGUMENTS,
             "node": {"type": "str", "required": True},
             "passing": {"type": "list", "elements": "str", "default": [], "no_log": False},
+            "may_be_gone": {"type": "bool", "default": False},
             "hold": {"type": "int", "default": 0},
             "timeout": {"type": "int", "default": 60},
         },
@@ -78,7 +83,8 @@ def main():
         while True:
             checks = {one["CheckID"]: one for one in api.ask("GET", ["health", "node", given["node"]]) or ()}
             passing = sorted(name for name, one in checks.items() if one["Status"] == "passing")
-            failing = [name for name in given["passing"] if name not in passing]
+            awaited = [name for name in given["passing"] if name in checks or not given["may_be_gone"]]
+            failing = [name for name in awaited if name not in passing]
             now = time.monotonic()
             if not failing and now - since >= given["hold"]:
                 module.exit_json(changed=False, passing=passing)

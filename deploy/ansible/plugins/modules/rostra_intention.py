@@ -124,7 +124,7 @@ def main():
             "owner": {"type": "str"},
         },
         required_one_of=[("source", "intentions")],
-        mutually_exclusive=[("source", "intentions"), ("destination", "intentions")],
+        mutually_exclusive=[(name, "intentions") for name in (*PAIR, *ABOUT)],
         required_together=[("source", "destination")],
         required_by={"owner": "intentions"},
         supports_check_mode=True,

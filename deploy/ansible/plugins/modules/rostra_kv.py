@@ -145,6 +145,9 @@ def main():
             except ValueError as e:
                 module.fail_json(msg=f"key {owner}: {e}")
         before = {key: value for key in dict.fromkeys(names) if (value := read(api, key)) is not None}
+        for key in before.keys() & after.keys() if owner else ():
+            if not is_marked(api, key, mark):
+                before[key] += " (not of this owner yet)"
 
         def write(key, value):
             path = ["kv", *key.split("/")]

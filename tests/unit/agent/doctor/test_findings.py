@@ -80,6 +80,7 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("data-writable", "read-only", {"disk": disk(is_read_only=True)}),
     ("disk-space", "has 5 MB free; 200 are the least", {"disk": disk(free_bytes=5 << 20)}),
     ("disk-files", "7 more files", {"disk": disk(free_files=7)}),
+    ("disk-sync", "does not end", {"disk": disk(sync_s=float("inf"))}),
     ("disk-sync", "took 80 ms; 50 are the most", {"disk": disk(sync_s=0.08)}),
     ("address", "192.0.2.1 is no address", {"foreign_addresses": ("192.0.2.1",)}),
     ("port-taken", "taken by nginx (process 9)", {"listeners": (Listener("tcp", "::", 8500, 9, "nginx"),)}),

@@ -44,7 +44,7 @@ def test_files_that_hold_a_secret_are_told_from_others(tmp_path: Path) -> None:
 
 def test_the_disk_is_measured_and_nothing_stays_on_it(tmp_path: Path) -> None:
     found = host.disk(str(tmp_path))
-    assert found.sync_s is not None
+    assert host.sync_s(str(tmp_path)) is not None
     assert not found.is_read_only
     assert list(tmp_path.iterdir()) == []
     assert host.disk(str(tmp_path / "not" / "yet")).free_bytes > 0

@@ -30,6 +30,7 @@
     mode: "0640"
     validate: "{{ rostra_program }} validate -quiet -config-format=json %s"
   diff: "{{ ansible_diff_mode and [rostra_config, rostra_services, rostra_checks] | to_json is not search('(?i)token|encrypt|secret|passw|auth|key') }}"
+  register: rostra_configured
 
 - name: Write the units # the package has the same
   ansible.builtin.template:

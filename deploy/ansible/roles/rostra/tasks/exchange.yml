@@ -27,18 +27,33 @@
         argv: "{{ ['sh', '-c', 'umask 077; tar --ignore-failed-read -cPf \"$@\"', 'sh', rostra_install_dir ~ '/proven.tar'] + rostra_rewritten }}"
       changed_when: true
 
-- name: See which of its checks pass
-  rostra.rostra.rostra_health_info:
-    address: "{{ rostra_api }}"
-    token_file: "{{ rostra_token_file }}"
-    node: "{{ rostra_node_name }}"
-  delegate_to: "{{ rostra_operator_host }}"
-  register: rostra_before
-  failed_when: rostra_before.passing is not defined and rostra_current.stat.lnk_target == rostra_proven.stat.lnk_target
+    - name: See which of its checks pass
+      rostra.rostra.rostra_health_info:
+        address: "{{ rostra_api }}"
+        token_file: "{{ rostra_token_file }}"
+        node: "{{ rostra_node_name }}"
+      delegate_to: "{{ rostra_operator_host }}"
+      register: rostra_checks_now
+
+    - name: See the level of the cluster
+      ansible.builtin.include_tasks: level.yml
+
+    - name: Keep both, for a run that breaks off
+      ansible.builtin.copy:
+        dest: "{{ rostra_install_dir }}/proven.json"
+        content: "{{ {'passing': rostra_checks_now.passing, 'level': rostra_level | int} | to_json }}"
+        mode: "0600"
+
+- name: Read what was before
+  ansible.builtin.slurp:
+    src: "{{ rostra_install_dir }}/proven.json"
+  register: rostra_kept
   when: not ansible_check_mode and rostra_is_due
 
 - name: Exchange it
   when: not ansible_check_mode and rostra_is_due
+  vars:
+    rostra_before: "{{ rostra_kept.content | b64decode | from_json }}"
   block:
     - name: Take the new version into use
       ansible.builtin.include_tasks: use.yml
@@ -66,8 +81,9 @@
         address: "{{ rostra_api }}"
         token_file: "{{ rostra_token_file }}"
         node: "{{ rostra_node_name }}"
-        passing: "{{ rostra_before.passing | default(['serfHealth']) }}"
-        hold: "{{ rostra_upgrade_hold if rostra_before.passing | default([]) | length > 1 else 0 }}" # one is the node's own
+        passing: "{{ rostra_before.passing }}"
+        may_be_gone: "{{ rostra_configured is changed }}" # the inventory may have removed a service
+        hold: "{{ rostra_upgrade_hold if rostra_before.passing | length > 1 else 0 }}" # one is the node's own
         timeout: "{{ rostra_upgrade_timeout }}"
       delegate_to: "{{ rostra_operator_host }}"
 
@@ -83,6 +99,17 @@
         argv: [journalctl, --no-pager, --output=cat, --lines=3, --identifier=rostra]
       register: rostra_why
       changed_when: false
+
+    - name: See the level of the cluster again
+      ansible.builtin.include_tasks: level.yml
+
+    - name: Stay where the former version would not start
+      ansible.builtin.fail:
+        msg: >-
+          {{ inventory_hostname }} stays with {{ rostra_version }}, and no further host is touched:
+          {{ ansible_failed_result.msg | default('') }}. It cannot go back: with this last server the cluster has risen to a level
+          that {{ rostra_proven.stat.lnk_target }} does not know. Mend that, and run the play again
+      when: rostra_is_server and rostra_level | int > rostra_before.level | default(2, true) # 0.1.0 tells none, and has 2
 
     - name: Stop what tries to start # an agent that is ahead of its server would run a core of its own
       ansible.builtin.systemd_service:

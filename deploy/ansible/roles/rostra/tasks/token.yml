@@ -23,13 +23,12 @@
     argv:
       - sh
       - -ec
-      - umask 077; rm -f "$0.new"; set -C; cat /proc/sys/kernel/random/uuid >"$0.new"; chown -h "$1" "$0.new"; mv "$0.new" "$0"
+      - umask 077; rm -f "$0.new"; set -C; head -c 36 /proc/sys/kernel/random/uuid >"$0.new"; chown -h "$1" "$0.new"; mv "$0.new" "$0"
       - "{{ rostra_wanted.file }}"
       - "{{ rostra_wanted.owner | default('root') }}:{{ rostra_wanted.group | default('root') }}"
     creates: "{{ rostra_wanted.file }}"
 
 - name: Let the cluster know it
-  when: not ansible_check_mode
   module_defaults:
     group/rostra.rostra.rostra:
       address: "{{ rostra_api }}"
@@ -39,6 +38,7 @@
       ansible.builtin.include_tasks: hand_over.yml
       vars:
         rostra_handed: {from: "{{ inventory_hostname }}", file: "{{ rostra_wanted.file }}", to: "{{ rostra_operator_host }}", as: "{{ rostra_on_the_way }}"}
+      when: not ansible_check_mode
 
     - name: Make its policy
       rostra.rostra.rostra_acl_policy:
@@ -51,7 +51,7 @@
       rostra.rostra.rostra_acl_token:
         description: "{{ rostra_purpose }}"
         policies: ["{{ rostra_wanted.policy }}"]
-        secret_file: "{{ rostra_on_the_way }}"
+        secret_file: "{{ omit if ansible_check_mode else rostra_on_the_way }}"
       delegate_to: "{{ rostra_operator_host }}"
 
   always:

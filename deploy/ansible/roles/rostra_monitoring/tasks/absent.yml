@@ -10,8 +10,10 @@
     - name: Take our files out of its configuration
       ansible.builtin.replace:
         path: "{{ rostra_monitoring_config }}"
-        regexp: '(?:, )?"{{ rostra_monitoring_dir | regex_escape }}/(?:rules|scrape)[.]yml"'
+        regexp: ', *{{ rostra_monitoring_ours }}|{{ rostra_monitoring_ours }}(?:, *)?'
         replace: ""
+      vars:
+        rostra_monitoring_ours: '"{{ rostra_monitoring_dir | regex_escape }}/(?:rules|scrape)[.]yml"'
 
     - name: Remove them
       ansible.builtin.file:
@@ -20,5 +22,5 @@
 
     - name: Let Prometheus read its configuration
       ansible.builtin.command:
-        cmd: systemctl reload {{ rostra_monitoring_service }} # noqa: command-instead-of-module
+        cmd: systemctl try-reload-or-restart {{ rostra_monitoring_service }} # noqa: command-instead-of-module
       changed_when: false

@@ -30,10 +30,16 @@
       owner: "{{ rostra_monitoring_user }}"
       group: "{{ rostra_monitoring_user }}"
 
-- name: Have the certificates that agents are trusted by
+- name: Read the certificates that agents are trusted by
+  ansible.builtin.command: # nothing else of the file: the agent's user could make it a link to a secret
+    argv: [sed, -n, "/BEGIN CERTIFICATE/,/END CERTIFICATE/p", "{{ rostra_monitoring_ca }}"] # noqa: command-instead-of-module
+  register: rostra_monitoring_anchors
+  changed_when: false
+  check_mode: false
+
+- name: Have them
   ansible.builtin.copy:
-    src: "{{ rostra_monitoring_ca }}"
-    remote_src: true
+    content: "{{ rostra_monitoring_anchors.stdout }}\n"
     dest: "{{ rostra_monitoring_dir }}/ca.pem"
     owner: root
     group: "{{ rostra_monitoring_user }}"
