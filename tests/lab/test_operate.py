@@ -177,6 +177,8 @@ def test_the_first_server_is_replaced_while_it_is_off(ansible: Ansible) -> None:
 
     shutil.rmtree(host["s1"].directory / "root/var/lib/rostra")  # it comes back with an empty disk, in another's place
     host["s1"].boot()
+    # The one that is to go leads, and its firewall does not know s1.
+    host["s3"].said("rostra", "operator", "raft", "transfer-leader", TOKEN, "-id=s3")
     in_groups(ansible, "s1 s2 s4", "web-1")
     list(follow(ansible, "Lose a server"))
     assert voters(host["s4"]) == ["s1", "s2", "s4"]

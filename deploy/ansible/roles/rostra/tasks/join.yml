@@ -18,6 +18,11 @@
     state: absent
   delegate_to: "{{ rostra_operator_host }}"
 
+- name: End its attempts to start without a token # Ansible takes a unit that waits for its next one for started
+  ansible.builtin.command:
+    argv: "{{ ['systemctl', 'stop'] + rostra_units }}"
+  changed_when: false
+
 - name: Take no former key along, which counts no more
   ansible.builtin.file:
     path: "{{ rostra_data_dir }}/tls"

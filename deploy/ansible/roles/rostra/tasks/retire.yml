@@ -14,20 +14,29 @@
   check_mode: false
   when: inventory_hostname == rostra_operator_host
 
-- name: Take out those that are not in the inventory, one at a time
-  ansible.builtin.include_tasks: remove.yml
-  loop: "{{ rostra_others | reject('in', rostra_wanted_servers) | sort }}"
+- name: Deal with those that are not in the inventory
   when: inventory_hostname == rostra_operator_host
-  loop_control:
-    loop_var: rostra_gone
   vars:
     # All of the inventory, also those that this run leaves out, or that cannot be reached.
     rostra_wanted_servers: >-
       {{ groups['rostra_servers'] | map('split', '.') | map('first') | list
       + groups['rostra_servers'] | map('extract', hostvars) | selectattr('rostra_node_name', 'defined')
       | map(attribute='rostra_node_name') | list + ansible_play_hosts | map('extract', hostvars, 'rostra_called') | list }}
-    rostra_servers_now: >-
-      {{ (rostra_listed.stdout | default('{"Servers": {}}') | from_json).Servers.values() }}
-    rostra_others: >-
-      {{ (rostra_servers_now | rejectattr('NodeStatus', 'equalto', 'alive') if rostra_only_dead else rostra_servers_now)
-      | map(attribute='Name') | list }}
+    rostra_now: "{{ rostra_listed.stdout | default('{}') | from_json }}"
+    rostra_unwanted: "{{ (rostra_now.Servers | default({})).values() | rejectattr('Name', 'in', rostra_wanted_servers) | list }}"
+  block:
+    - name: Have a server lead that stays # no play opens the firewall of the others to new servers
+      ansible.builtin.command:
+        argv: [rostra, operator, raft, transfer-leader, "-id={{ rostra_node_name }}", "-token-file={{ rostra_token_file }}"]
+      environment:
+        CONSUL_HTTP_ADDR: "{{ rostra_api }}"
+      changed_when: true
+      when: rostra_now.Leader in rostra_unwanted | map(attribute='ID')
+
+    - name: Take them out, one at a time
+      ansible.builtin.include_tasks: remove.yml
+      loop: >-
+        {{ (rostra_unwanted | rejectattr('NodeStatus', 'equalto', 'alive') if rostra_only_dead else rostra_unwanted)
+        | map(attribute='Name') | sort }}
+      loop_control:
+        loop_var: rostra_gone
