@@ -40,8 +40,9 @@ check: venv  ## lint and types
 check-ansible:  ## the collection by ansible-lint's production profile, and by ansible-test sanity
 	@sh deploy/ansible/tests/check.sh
 
-docs: venv  ## the tables of docs/api.md, from the routes
+docs: venv  ## the tables of docs/api.md and docs/config-entries.md, from the code
 	@$(VENV)/bin/python -m tests.support.api_page
+	@$(VENV)/bin/python -m tests.support.entries_page
 
 wheelhouse: venv  ## build/rostra-VERSION-pyX.Y.tar.gz: all that hosts without a network need, for this version of Python and this architecture
 	@rm -rf build/wheels build/lib && $(VENV)/bin/python -m pip wheel --quiet --disable-pip-version-check -c constraints.txt -w build/wheels .

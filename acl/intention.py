@@ -13,6 +13,8 @@ from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
 ANY = "*"
+#: In place of a time for which connections may drain after a deny: they stay.
+KEEP = -1
 
 
 class Intention(Protocol):

@@ -132,6 +132,7 @@ class Rights:
     query_read, query_write = _may("read", "query"), _may("write", "query")
     agent_read, agent_write = _may("read", "agent"), _may("write", "agent")
     operator_read, operator_write = _may("read", "operator"), _may("write", "operator")
+    mesh_read, mesh_write = _may("read", "mesh"), _may("write", "mesh")
     acl_read, acl_write = _may("read", "acl"), _may("write", "acl")
 
     def key_list(self, prefix: str, /) -> bool:

@@ -15,11 +15,11 @@ from weakref import WeakKeyDictionary
 from rostra.agent.cluster.results import RowSet
 from rostra.agent.cluster.servers_port import Row
 from rostra.agent.definitions.definition import meta_problem
-from rostra.runtime.pattern import groups
 from rostra.server.state.query import TEMPLATE, QueryRow
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.durations import parse_duration
 from rostra.wire.errors import BadRequest
+from rostra.wire.pattern import groups
 
 #: No query is called more, and no longer name finds one: DNS has room for 253.
 NAME_CHARS_MAX = 255

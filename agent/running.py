@@ -128,7 +128,7 @@ class RunningAgent:
         self._ends.append(("proxy snapshots", agent.proxies.stop))
         self._ends.append(("leaves", agent.leaves.stop))
         processes = find_processes(data_dir(config))
-        sidecars = Sidecars(local, processes, own_url, config.log_level, agent.tokens)
+        sidecars = Sidecars(local, processes, own_url, config.log_level, agent.tokens, config.proxy_shared)
         sidecars.start()
         self._ends.append(("sidecars", sidecars.stop))
         reload.parts.append(sidecars.follow)

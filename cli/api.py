@@ -36,6 +36,11 @@ class HttpReply(NamedTuple):
     def text(self) -> str:
         return self.body.decode("utf-8", "replace").strip()
 
+    @property
+    def warnings(self) -> list[str]:
+        """What the agent has to say about an entry or an intention that it has written."""
+        return list(json.loads(self.headers.get("X-Rostra-Warnings", "[]")))
+
 
 class ApiError(Failed):
     """The agent answered, and said no."""

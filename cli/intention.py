@@ -11,8 +11,9 @@ import sys
 from datetime import datetime
 from typing import Any
 
+from rostra.cli import rehearsal
 from rostra.cli.api import ApiError, Client, path
-from rostra.cli.command import FORMAT, Call, Command, Flag, say
+from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns
 
@@ -25,11 +26,11 @@ def _create(call: Call) -> None:
         raise Failed("Only one of -allow or -deny may be specified.")
     for wanted in _wanted(call):
         source, destination = wanted["SourceName"], wanted["DestinationName"]
-        title = f"{source} => {destination} ({wanted['Action']})"
+        title = f"{source} => {destination} ({_action(wanted)})"
         with failing(f'Error creating intention "{title}"'):
             old = _find(call.client, source, destination)
             if old and not call["replace"]:
-                raise Failed(f"there is one already: {source} => {destination} ({old['Action']}); -replace replaces it")
+                raise Failed(f"there is one already: {source} => {destination} ({_action(old)}); -replace replaces it")
             _write(call.client, wanted, old)
         say(f"{'Replaced' if old else 'Created'}: {title}")
 
@@ -48,6 +49,7 @@ def _wanted(call: Call) -> list[dict[str, Any]]:
             "SourceType": "consul",
             "Action": "deny" if call["deny"] else "allow",
             "Meta": call["meta"],
+            **({"OpenConnections": call["open-connections"]} if call["open-connections"] else {}),
         }
     ]
 
@@ -72,7 +74,8 @@ def _from_file(name: str) -> dict[str, Any]:
     for key in ("SourceName", "DestinationName"):
         if not intention.get(key):
             raise Failed(f"Error: {name}: {key} is missing")
-    return {"SourceType": "consul", "Action": "allow", **intention}
+    has_permissions = any(key.lower() == "permissions" and value for key, value in intention.items())
+    return {"SourceType": "consul", "Action": "" if has_permissions else "allow", **intention}
 
 
 def _get(call: Call) -> None:
@@ -80,7 +83,8 @@ def _get(call: Call) -> None:
     if call.said_as_json(found):
         return
     rows = [("Source", found["SourceName"]), ("Destination", found["DestinationName"])]
-    rows += [(name, found[name]) for name in ("Action", "ID", "Description") if found.get(name)]
+    rows += [(name, found[name]) for name in ("Action", "ID", "Description", "OpenConnections") if found.get(name)]
+    rows += [(f"Permissions[{i}]", json.dumps(one)) for i, one in enumerate(found.get("Permissions") or ())]
     rows += [(f"Meta[{key}]", value) for key, value in sorted((found.get("Meta") or {}).items())]
     if found.get("CreatedAt"):
         rows.append(("Created At", _rfc850(found["CreatedAt"])))
@@ -165,7 +169,8 @@ def _find(client: Client, source: str, destination: str) -> dict[str, Any] | Non
 def _write(client: Client, wanted: dict[str, Any], old: dict[str, Any] | None) -> None:
     query = {"source": wanted["SourceName"], "destination": wanted["DestinationName"]}
     try:
-        client.put(_EXACT, wanted, query)
+        for warning in client.put(_EXACT, wanted, query).warnings:
+            note(f"Warning: {warning}")
     except ApiError as e:
         if not _is_old(e):
             raise
@@ -190,7 +195,8 @@ def _is_old(error: ApiError) -> bool:
 
 
 def _action(row: dict[str, Any]) -> str:
-    return row.get("Action") or f"{len(row.get('Permissions') or [])} permissions"
+    count = len(row.get("Permissions") or ())
+    return row.get("Action") or ("allow with a JWT" if row.get("JWT") and not count else f"{count} permissions")
 
 
 def _rfc850(text: str) -> str:
@@ -201,6 +207,7 @@ def _rfc850(text: str) -> str:
 
 
 COMMANDS = {
+    **rehearsal.COMMANDS,
     "create": Command(
         "intention create [options] SRC DST | -file FILE...",
         "Create intentions",
@@ -208,6 +215,7 @@ COMMANDS = {
         (
             Flag("allow", "Connections are allowed (this is the default).", "switch"),
             Flag("deny", "Connections are denied; open ones are closed.", "switch"),
+            Flag("open-connections", "With -deny: close, keep, or how long they may drain, such as 30s."),
             Flag("replace", "Replace the intention that is there.", "switch"),
             Flag("file", "The arguments are JSON files with one intention each; - is stdin.", "switch"),
             Flag("meta", "Metadata of the intention. Repeatable.", "pairs"),

@@ -21,7 +21,9 @@ NOUNS = {
     "audit": "Shows who has written what",
     "catalog": "Interact with the catalog",
     "completion": "Completes command lines in your shell",
+    "config": "Interact with configuration entries",
     "connect": "Interact with the service mesh",
+    "connections": "Shows and ends open connections of the mesh",
     "debug": "Saves what helps to find out what is wrong",
     "doctor": "Says what is wrong on this host, and how to mend it",
     "event": "Fire a new event",
@@ -56,10 +58,6 @@ NOUNS = {
     "validate": "Validate config files/directories",
     "version": "Prints the version",
     "watch": "Runs a program whenever something changes",
-}
-#: Nouns that are not there yet, and what does their work today.
-_NOT_YET = {
-    "config": "there are no configuration entries",
 }
 
 
@@ -115,8 +113,6 @@ def _run(words: list[str]) -> int:
         noun, rest = "version", []
     if noun in ("-autocomplete-install", "-autocomplete-uninstall"):
         return _complete(noun.endswith("-install"))
-    if noun in _NOT_YET:
-        return _fail(f"rostra {noun}: not yet available in this version; {_NOT_YET[noun]}")
     if noun not in NOUNS:
         from rostra.cli.command import did_you_mean
 

@@ -14,7 +14,7 @@ from rostra.cli.consul_agent import defined_besides, definitions, write
 from rostra.cli.errors import Failed, failing
 from rostra.cli.migration_record import Record, digest
 from rostra.cli.output import columns
-from rostra.cli.resources import BATCH, RESOURCES, Keys, Resource, check_sides, each, left_behind, may_miss
+from rostra.cli.resources import RESOURCES, Keys, Resource, check_sides, each, left_behind, may_miss
 
 DIFFERS = 2  # exit status
 _SHOWN_MAX = 20
@@ -87,7 +87,7 @@ def _go_over(
         return Pass(0, 0, {}, [])
     here = resource.listed(resource.target)
     written, differ, names = 0, dict[str, str](), iter(sorted(there))
-    while batch := list(islice(names, BATCH)):
+    while batch := list(islice(names, resource.batch)):
         if time.monotonic() > until:
             raise Failed("not done in the time of -within; run it again: it goes on where it ended")
         progress(f"{resource.name}: {batch[0][:60]}")
@@ -202,12 +202,12 @@ _FROM = (
 COMMANDS = {
     "cluster": Command(
         "migrate cluster -from=ADDRESS [options]",
-        "Copies policies, roles, tokens, keys, external nodes, intentions and queries from Consul",
+        "Copies policies, roles, tokens, keys, external nodes, intentions, entries and queries from Consul",
         _cluster,
         (
             *_FROM,
             Flag("preview", "Change nothing, and say what differs.", "switch"),
-            Flag("prune", "Delete keys, external nodes, intentions and queries that Consul does not have.", "switch"),
+            Flag("prune", "Delete what Consul does not have, but for policies, roles and tokens.", "switch"),
             Flag("record", "File that remembers what was copied: deletions follow, and changes made here stay."),
             Flag("within", "End after this time, in good order. Default: 1h.", "duration", 3600.0),
             FORMAT,

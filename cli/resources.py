@@ -13,6 +13,7 @@ from typing import Any
 
 from rostra.cli.api import ApiError, Client, key_path, path
 from rostra.cli.errors import Failed
+from rostra.mesh.entries import KINDS, decode, title
 
 Json = dict[str, Any]
 
@@ -31,6 +32,7 @@ class Resource:
     is_linked = False  # tokens lose their link when one is deleted
     can_prune = False
     is_copied = True
+    batch = BATCH
 
     def __init__(self, source: Client, target: Client) -> None:
         self.source, self.target = source, target
@@ -300,6 +302,36 @@ def _pair(row: Json) -> dict[str, str]:
     return {"source": row["SourceName"], "destination": row["DestinationName"]}
 
 
+class ConfigEntries(Resource):
+    """Of the kinds that Consul 1.8 has. They need each other, so they go in one transaction where they can."""
+
+    name = "configuration entries"
+    can_prune = True
+    batch = 100_000
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        return {title(one): one for kind in _ENTRY_KINDS for one in client.get(path("config", kind)) or ()}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        """One with faults stays as Consul has it: the write is refused then, and names them."""
+        decoded = {name: decode(one) for name, one in some.items()}
+        return {name: some[name] if faults else entry for name, (entry, faults) in decoded.items()}
+
+    def write_all(self, wanted: Mapping[str, Any], there: Mapping[str, Any]) -> dict[str, str]:
+        try:
+            self.target.put(path("config", "apply"), {"Write": list(wanted.values())})
+        except ApiError:
+            in_order = sorted(wanted.items(), key=lambda pair: _ENTRY_KINDS.index(pair[1]["Kind"]))
+            return super().write_all(dict(in_order), there)
+        return {}
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        self.target.put(path("config"), wanted)
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("config", there["Kind"], there["Name"]), method="DELETE")
+
+
 class Queries(Resource):
     """By name. One without a name is known by what it says. Those of a session end with it."""
 
@@ -361,9 +393,8 @@ class AgentServices(ExternalNodes):
 
 
 #: A token needs its policies, so this is also the order of writing.
-RESOURCES = (Policies, Roles, Tokens, Keys, ExternalNodes, Intentions, Queries, AgentServices)
-_ENTRIES = "service-defaults proxy-defaults service-router service-splitter service-resolver"
-_GATEWAYS = "ingress-gateway terminating-gateway"
+RESOURCES = (Policies, Roles, Tokens, Keys, ExternalNodes, Intentions, ConfigEntries, Queries, AgentServices)
+_ENTRY_KINDS = [kind.name for kind in KINDS.values() if kind.since in ("1.5", "1.6", "1.8")]
 
 
 def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[str]:
@@ -377,11 +408,9 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
         yield f"{len(sessions)} sessions: their owners make new ones"
     if locked:
         yield f"{len(locked)} locks, whose keys are here without them: {some_of(locked)}"
-    entries = [
-        f"{kind} {one['Name']}" for kind in f"{_ENTRIES} {_GATEWAYS}".split() for one in _list(source, "config", kind)
-    ]
-    if entries:
-        yield f"{len(entries)} configuration entries, of which there are none here: {some_of(entries)}"
+    idle = [title(one) for kind in _ENTRY_KINDS if not KINDS[kind].is_obeyed for one in _list(source, "config", kind)]
+    if idle:
+        yield f"the effect of {len(idle)} configuration entries, which are copied but need Envoy: {some_of(idle)}"
     if methods := _list(source, "acl", "auth-methods"):
         yield f"{len(methods)} auth methods with their binding rules: {some_of(one['Name'] for one in methods)}"
     rows = _list(source, "acl", "tokens")

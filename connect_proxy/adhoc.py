@@ -6,9 +6,10 @@ every two seconds. A registered sidecar gets the same from the agent in one piec
 
 from __future__ import annotations
 
-import json
+import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import quote
@@ -30,9 +31,12 @@ class AdHoc:
     upstreams: tuple[tuple[str, Address], ...] = ()
     listen: Address | None = None
     local: Address | None = None
+    register_as: str = ""  # the id under which others find it
 
 
-def parse_ad_hoc(service: str, upstreams: Sequence[str], listen: str, service_addr: str) -> AdHoc:
+def parse_ad_hoc(
+    service: str, upstreams: Sequence[str], listen: str, service_addr: str, register_as: str = ""
+) -> AdHoc:
     """From the flags' values; ValueError names the wrong one."""
     if bool(listen) != bool(service_addr):
         raise ValueError("-listen and -service-addr belong together")
@@ -41,6 +45,7 @@ def parse_ad_hoc(service: str, upstreams: Sequence[str], listen: str, service_ad
         tuple(_upstream_flag(text) for text in upstreams),
         _address("-listen", listen) if listen else None,
         _address("-service-addr", service_addr) if service_addr else None,
+        register_as,
     )
 
 
@@ -51,16 +56,20 @@ class AdHocSource(Source):
         super().__init__(log, use)
         self._client = client
         self._plan = plan
+        self._asking = threading.Lock()
 
     def _run(self, _failed: Callable[[str], None]) -> None:
         last: ProxySnapshot | None = None
         complaint = ""
-        while True:
+        while not self._is_stopped:
             try:
-                snapshot = with_addresses(self._ask(), self._resolve, self._refused)
-                if snapshot != last:
-                    last = snapshot
-                    self._use(snapshot)
+                with self._asking:
+                    snapshot = with_addresses(self._ask(), self._resolve, self._refused)
+                    if snapshot != last:
+                        last = snapshot
+                        self._use(snapshot)
+                    if self._plan.register_as and not self._is_stopped:
+                        self._stay_registered()
                 complaint = ""
             except (AgentError, SnapshotError, LookupError, TypeError, ValueError) as error:
                 if str(error) != complaint:
@@ -120,11 +129,30 @@ class AdHocSource(Source):
         return rules, check["Allowed"] is True
 
     def _get(self, path: str) -> Any:
-        answer = self._client.get(path)
-        if answer.status != 200:
-            text = answer.tail[:300].decode("utf-8", "replace").strip()
-            raise AgentError(f"the agent answered {answer.status} to {path.partition('?')[0]}: {text}")
-        return json.loads(answer.tail)
+        return self._client.ask("GET", path)
+
+    def _stay_registered(self) -> None:
+        plan = self._plan
+        assert plan.listen is not None
+        try:
+            self._client.ask("PUT", f"/v1/agent/check/pass/service:{quote(plan.register_as, safe='')}")
+        except AgentError:
+            service = {
+                "Kind": "connect-proxy",
+                "ID": plan.register_as,
+                "Name": f"{plan.service}-proxy",
+                "Address": "" if plan.listen.host in ("0.0.0.0", "::") else plan.listen.host,
+                "Port": plan.listen.port,
+                "Proxy": {"DestinationServiceName": plan.service},
+                "Check": {"Name": "proxy heartbeat", "TTL": "30s", "Status": "passing"},
+            }
+            self._client.ask("PUT", "/v1/agent/service/register", service)
+
+    def stop(self) -> None:
+        super().stop()
+        if self._plan.register_as:
+            with self._asking, suppress(AgentError):  # without an agent, its check fails by itself
+                self._client.ask("PUT", f"/v1/agent/service/deregister/{quote(self._plan.register_as, safe='')}")
 
 
 def _upstream_flag(text: str) -> tuple[str, Address]:

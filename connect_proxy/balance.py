@@ -1,23 +1,35 @@
 """Which endpoint of an upstream gets the next connection: pure, with time and chance passed in.
 
-Two endpoints are drawn at random by weight, and the one with fewer open connections for its weight is taken. That is
-near to least-connections, and not every proxy of the mesh runs to the same idle endpoint. One that failed rests, longer
-each time, and comes back by itself; when all rest, the one whose rest ends first is tried all the same.
+Every policy heeds weights:
+
+    least_request   of two that are drawn, the one with fewer open connections; so not all proxies run to the same one
+    random          one that is drawn
+    round_robin     each in its turn
+    source_hash     always the same one for a source, at every proxy; only the sources of one that goes are moved
+
+The last one is rendezvous hashing. It keeps what a ring or Maglev promises, and has no table to build.
+An endpoint that failed rests, longer each time, and comes back by itself. When all rest, the one whose rest ends first
+is tried all the same.
 """
 
 from __future__ import annotations
 
+import heapq
+import math
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
+from hashlib import blake2b
 from itertools import accumulate
 from typing import Final
 
-from rostra.connect_proxy.snapshot import Endpoint
+from rostra.connect_proxy.snapshot import Balancing, Ejection, Endpoint
 
 REST_FIRST_S: Final = 0.5
 REST_MAX_S: Final = 30.0
-_DRAWS_MAX: Final = 6
+EJECTED_MAX_S: Final = 300.0
+_DRAWS_A_CHOICE: Final = 3
+_SOURCES_MAX: Final = 64
 
 
 @dataclass(slots=True, eq=False)
@@ -28,12 +40,14 @@ class Target:
     active: int = 0  # connections that are open or being made
     failures: int = 0  # in a row
     rests_until: float = 0.0
+    ejections: int = 0  # since its last success
+    turn: float = 0.0  # of round robin: the lowest is next
 
 
 class Balancer:
     """The endpoints of one upstream. `random` returns a number in [0, 1)."""
 
-    __slots__ = ("_random", "_reach", "targets")
+    __slots__ = ("_balancing", "_ejection", "_random", "_ranked", "_reach", "_turns", "targets")
 
     def __init__(self, endpoints: Iterable[Endpoint], random: Callable[[], float]) -> None:
         self._random = random
@@ -41,49 +55,102 @@ class Balancer:
         self._reach: list[int] = []
         self.update(endpoints)
 
-    def update(self, endpoints: Iterable[Endpoint]) -> None:
+    def update(
+        self, endpoints: Iterable[Endpoint], balancing: Balancing | None = None, ejection: Ejection | None = None
+    ) -> None:
         """Takes the new list; an endpoint that stays keeps what is known about it."""
+        self._balancing, self._ejection = balancing or Balancing(), ejection
+        self._ranked: dict[str, list[Target]] = {}
+        self._turns: list[tuple[float, int]] = []
+        turn = min((t.turn for t in self.targets if t.endpoint.weight), default=0.0)
         known = {(t.endpoint.address, t.endpoint.port): t for t in self.targets}
         targets: dict[tuple[str, int], Target] = {}
         for endpoint in endpoints:
             key = (endpoint.address, endpoint.port)
             target = known.get(key) or Target(endpoint)
-            target.endpoint = endpoint
+            target.endpoint, target.turn = endpoint, max(target.turn, turn)
             targets[key] = target
         self.targets = list(targets.values())
         heavy = any(t.endpoint.weight for t in self.targets)
         self._reach = list(accumulate(t.endpoint.weight if heavy else 1 for t in self.targets))
 
-    def pick(self, now_s: float, tried: Collection[Target] = ()) -> Target | None:
+    def pick(self, now_s: float, tried: Collection[Target] = (), source: str = "") -> Target | None:
         """The endpoint to try next, None when each has been tried. Counts as active until `released`."""
-        target = self._draw_two(now_s, tried) or self._least_tired(tried)
+        policy = self._balancing.policy
+        if policy in ("round_robin", "source_hash"):
+
+            def is_fit(target: Target) -> bool:
+                return target.rests_until <= now_s and target not in tried
+
+            order = self._in_turn(is_fit) if policy == "round_robin" else self._for_source(source)
+            target = next(filter(is_fit, order), None)
+        else:
+            target = self._draw(1 if policy == "random" else self._balancing.choices, now_s, tried)
+        target = target or self._least_tired(tried)
         if target is not None:
             target.active += 1
         return target
 
     def failed(self, target: Target, now_s: float) -> None:
         target.failures += 1
+        if self._ejection is not None:
+            self._eject(target, self._ejection, now_s)
+            return
         rest_s = min(REST_MAX_S, REST_FIRST_S * 2 ** min(target.failures - 1, 16))
         target.rests_until = now_s + rest_s * (0.75 + 0.5 * self._random())
 
     def succeeded(self, target: Target) -> None:
-        target.failures = 0
+        target.failures = target.ejections = 0
         target.rests_until = 0.0
 
     def released(self, target: Target) -> None:
         target.active -= 1
 
-    def _draw_two(self, now_s: float, tried: Collection[Target]) -> Target | None:
+    def _eject(self, target: Target, rule: Ejection, now_s: float) -> None:
+        """One may always be out, however few there are; the last one never is."""
+        if target.failures < rule.failures or target.rests_until > now_s or self._random() * 100 >= rule.chance_percent:
+            return
+        count = len(self.targets)
+        out = sum(other.rests_until > now_s for other in self.targets)
+        if out < min(count - 1, max(1, count * rule.share_percent_max // 100)):
+            first_s = rule.first_ms / 1000
+            target.failures, target.ejections = 0, target.ejections + 1
+            target.rests_until = now_s + min(first_s * target.ejections, max(first_s, EJECTED_MAX_S))
+
+    def _weighty(self) -> list[Target]:
+        return [t for t in self.targets if t.endpoint.weight] or self.targets
+
+    def _in_turn(self, is_fit: Callable[[Target], bool]) -> Iterator[Target]:
+        """Earliest deadline first: a turn costs an endpoint the inverse of its weight. One that is passed over loses a
+        whole round, so that a heavy one that rests does not stand in the way of the others."""
+        if not self._turns:
+            weighty = set(self._weighty())
+            self._turns = sorted((t.turn, at) for at, t in enumerate(self.targets) if t in weighty)
+        for _ in range(2 * len(self._turns)):
+            at = self._turns[0][1]
+            target = self.targets[at]
+            target.turn += 1 / (target.endpoint.weight or 1) if is_fit(target) else 1
+            heapq.heapreplace(self._turns, (target.turn, at))
+            yield target
+
+    def _for_source(self, source: str) -> list[Target]:
+        if source not in self._ranked:
+            if len(self._ranked) >= _SOURCES_MAX:
+                self._ranked.clear()
+            self._ranked[source] = sorted(self._weighty(), key=lambda t: _distance(source, t.endpoint))
+        return self._ranked[source]
+
+    def _draw(self, choices: int, now_s: float, tried: Collection[Target]) -> Target | None:
         best: Target | None = None
         found = 0
-        for _ in range(_DRAWS_MAX if self._reach and self._reach[-1] else 0):
+        for _ in range(_DRAWS_A_CHOICE * max(2, choices) if self._reach and self._reach[-1] else 0):
             target = self.targets[bisect_right(self._reach, self._random() * self._reach[-1])]
             if target in tried or target.rests_until > now_s:
                 continue
             if best is None or _load(target) < _load(best):
                 best = target
             found += 1
-            if found == 2:
+            if found == choices:
                 break
         return best
 
@@ -95,3 +162,9 @@ class Balancer:
 
 def _load(target: Target) -> float:
     return (target.active + 1) / max(1, target.endpoint.weight)
+
+
+def _distance(source: str, endpoint: Endpoint) -> float:
+    """Exponentially distributed, so that the nearest one is each endpoint as often as its weight says."""
+    digest = blake2b(f"{source} {endpoint.address} {endpoint.port}".encode(), digest_size=6).digest()
+    return -math.log((int.from_bytes(digest) + 1) / 2**48) / (endpoint.weight or 1)

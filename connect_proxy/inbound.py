@@ -7,6 +7,7 @@ intentions decide by `acl.intention`, as on the servers. Open sessions are asked
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
@@ -17,7 +18,6 @@ from rostra.connect_proxy.session import Dial, Refusal
 from rostra.connect_proxy.snapshot import ProxySnapshot, Rule
 from rostra.connect_proxy.tls import PeerCertificate
 
-LOCAL_DIAL_TIMEOUT_S: Final = 5.0
 _DECISIONS_KEPT_MAX: Final = 4096
 #: Precedences from here on belong to intentions whose destination is the service itself.
 _EXACT_DESTINATION: Final = 7
@@ -29,6 +29,12 @@ class Decision(NamedTuple):
     allowed: bool
     rule: Rule | None = None
     overruled: tuple[Rule, ...] = ()  # those that fit too, with less precedence
+
+    @property
+    def drain_s(self) -> float:
+        """For how long connections that it denies may go on."""
+        drain_ms = self.rule.drain_ms if self.rule else 0
+        return math.inf if drain_ms == intention.KEEP else drain_ms / 1000
 
     def fields(self) -> dict[str, str | int]:
         """For the log: which intention decided, and what it overruled."""
@@ -91,10 +97,13 @@ class Inbound:
             kept = self._kept[source] = decide(self._snapshot, source)
         return kept
 
+    def has_room(self, admitted: int) -> bool:
+        return not 0 < self._snapshot.inbound_connections_max <= admitted
+
     def local(self) -> Dial | None:
         """Where the application listens; None when it does not."""
-        local = self._snapshot.local
-        return Dial(local.host, local.port, LOCAL_DIAL_TIMEOUT_S) if local and local.port else None
+        local, timeout_s = self._snapshot.local, self._snapshot.local_connect_timeout_ms / 1000
+        return Dial(local.host, local.port, timeout_s) if local and local.port else None
 
 
 #: `refused(certificate, reason, decision)`: the shell logs and counts it.
@@ -113,23 +122,26 @@ class Guests:
     unidentified: dict[InboundPolicy, None] = field(default_factory=dict)  # oldest first
     by_source: dict[str, dict[InboundPolicy, None]] = field(default_factory=dict)
     rules: Inbound = field(init=False)
+    admitted: int = 0  # strangers do not count, or they could use the limit up
+    _denied_since: dict[str, float] = field(default_factory=dict)
 
-    def denied(self) -> list[tuple[str, Decision, list[InboundPolicy]]]:
-        """Those who were let in, and would not be now."""
-        decisions = [(source, self.rules.decide(source)) for source in self.by_source]
-        return [(source, d, list(self.by_source[source])) for source, d in decisions if not d.allowed]
+    def denied(self, now_s: float) -> list[tuple[str, Decision, float]]:
+        """The sources that were let in and would not be now, each with the seconds that its connections have left."""
+        denied = {source: d for source in self.by_source if not (d := self.rules.decide(source)).allowed}
+        since = self._denied_since = {source: self._denied_since.get(source, now_s) for source in denied}
+        return [(source, d, since[source] + d.drain_s - now_s) for source, d in denied.items()]
 
 
 class InboundPolicy:
     """`session.Policy` of one connection to the public listener."""
 
-    __slots__ = ("_dialled", "_guests", "_source")
+    __slots__ = ("_dialled", "_guests", "peer_service")
     dials_first = False
 
     def __init__(self, guests: Guests) -> None:
         self._guests = guests
         self._dialled = False
-        self._source = ""  # the admitted peer's service
+        self.peer_service = ""  # the admitted peer's service
         guests.unidentified[self] = None
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
@@ -143,8 +155,12 @@ class InboundPolicy:
         if not decision.allowed:
             guests.refused(certificate, "denied", decision)
             return Refusal("denied")
-        self._source = identity.service
-        guests.by_source.setdefault(self._source, {})[self] = None
+        if not guests.rules.has_room(guests.admitted):
+            guests.refused(certificate, "over_limit", None)
+            return Refusal("over_limit")
+        guests.admitted += 1
+        self.peer_service = identity.service
+        guests.by_source.setdefault(self.peer_service, {})[self] = None
         return None
 
     def target(self) -> Dial | None:
@@ -161,8 +177,9 @@ class InboundPolicy:
 
     def closed(self) -> None:
         self._guests.unidentified.pop(self, None)
-        others = self._guests.by_source.get(self._source)
-        if others is not None:
-            others.pop(self, None)
+        others = self._guests.by_source.get(self.peer_service)
+        if others is not None and self in others:
+            del others[self]
+            self._guests.admitted -= 1
             if not others:
-                del self._guests.by_source[self._source]
+                del self._guests.by_source[self.peer_service]

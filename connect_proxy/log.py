@@ -7,6 +7,7 @@ with the number of those left out. So nobody can fill a disk from outside.
 
 from __future__ import annotations
 
+import json
 import sys
 import time
 from typing import Any, TextIO
@@ -20,12 +21,20 @@ _REPEAT_S = 1.0
 class Log:
     """Writes whole lines to one stream; `level` is the lowest that is written. Safe to call from any thread."""
 
-    __slots__ = ("_level", "_said", "_stream")
+    __slots__ = ("_about", "_is_json", "_level", "_said", "_stream")
 
-    def __init__(self, level: str = "info", stream: TextIO | None = None) -> None:
+    def __init__(self, level: str = "info", stream: TextIO | None = None, *, as_json: bool = False) -> None:
+        self._about: dict[str, Any] = {}
+        self._is_json = as_json
         self._level = LEVELS[level.lower()]
         self._stream = stream
         self._said: dict[tuple[str, str], list[float]] = {}
+
+    def about(self, **fields: Any) -> Log:
+        """Another one, whose lines all have these fields."""
+        other = Log(stream=self._stream, as_json=self._is_json)
+        other._level, other._about = self._level, fields
+        return other
 
     def debug(self, message: str, **fields: Any) -> None:
         self._write(1, message, fields)
@@ -60,9 +69,12 @@ class Log:
         if rank < self._level:
             return
         now = time.time()
-        stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(now))
-        line = f"{stamp}.{int(now * 1000) % 1000:03d}Z {_LABELS[rank]} proxy: {message}"
-        if fields:
+        stamp = f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(now))}.{int(now * 1000) % 1000:03d}Z"
+        line, fields = f"{stamp} {_LABELS[rank]} proxy: {message}", self._about | fields
+        if self._is_json:
+            head = {"@level": _LABELS[rank].strip("[] ").lower(), "@message": message, "@module": "proxy"}
+            line = json.dumps(head | {"@timestamp": stamp} | fields, default=str)
+        elif fields:
             line += ": " + " ".join(f"{k.replace('_', '-')}={_quoted(v)}" for k, v in fields.items())
         try:
             stream = self._stream or sys.stderr

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
+from urllib.parse import unquote
 
 from rostra.connect_proxy.balance import Balancer, Target
 from rostra.connect_proxy.session import Dial, Refusal
@@ -23,18 +24,24 @@ ATTEMPTS_MAX: Final = 4
 class Outbound:
     """One upstream with its balancer; it outlives snapshots as long as name, datacenter and listener stay."""
 
-    __slots__ = ("balancer", "identity", "server_name", "upstream")
+    __slots__ = ("balancer", "connections", "identity", "server_name", "service", "upstream")
 
     def __init__(self, upstream: Upstream, trust_domain: str, random: Callable[[], float]) -> None:
-        self.balancer = Balancer(upstream.endpoints, random)
+        self.balancer = Balancer((), random)
+        self.connections = 0  # that are open or being made
         self.update(upstream, trust_domain)
 
     def update(self, upstream: Upstream, trust_domain: str) -> None:
         """Takes the upstream's new endpoints, identity and timeout; connections that are open stay."""
         self.upstream = upstream
         self.identity = _comparable(upstream.identity)
+        self.service = unquote(upstream.identity.rpartition("/")[2])  # a resolver may have chosen another one
         self.server_name = _server_name(upstream, trust_domain)
-        self.balancer.update(upstream.endpoints)
+        self.balancer.update(upstream.endpoints, upstream.balancing, upstream.ejection)
+
+    @property
+    def is_full(self) -> bool:
+        return 0 < self.upstream.connections_max <= self.connections
 
 
 @dataclass(slots=True, eq=False)
@@ -46,22 +53,28 @@ class OutboundPolicy:
     _outbound: Outbound
     _now: Callable[[], float]
     _failed_at: Callable[[Outbound, Endpoint | None, str], None]
+    _source: str = ""
     _tried: list[Target] = field(default_factory=list)
     _in_use: Target | None = None
+    peer_service: str = ""
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
-        return None if _comparable(certificate.uri) == self._outbound.identity else Refusal("wrong_identity")
+        if _comparable(certificate.uri) != self._outbound.identity:
+            return Refusal("wrong_identity")
+        self.peer_service = self._outbound.service
+        return None
 
     def target(self) -> Dial | None:
         if len(self._tried) >= ATTEMPTS_MAX:
             return None
-        target = self._outbound.balancer.pick(self._now(), self._tried)
+        target = self._outbound.balancer.pick(self._now(), self._tried, self._source)
         if target is None:
             if not self._tried:
                 self._failed_at(self._outbound, None, "no_endpoint")
             return None
         self._tried.append(target)
         self._in_use = target
+        self._outbound.connections += 1
         endpoint, outbound = target.endpoint, self._outbound
         timeout_s = outbound.upstream.connect_timeout_ms / 1000
         return Dial(endpoint.address, endpoint.port, timeout_s, outbound.server_name, outbound.identity)
@@ -82,6 +95,7 @@ class OutboundPolicy:
         """The endpoint has one connection less, if there was one."""
         if self._in_use is not None:
             self._outbound.balancer.released(self._in_use)
+            self._outbound.connections -= 1
             self._in_use = None
 
 
@@ -95,7 +109,8 @@ def _comparable(uri: str) -> str:
 
 def _server_name(upstream: Upstream, trust_domain: str) -> str:
     """The name that Consul's proxies put into SNI, so that a gateway or Envoy can route by it; "" if it cannot be."""
-    name = f"{upstream.name}.default.{upstream.datacenter or 'dc1'}.internal.{trust_domain}".lower()
+    own = f"{upstream.name}.default.{upstream.datacenter or 'dc1'}.internal.{trust_domain}"
+    name = (upstream.server_name or own).lower()
     labels = name.split(".")
     fits = len(name) <= 253 and all(0 < len(label) <= 63 for label in labels)
     return name if fits and name.isascii() and name.replace(".", "").replace("-", "").isalnum() else ""

@@ -129,6 +129,15 @@ class Link:
         """Ends it now; both sides see a broken connection."""
         self._perform(self.session.broken(reason))
 
+    def abandon(self) -> None:
+        """Not even `close` works: its proxy forgets it."""
+        self._proxy.link_closed(self, "internal")
+
+    @property
+    def peer(self) -> str:
+        """The host at the other end of the mesh."""
+        return self._host or (self._dialled_at.host if self._dialled_at else "")
+
     def expired(self) -> None:
         """The loop: the deadline has passed."""
         if self._is_handshaking:

@@ -20,23 +20,27 @@ from functools import partial
 from rostra.connect_proxy.admin import serve_admin
 from rostra.connect_proxy.log import LEVELS, Log
 from rostra.connect_proxy.serve import Limits, Proxy
+from rostra.connect_proxy.shared import SharedProxies
 from rostra.connect_proxy.source import AgentClient, AgentError, AgentSource, FileSource, Source
 from rostra.connect_proxy.succession import tell
 from rostra.runtime import core_dumps, notify
-from rostra.runtime.flags import take_flags
+from rostra.runtime.flags import BOOLEANS, take_flags
 
 USAGE = """Usage: rostra connect proxy [options]
 
   Runs the built-in proxy of the service mesh for one service.
 
-  -sidecar-for=ID         proxy for the service with this ID, as registered with the local agent
-  -proxy-id=ID            proxy with this ID
+  -sidecar-for=ID         proxy for the service with this ID, as registered with the local agent (CONNECT_SIDECAR_FOR)
+  -proxy-id=ID            proxy with this ID (CONNECT_PROXY_ID)
   -http-addr=URL          the local agent: http://host:port, https://host:port or unix:///path
                           (CONSUL_HTTP_ADDR; default http://127.0.0.1:8500)
-  -ca-file=FILE           whom to trust for an https agent (CONSUL_CACERT)
+  -ca-file=FILE           whom to trust for an https agent (CONSUL_CACERT); -ca-path=DIRECTORY (CONSUL_CAPATH)
+  -client-cert=FILE       what to show to it (CONSUL_CLIENT_CERT), with -client-key=FILE (CONSUL_CLIENT_KEY)
+  -tls-server-name=NAME   the name in its certificate (CONSUL_TLS_SERVER_NAME)
   -token=SECRET           ACL token (CONSUL_HTTP_TOKEN)
   -token-file=FILE        file with the ACL token (CONSUL_HTTP_TOKEN_FILE)
   -log-level=LEVEL        trace, debug, info, warn or err (default info)
+  -log-json               one JSON object a line
   -max-connections=N      refuse more than these (default: as many as file descriptors allow)
   -handshake-timeout=N    seconds that a peer has for its TLS handshake (default 10)
   -idle-timeout=N         close connections that move nothing for N seconds (default 0: never)
@@ -48,7 +52,15 @@ Without registration, for development:
   -upstream=NAME:PORT     reach this service at 127.0.0.1:PORT; may be given several times
   -listen=HOST:PORT       public listener, together with -service-addr
   -service-addr=HOST:PORT where the application listens
+  -register               be in the catalog as NAME-proxy while it runs; with -register-id=X its ID is NAME-proxy-X
 """
+_TLS = {
+    "ca_file": "CONSUL_CACERT",
+    "ca_path": "CONSUL_CAPATH",
+    "client_cert": "CONSUL_CLIENT_CERT",
+    "client_key": "CONSUL_CLIENT_KEY",
+    "tls_server_name": "CONSUL_TLS_SERVER_NAME",
+}
 _FDS_WANTED = 1024
 
 
@@ -64,6 +76,10 @@ class Options:
     proxy_id: str = ""
     http_addr: str = ""
     ca_file: str = ""
+    ca_path: str = ""
+    client_cert: str = ""
+    client_key: str = ""
+    tls_server_name: str = ""
     token: str = ""
     token_file: str = ""
     log_level: str = "info"
@@ -77,6 +93,11 @@ class Options:
     upstream: list[str] = field(default_factory=list)
     listen: str = ""
     service_addr: str = ""
+    register: bool = False
+    register_id: str = ""
+    log_json: bool = False
+    pprof_addr: str = ""  # Go's profiler, in units that were written for Consul: without effect
+    shared: str = ""  # for the agent: the file that names the proxies of this process, see shared.py
     snapshot: str = ""  # for tests and benchmarks: a file instead of an agent
     help: bool = False
 
@@ -85,14 +106,15 @@ def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
     """The options in `argv` (without the program's name), completed from `env`. Raises UsageError."""
     options = Options(
         http_addr=env.get("CONSUL_HTTP_ADDR") or "http://127.0.0.1:8500",
-        ca_file=env.get("CONSUL_CACERT", ""),
         token=env.get("CONSUL_HTTP_TOKEN", ""),
         token_file=env.get("CONSUL_HTTP_TOKEN_FILE", ""),
     )
+    for attribute, variable in _TLS.items():
+        setattr(options, attribute, env.get(variable, ""))
     if env.get("CONSUL_HTTP_SSL", "").lower() in ("1", "true") and "://" not in options.http_addr:
         options.http_addr = "https://" + options.http_addr
     words = list(argv)
-    for name, value in take_flags(words, lambda name: name in ("h", "help")):
+    for name, value in take_flags(words, lambda name: name in ("h", "help", "register", "log-json")):
         attribute = "help" if name == "h" else name.replace("-", "_")
         if attribute not in Options.__slots__ or "_" in name:
             raise UsageError(f"flag provided but not defined: -{name}")
@@ -101,14 +123,23 @@ def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
         if attribute == "upstream":
             options.upstream.append(value)
             continue
+        kind = type(getattr(options, attribute))
         try:
-            setattr(options, attribute, type(getattr(options, attribute))(value))
+            setattr(options, attribute, BOOLEANS[value] if kind is bool else kind(value))
+        except KeyError:
+            raise UsageError(f"-{name}={value!r} is not true or false") from None
         except ValueError:
             raise UsageError(f"-{name}={value!r} is not a number") from None
     if words:
         raise UsageError(f"unexpected argument {words[0]!r}")
+    if not any(_ways(options)):
+        options.sidecar_for, options.proxy_id = env.get("CONNECT_SIDECAR_FOR", ""), env.get("CONNECT_PROXY_ID", "")
     _check(options)
     return options
+
+
+def _ways(options: Options) -> tuple[str, ...]:
+    return options.sidecar_for, options.proxy_id, options.snapshot, options.service, options.shared
 
 
 def _check(options: Options) -> None:
@@ -116,10 +147,12 @@ def _check(options: Options) -> None:
         return
     if options.log_level.lower() not in LEVELS:
         raise UsageError(f"-log-level={options.log_level!r} is none of {', '.join(LEVELS)}")
-    if sum(map(bool, (options.sidecar_for, options.proxy_id, options.snapshot, options.service))) != 1:
+    if sum(map(bool, _ways(options))) != 1:
         raise UsageError("give one of -sidecar-for, -proxy-id and -service")
     if not options.service and (options.upstream or options.listen or options.service_addr):
         raise UsageError("-upstream, -listen and -service-addr belong to -service; a registered proxy has its own")
+    if options.register and not options.listen:
+        raise UsageError("-register needs -service, -listen and -service-addr")
     if options.handshake_timeout <= 0 or options.idle_timeout < 0 or options.max_connections < 0:
         raise UsageError("timeouts and limits must be positive")
 
@@ -134,12 +167,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         if options.lifeline_fd >= 0:
             _die_with(options.lifeline_fd)
         core_dumps.switch_off()
-        log = Log(options.log_level)
+        log = Log(options.log_level, as_json=options.log_json)
         _raise_fd_limit(log)
         limits = Limits(options.max_connections, options.handshake_timeout, options.idle_timeout)
         succeeded = partial(tell, options.succeeds, signal.SIGUSR2) if options.succeeds else None
-        proxy = Proxy(log, limits, succeeded=succeeded)
-        source = _source(options, log, proxy)
+        proxy: Proxy | SharedProxies
+        if options.shared:
+            proxy, source = SharedProxies(options.shared, log, limits, partial(_client, options), succeeded), None
+        else:
+            proxy = Proxy(log, limits, succeeded=succeeded)
+            source = _source(options, log, proxy)
     except (UsageError, AgentError, OSError) as error:
         print(f"rostra connect proxy: {error}", file=sys.stderr)
         return 1
@@ -165,14 +202,21 @@ def main(argv: Sequence[str] | None = None) -> int:
     gc.freeze()  # what exists now stays: not worth looking at again
     if options.succeeds:
         tell(options.succeeds, signal.SIGUSR1)
-    source.start(fail)
+    if source is not None:
+        source.start(fail)
     notify.ready()
     proxy.run()
+    if source is not None:
+        source.stop()
     log.debug("stopped", **proxy.stats())
     if failure:
         log.error(failure[0])
         return 1
     return 0
+
+
+def _client(options: Options, token: str) -> AgentClient:
+    return AgentClient(options.http_addr, token, **{name: getattr(options, name) for name in _TLS})
 
 
 def _source(options: Options, log: Log, proxy: Proxy) -> Source:
@@ -184,12 +228,13 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
             return file.read().strip()
 
     token = options.token or (read_token() if options.token_file else "")
-    client = AgentClient(options.http_addr, token, ca_file=options.ca_file)
+    client = _client(options, token)
     if options.service:
         from rostra.connect_proxy.adhoc import AdHocSource, parse_ad_hoc
 
+        as_id = f"{options.service}-proxy-{options.register_id}".removesuffix("-") if options.register else ""
         try:
-            plan = parse_ad_hoc(options.service, options.upstream, options.listen, options.service_addr)
+            plan = parse_ad_hoc(options.service, options.upstream, options.listen, options.service_addr, as_id)
         except ValueError as error:
             raise UsageError(str(error)) from None
         return AdHocSource(client, log, proxy.post_snapshot, plan)
@@ -200,6 +245,7 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
         proxy_id=options.proxy_id,
         sidecar_for=options.sidecar_for,
         read_token=read_token if options.token_file and not options.token else None,
+        obey=proxy.obey,
     )
 
 

@@ -2,12 +2,14 @@
 
 One thread and one loop (`loop`). `apply` is the only way in for configuration. It keeps what did not change: a new
 endpoint or intention touches no listener and no connection. Only a source that is denied now loses its open
-connections, at once. Old connections keep the certificates they began with; new ones get the new leaf and roots.
+connections, when its intention says. Old connections keep the certificates they began with;
+new ones get the new leaf and roots.
 """
 
 from __future__ import annotations
 
 import errno
+import math
 import random
 import resource
 import socket
@@ -16,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from queue import SimpleQueue
 from typing import Any, Final
 
 from rostra.connect_proxy.inbound import Decision, Guests, Inbound, InboundPolicy
@@ -37,6 +40,10 @@ GROWN_BYTES_MAX: Final = 16 << 20
 _FDS_RESERVED: Final = 64
 #: What a listener does with a new connection and the host that it comes from.
 Accept = Callable[[socket.socket, str], None]
+_OBEY_S: Final = 2.0
+#: The rest of a report is summed up: it has to fit one request.
+_REPORT_ROWS_MAX: Final = 500
+_DRAIN_LOOK_S: Final = 0.1
 _BIND_RETRY_S: Final = (0.25, 1.0, 5.0)
 
 
@@ -67,8 +74,42 @@ class Stats:
     bytes_from_mesh: int = 0
 
 
+class Process:
+    """What all proxies of a process have in common."""
+
+    def __init__(self, log: Log) -> None:
+        self._log = log
+        self.loop = Loop(self._fault)
+        self.scratch = memoryview(bytearray(CHUNK_BYTES_MAX))
+        self.plaintext = memoryview(bytearray(CHUNK_BYTES_MAX + DECRYPT_SLACK_BYTES))
+        self.grown_bytes = 0
+        self.proxies: set[Proxy] = set()
+        self._connections_max = connections_allowed()
+
+    def has_room_for(self, proxy: Proxy) -> bool:
+        """Half of the descriptors are shared out equally, and half are for whichever needs them."""
+        share = self._connections_max // (2 * len(self.proxies))
+        if len(proxy.links) < share or len(self.proxies) == 1:
+            return True
+        return sum(max(0, len(other.links) - share) for other in self.proxies) < self._connections_max // 2
+
+    def _fault(self, error: Exception, culprit: Callable[..., None] | None) -> None:
+        """A defect of ours: it costs one connection, not the proxy."""
+        owner = getattr(culprit, "__self__", None)
+        where = error.__traceback__
+        while where is not None and where.tb_next is not None:
+            where = where.tb_next
+        line = f"{where.tb_frame.f_code.co_name}:{where.tb_lineno}" if where else "-"
+        self._log.limited("error", "internal error", line, error=repr(error), at=line)
+        if isinstance(owner, Link):
+            try:
+                owner.close("internal")
+            except Exception:
+                owner.abandon()
+
+
 class Proxy:
-    """All listeners and connections of one proxy. Only `post_snapshot`, `stats` and `stop` are for other threads."""
+    """All listeners and connections of one proxy. A method says so where other threads may call it."""
 
     def __init__(
         self,
@@ -78,13 +119,19 @@ class Proxy:
         wall_s: Callable[[], float] = time.time,
         chance: Callable[[], float] = random.random,
         succeeded: Callable[[], None] | None = None,
+        process: Process | None = None,
+        ended: Callable[[], None] | None = None,
     ) -> None:
-        """`succeeded`: this process takes over the ports of another; called once, when it listens on all of them."""
+        """`succeeded`: this process takes over the ports of another; called once, when it listens on all of them.
+
+        One among others is given their `process`. It calls `ended` where one that is alone would stop the loop.
+        """
         self.log = log
         self.wall_s = wall_s
-        self.loop = Loop(self._fault)
-        self.scratch = memoryview(bytearray(CHUNK_BYTES_MAX))
-        self.plaintext = memoryview(bytearray(CHUNK_BYTES_MAX + DECRYPT_SLACK_BYTES))
+        self._process = process = process or Process(log)
+        self.loop, self.scratch, self.plaintext = process.loop, process.scratch, process.plaintext
+        process.proxies.add(self)
+        self._ended = ended or self.stop
         self.contexts: TlsContexts
         self.snapshot: ProxySnapshot | None = None
         self.counters = Stats()
@@ -95,9 +142,8 @@ class Proxy:
         self._guests = Guests(self._inbound_refused, self._local_failed)
         self._outbounds: dict[tuple[str, str, Address], Outbound] = {}
         self._listeners: dict[tuple[str, Address], Listener] = {}
-        self._grown_bytes = 0
         self._succeeded = succeeded
-        self._is_retired = False
+        self._is_retired = self._is_draining = False
         if limits.idle_timeout_s:
             self._watch_idle()
 
@@ -108,11 +154,17 @@ class Proxy:
         try:
             self.loop.run()
         finally:
-            for listener in self._listeners.values():
-                listener.close()
-            for link in list(self.links.values()):
-                link.close("stopping")
+            self.close()
             self.loop.close()
+
+    def close(self) -> None:
+        """Ends listeners and connections. A snapshot that is still on its way opens none."""
+        self._process.proxies.discard(self)
+        self._is_retired = True
+        for listener in self._listeners.values():
+            listener.close()
+        for link in list(self.links.values()):
+            link.close("stopping")
 
     def stop(self) -> None:
         """From any thread or a signal handler."""
@@ -129,6 +181,31 @@ class Proxy:
     def post_snapshot(self, snapshot: ProxySnapshot) -> None:
         """From any thread: use this one from now on."""
         self.loop.post(lambda: self.apply(snapshot))
+
+    def obey(self, order: dict[str, Any]) -> list[dict[str, Any]]:
+        """From another thread: the connections that the agent asks about. Raises queue.Empty where the loop is gone."""
+        answer: SimpleQueue[list[dict[str, Any]]] = SimpleQueue()
+        self.loop.post(lambda: answer.put(self._connections(order)))
+        return answer.get(timeout=_OBEY_S)
+
+    def _connections(self, order: dict[str, Any]) -> list[dict[str, Any]]:
+        """Those of `Source` and `Destination`, summed by who is at their ends. With `End` they are closed."""
+        own = self.snapshot.service if self.snapshot else ""
+        wanted = [order.get(end, "").lower() for end in ("Source", "Destination")]
+        rows: dict[tuple[str, ...], Counter[str]] = {}
+        for link in list(self.links.values()):
+            other, is_outbound = link.policy.peer_service, link.policy.dials_first
+            ends = (own, other) if is_outbound else (other, own)
+            if other and all(name in ("", "*", end.lower()) for name, end in zip(wanted, ends)):
+                key = ("outbound" if is_outbound else "inbound", *ends, link.peer)
+                key = key if key in rows or len(rows) < _REPORT_ROWS_MAX else (key[0], "…", "…", "…")
+                rows.setdefault(key, Counter()).update(Open=1, BytesSent=link.bytes_up, BytesReceived=link.bytes_down)
+                if order.get("End"):
+                    link.close("killed")
+        if order.get("End") and rows:
+            count = sum(row["Open"] for row in rows.values())
+            self.log.warn("connections closed by an operator", connections=count, source=wanted[0], to=wanted[1])
+        return [dict(zip(("Direction", "Source", "Destination", "Peer"), key), **rows[key]) for key in sorted(rows)]
 
     def stats(self) -> dict[str, Any]:
         """Counters and present state; may be called from any thread, then the sums are approximate."""
@@ -224,16 +301,26 @@ class Proxy:
         self._is_retired = True
         self.log.info("another process has taken over", connections=len(self.links))
         self.loop.call_later(HANDSHAKES_S, self._let_go)
-        self.loop.call_later(RETIRED_S_MAX, self.stop)
+        self.loop.call_later(RETIRED_S_MAX, self._ended)
 
     def _let_go(self) -> None:
         while self._listeners:
             self._listeners.popitem()[1].close()
         if not self.links:
-            self.stop()
+            self._ended()
+
+    def _look_at_drains(self) -> None:
+        self._is_draining = False
+        self._cut_off_denied()
 
     def _cut_off_denied(self) -> None:
-        for source, decision, guests in self._guests.denied():
+        for source, decision, left_s in self._guests.denied(self.loop.now):
+            if left_s > 0:
+                if not self._is_draining and left_s < math.inf:
+                    self._is_draining = True
+                    self.loop.call_later(_DRAIN_LOOK_S, self._look_at_drains)
+                continue
+            guests = list(self._guests.by_source[source])
             self.counters.cut_off += len(guests)
             about = decision.fields()
             self.log.warn("connections closed by intention", source=source, connections=len(guests), **about)
@@ -249,9 +336,17 @@ class Proxy:
         self.counters.inbound_total += 1
         self._link(InboundPolicy(self._guests)).accept_secure(sock, host, self._limits.handshake_timeout_s)
 
-    def _accept_outbound(self, outbound: Outbound, sock: socket.socket, _host: str) -> None:
+    def _accept_outbound(self, outbound: Outbound, sock: socket.socket, host: str) -> None:
+        if outbound.is_full:
+            name, limit = outbound.upstream.name, outbound.upstream.connections_max
+            self.counters.over_limit += 1
+            self.log.limited("warn", "connection refused: limit reached", name, upstream=name, limit=limit)
+            sock.close()
+            return
         self.counters.outbound_total += 1
-        self._link(OutboundPolicy(outbound, lambda: self.loop.now, self._endpoint_failed)).accept_plain(sock)
+        # Applications of all hosts come from loopback. By that alone, all would be sent to one endpoint.
+        source = f"{self.snapshot.node} {host}" if self.snapshot and host.startswith(("127.", "::")) else host
+        self._link(OutboundPolicy(outbound, lambda: self.loop.now, self._endpoint_failed, source)).accept_plain(sock)
 
     def _link(self, policy: Policy) -> Link:
         link = self.links[policy] = Link(self, policy, self.contexts)
@@ -259,7 +354,7 @@ class Proxy:
 
     def has_room(self) -> bool:
         """Whether one more connection may be made; otherwise it is counted and told."""
-        if len(self.links) < self._connections_max:
+        if len(self.links) < self._connections_max and self._process.has_room_for(self):
             return True
         self.counters.over_limit += 1
         self.log.limited("warn", "connection refused: limit reached", "", limit=self._connections_max)
@@ -269,9 +364,9 @@ class Proxy:
 
     def larger_chunk(self, size: int) -> int:
         """A link has filled a chunk of this size: the size of its next one."""
-        if size >= CHUNK_BYTES_MAX or self._grown_bytes + size > GROWN_BYTES_MAX:
+        if size >= CHUNK_BYTES_MAX or self._process.grown_bytes + size > GROWN_BYTES_MAX:
             return size
-        self._grown_bytes += size
+        self._process.grown_bytes += size
         return size * 2
 
     def handshake_done(self, is_resumed: bool) -> None:
@@ -285,7 +380,10 @@ class Proxy:
             self.log.limited(level, "handshake failed", error.reason, reason=error.reason, error=error)
 
     def _inbound_refused(self, certificate: PeerCertificate, reason: str, decision: Decision | None) -> None:
-        self.counters.denied += 1
+        if reason == "over_limit":
+            self.counters.over_limit += 1
+        else:
+            self.counters.denied += 1
         why = decision.fields() if decision else {}
         self.log.limited(
             "info", "connection denied", certificate.uri, reason=reason, peer=certificate.uri or "-", **why
@@ -313,13 +411,13 @@ class Proxy:
 
     def link_closed(self, link: Link, reason: str) -> None:
         self.links.pop(link.policy, None)
-        self._grown_bytes -= link.grown_bytes
+        self._process.grown_bytes -= link.grown_bytes
         counters = self.counters
         counters.closed[reason] += 1
         counters.bytes_to_mesh += link.bytes_up
         counters.bytes_from_mesh += link.bytes_down
         if self._is_retired and not self.links and not self._listeners:
-            self.stop()
+            self._ended()
 
     def _watch_idle(self) -> None:
         """Twice per timeout: a link that has moved nothing since the last look but one is closed."""
@@ -332,20 +430,6 @@ class Proxy:
                 link.close("idle")
             else:
                 link.marked_bytes = -moved if link.marked_bytes == moved else moved
-
-    def _fault(self, error: Exception, culprit: Callable[..., None] | None) -> None:
-        """A defect of ours: it costs one connection, not the proxy."""
-        owner = getattr(culprit, "__self__", None)
-        where = error.__traceback__
-        while where is not None and where.tb_next is not None:
-            where = where.tb_next
-        line = f"{where.tb_frame.f_code.co_name}:{where.tb_lineno}" if where else "-"
-        self.log.limited("error", "internal error", line, error=repr(error), at=line)
-        if isinstance(owner, Link):
-            try:
-                owner.close("internal")
-            except Exception:
-                self.link_closed(owner, "internal")
 
 
 class Listener:

@@ -82,6 +82,8 @@ class Policy(Protocol):
     #: The application has connected to us, and the peer is dialled. Otherwise the peer has, and must say who it is.
     dials_first: bool
 
+    peer_service: str  # at the other end of the mesh, once it is admitted
+
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
         """None when this peer is right; it may log and count."""
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Annotated, Any, Final, NamedTuple, Self, get_type_hints
 
+from rostra.acl.intention import KEEP
 from rostra.wire.address import host_port
 
 DOCUMENT_BYTES_MAX: Final = 8 << 20
@@ -27,6 +28,7 @@ UPSTREAMS_MAX: Final = 256
 TARGETS_MAX: Final = 256
 ENDPOINTS_MAX: Final = 4096
 WEIGHT_MAX: Final = 65535
+CONNECT_TIMEOUT_MS: Final = 5000
 CONNECT_TIMEOUT_MS_MAX: Final = 600_000
 
 
@@ -165,6 +167,8 @@ NAME: Final = Text(is_name=True)
 NOTE: Final = Text(may_be_empty=True)
 PEM: Final = Text(PEM_CHARS_MAX)
 TIME_MS: Final = Whole(0, 1 << 53)
+TIMEOUT_MS: Final = Whole(1, CONNECT_TIMEOUT_MS_MAX)
+COUNT: Final = Whole(0, 1 << 32)
 
 
 # -- the parts --------------------------------------------------------------------------------------------------------
@@ -258,6 +262,7 @@ class Rule(Part):
     precedence: Annotated[int, "Precedence", Whole(0, 9)] = 0
     id: Annotated[str, "ID", NOTE] = ""
     destination: Annotated[str, "Destination", NOTE] = ""
+    drain_ms: Annotated[int, "DrainMs", Whole(KEEP, 1 << 53)] = 0  # for open connections that it denies
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,6 +275,24 @@ class Endpoint(Part):
 
 
 @dataclass(frozen=True, slots=True)
+class Balancing(Part):
+    """`policy`: "least_request" of so many `choices`, "random", "round_robin" or "source_hash"; see balance.py."""
+
+    policy: Annotated[str, "Policy", NAME] = "least_request"
+    choices: Annotated[int, "Choices", Whole(1, 64)] = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Ejection(Part):
+    """After so many `failures` in a row an endpoint is out for `first_ms`, and for as much longer each next time."""
+
+    failures: Annotated[int, "Failures", COUNT] = 5
+    chance_percent: Annotated[int, "ChancePercent", Whole(0, 100)] = 100
+    share_percent_max: Annotated[int, "SharePercentMax", Whole(0, 100)] = 10
+    first_ms: Annotated[int, "FirstMs", TIME_MS] = 30_000
+
+
+@dataclass(frozen=True, slots=True)
 class Upstream(Part):
     """A service that the application reaches through a listener of this proxy."""
 
@@ -279,7 +302,11 @@ class Upstream(Part):
     datacenter: Annotated[str, "Datacenter", NOTE]
     identity: Annotated[str, "Identity", Text(URI_CHARS_MAX, begins="spiffe://")]
     endpoints: Annotated[tuple[Endpoint, ...], "Endpoints", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()
-    connect_timeout_ms: Annotated[int, "ConnectTimeoutMs", Whole(1, CONNECT_TIMEOUT_MS_MAX)] = 5000
+    connect_timeout_ms: Annotated[int, "ConnectTimeoutMs", TIMEOUT_MS] = CONNECT_TIMEOUT_MS
+    server_name: Annotated[str, "ServerName", NOTE] = ""  # "": that of the service itself
+    balancing: Annotated[Balancing | None, "Balancing", Object(Balancing)] = None
+    ejection: Annotated[Ejection | None, "Ejection", Object(Ejection)] = None
+    connections_max: Annotated[int, "ConnectionsMax", COUNT] = 0  # 0: no limit
 
     @property
     def bind(self) -> Address:
@@ -307,6 +334,9 @@ class ProxySnapshot(Part):
     intentions: Annotated[tuple[Rule, ...], "Intentions", Many(Object(Rule), INTENTIONS_MAX)] = ()
     upstreams: Annotated[tuple[Upstream, ...], "Upstreams", Many(Object(Upstream), UPSTREAMS_MAX)] = ()
     targets: Annotated[tuple[str, ...], "Targets", Many(NAME, TARGETS_MAX)] = ()  # see wire/targets.py
+    node: Annotated[str, "Node", NOTE] = ""
+    inbound_connections_max: Annotated[int, "InboundConnectionsMax", COUNT] = 0  # 0: no limit
+    local_connect_timeout_ms: Annotated[int, "LocalConnectTimeoutMs", TIMEOUT_MS] = CONNECT_TIMEOUT_MS
 
     def __post_init__(self) -> None:
         Part.__post_init__(self)

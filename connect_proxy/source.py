@@ -17,8 +17,10 @@ import ssl
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from queue import Empty
 from typing import Any, Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, urlencode, urlsplit
 
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address, ProxySnapshot, SnapshotError
@@ -33,6 +35,7 @@ BACKOFF_MAX_S: Final = 10.0
 #: How long the agent may know no sidecar of a service before that is an error: it may be reading its definitions.
 UNKNOWN_GRACE_S: Final = 10.0
 _HASH: Final = "x-consul-contenthash"
+_ORDER: Final = "x-rostra-order"
 
 
 class AgentError(Exception):
@@ -48,9 +51,19 @@ class Unreachable(AgentError):
 
 
 class AgentClient:
-    """GETs from one agent over one kept connection: http, https or unix:///path. Not for several threads at once."""
+    """Asks one agent over one kept connection: http, https or unix:///path. Not for several threads at once."""
 
-    def __init__(self, address: str, token: str = "", *, ca_file: str = "") -> None:
+    def __init__(
+        self,
+        address: str,
+        token: str = "",
+        *,
+        ca_file: str = "",
+        ca_path: str = "",
+        client_cert: str = "",
+        client_key: str = "",
+        tls_server_name: str = "",
+    ) -> None:
         """`address` as in CONSUL_HTTP_ADDR: `host:port` or an URL."""
         parts = urlsplit(address if "://" in address else f"http://{address}")
         if parts.scheme not in ("http", "https", "unix"):
@@ -63,20 +76,33 @@ class AgentClient:
         self._host = parts.hostname or "127.0.0.1"
         self._path = parts.netloc + parts.path if parts.scheme == "unix" else ""
         self._is_tls = parts.scheme == "https"
-        self._ca_file = ca_file
+        self._ca_file, self._ca_path, self._server_name = ca_file, ca_path, tls_server_name
+        self._client_cert, self._client_key = client_cert, client_key
         self.token = token
         self._socket: socket.socket | None = None
 
     def get(self, path: str, timeout_s: float = TIMEOUT_S) -> Response:
         """The agent's answer, whatever its status. Unreachable when there is none."""
+        return self._request("GET", path, b"", timeout_s)
+
+    def ask(self, method: str, path: str, body: Any = None) -> Any:
+        """The JSON of the answer to a request that bears repetition. Raises AgentError unless it is 200."""
+        answer = self._request(method, path, b"" if body is None else json.dumps(body).encode(), TIMEOUT_S)
+        if answer.status == 200:
+            with suppress(ValueError):
+                return json.loads(answer.tail or b"null")
+        text = answer.tail[:300].decode("utf-8", "replace").strip()
+        raise AgentError(f"the agent answered {answer.status} to {path.partition('?')[0]}: {text}")
+
+    def _request(self, method: str, path: str, body: bytes, timeout_s: float) -> Response:
         was_open = self._socket is not None
         try:
-            return self._get(path, timeout_s)
+            return self._once(method, path, body, timeout_s)
         except (OSError, AgentError, Malformed) as error:
             self.close()
             if was_open and not isinstance(error, TimeoutError):  # the agent dropped the idle connection: once more
                 try:
-                    return self._get(path, timeout_s)
+                    return self._once(method, path, body, timeout_s)
                 except (OSError, AgentError, Malformed) as second:
                     self.close()
                     error = second
@@ -87,16 +113,18 @@ class AgentClient:
             self._socket.close()
         self._socket = None
 
-    def _get(self, path: str, timeout_s: float) -> Response:
+    def _once(self, method: str, path: str, body: bytes, timeout_s: float) -> Response:
         deadline = time.monotonic() + timeout_s
         if self._socket is None:
             self._socket = self._connect(min(timeout_s, TIMEOUT_S))
-        lines = [f"GET {path} HTTP/1.1", f"Host: {self._host if not self._path else 'localhost'}", "Accept: */*"]
+        lines = [f"{method} {path} HTTP/1.1", f"Host: {self._host if not self._path else 'localhost'}", "Accept: */*"]
+        if method != "GET":
+            lines.append(f"Content-Length: {len(body)}")
         if self.token:
             lines.append(f"X-Consul-Token: {self.token}")
         self._socket.settimeout(timeout_s)
-        self._socket.sendall(("\r\n".join(lines) + "\r\n\r\n").encode("latin-1"))
-        response = Response(DOCUMENT_BYTES_MAX, unpacks=False, body_bytes_max=DOCUMENT_BYTES_MAX, also=(_HASH,))
+        self._socket.sendall(("\r\n".join(lines) + "\r\n\r\n").encode("latin-1") + body)
+        response = Response(DOCUMENT_BYTES_MAX, unpacks=False, body_bytes_max=DOCUMENT_BYTES_MAX, also=(_HASH, _ORDER))
         while not response.ended:
             if response.step() or response.ended:
                 continue
@@ -128,21 +156,28 @@ class AgentClient:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if not self._is_tls:
             return sock
-        context = ssl.create_default_context(cafile=self._ca_file or None)
-        return context.wrap_socket(sock, server_hostname=self._host)
+        context = ssl.create_default_context(cafile=self._ca_file or None, capath=self._ca_path or None)
+        if self._client_cert:
+            context.load_cert_chain(self._client_cert, self._client_key or None, password="")
+        return context.wrap_socket(sock, server_hostname=self._server_name or self._host)
 
 
 class Source:
-    """Hands each new snapshot to `use`, from a thread of its own, until the process ends."""
+    """Hands each new snapshot to `use`, from a thread of its own, until it is stopped."""
 
     def __init__(self, log: Log, use: Callable[[ProxySnapshot], None]) -> None:
         self._log = log
         self._use = use
         self._is_unresolved = False  # a name of the last snapshot
+        self._is_stopped = False
 
     def start(self, failed: Callable[[str], None]) -> None:
         """`failed` is called, on that thread, when there is no sense in going on."""
         threading.Thread(target=self._run, args=(failed,), name="source", daemon=True).start()
+
+    def stop(self) -> None:
+        """The thread ends after its present request."""
+        self._is_stopped = True
 
     def _run(self, failed: Callable[[str], None]) -> None:
         raise NotImplementedError
@@ -171,13 +206,18 @@ class AgentSource(Source):
         proxy_id: str = "",
         sidecar_for: str = "",
         read_token: Callable[[], str] | None = None,
+        obey: Callable[[dict[str, Any]], Any] | None = None,
     ) -> None:
-        """One of `proxy_id` and `sidecar_for`. `read_token` is asked again after a 403, for tokens that rotate."""
+        """One of `proxy_id` and `sidecar_for`. `read_token` is asked again after a 403, for tokens that rotate.
+
+        `obey` does what the agent orders, and gives the report: see `agent/mesh/orders.py`.
+        """
         super().__init__(log, use)
         self._client = client
         self._proxy_id = proxy_id
         self._sidecar_for = sidecar_for
         self._read_token = read_token
+        self._obey, self._order_id = obey, ""
         self._hash = ""
         self._complaint = ""
         self._is_gone = False  # the last answer was that nobody knows this proxy
@@ -185,7 +225,7 @@ class AgentSource(Source):
     def _run(self, failed: Callable[[str], None]) -> None:
         backoff_s = BACKOFF_FIRST_S
         unknown_since: float | None = None
-        while True:
+        while not self._is_stopped:
             try:
                 if not self._proxy_id:
                     found = sidecars_of(self._services(), self._sidecar_for)
@@ -211,6 +251,7 @@ class AgentSource(Source):
                 self._complain(AgentError(f"internal: {error!r}"))
             time.sleep(backoff_s * (0.75 + 0.5 * random.random()))  # noqa: S311
             backoff_s = min(BACKOFF_MAX_S, backoff_s * 2)
+        self._client.close()
 
     def _services(self) -> dict[str, Any]:
         answer = self._client.get("/v1/agent/services")
@@ -223,10 +264,10 @@ class AgentSource(Source):
 
     def _poll(self) -> None:
         path = f"/v1/agent/connect/proxy/{quote(self._proxy_id, safe='')}"
-        if self._hash:
-            path += f"?hash={quote(self._hash, safe='')}&wait={WAIT_S}s"
+        query = {"hash": self._hash, "wait": f"{WAIT_S}s"} if self._hash else {}
+        query |= {"order": self._order_id} if self._obey else {}
         asked_at = time.monotonic()
-        answer = self._client.get(path, WAIT_S * 17 / 16 + TIMEOUT_S)
+        answer = self._client.get(f"{path}?{urlencode(query)}" if query else path, WAIT_S * 17 / 16 + TIMEOUT_S)
         self._expect_ok(answer)
         new_hash = answer.fields.get(_HASH, "")
         if not new_hash or new_hash != self._hash:
@@ -238,6 +279,11 @@ class AgentSource(Source):
             self._use(snapshot)
         self._hash = "" if self._is_unresolved else new_hash  # then it asks, and resolves, once more
         self._is_gone = False
+        if self._obey is not None and _ORDER in answer.fields:
+            order = json.loads(answer.fields[_ORDER])
+            self._order_id = order["ID"]
+            with suppress(Empty, AgentError):  # the agent tells its caller that there was no report
+                self._client.ask("PUT", f"{path}?order={quote(self._order_id)}", {"Connections": self._obey(order)})
         if self._complaint:
             self._complaint = ""
             self._log.info("the agent answers again", agent=self._client.address)
@@ -276,7 +322,7 @@ class FileSource(Source):
 
     def _run(self, failed: Callable[[str], None]) -> None:
         seen: tuple[int, int] | None = None
-        while True:
+        while not self._is_stopped:
             try:
                 status = os.stat(self._path)
                 now = (status.st_mtime_ns, status.st_ino)

@@ -49,9 +49,9 @@ class TlsContexts:
         self.serial_number = leaf.serial_number
         self._certificates: dict[bytes, PeerCertificate] = {}
         self._sessions: dict[tuple[str, str, int], ssl.SSLSession] = {}
-        self._server = _context(ssl.PROTOCOL_TLS_SERVER, leaf, roots)
+        self._server = tls_context(ssl.PROTOCOL_TLS_SERVER, leaf, roots)
         self._tickets_due: dict[str, int] = {}  # by client host
-        self._client = _context(ssl.PROTOCOL_TLS_CLIENT, leaf, roots)
+        self._client = tls_context(ssl.PROTOCOL_TLS_CLIENT, leaf, roots)
 
     def accept(self, host: str) -> TlsChannel:
         """A channel for a peer that connected to us from `host`. It must show a certificate."""
@@ -101,7 +101,7 @@ class TlsContexts:
             raise TlsError("no_certificate", "the peer showed no certificate")
         known = self._certificates.get(der)
         if known is None:
-            known = _parse_certificate(channel.certificate_dict())
+            known = parse_certificate(channel.certificate_dict())
             if len(self._certificates) >= _CERTIFICATES_KNOWN_MAX:
                 self._certificates.clear()
             self._certificates[der] = known
@@ -221,7 +221,8 @@ class TlsChannel:
         return self._object.getpeercert() or {}
 
 
-def _context(protocol: int, leaf: Leaf, roots: tuple[str, ...]) -> ssl.SSLContext:
+def tls_context(protocol: int, leaf: Leaf, roots: tuple[str, ...]) -> ssl.SSLContext:
+    """Shows this leaf, and demands a certificate of these roots. Raises TlsError."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname = False  # peers are known by their SPIFFE URI, which the caller compares
@@ -264,7 +265,8 @@ def _tls_error(error: ssl.SSLError) -> TlsError:
     return TlsError("protocol", code.replace("_", " ") or str(error))
 
 
-def _parse_certificate(decoded: dict[str, Any]) -> PeerCertificate:
+def parse_certificate(decoded: dict[str, Any]) -> PeerCertificate:
+    """Of what `getpeercert` gives."""
     uris = [value for kind, value in decoded.get("subjectAltName", ()) if kind == "URI"]
     return PeerCertificate(
         uri=uris[0] if len(uris) == 1 else "",

@@ -18,8 +18,8 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.runtime.flags import BOOLEANS
-from rostra.runtime.pattern import pattern
 from rostra.wire.errors import BadRequest
+from rostra.wire.pattern import pattern
 
 if TYPE_CHECKING:
     import lark

@@ -12,13 +12,15 @@ from typing import Any
 
 import msgpack
 
+from rostra.mesh.entries import INTENTIONS
 from rostra.runtime.secret import Secret
 from rostra.server.state.ca import ROOT_KEY
 from rostra.server.state.capture import CHUNK_ROWS, FORMAT, Dump, Loader
+from rostra.server.state.config_entry import checked, source_of
 from rostra.server.state.given import service_fields
 from rostra.server.state.intention import SetIntention
 from rostra.server.state.operator import SetAutopilot
-from rostra.server.state.rows import CaRow, RootRow, SessionRow
+from rostra.server.state.rows import CaRow, IntentionRow, RootRow, SessionRow
 from rostra.server.state.tables import Tables
 from rostra.wire.bounds import ITEMS_MAX, check_arguments
 from rostra.wire.codec import decode_fields
@@ -80,8 +82,8 @@ class DumpReader:
                     chunk = self._unpacker.unpack()
                 except msgpack.OutOfData:
                     return
-                if checked := self._checked(chunk):
-                    yield checked
+                if taken := self._checked(chunk):
+                    yield taken
         except RostraError:
             raise
         except Exception as e:  # the library raises a dozen types for bad input
@@ -140,7 +142,10 @@ class DumpReader:
             raise BadRequest(f"{table}: a row is newer than the dump")
         problems: list[str] = []
         if table == "intentions":  # one with another action would keep all of them from the proxies
-            problems = SetIntention(*row[:3]).problems()
+            problems = SetIntention(*row[:3]).problems() + _of_requests(IntentionRow(*row))
+        elif table == "config-entries":
+            sources = _ANY_SOURCES if row[0].get("Kind") == INTENTIONS else {}
+            problems = _of_entry(row[0] | sources)
         elif table == "autopilot":
             problems = SetAutopilot(*row[:6]).problems()
         elif table == "roots":
@@ -183,6 +188,24 @@ class DumpReader:
             key = self._keys.get(ROOT_KEY + root.id, "")
             if root.active and (not key or (self._open_with is not None and not is_key_of(key, root.cert_pem))):
                 raise BadRequest(f"roots: the private key of root {root.id} is not there")
+
+
+#: What makes a whole entry of the row of a service-intentions entry.
+_ANY_SOURCES = {"Sources": ({"Name": "*", "Action": "deny"},)}
+
+
+def _of_entry(entry: dict[str, Any]) -> list[str]:
+    """Whoever reads an entry relies on its decoded form."""
+    return [] if checked(entry) == entry else ["an entry is not as a server would have written it"]
+
+
+def _of_requests(row: IntentionRow) -> list[str]:
+    if not (row.permissions or row.jwt or row.drain_ms):
+        return []
+    # Names of the older API need not be those of an entry, and each part has a bound of its own.
+    source = source_of(row._replace(source="-", description=""))
+    entry = {"Kind": INTENTIONS, "Name": "-", "Sources": (source,)}
+    return _of_entry(entry) + (_of_entry(entry | _ANY_SOURCES | {"JWT": row.jwt}) if row.jwt else [])
 
 
 def dry_restore(pieces: Iterable[bytes], level: int, keep: Collection[str] = ()) -> Tables:

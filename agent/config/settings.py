@@ -216,6 +216,8 @@ class Config:
         "Keep no check output at all.")
     disable_remote_exec: bool = reloadable(True, SWITCH, "disable_remote_exec", "",
         "Run nothing that 'rostra exec' asks for.")
+    proxy_shared: bool = setting(False, SWITCH, "proxy.shared", "",
+        "One process serves the sidecars of all services of this host.")
     leave_on_terminate: bool = reloadable(False, SWITCH, "leave_on_terminate", "",
         "Take the node out of the cluster at SIGTERM, and not only stop.")
     leave_drain_s: float = reloadable(0.0, DURATION, "performance.leave_drain_time", "",

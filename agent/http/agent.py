@@ -27,16 +27,20 @@ from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.reads import how_long, meant, not_all
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.http.shapes import CHECK_FIELDS, SERVICE_FIELDS, check_json, proxy_json, tagged_json
+from rostra.agent.mesh.upstreams import with_defaults
+from rostra.agent.mesh.watched import Watched
 from rostra.agent.registration.local import LocalAgent
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.given import STATUSES
 from rostra.server.state.rows import ServiceRow
-from rostra.wire.errors import BadRequest, Denied, NotFound
+from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError
 
 T = TypeVar("T")
 Json = dict[str, Any]
 
 SYNC_ERROR_CHARS_MAX = 300
+#: After so long without an answer of the servers, a proxy is shown as it was registered.
+_DEFAULTS_S = 1.0
 _WITH_PROXY = frozenset(("connect-proxy", "mesh-gateway", "ingress-gateway", "terminating-gateway"))
 _HEALTH_STATUS = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
 
@@ -187,35 +191,40 @@ async def services(request: Request, agent: Agent) -> Response:
 
 
 async def service(request: Request, agent: Agent) -> Response:
-    """One service; with `?hash=` it waits until the service differs from what had that hash."""
-    local, service_id = agent.local, request.params["id"]
+    """One service, a proxy with its central defaults; with `?hash=` it waits for another hash than that."""
+    changed = asyncio.Event()
+    watched = Watched(agent.results, changed.set, token=request.token)
 
-    def now() -> tuple[Json, str]:
-        found = local.services.get(service_id)
+    def now() -> tuple[Json, bool]:
+        """And whether all central defaults are known."""
+        found = agent.local.services.get(request.params["id"])
         if found is None:
-            raise NotFound(f"unknown service ID: {service_id}")
+            raise NotFound(f"unknown service ID: {request.params['id']}")
         if not request.can.service_read(found.row.name):
             raise Denied(DENIED)
-        shown = service_json(found.row)
-        digest = hashlib.blake2b(dump_json(shown), digest_size=8).hexdigest()
-        return {**shown, "ContentHash": digest}, digest
+        row, is_whole = found.row, True
+        if row.kind == "connect-proxy":
+            with suppress(RostraError):
+                proxy = watched.gather(partial(with_defaults, row.proxy or {}, watched))
+                row, is_whole = row._replace(proxy=proxy or row.proxy), proxy is not None
+        shown = service_json(row)
+        return {**shown, "ContentHash": hashlib.blake2b(dump_json(shown), digest_size=8).hexdigest()}, is_whole
 
-    shown, digest = now()
-    known = request.query.get("hash")
-    if known and known == digest:
-        changed = asyncio.Event()
-        remove = local.on_change(changed.set)
-        try:
-            async with asyncio.timeout(how_long(request, agent)):
-                while digest == known:
+    known, loop = request.query.get("hash"), asyncio.get_running_loop()
+    deadline = loop.time() + (how_long(request, agent) if known else 0)
+    remove = agent.local.on_change(changed.set)
+    try:
+        shown, is_whole = now()
+        with suppress(TimeoutError):
+            while (is_known := shown["ContentHash"] == known) or not is_whole:
+                async with asyncio.timeout(deadline - loop.time() if is_known else _DEFAULTS_S):
                     await changed.wait()
-                    changed.clear()
-                    shown, digest = now()
-        except TimeoutError:
-            pass
-        finally:
-            remove()
-    return json_response(shown, headers={"X-Consul-ContentHash": digest})
+                changed.clear()
+                shown, is_whole = now()
+    finally:
+        remove()
+        watched.close()
+    return json_response(shown, headers={"X-Consul-ContentHash": shown["ContentHash"]})
 
 
 async def checks(request: Request, agent: Agent) -> Response:

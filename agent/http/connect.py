@@ -17,12 +17,16 @@ from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions.fields import ENTERPRISE, listed
 from rostra.agent.definitions.schema import Table, Type, api_name, fields
+from rostra.agent.http.config_entry import warnings_header
 from rostra.agent.http.declared import parameters, read_body, read_parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import answer, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.http.shapes import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
+from rostra.agent.mesh.entries import read_entry_in_turns
+from rostra.mesh.entries import INTENTIONS, decode
+from rostra.mesh.kinds.intentions import drain_ms
 from rostra.server.state.ca import CaConfig, Roots
 from rostra.server.state.intention import DUPLICATE, DeleteIntention, Intentions, IntentionsFor, SetIntention, duplicate
 from rostra.server.state.rows import IntentionRow, RootRow, read_row
@@ -122,7 +126,7 @@ async def create(request: Request, agent: Agent) -> Response:
     Better: a deny ends open connections, too.
     """
     try:
-        given, named = _parse(request)
+        given, named = await _parse(request)
     except BadRequest as e:
         raise HttpError(500, f"Failed to decode request body: {_problem(e)}") from None
     if named:
@@ -146,7 +150,7 @@ async def update_by_id(request: Request, agent: Agent) -> Response:
     """Changes an intention, or the services that it is about."""
     wanted = _intention_id(request)
     try:
-        given, _ = _parse(request)
+        given, _ = await _parse(request)
     except BadRequest as e:
         raise BadRequest(f"Bad request: {e.message}") from None
     if await _find(request, agent, lambda row: row.id == wanted) is None:
@@ -185,7 +189,7 @@ async def put_exact(request: Request, agent: Agent) -> Response:
     """Makes or replaces the intention about these two services."""
     pair = _pair(request)
     try:
-        given, _ = _parse(request)
+        given, _ = await _parse(request)
     except BadRequest as e:
         raise BadRequest(f"Failed to decode request body: {_problem(e)}") from None
     given = replace(given, source=given.source or pair[0], destination=given.destination or pair[1])
@@ -193,7 +197,9 @@ async def put_exact(request: Request, agent: Agent) -> Response:
         raise BadRequest("SourceName and DestinationName must be those of ?source= and ?destination=")
     await _set(request, agent, given)
     await _drop_former(request, agent, given, lambda row: _folded(row) == _folded(pair))
-    return json_response(True)
+    entry, faults = decode(given.entry)
+    is_plain = faults or not (given.permissions or given.drain_ms)
+    return json_response(True, headers=None if is_plain else await warnings_header(request, agent, entry))
 
 
 async def delete_exact(request: Request, agent: Agent) -> Response:
@@ -304,13 +310,15 @@ def _intention_id(request: Request) -> str:
 
 _INTENTION = Table(
     fields(Type.TEXT, "id description source_ns source_name destination_ns destination_name source_type action"),
+    fields(Type.TEXT, "open_connections"),
     fields(Type.TEXT_MAP, "meta"),
+    fields(Type.UNREAD, "permissions jwt"),
     fields(Type.UNREAD, "default_addr default_port precedence created_at updated_at hash create_index modify_index"),
 )
 _NAME_CHARS_MAX, _VALUE_CHARS_MAX, _META_MAX = 128, 512, 64
 
 
-def _parse(request: Request) -> tuple[SetIntention, str]:
+async def _parse(request: Request) -> tuple[SetIntention, str]:
     """What the body describes, and the ID in it. Raises BadRequest."""
     body = read_body(request, _INTENTION)
     if body["source_type"] not in ("", "consul"):
@@ -332,7 +340,26 @@ def _parse(request: Request) -> tuple[SetIntention, str]:
         if body[name]:
             request.ignored.append(f"field {api_name(name)}")
     command = SetIntention(body["source_name"], body["destination_name"], body["action"], description, meta)
+    if body["jwt"]:
+        request.ignored.append("field JWT")  # it belongs to the whole service-intentions entry
+    if body["permissions"] or body["open_connections"]:
+        command = await _of_requests(command, body)
     return command, body["id"]
+
+
+async def _of_requests(command: SetIntention, body: dict[str, Any]) -> SetIntention:
+    """With what the body has of the fields of a service-intentions entry. Raises HttpError."""
+    given = {"Name": command.source or ANY} | {
+        name: body[name] for name in ("action", "permissions", "open_connections")
+    }
+    entry, faults = await read_entry_in_turns(
+        {"Kind": INTENTIONS, "Name": command.destination or "-", "Sources": given}
+    )
+    if faults:
+        raise _refused(*(str(fault).replace("Sources[0].", "") for fault in faults))
+    (source,) = entry["Sources"]
+    drains = drain_ms(source.get("OpenConnections", ""))
+    return replace(command, permissions=source.get("Permissions", ()), drain_ms=drains)
 
 
 def _problem(error: BadRequest) -> str:

@@ -14,10 +14,10 @@ from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import answer
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.http.shapes import Shape
-from rostra.runtime.pattern import pattern
 from rostra.server.state.event import EventRow, Events, FireEvent
 from rostra.server.state.rows import read_row
 from rostra.wire.errors import BadRequest
+from rostra.wire.pattern import pattern
 
 #: What `rostra exec` fires: only agents ask for it, and by its name.
 _OF_EXEC = "_rexec"

@@ -5,16 +5,22 @@ A leaf and a proxy's snapshot come with a private key: their routes ask for the 
 
 from __future__ import annotations
 
+import asyncio
+import json
+from collections.abc import Callable
+from typing import Any
+
 from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
 from rostra.acl.intention import Intention, decide
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions.schema import Many, Table, Type, fields
 from rostra.agent.http.declared import parameters, read_body
-from rostra.agent.http.permissions import holds_key_of_proxy, holds_key_of_service, once_read
-from rostra.agent.http.reads import how_long, seen_index
+from rostra.agent.http.permissions import holds_key_of_proxy, holds_key_of_service, once_read, row_by_row
+from rostra.agent.http.reads import how_long, not_all, seen_index
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.http.shapes import rfc3339
+from rostra.agent.http.shapes import api_names, rfc3339
+from rostra.connect_proxy.snapshot import NAME_CHARS_MAX
 from rostra.server.state.ca import Roots
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, read_row
@@ -69,8 +75,9 @@ async def authorize(request: Request, agent: Agent) -> Response:
     decision = decide(client.service, target, intentions, agent.config.intentions_default_allow)
     if isinstance(decision.winner, IntentionRow):
         i = decision.winner
+        what = "L7 intention" if i.permissions or i.jwt else "intention"
         reason = (
-            f"Matched intention: {i.action.upper()} default/{i.source} => default/{i.destination} "
+            f"Matched {what}: {i.action.upper()} default/{i.source} => default/{i.destination} "
             f"(ID: {i.id}, Precedence: {i.precedence})"
         )
     else:
@@ -79,14 +86,65 @@ async def authorize(request: Request, agent: Agent) -> Response:
 
 
 async def proxy(request: Request, agent: Agent) -> Response:
-    """A proxy's snapshot; with `?hash=` it waits for another one."""
-    known = request.query.get("hash")
+    """A proxy's snapshot; with `?hash=` it waits for another one, with `?order=` also for an order."""
+    known, last_order = request.query.get("hash"), next(iter(request.query.all("order")), None)
     proxy_id = request.require("id", "Missing proxy ID")
-    served = await agent.proxies.wait(proxy_id, known, how_long(request, agent) if known else 10.0)
-    return Response(200, served.encoded, {"Content-Type": "application/json", "X-Consul-ContentHash": served.hash})
+    served = await agent.proxies.wait(proxy_id, known, how_long(request, agent) if known else 10.0, last_order)
+    headers = {"Content-Type": "application/json", "X-Consul-ContentHash": served.hash}
+    if (orders := agent.proxies.orders(proxy_id)) and (order := orders.take(last_order)):
+        headers["X-Rostra-Order"] = json.dumps(order)
+    return Response(200, served.encoded, headers)
 
 
+_CONNECTIONS = Table(
+    fields(Type.TEXT, "direction source destination peer"), fields(Type.WHOLE, "open bytes_sent bytes_received")
+)
+_REPORT = Table(fields(Many(_CONNECTIONS), "connections"))
+
+
+async def report(request: Request, agent: Agent) -> Response:
+    """What a proxy has to say to an order."""
+    if orders := agent.proxies.orders(request.params["id"]):
+        orders.report(request.query.get("order"), read_body(request, _REPORT))
+    return Response()
+
+
+async def connections(request: Request, agent: Agent) -> Response:
+    """The open connections of this host's proxies, by who is at their ends. Better: Consul cannot say."""
+    return await _ask_proxies(request, agent, request.can.service_read, ends=False)
+
+
+async def end_connections(request: Request, agent: Agent) -> Response:
+    """Ends those of a `source`, a `destination` or both, at the proxies whose services the caller may write."""
+    if not request.query.get("source") and not request.query.get("destination"):
+        raise BadRequest("say whose connections are to end: ?source=, ?destination= or both; * is every service")
+    return await _ask_proxies(request, agent, request.can.service_write, ends=True)
+
+
+async def _ask_proxies(request: Request, agent: Agent, may: Callable[[str], bool], *, ends: bool) -> Response:
+    order = {name: request.query.get(name.lower())[:NAME_CHARS_MAX] for name in ("Source", "Destination")}
+    proxies = [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind == "connect-proxy"]
+    ids = [row.id for row in proxies if may((row.proxy or {})["destination_service_name"])]
+    if ends and proxies and not ids:
+        raise Denied(f"{DENIED}: it takes service:write on a service that has a proxy on this host")
+
+    async def ask(proxy_id: str) -> list[dict[str, Any]] | None:
+        orders = agent.proxies.orders(proxy_id)
+        return await orders.give({**order, "End": ends}) if orders else None
+
+    told = dict(zip(ids, await asyncio.gather(*map(ask, ids))))
+    rows = [{"Proxy": i} | api_names(row) for i in ids for one in told[i] or () for row in one["connections"]]
+    shown = {"Connections": rows, "Silent": [i for i in ids if told[i] is None]}
+    return json_response(shown, headers=not_all(request, len(ids) < len(proxies)))
+
+
+_OF_CONNECTIONS: dict[str, Any] = {"query": parameters("source destination"), "datacenter": False}
 ROUTES = (
+    Route("GET", "/v1/agent/connect/connections", connections, row_by_row, **_OF_CONNECTIONS),
+    Route("DELETE", "/v1/agent/connect/connections", end_connections, row_by_row, **_OF_CONNECTIONS),
+    Route(
+        "PUT", "/v1/agent/connect/proxy/{id}", report, holds_key_of_proxy, query=parameters("order"), datacenter=False
+    ),
     Route("GET", "/v1/agent/connect/ca/leaf/{service}", leaf, holds_key_of_service, query=parameters("index wait ns")),
     Route("POST", "/v1/agent/connect/authorize", authorize, once_read, query=parameters(), datacenter=False),
     Route(
@@ -94,7 +152,7 @@ ROUTES = (
         "/v1/agent/connect/proxy/{id}",
         proxy,
         holds_key_of_proxy,
-        query=parameters("hash wait"),
+        query=parameters("hash wait order"),
         datacenter=False,
     ),
 )

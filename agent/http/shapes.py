@@ -20,6 +20,7 @@ from rostra.agent.cluster.results import Rendering
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.definitions.schema import api_name
 from rostra.agent.http.rules import Rule, keep_by
+from rostra.mesh.kinds.intentions import open_connections
 from rostra.runtime.filter import ByName, Each, Fields, Kind, Test
 from rostra.server.state.rows import CheckRow, IntentionRow, KVRow, NodeRow, RootRow, ServiceRow, read_row, session_row
 from rostra.wire.durations import format_duration
@@ -308,6 +309,9 @@ def ttl_text(ms: int) -> str:
 def intention_json(row: Row) -> Json:
     i = read_row(IntentionRow, row)
     digest = hashlib.sha256(repr((i.source, i.destination, i.action, i.description, sorted(i.meta.items()))).encode())
+    newer = {"Permissions": i.permissions, "JWT": i.jwt, "OpenConnections": open_connections(i.drain_ms)}
+    if newer := {name: value for name, value in newer.items() if value}:
+        digest.update(orjson.dumps(newer))
     return {
         "ID": i.id,
         "Description": i.description,
@@ -316,7 +320,8 @@ def intention_json(row: Row) -> Json:
         "DestinationNS": "default",
         "DestinationName": i.destination,
         "SourceType": "consul",
-        "Action": i.action,
+        "Action": "" if i.permissions or i.jwt else i.action,  # an older client must not read "allow" here
+        **newer,
         "DefaultAddr": "",
         "DefaultPort": 0,
         "Meta": i.meta,

@@ -15,7 +15,7 @@ import signal
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,8 @@ from rostra.wire.errors import BadRequest, RostraError
 STOP_WITHIN_S = 1.0
 LOOK_EVERY_S = 0.25
 LOCK, FILE = "proxies.lock", "proxies.json"
+#: In place of a proxy's id: the process that serves all. No service has an empty id.
+SHARED = ""
 
 log = _log.get("agent.proxies")
 
@@ -43,6 +45,11 @@ class Wanted:
     http_addr: str = ""
     log_level: str = ""
     tokens: dict[str, str] = field(default_factory=dict, repr=False)  # by proxy id
+    is_shared: bool = False
+
+    def by_process(self) -> dict[str, str]:
+        """What each process reads in its file of secrets."""
+        return {SHARED: json.dumps(self.tokens)} if self.is_shared and self.tokens else self.tokens
 
 
 @dataclass(slots=True, eq=False)
@@ -66,21 +73,22 @@ class ProxyProcesses:
         self.command = command
         self._first_delay_s, self._most_delay_s = first_delay_s, most_delay_s
         self._wanted = Wanted()
+        self._secrets: dict[str, str] = {}
         self._running: dict[str, _Running] = {}
         self._retired: dict[_Running, str] = {}  # until their last connection has ended
         self._tasks = Tasks("agent.proxies")
 
     def follow(self, wanted: Wanted) -> None:
         """Address and log level count for the next processes, a token at once: who is refused reads it again."""
-        self._wanted = wanted
+        self._wanted, self._secrets = wanted, wanted.by_process()
         for running, proxy_id in self._all():
-            if proxy_id in wanted.tokens:
+            if proxy_id in self._secrets:
                 self._tell_token(proxy_id, running)
             elif running.task is not None:
                 running.task.cancel()
-        for proxy_id in self._running.keys() - wanted.tokens.keys():
+        for proxy_id in self._running.keys() - self._secrets.keys():
             del self._running[proxy_id]
-        for proxy_id in wanted.tokens.keys() - self._running.keys():
+        for proxy_id in self._secrets.keys() - self._running.keys():
             self._begin(proxy_id)
 
     def renew(self) -> None:
@@ -93,7 +101,7 @@ class ProxyProcesses:
     def _begin(self, proxy_id: str, succeeds: _Running | None = None) -> None:
         running = self._running[proxy_id] = _Running(succeeds=succeeds)
         running.task = self._tasks.keep(
-            f"proxy {proxy_id}",
+            f"proxy {proxy_id or 'of all services'}",
             partial(self._run, proxy_id, running),
             first_s=self._first_delay_s,
             most_s=self._most_delay_s,
@@ -116,7 +124,7 @@ class ProxyProcesses:
     def _tell_token(self, proxy_id: str, running: _Running) -> None:
         if running.token_fd >= 0:
             os.ftruncate(running.token_fd, 0)
-            os.pwrite(running.token_fd, self._wanted.tokens[proxy_id].encode(), 0)
+            os.pwrite(running.token_fd, self._secrets[proxy_id].encode(), 0)
 
     async def _run(self, proxy_id: str, running: _Running) -> None:
         """One life of the process: raises how it ended. When cancelled, the process is stopped before this returns."""
@@ -124,15 +132,15 @@ class ProxyProcesses:
         running.token_fd = os.memfd_create("token")
         try:
             self._tell_token(proxy_id, running)
-            argv = [*self.command, "-proxy-id", proxy_id, "-http-addr", self._wanted.http_addr]
-            argv += ["-token-file", f"/dev/fd/{running.token_fd}"]
+            which = ["-shared"] if proxy_id == SHARED else ["-proxy-id", proxy_id, "-token-file"]
+            argv = [*self.command, *which, f"/dev/fd/{running.token_fd}", "-http-addr", self._wanted.http_addr]
             if self._wanted.log_level:
                 argv += ["-log-level", self._wanted.log_level]
             if running.succeeds is not None and running.succeeds.child is not None:
                 argv += ["-succeeds", str(running.succeeds.child.pid)]
             async with living(argv, STOP_WITHIN_S, (running.token_fd,)) as child:
                 running.child = child
-                log.info("sidecar proxy started", proxy=proxy_id, pid=child.pid)
+                log.info("sidecar proxy started", proxy=proxy_id or "all", pid=child.pid)
                 try:
                     status = await child.wait()
                 finally:
@@ -258,7 +266,7 @@ def read_wanted(data: bytes) -> Wanted:
     try:
         found: dict[str, Any] = json.loads(data)
         tokens = {str(proxy_id): str(token) for proxy_id, token in found["tokens"].items()}
-        return replace(Wanted(str(found["http_addr"]), str(found["log_level"])), tokens=tokens)
+        return Wanted(str(found["http_addr"]), str(found["log_level"]), tokens, found.get("is_shared") is True)
     except (ValueError, KeyError, TypeError, AttributeError) as e:
         raise BadRequest(
             f"{FILE} in the data directory is damaged ({e!r}): restart the agent, which writes it anew"

@@ -1,6 +1,6 @@
 """A proxy's snapshot (`connect_proxy/snapshot.py`), kept current and served with its hash.
 
-Made from watches that the whole host shares: roots, the intentions of the destination, the instances of each upstream,
+Made from watches that the whole host shares: roots, the intentions of the destination, what `upstreams.py` asks for,
 and the leaf of `agent/mesh/leaf.py`. A change of any of them makes a new snapshot in the same turn of the loop, so a
 denied source is known to the proxy at once.
 """
@@ -9,54 +9,44 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
-from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.acl.intention import precedence
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.mesh.leaf import Leaf as OwnLeaf
 from rostra.agent.mesh.leaf import Leaves
+from rostra.agent.mesh.orders import Orders
+from rostra.agent.mesh.upstreams import Instance, resolve, upstreams_of, whole_in, with_defaults
 from rostra.agent.mesh.watched import Watched
-from rostra.agent.registration.local import LocalAgent, LocalService, listener_address
+from rostra.agent.registration.local import LocalAgent, listener_address
+from rostra.agent.registration.registered import LocalService
 from rostra.agent.tokens import Tokens
 from rostra.connect_proxy.snapshot import (
+    CONNECT_TIMEOUT_MS,
     CONNECT_TIMEOUT_MS_MAX,
-    ENDPOINTS_MAX,
     NAME_CHARS_MAX,
-    WEIGHT_MAX,
     Address,
-    Endpoint,
     Leaf,
     Part,
     ProxySnapshot,
     Rule,
-    SnapshotError,
     Upstream,
     write,
 )
+from rostra.mesh.chain import Options
 from rostra.runtime import log as _log
 from rostra.server.state.ca import Roots
-from rostra.server.state.health import ConnectInstances
 from rostra.server.state.intention import IntentionsFor
-from rostra.server.state.rows import CheckRow, IntentionRow, NodeRow, RootRow, ServiceRow, read_row
+from rostra.server.state.rows import IntentionRow, RootRow, read_row
 from rostra.wire.errors import BadRequest, Internal, NotFound, RostraError, Timeout
 from rostra.wire.targets import Targets
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.results import Results
-
-CONNECT_TIMEOUT_MS = 5000
-
-# By position: a thousand instances have thousands of rows.
-_STATUS = CheckRow._fields.index("status")
-_PORT = ServiceRow._fields.index("port")
-_WEIGHT = ServiceRow._fields.index("weight_passing")
-_SERVICE_ADDRESS = ServiceRow._fields.index("address")
-_NODE_ADDRESS = NodeRow._fields.index("address")
 
 log = _log.get("agent.proxycfg")
 
@@ -69,31 +59,14 @@ def rule_of(row: Row) -> Rule | None:
     i = read_row(IntentionRow, row)
     if len(i.source) > NAME_CHARS_MAX or not i.source.isprintable():
         return None
-    return Rule(i.source, i.action, precedence(i.source, i.destination), i.id[:NAME_CHARS_MAX], i.destination)
+    return Rule(
+        i.source, i.action, precedence(i.source, i.destination), i.id[:NAME_CHARS_MAX], i.destination, i.drain_ms
+    )
 
 
 def in_order(rules: Iterable[Rule | None]) -> tuple[Rule, ...]:
     """Highest precedence first, a deny before an allow; without None."""
     return tuple(sorted(filter(None, rules), key=lambda r: (-r.precedence, r.action == "allow", r.source)))
-
-
-def endpoint_of(row: Row) -> Endpoint | None:
-    """Where an instance of an upstream listens; None while one of its checks is not passing."""
-    node, service, checks = row
-    for check in checks:
-        if check[_STATUS] != "passing":
-            return None
-    try:
-        address = service[_SERVICE_ADDRESS] or node[_NODE_ADDRESS]
-        return Endpoint(address, service[_PORT], min(service[_WEIGHT], WEIGHT_MAX))
-    except SnapshotError:
-        return None  # nobody could dial it
-
-
-def upstreams_of(row: ServiceRow) -> list[Mapping[str, Any]]:
-    """The upstreams that name a service; prepared queries cannot be followed yet."""
-    upstreams = (row.proxy or {}).get("upstreams", ())
-    return [u for u in upstreams if u.get("destination_type", "service") == "service"]
 
 
 class Served(NamedTuple):
@@ -104,16 +77,8 @@ class Served(NamedTuple):
     hash: str
 
 
-class _Instance(NamedTuple):
-    """An endpoint, and its JSON: there are many, and after a change most of them are as they were."""
-
-    endpoint: Endpoint
-    encoded: orjson.Fragment
-
-    @classmethod
-    def of(cls, row: Row) -> _Instance | None:
-        found = endpoint_of(row)
-        return cls(found, orjson.Fragment(_dump(found, write))) if found is not None else None
+#: The `config` of a proxy with the central defaults, and its upstreams.
+_Resolved = tuple[dict[str, Any], list[tuple[Upstream, tuple[Instance, ...]]]]
 
 
 class _Answers(NamedTuple):
@@ -121,7 +86,8 @@ class _Answers(NamedTuple):
 
     roots: dict[Key, Row]
     rules: tuple[Rule, ...]
-    instances: dict[str, tuple[_Instance, ...]]  # by upstream
+    config: dict[str, Any]
+    upstreams: list[tuple[Upstream, tuple[Instance, ...]]]
 
 
 class _Proxy:
@@ -137,8 +103,11 @@ class _Proxy:
         self.closed = False
         self._destination = str((self.row.proxy or {}).get("destination_service_name", ""))
         self._watched = Watched(owner.results, self._changed, token=self.token)
+        self._of_entries = Watched(owner.results, self._changed, token=self.token)
+        self._resolved: _Resolved | None = None
         self._leave_leaf = owner.leaves.follow(self._destination, self._changed, token=self.token)
         self._woken = asyncio.Event()  # another one after each change
+        self.orders = Orders(self._wake)
         self._is_due = False
         self._changed()
 
@@ -146,11 +115,14 @@ class _Proxy:
         self.closed = True
         self._leave_leaf()
         self._watched.close()
+        self._of_entries.close()
         self._wake()
 
-    async def wait(self, known_hash: str | None, deadline: float) -> None:
-        """Until the hash differs from `known_hash`, the proxy is gone, or the time is over."""
-        while not self.closed and (self.served is None or self.served.hash == known_hash):
+    async def wait(self, known_hash: str | None, deadline: float, last_order: str | None) -> None:
+        """Until the hash differs from `known_hash`, there is an order, the proxy is gone, or the time is over."""
+        while not self.closed and (
+            self.served is None or (self.served.hash == known_hash and not self.orders.is_due(last_order))
+        ):
             try:
                 async with asyncio.timeout_at(deadline):
                     await self._woken.wait()
@@ -184,30 +156,38 @@ class _Proxy:
                 self.served = served
                 self._wake()
 
-    def _ask(self) -> _Answers:
-        """All that the servers are asked for this proxy. Names in one answer may lead to the next question."""
-        names = {str(u["destination_name"]) for u in upstreams_of(self.row) if self._owner.is_local(u)}
-        return _Answers(
-            self._watched.rows(Roots()),
-            self._watched.each(IntentionsFor(self._destination), rule_of),
-            {name: self._watched.each(ConnectInstances(name), _Instance.of)[:ENDPOINTS_MAX] for name in sorted(names)},
-        )
+    def _ask(self) -> _Answers | None:
+        """None while an answer is missing. A deny waits for no upstream: these stay until all are known anew."""
+        watched, query = self._watched, IntentionsFor(self._destination)
+        own = watched.gather(lambda: (watched.rows(Roots()), watched.each(query, rule_of)))
+        if own is None or "" not in own[0]:
+            return None
+        self._resolved = self._of_entries.gather(lambda: self._resolve(own[0][""][0])) or self._resolved
+        return _Answers(*own, *self._resolved) if self._resolved else None
+
+    def _resolve(self, trust_domain: str) -> _Resolved:
+        """Names in one answer may lead to the next question."""
+        proxy = with_defaults(self.row.proxy or {}, self._of_entries)
+        here = Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
+        resolved = [resolve(upstream, self._of_entries, here) for upstream in upstreams_of(proxy)]
+        return proxy.get("config") or {}, [one for one in resolved if one is not None]
 
     def _make(self) -> Served | None:
         """None while an answer, the CA or the leaf is missing: the next change brings it."""
-        answers = self._watched.gather(self._ask)
+        answers = self._ask()
         leaf = self._owner.leaves.current(self._destination, token=self.token)
-        if answers is None or leaf is None or "" not in answers.roots:
+        if answers is None or leaf is None:
             return None
         snapshot = self._snapshot(answers, leaf)
+        instances = {id(upstream): those for upstream, those in answers.upstreams}
 
         def written(part: Part) -> dict[str, Any]:
             document = write(part)
             if isinstance(part, Upstream) and part.endpoints:
-                document["Endpoints"] = [instance.encoded for instance in answers.instances[part.name]]
+                document["Endpoints"] = [instance.encoded for instance in instances[id(part)]]
             return document
 
-        encoded = _dump(snapshot, written)
+        encoded = orjson.dumps(snapshot, written, orjson.OPT_PASSTHROUGH_DATACLASS)
         return Served(snapshot, encoded, hashlib.blake2b(encoded, digest_size=8).hexdigest())
 
     def _snapshot(self, answers: _Answers, leaf: OwnLeaf) -> ProxySnapshot:
@@ -216,7 +196,8 @@ class _Proxy:
         config = proxy.get("config") or {}
         trust_domain = answers.roots[""][0]
         roots = [read_row(RootRow, root) for key, root in sorted(answers.roots.items()) if key != ""]
-        upstreams = (self._upstream(u, trust_domain, answers.instances) for u in upstreams_of(row))
+        address = listener_address(row._replace(proxy={"config": answers.config}), owner.bind_address)
+        local_ms = whole_in(answers.config, "local_connect_timeout_ms", most=CONNECT_TIMEOUT_MS_MAX)
         return ProxySnapshot(
             proxy_id=row.id,
             service=self._destination,
@@ -224,40 +205,16 @@ class _Proxy:
             datacenter=owner.datacenter,
             leaf=Leaf(leaf.cert_pem, leaf.key_pem, leaf.serial, leaf.valid_after_ms, leaf.valid_before_ms),
             roots=tuple(root.cert_pem for root in sorted(roots, key=lambda r: not r.active)),
-            public=Address(listener_address(row, owner.bind_address), int(config.get("bind_port") or row.port)),
+            public=Address(address, int(config.get("bind_port") or row.port)),
             local=Address(proxy.get("local_service_address") or "127.0.0.1", int(proxy.get("local_service_port") or 0)),
             default_allow=owner.default_allow,
             intentions=in_order(answers.rules),
-            upstreams=tuple(u for u in upstreams if u is not None),
+            upstreams=tuple(upstream for upstream, _ in answers.upstreams),
             targets=self.targets.networks,
+            node=row.node,
+            inbound_connections_max=whole_in(answers.config, "max_inbound_connections"),
+            local_connect_timeout_ms=local_ms or CONNECT_TIMEOUT_MS,
         )
-
-    def _upstream(
-        self, upstream: Mapping[str, Any], trust_domain: str, instances: Mapping[str, tuple[_Instance, ...]]
-    ) -> Upstream | None:
-        name = str(upstream["destination_name"])
-        datacenter = upstream.get("datacenter") or self._owner.datacenter
-        timeout_ms = (upstream.get("config") or {}).get("connect_timeout_ms")
-        if not isinstance(timeout_ms, int | float) or timeout_ms < 1:
-            timeout_ms = CONNECT_TIMEOUT_MS
-        try:
-            identity = ServiceIdentity(trust_domain, datacenter, name).uri
-        except BadIdentity as error:
-            log.warn("an upstream cannot be a service of the mesh", upstream=name, error=str(error))
-            return None
-        return Upstream(
-            name=name,
-            bind_address=upstream.get("local_bind_address") or "127.0.0.1",
-            bind_port=upstream["local_bind_port"],
-            datacenter=datacenter,
-            identity=identity,
-            endpoints=tuple(i.endpoint for i in instances[name]) if self._owner.is_local(upstream) else (),
-            connect_timeout_ms=int(min(timeout_ms, CONNECT_TIMEOUT_MS_MAX)),
-        )
-
-
-def _dump(value: Any, default: Callable[[Any], Any]) -> bytes:
-    return orjson.dumps(value, default, orjson.OPT_PASSTHROUGH_DATACLASS)
 
 
 @dataclass(eq=False, repr=False)
@@ -294,11 +251,10 @@ class ProxyConfigs:
     def token_of(self, proxy: LocalService) -> str:
         return self.tokens.of_service(proxy.token, from_file=bool(proxy.from_file))
 
-    def is_local(self, upstream: Mapping[str, Any]) -> bool:
-        return upstream.get("datacenter", "") in ("", self.datacenter)
-
-    async def wait(self, proxy_id: str, known_hash: str | None = None, timeout_s: float = 10.0) -> Served:
-        """The snapshot once its hash differs from `known_hash`, or as it is after `timeout_s`.
+    async def wait(
+        self, proxy_id: str, known_hash: str | None = None, timeout_s: float = 10.0, last_order: str | None = None
+    ) -> Served:
+        """The snapshot once its hash differs from `known_hash`, or as it is after `timeout_s` or at a new order.
 
         Raises NotFound, BadRequest, Timeout, or why there is no leaf or no answer.
         """
@@ -307,7 +263,7 @@ class ProxyConfigs:
             proxy = self._of(proxy_id)
             if proxy.served is None:  # the reason why there is no leaf is better than silence
                 await self.leaves.get(str((proxy.row.proxy or {})["destination_service_name"]), token=proxy.token)
-            await proxy.wait(known_hash, deadline)
+            await proxy.wait(known_hash, deadline, last_order)
             if proxy.failure is not None:
                 raise proxy.failure
             if proxy.closed:
@@ -315,6 +271,11 @@ class ProxyConfigs:
             if proxy.served is None:
                 raise Timeout(f"the configuration of {proxy_id} is not complete yet")
             return proxy.served
+
+    def orders(self, proxy_id: str) -> Orders | None:
+        """None where no process has asked for this proxy's snapshot."""
+        proxy = self._proxies.get(proxy_id)
+        return proxy.orders if proxy is not None else None
 
     def leaf_ends_ms(self, proxy_id: str) -> int | None:
         """When the certificate ends that a proxy was given last; None while it has no configuration."""

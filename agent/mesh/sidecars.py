@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 
 from rostra.agent.config import Config
 from rostra.agent.mesh.proxy_processes import ProxiesUnit, ProxyProcesses, Wanted
-from rostra.agent.registration.local import LocalAgent, LocalService
+from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.registered import LocalService
 from rostra.agent.tokens import Tokens
 
 
@@ -32,6 +33,7 @@ class Sidecars:
     http_addr: str
     log_level: str = ""
     tokens: Tokens = field(default_factory=Tokens)
+    is_shared: bool = False
     _remover: Callable[[], None] | None = None
 
     def start(self) -> None:
@@ -57,4 +59,4 @@ class Sidecars:
             for proxy_id, service in self.local.services.items()
             if wants_supervision(service)
         }
-        self.processes.follow(Wanted(self.http_addr, self.log_level, tokens))
+        self.processes.follow(Wanted(self.http_addr, self.log_level, tokens, self.is_shared))

@@ -7,19 +7,22 @@ one of them has no answer yet there is no value, so that nothing is made half of
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from rostra.agent.cluster.servers_port import Key, Row
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, Denied
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.results import Live, Results
 
-#: For one value; what a proxy needs is a watch for each upstream (`connect_proxy.snapshot.UPSTREAMS_MAX`) and a few.
-WATCHES_MAX: Final = 1024
+#: For one value. A proxy needs one for the chain of each of its 256 upstreams, one for each of 17 targets, and a few.
+WATCHES_MAX: Final = 5000
 #: Of new rows in one turn of the loop: a first answer can have thousands.
 ROWS_MAX: Final = 250
+#: And so much processor time: the filter of a subset is a stranger's.
+ROWS_S: Final = 0.005
 
 T = TypeVar("T")
 
@@ -33,33 +36,38 @@ class Watched:
         self._token = token
         self._held: dict[Any, _Watch] = {}
         self._asked: set[Any] = set()
-        self._room = 0
+        self._room, self._until = 0, 0.0
 
     def __len__(self) -> int:
         return len(self._held)
 
     def gather(self, ask: Callable[[], T]) -> T | None:
         """What `ask` returns; None while something that it asked for has no answer. Raises why there will be none."""
-        self._asked, self._room = set(), ROWS_MAX
+        self._asked, self._room, self._until = set(), ROWS_MAX, time.thread_time() + ROWS_S
         found = ask()
         for query in self._held.keys() - self._asked:
             self._held.pop(query).end()
         if not self._room:
             self._changed()  # the rest in another turn
             return None
-        return found if all(watch.live.is_ready for watch in self._held.values()) else None
+        return found if all(watch.live.is_ready or watch.is_refused for watch in self._held.values()) else None
 
     def rows(self, query: Any) -> dict[Key, Row]:
         """The answer to `query`, empty while there is none. For functions that `gather` calls."""
         return self._watch(query).live.rows
 
+    def rows_if_any(self, query: Any) -> dict[Key, Row]:
+        """As `rows`, but empty where the servers are too old for the question, or the token may not ask it."""
+        return self._watch(query, is_optional=True).live.rows
+
     def each(self, query: Any, make: Callable[[Row], T | None]) -> tuple[T, ...]:
         """What `make` gives of the answer's rows, without None, in the order of their keys.
 
-        A row that stays as it is is not made anew; while all of them stay, the tuple is the same object.
+        A row that stays as it is is not made anew; while all of them stay, the tuple is the same object. That
+        holds for an equal `make`.
         """
-        watch = self._watch(query)
-        self._room = watch.make(make, self._room)
+        watch = self._watch(query, make)
+        self._room = watch.make(make, self._room, self._until)
         return watch.made
 
     def close(self) -> None:
@@ -68,15 +76,15 @@ class Watched:
             watch.end()
         self._held.clear()
 
-    def _watch(self, query: Any) -> _Watch:
-        self._asked.add(query)
+    def _watch(self, query: Any, make: Any = None, *, is_optional: bool = False) -> _Watch:
+        self._asked.add((query, make))
         if len(self._asked) > WATCHES_MAX:
             raise BadRequest(f"it needs more than {WATCHES_MAX} watches, which is the limit")
-        watch = self._held.get(query)
+        watch = self._held.get((query, make))
         if watch is None:
             live = self._results.live(query, token=self._token)
-            watch = self._held[query] = _Watch(live, live.on_change(self._changed))
-        if watch.live.error is not None and not watch.live.is_ready:
+            watch = self._held[query, make] = _Watch(live, live.on_change(self._changed))
+        if watch.live.error is not None and not watch.live.is_ready and not (is_optional and watch.is_refused):
             raise watch.live.error
         return watch
 
@@ -93,7 +101,11 @@ class _Watch:
         self._of: dict[Key, tuple[Row, Any]] = {}
         self.made: tuple[Any, ...] = ()
 
-    def make(self, make: Callable[[Row], Any], room: int) -> int:
+    @property
+    def is_refused(self) -> bool:
+        return isinstance(self.live.error, BadRequest | Denied)
+
+    def make(self, make: Callable[[Row], Any], room: int, until: float) -> int:
         """Makes up to `room` rows that are new, and returns how much room is left. Where it is none, some may lack."""
         live = self.live
         if self._version == live.version:
@@ -106,7 +118,7 @@ class _Watch:
                 self._of[key] = known
             elif room:
                 self._of[key] = (row, make(row))
-                room -= 1
+                room = room - 1 if time.thread_time() < until else 0
         if room:
             self.made = tuple(made for _, made in self._of.values() if made is not None)
             self._version = live.version

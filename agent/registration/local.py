@@ -50,6 +50,7 @@ from rostra.agent.definitions.definition import (
 from rostra.agent.mesh.sidecar_ports import SidecarPorts, port_is_busy_here
 from rostra.agent.registration.bounds import refuse_reserved, refuse_too_large
 from rostra.agent.registration.local_files import STATES, Files, read_kept
+from rostra.agent.registration.registered import LocalCheck, LocalService, maintenance_row
 from rostra.agent.registration.rights import ask
 from rostra.runtime import log as _log
 from rostra.runtime.service import AGAIN_MAX_S, Tasks
@@ -71,36 +72,6 @@ STATUS_TELL_S = 10.0
 #: How long a sidecar that passed may take to listen again after a restart of the agent.
 SIDECAR_SETTLES_S = 5.0
 STOP_S = 1.0
-
-_NO_REASON = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
-
-
-@dataclass(slots=True, eq=False)
-class LocalService:
-    row: ServiceRow
-    token: str = ""
-    sidecar_of: str = ""  # id of the service whose definition asked for this proxy
-    from_file: int = 0  # which reading of the configuration files had it; 0: it came over HTTP, and is kept on disk
-    is_new: bool = True  # the catalog has not got it yet: what others have written there is of an earlier one
-
-
-@dataclass(slots=True, eq=False)
-class LocalCheck:
-    """`spec` is None for maintenance, which nothing runs."""
-
-    row: CheckRow
-    spec: CheckSpec | None = None
-    token: str = ""
-    from_file: int = 0
-    thresholds: Thresholds = field(default_factory=Thresholds)
-    critical_since: float | None = None  # monotonic
-    changes: int = 0  # of its status
-    ttl: Deadline | None = None
-    task: asyncio.Task[None] | None = None
-    stop: Callable[[], None] = lambda: None
-    quiet_until: float = 0.0  # an output-only change before this time waits
-    output_timer: asyncio.TimerHandle | None = None
-
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -283,17 +254,13 @@ class LocalAgent:
         service = self.services.get(service_id)
         if service is None:
             raise NotFound(f'No service registered with ID "{service_id}"')
-        row = self._maintenance_row("service", SERVICE_MAINTENANCE + service_id, reason)
+        row = maintenance_row(self.node, "service", SERVICE_MAINTENANCE + service_id, reason)
         row = row._replace(service_id=service_id, service_name=service.row.name, service_tags=service.row.tags)
         await self._maintenance(row, enable, service.token or token)
 
     @_whole
     async def node_maintenance(self, enable: bool, reason: str = "", *, token: str = "") -> None:
-        await self._maintenance(self._maintenance_row("node", NODE_MAINTENANCE, reason), enable, token)
-
-    def _maintenance_row(self, what: str, check_id: str, reason: str) -> CheckRow:
-        name, notes = f"{what.capitalize()} Maintenance Mode", reason or _NO_REASON.format(what)
-        return CheckRow(self.node, check_id, name, CRITICAL, notes, type="maintenance")
+        await self._maintenance(maintenance_row(self.node, "node", NODE_MAINTENANCE, reason), enable, token)
 
     def adopt_tags(self, service_id: str, tags: tuple[str, ...]) -> None:
         """Take over tags that somebody else wrote into the catalog, where the service allows it. No announcement."""

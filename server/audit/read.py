@@ -104,6 +104,10 @@ def _names(args: dict[str, Any]) -> Iterator[str]:
             yield f"{name}={str(value)[:_TEXT_CHARS_MAX]}"
         elif isinstance(value, dict):
             yield from (f"{name}.{one}" for one in _names(value))
+    for entry in args.get("writes", ()):
+        yield f"write={entry['Kind']}/{entry['Name']}"
+    for title in args.get("deletes", ()):
+        yield f"delete={title[:_TEXT_CHARS_MAX]}"
     for part in args.get("parts", ())[:8] if isinstance(args.get("parts"), tuple) else ():
         yield from (f"{part[0]}: {one}" for one in _names(part[1]))
 

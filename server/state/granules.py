@@ -1,7 +1,7 @@
 """Granules: the names of what an answer depends on, and of what a command touched.
 
     kv:<key>  kvdir:<directory>  service:<name>  connect:<destination>  node:<name>  session:<id>
-    intention:<destination>
+    intention:<destination>  config:<name of entries>
     table:<what a list shows>, such as table:nodes, table:service-names, table:ca
 
 Names of nodes and services do not differ by case, so their granules are in lower case. Agents see only the 64-bit hash.

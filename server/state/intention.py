@@ -7,17 +7,22 @@ which wins, for the proxies and the API alike.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
-from typing import ClassVar
+from typing import Annotated, Any, ClassVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, precedence
+from rostra.acl.permission import connection_action
+from rostra.mesh.entries import INTENTIONS, decode, lines, too_large
+from rostra.mesh.graph import missing_providers
+from rostra.mesh.kinds.intentions import open_connections
 from rostra.server.state.given import canonical
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import IntentionRow
-from rostra.server.state.transaction import OpenToAll, Tables, Tx, Undivided, View
+from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View
 from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.level import Since
 
 #: The first words of a refusal: there is such an intention already.
 DUPLICATE = "duplicate intention found:"
@@ -38,6 +43,9 @@ class SetIntention:
     description: str = ""
     meta: dict[str, str] = field(default_factory=dict)
     id: str = ""
+    #: In place of an action.
+    permissions: Annotated[tuple[dict[str, Any], ...], Since(3)] = ()
+    drain_ms: Annotated[int, Since(3)] = 0
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         """Also that of the one which has this ID now: it goes."""
@@ -52,13 +60,39 @@ class SetIntention:
                 found.append(f"{label} must be set")
             elif ANY in name and name != ANY:
                 found.append(f"{label}: wildcard character '*' cannot be used with partial values")
-        if self.action not in ("allow", "deny"):
+        if self.action not in ("allow", "deny") and not self.permissions:
             found.append("Action must be set to 'allow' or 'deny'")
         return found
 
+    @property
+    def entry(self) -> dict[str, Any]:
+        """A service-intentions entry with this source alone."""
+        source = {"Name": self.source, "Action": self.action, "Permissions": self.permissions}
+        source["OpenConnections"] = open_connections(self.drain_ms)
+        return {"Kind": INTENTIONS, "Name": self.destination, "Sources": (source,)}
+
+    def before_log(self, leader: Leader) -> SetIntention:
+        if not self.permissions and not self.drain_ms:
+            return self
+        entry, faults = decode(self.entry)
+        if faults:
+            raise BadRequest(lines(faults))
+        return replace(self, permissions=entry["Sources"][0].get("Permissions", ()))
+
     def apply(self, tx: Tx) -> str:
-        for problem in self.problems():
+        for problem in (*self.problems(), *missing_providers(self.entry, tx.tables.entries.get)):
             raise BadRequest(problem)
+        made, tables = self.put(tx), tx.tables
+        if self.permissions:  # all of one destination are shown as one entry
+            rows = [tables.intentions.rows[pair] for pair in tables.intentions_for[self.destination.lower()]]
+            for problem in too_large(tuple(row.permissions for row in rows if row.permissions)):
+                raise BadRequest(f"with the other permissions for {self.destination}, {problem}")
+        return made
+
+    def put(self, tx: Tx) -> str:
+        """As `apply`, for one that was judged as part of its entry."""
+        head = tx.tables.entries.get((INTENTIONS, self.destination.lower()))
+        jwt = head.entry.get("JWT", {}) if head is not None and self.action != "deny" else {}
         key, table = (self.source, self.destination), tx.tables.intentions
         former = tx.tables.intentions_like(*key)
         if self.id:
@@ -70,7 +104,7 @@ class SetIntention:
         row = IntentionRow(
             self.source,
             self.destination,
-            self.action,
+            connection_action(self.action, jwt),
             old.id if old is not None else self.id or _id_of(tx, self),
             self.description,
             canonical(self.meta),
@@ -79,6 +113,9 @@ class SetIntention:
             old.updated_at_ms if old is not None else tx.at_ms,
             old.create_index if old is not None else tx.index,
             old.modify_index if old is not None else tx.index,
+            canonical(self.permissions),
+            jwt,
+            self.drain_ms,
         )
         if row != old:
             if old is not None:
@@ -193,9 +230,19 @@ def duplicate(row: IntentionRow) -> str:
     )
 
 
+def touch_entry(tx: Tx, destination: str) -> None:
+    """The service-intentions entry of a destination in lower case is another one, or goes with its last source."""
+    key = (INTENTIONS, destination)
+    tx.touch("intention:" + destination, key)
+    tx.touch("table:intentions", key)
+    if destination not in tx.tables.intentions_for:
+        tx.delete(tx.tables.entries, key)
+
+
 def _touch(tx: Tx, key: Pair) -> None:
     tx.touch("intention:" + key[1].lower(), key)
     tx.touch("table:intentions", key)
+    touch_entry(tx, key[1].lower())
 
 
 def _id_of(tx: Tx, command: SetIntention) -> str:

@@ -130,6 +130,16 @@ class IntentionRow(NamedTuple):
     updated_at_ms: int = 0
     create_index: int = 0
     modify_index: int = 0
+    #: With one of these two `action` is "deny", so that whoever does not know them lets nobody in: acl/permission.py.
+    permissions: Annotated[tuple[dict[str, Any], ...], Since(3)] = ()
+    jwt: Annotated[dict[str, Any], Since(3)] = {}
+    drain_ms: Annotated[int, Since(3)] = 0  # for which connections that it denies go on; or acl.intention.KEEP
+
+
+class ConfigEntryRow(NamedTuple):
+    entry: dict[str, Any]  # as mesh/entries.py decodes it
+    create_index: int = 0
+    modify_index: int = 0
 
 
 class RootRow(NamedTuple):

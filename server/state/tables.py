@@ -8,6 +8,7 @@ from rostra.server.state.ca import CaResource
 from rostra.server.state.catalog import CatalogResource
 from rostra.server.state.cluster import ClusterResource
 from rostra.server.state.cluster_ca import ClusterCaResource
+from rostra.server.state.config_entry import ConfigEntryResource
 from rostra.server.state.coordinate import CoordinateResource
 from rostra.server.state.event import EventResource
 from rostra.server.state.health import HealthResource
@@ -43,5 +44,6 @@ class Tables(
     JoinTokenResource,
     RevokedResource,
     ClusterCaResource,
+    ConfigEntryResource,
 ):
     """All that is replicated, and what follows from it."""

@@ -28,6 +28,7 @@ from rostra.cli import main as cli
 from rostra.dns.answer import DnsConfig
 from rostra.dns.serve import DnsServer
 from rostra.server.state.catalog import Register
+from rostra.server.state.config_entry import ChangeEntries
 from rostra.server.state.event import FireEvent
 from rostra.server.state.intention import SetIntention
 from rostra.server.state.kv import SetKey
@@ -54,6 +55,8 @@ PARAMETERS = {
     "intention": "x",
     "query": f"{MARK}-query",
     "gateway": f"{MARK}-web",
+    "kind": "service-defaults",
+    "entry": "service-defaults",
     "state": "any",
     "address": "127.0.0.1:1",
 }
@@ -72,6 +75,9 @@ DNS_QUESTIONS = (
 )
 #: What commands of the CLI are given that need to be given something.
 ARGUMENTS = {
+    "config delete": ["-kind=service-defaults", f"-name={MARK}-web"],
+    "config list": ["-kind=service-defaults"],
+    "config read": ["-kind=service-defaults", f"-name={MARK}-web"],
     "event": ["-name=x"],
     "explain dns": [f"{MARK}-web.service.consul"],
     "explain service": [f"{MARK}-web"],
@@ -79,6 +85,7 @@ ARGUMENTS = {
     "intention check": [f"{MARK}-web", f"{MARK}-db"],
     "intention create": [f"{MARK}-web", "other"],
     "intention delete": [f"{MARK}-web", f"{MARK}-db"],
+    "intention explain": [f"{MARK}-web", f"{MARK}-db"],
     "intention get": [f"{MARK}-web", f"{MARK}-db"],
     "intention match": [f"{MARK}-db"],
     "join": ["127.0.0.1:1"],
@@ -133,6 +140,7 @@ class Refusing(NamedTuple):
             for table in (
                 tables.kv,
                 tables.intentions,
+                tables.entries,
                 tables.sessions,
                 tables.autopilot,
                 tables.events,
@@ -160,6 +168,12 @@ async def refusing(tmp_path: Path) -> AsyncIterator[Refusing]:
                 checks=(check,),
             ),
             SetIntention(f"{MARK}-web", f"{MARK}-db", "deny", description=MARK),
+            ChangeEntries(
+                (
+                    {"Kind": "service-defaults", "Name": f"{MARK}-web", "Meta": {MARK: MARK}},
+                    {"Kind": "service-resolver", "Name": f"{MARK}-web", "Redirect": {"Service": f"{MARK}-other"}},
+                )
+            ),
             CreateSession(SESSION, f"{MARK}-node", name=f"{MARK}-session", node_checks=()),
             FireEvent(SESSION, f"{MARK}-event", MARK.encode()),
             SetQuery(SESSION, {"name": f"{MARK}-query", "service": f"{MARK}-web", "token": MARK}),
@@ -260,7 +274,7 @@ async def test_no_command_of_the_cli_gets_anything(tmp_path: Path, capsys: pytes
         for command in commands():
             text = await said(command)
             for argument in ARGUMENTS.get(command, []):
-                for said_of_it in (argument.removeprefix("-id="), argument.partition(".")[0]):
+                for said_of_it in (argument.rpartition("=")[2], argument.partition(".")[0]):
                     text = text.replace(said_of_it, "") if argument else text
             if "Permission denied" in text:  # an agent says who it is
                 text = text.replace(f"{MARK}-node", "")
@@ -275,6 +289,7 @@ def test_every_route_says_what_it_asks_of_its_caller() -> None:
     assert open_to_all == {
         ("GET", "/v1/agent/version"),
         ("GET", "/v1/catalog/datacenters"),
+        ("GET", "/v1/config/schema/{kind}"),
     }
     at_the_agent = {r.path for r in all_routes() if r.path.startswith("/v1/agent/") and r.may is at_servers}
     assert at_the_agent == {"/v1/agent/connect/ca/roots", "/v1/agent/dns/{name}"}
@@ -290,6 +305,7 @@ def test_every_route_says_what_it_asks_of_its_caller() -> None:
         "/v1/agent/services",
         "/v1/agent/service/{id}",
         "/v1/agent/checks",
+        "/v1/agent/connect/connections",
         "/v1/agent/health/service/id/{id}",
         "/v1/agent/health/service/name/{name}",
         "/v1/query/{query}/execute",

@@ -106,7 +106,7 @@ def _alternatives(text: str) -> list[str]:
 #: What each side chooses by itself.
 _CHOSEN = {
     "ActiveRootID", "CertPEM", "ContentHash", "Hash", "LTime", "PrivateKeyPEM", "RootCert", "SerialNumber",
-    "SigningKeyID",
+    "SigningKeyID", "CustomizationHash",
 }  # fmt: skip
 _CHOSEN_TEXTS = {
     UUID: "UUID",
@@ -333,9 +333,10 @@ def test_every_known_difference_has_its_row_in_the_docs() -> None:
 
 #: What Consul 1.8.7 has not, and what would end both.
 ONLY_OURS = re.compile(
-    "/v1/(acl/(explain|oidc|templated-polic|who-can)|agent/(connect/proxy|dns|leave|metrics/stream|version)"
+    "/v1/(acl/(explain|oidc|templated-polic|who-can)"
+    "|agent/(connect/(proxy|connections)|dns|leave|metrics/stream|version)"
     "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|join|node|raft/transfer-leader|revoked|usage)).*"
-    "|POST /v1/operator/raft/peer|PUT /v1/agent/service/register/preview"
+    "|POST /v1/operator/raft/peer|PUT /v1/agent/service/register/preview|/v1/config/(apply|schema)"
 )
 
 

@@ -222,11 +222,14 @@ def test_a_sidecar_that_is_not_supervised_is_the_users_and_outlives_the_agent(pr
     api.close()
 
 
-def test_proxies_of_a_unit_of_their_own_go_on_while_the_agent_is_exchanged(processes: Processes) -> None:
+@pytest.mark.parametrize(("shared", "count"), [("false", 2), ("true", 1)])
+def test_proxies_of_a_unit_of_their_own_go_on_while_the_agent_is_exchanged(
+    processes: Processes, shared: str, count: int
+) -> None:
     directory = processes.directory / "s1"
     unit = processes.start([*ROSTRA, "connect", "proxies", f"-data-dir={directory}"])
     eventually("it waits for the agent", (directory / "proxies.lock").exists, 10)
-    agent = processes.server("s1", data_dir=directory)
+    agent = processes.server("s1", f"-hcl=proxy {{ shared = {shared} }}", data_dir=directory)
     api = EchoServer(agent.host, "api")
     mesh = register(agent, api)
     eventually("web reaches api", mesh.greeted, 15)
@@ -236,7 +239,7 @@ def test_proxies_of_a_unit_of_their_own_go_on_while_the_agent_is_exchanged(proce
         return [p for p in unit.tree() if "rostra.connect_proxy" in command_line(p)]
 
     before = proxies()
-    assert len(before) == 2
+    assert len(before) == count
     with mesh.connect() as connection:
         assert connection.recv(3) == b"api"
         agent.process.stop()
@@ -257,16 +260,18 @@ def test_proxies_of_a_unit_of_their_own_go_on_while_the_agent_is_exchanged(proce
 
         # Each proxy is exchanged for a new one, which takes over its ports; the old one keeps what goes through it.
         unit.send(signal.SIGHUP)
-        eventually("calls go through new ones", lambda: mesh.greeted() and len(proxies()) == 4, 10, every_s=0.001)
+        eventually(
+            "calls go through new ones", lambda: mesh.greeted() and len(proxies()) == 2 * count, 10, every_s=0.001
+        )
         for _ in range(300):
             assert mesh.greeted()
         connection.sendall(b"as ever")
         assert connection.recv(16) == b"as ever"
     eventually("the old ones end with their last connection", lambda: gone(before), 10)
     before = proxies()
-    assert len(before) == 2
+    assert len(before) == count
     agent.api.done("/v1/agent/service/deregister/web")
-    eventually("its proxy has ended", lambda: len([p for p in before if is_alive(p)]) == 1, 5)
+    eventually("its proxy has ended", lambda: sum(map(is_alive, before)) == 1 and not mesh.greeted(), 5)
     assert unit.stop(within_s=3.0) == 0
     assert gone(before)
     api.close()

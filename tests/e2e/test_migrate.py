@@ -105,6 +105,9 @@ def seed(ask: Ask) -> None:
         given = {"Policies": [{"Name": f"p{n}"}], "ServiceIdentities": [{"ServiceName": f"s{n}"}]}
         ask("PUT", "/v1/acl/role", {"Name": f"r{n}", **given})
         ask("PUT", "/v1/acl/token", {"SecretID": secret(n), "Description": f"for {n}", "Roles": [{"Name": f"r{n}"}]})
+    ask("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "z", "Subsets": {"v1": {}}, "ConnectTimeout": "3s"})
+    redirect = {"Service": "z", "ServiceSubset": "v1"}
+    ask("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "a", "Redirect": redirect})
     for n in range(5):
         what = {"Service": f"s{n}", "OnlyPassing": True, "Tags": ["v1"]}
         ask("POST", "/v1/query", {"Name": f"q{n}", "Service": what, "DNS": {"TTL": "10s"}, "Token": secret(n)})
@@ -146,6 +149,7 @@ LISTS = (
     "/v1/kv/?recurse",
     "/v1/connect/intentions",
     "/v1/acl/roles",
+    "/v1/config/service-resolver",
     *(f"/v1/catalog/node/ext{n}" for n in range(30)),
     *(f"/v1/health/node/ext{n}" for n in range(30)),
     *(f"/v1/acl/policy/name/p{n}" for n in range(POLICIES)),
@@ -173,6 +177,7 @@ def test_nothing_is_missing_and_both_answer_all_the_time(sides: Sides) -> None:
             "keys": (KEYS + 1, 0),
             "external nodes": (30, 0),
             "intentions": (INTENTIONS, 0),
+            "configuration entries": (2, 0),
             "prepared queries": (5, 0),
             "agents' services": (0, 0),
         }

@@ -7,14 +7,16 @@ but what is upgraded.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import closing
 
 import pytest
 
 from rostra import __version__
 from rostra.runtime.secret import generate_secret
 from rostra.wire.level import FIRST_LEVEL, LEVEL
+from tests.e2e.test_mesh import register
 from tests.support.load import Load
-from tests.support.processes import Cluster, Processes, eventually
+from tests.support.processes import Cluster, EchoServer, Processes, eventually
 from tests.support.releases import release
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
@@ -115,6 +117,34 @@ def test_old_and_new_run_together_and_the_level_rises_with_the_last_server(proce
         assert "false" not in agents["c1"].said("operator", "feature", "list")
         # c2 stays as it is: an agent that is upgraded after the servers
     fleet.judge()
+
+
+def test_old_and_new_proxies_work_under_both_servers_and_close_to_a_rule_for_requests(processes: Processes) -> None:
+    old = release("0.1.0", processes.directory)
+    cluster = Cluster(processes, ["s1"], CLIENTS)
+    cluster.start("s1", "c1", env=old)
+    cluster.start("c2", env=NEW)
+    cluster.wait_until_healthy()
+    c1, c2 = (cluster.agents[name] for name in CLIENTS)
+    with closing(EchoServer(c1.host, "api")) as api1, closing(EchoServer(c2.host, "api")) as api2:
+        meshes = [register(c1, api1), register(c2, api2)]
+
+        def greetings() -> set[bool]:
+            return {mesh.greeted() for mesh in meshes for _ in range(8)}
+
+        meshes[0].intend("allow")
+        eventually("both instances", lambda: len(c2.api.get("/v1/health/connect/api?passing").json()) == 2)
+        eventually("servers that know no entries serve both", lambda: greetings() == {True})
+        cluster.agents["s1"].process.stop()
+        cluster.start("s1", env=NEW)
+        resolver = {"Kind": "service-resolver", "Name": "api", "Redirect": {"Service": "nowhere"}}
+        eventually("entries can be written", lambda: c2.api.put("/v1/config", resolver).status == 200)
+        eventually("the new agent follows them without a restart", lambda: not meshes[1].greeted())
+        c2.said("config", "delete", "-kind=service-resolver", "-name=api")
+        eventually("both reach api again", lambda: greetings() == {True})
+        source = {"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathExact": "/open"}}]}
+        c2.api.done("/v1/config", {"Kind": "service-intentions", "Name": "api", "Sources": [source]})
+        eventually("neither lets in what it cannot look into", lambda: greetings() == {False})
 
 
 def test_a_server_that_does_not_know_the_level_is_not_let_in_and_is_told_why(processes: Processes) -> None:

@@ -38,11 +38,11 @@ def tables(routes: Iterable[Route]) -> str:
     routes = sorted(routes, key=lambda route: (_resource(route), route.path, route.method))
     parts = ["## Routes"]
     for resource, group in groupby(routes, _resource):
-        parts += [f"### {resource}", _table(_HEAD, _rows(list(group)))]
+        parts += [f"### {resource}", table(_HEAD, _rows(list(group)))]
     used = {name for route in routes for name in route.query or ()}
     parts += [
         "## Parameters",
-        _table(("parameter", "meaning"), [(f"`{n}`", MEANINGS.get(n, "")) for n in sorted(used)]),
+        table(("parameter", "meaning"), [(f"`{n}`", MEANINGS.get(n, "")) for n in sorted(used)]),
     ]
     return "\n\n".join(parts) + "\n"
 
@@ -76,7 +76,7 @@ def _listed(names: Iterable[str]) -> str:
     return " ".join(f"`{name}`" for name in sorted(names))
 
 
-def _table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
+def table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
     """Without the columns in which nothing stands."""
     columns = [(name, "---", *cells) for name, *cells in zip(head, *rows) if any(cells)]
     return "\n".join(f"| {' | '.join(cell.replace('|', '&#124;') for cell in row)} |" for row in zip(*columns))

@@ -16,9 +16,11 @@ from rostra.acl.authorizer import Authorizer
 from rostra.agent.http.reads import answer
 from rostra.agent.http.routing import Route
 from rostra.agent.registration.local import LocalAgent
+from rostra.mesh.entries import KINDS
 from rostra.server.acts import Acts
 
 _QUESTIONS = frozenset(name for name in vars(Authorizer) if not name.startswith("_"))
+_OF_KINDS = ("may_read", "may_write")
 _ACTS = Acts(**dict.fromkeys(inspect.signature(Acts).parameters)).table  # type: ignore[arg-type]
 
 
@@ -44,6 +46,7 @@ def rights_of(route: Route) -> list[str]:
                 elif step.opname in ("LOAD_METHOD", "LOAD_ATTR"):
                     asked.update({step.argval} & _QUESTIONS)
                     waiting.append(getattr(LocalAgent, step.argval, None))
+                    waiting += [getattr(kind, step.argval) for kind in KINDS.values() if step.argval in _OF_KINDS]
                 elif step.opname == "LOAD_CONST" and step.argval in _ACTS:
                     waiting.append(_ACTS[step.argval].may)
     return sorted({name.removesuffix("_all").replace("_", ":") for name in asked})

@@ -15,20 +15,23 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).parents[2]
-TREES = ("acl", "agent", "cli", "connect_proxy", "dns", "runtime", "server", "wire")
+TREES = ("acl", "agent", "cli", "connect", "connect_proxy", "dns", "mesh", "runtime", "server", "wire")
 
 #: What a part may import of this package; the first prefix that fits a module decides. A part may always import itself.
 ALLOWED = {
     "wire": (),
     "runtime": ("wire",),
-    "acl": (),
-    "server.state": ("acl", "wire.errors", "wire.frames", "wire.codec", "wire.level"),
-    "server": ("acl", "runtime", "wire"),
-    "agent": ("acl", "connect_proxy", "dns", "runtime", "server.state", "wire"),
+    "acl": ("wire.errors", "wire.pattern"),
+    "mesh": ("acl", "wire.durations", "wire.errors", "wire.pattern"),
+    "server.state": ("acl", "mesh", "wire.errors", "wire.frames", "wire.codec", "wire.level"),
+    "server": ("acl", "mesh", "runtime", "wire"),
+    "agent": ("acl", "mesh", "connect_proxy", "dns", "runtime", "server.state", "wire"),
     "connect_proxy": ("acl", "runtime", "wire"),
+    "connect": ("acl", "connect_proxy"),
     "dns": ("acl", "runtime", "wire"),
     "cli": (
-        "acl.rules",
+        "acl",
+        "mesh",
         "wire.hcl",
         "agent.definitions.watch",
         "runtime.flags",
@@ -47,7 +50,7 @@ LIBRARIES = {
     "lark": ("runtime.filter",),
     "logging": ("runtime.log",),
     "pysyncobj": ("server.raft",),
-    "re2": ("runtime.pattern",),
+    "re2": ("wire.pattern",),
     "sortedcontainers": ("server.state",),
     "structlog": ("runtime.log",),
     "uvloop": ("runtime", "agent", "server", "connect_proxy"),
@@ -55,6 +58,21 @@ LIBRARIES = {
 #: Parts that must give the same result on every server and at every time, and what of the standard library they use.
 PURE = {
     "acl": {"collections", "dataclasses", "difflib", "re", "typing", "urllib"},
+    "mesh": set(
+        [
+            "base64",
+            "collections",
+            "dataclasses",
+            "datetime",
+            "difflib",
+            "hashlib",
+            "itertools",
+            "json",
+            "math",
+            "re",
+            "typing",
+        ]
+    ),
     "server.state": {
         "base64",
         "bisect",
@@ -70,7 +88,7 @@ PURE = {
         "zlib",
     },
 }
-PURE_LIBRARIES = {"acl": set(), "server.state": {"msgpack", "sortedcontainers"}}
+PURE_LIBRARIES = {"acl": set(), "mesh": set(), "server.state": {"msgpack", "sortedcontainers"}}
 
 
 class Import(NamedTuple):
@@ -183,7 +201,7 @@ def test_pure_parts_import_no_clock_no_chance_and_no_io(part):
 
 def test_pure_parts_call_nothing_that_differs_between_processes():
     wrong = []
-    for tree in ("acl", "server/state"):
+    for tree in ("acl", "mesh", "server/state"):
         for path in sorted((ROOT / tree).rglob("*.py")):
             for node in ast.walk(ast.parse(path.read_text())):
                 if not (isinstance(node, ast.Call) and isinstance(node.func, ast.Name)):

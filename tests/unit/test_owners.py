@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-TREES = ("acl", "agent", "cli", "connect_proxy", "dns", "runtime", "server", "wire")
+TREES = ("acl", "agent", "cli", "connect_proxy", "dns", "mesh", "runtime", "server", "wire")
 MAKERS = {"create_task", "ensure_future", "Thread"}
 
 #: (module, function): who sees the end.

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import rostra
-from rostra.cli.main import _NOT_YET, NOUNS
+from rostra.cli.main import NOUNS
 
 HTTPNOUNS = ("members", "info")
 GROUPS = ("catalog", "kv", "services", "intention", "connect", "operator")
@@ -112,15 +112,6 @@ def test_a_command_that_is_none_is_one_line_and_exit_127(rostra_cli: Any) -> Non
 )  # fmt: skip
 def test_a_wrong_command_line_is_one_line_and_exit_1(rostra_cli: Any, words: Any, message: str) -> None:
     assert rostra_cli(*words) == (1, "", f"{message}\n")
-
-
-def test_consuls_other_nouns_say_that_they_are_not_there_yet(rostra_cli: Any) -> None:
-    for noun in _NOT_YET:
-        done = rostra_cli(noun, "x")
-        assert (done.status, done.err.count("\n")) == (1, 1)
-        said, _, instead = done.err.partition("; ")
-        assert said == f"rostra {noun}: not yet available in this version"
-        assert len(instead) > 20  # what does its work today
 
 
 @pytest.mark.parametrize(

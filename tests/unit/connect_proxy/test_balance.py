@@ -5,8 +5,10 @@ from __future__ import annotations
 import random
 from collections import Counter
 
+import pytest
+
 from rostra.connect_proxy.balance import REST_MAX_S, Balancer, Target
-from rostra.connect_proxy.snapshot import Endpoint
+from rostra.connect_proxy.snapshot import Balancing, Ejection, Endpoint
 
 
 def endpoints(*weights: int) -> list[Endpoint]:
@@ -93,3 +95,47 @@ def test_released_connections_count_no_more():
     assert target.active == 1
     chosen.released(target)
     assert target.active == 0
+
+
+def _of_policy(policy: str, weights: list[int], ejection: Ejection | None = None) -> Balancer:
+    made = Balancer((), random.Random(1).random)
+    made.update([Endpoint("10.0.0.1", port, w) for port, w in enumerate(weights, 1)], Balancing(policy), ejection)
+    return made
+
+
+def _port(of: Balancer, source: str = "", now_s: float = 0.0) -> int:
+    target = of.pick(now_s, source=source)
+    assert target is not None
+    return target.endpoint.port
+
+
+@pytest.mark.parametrize("policy", ["round_robin", "random", "source_hash", "least_request", "of a newer agent"])
+def test_every_policy_heeds_weights_and_passes_over_one_that_rests(policy: str) -> None:
+    made = _of_policy(policy, [1, 3, 0, 4])
+    made.failed(made.targets[3], 0.0)
+    ports = Counter(_port(made, str(n)) for n in range(2000))
+    assert set(ports) == {1, 2}
+    assert 2.5 < ports[2] / ports[1] < 3.5
+
+
+def test_round_robin_goes_on_where_it_was_when_the_list_comes_anew() -> None:
+    made, ports = _of_policy("round_robin", [1, 1, 1]), []
+    for _ in range(6):
+        ports.append(_port(made))
+        made.update([target.endpoint for target in made.targets], Balancing("round_robin"))
+    assert ports == [1, 2, 3, 1, 2, 3]
+
+
+def test_only_the_sources_of_an_endpoint_that_goes_are_moved() -> None:
+    five, four = _of_policy("source_hash", [1] * 5), _of_policy("source_hash", [1] * 4)
+    assert {_port(five, source) for source in map(str, range(200)) if _port(five, source) != _port(four, source)} == {5}
+
+
+@pytest.mark.parametrize(("share", "chance", "out"), [(10, 100, 1), (50, 100, 2), (100, 100, 3), (100, 0, 0)])
+def test_failures_in_a_row_eject_as_many_as_allowed_and_never_the_last(share: int, chance: int, out: int) -> None:
+    made = _of_policy("round_robin", [1] * 4, Ejection(2, chance, share, 10_000))
+    for left in (4, 4 - out):
+        for target in made.targets:
+            made.failed(target, 0.0)
+        assert len({_port(made, now_s=9.0) for _ in range(8)}) == left
+    assert len({_port(made, now_s=11.0) for _ in range(8)}) == 4

@@ -14,6 +14,8 @@ FIRST, SECOND = Dial("127.0.0.1", 1, 5.0), Dial("127.0.0.1", 2, 5.0)
 class Scripted:
     """A policy that dials the given targets and admits or not."""
 
+    peer_service = ""
+
     def __init__(self, *targets: Dial, dials_first: bool, refusal: str = "") -> None:
         self.dials_first = dials_first
         self._targets = list(targets)

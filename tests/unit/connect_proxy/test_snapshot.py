@@ -19,12 +19,13 @@ from rostra.connect_proxy.snapshot import (
 )
 
 GOLDEN = Path(__file__).parents[2] / "golden"
-#: What agents of version 0.1 wrote, and what they have written since: the destination of each intention, and to which
-#: networks proxies may connect.
+#: What agents of version 0.1 wrote, and what they have written since: the destination of each intention, to which
+#: networks proxies may connect, and what configuration entries say.
 VERSIONS = [
     (GOLDEN / "proxy-snapshot-1.json", ("", ""), ()),
     (GOLDEN / "proxy-snapshot-2.json", ("web", "*"), ()),
     (GOLDEN / "proxy-snapshot-3.json", ("web", "*"), ("10.0.0.0/8",)),
+    (GOLDEN / "proxy-snapshot-4.json", ("web", "*"), ("10.0.0.0/8",)),
 ]
 
 

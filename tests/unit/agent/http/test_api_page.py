@@ -11,12 +11,21 @@ import pytest
 from rostra.agent.http.app import all_routes
 from rostra.agent.http.declared import MEANINGS
 from rostra.agent.http.routing import Route
+from rostra.server.state.ca import SetRoot
 from tests.support.api_page import BEGIN, PAGE, tables, told
+from tests.unit.agent.http.test_connect import ROOT
 
 #: What stands for the placeholders of paths, and what some routes need besides.
 PLACES = {"key": "a", "state": "any", "service": "web", "node": "s1", "session": 36 * "1", "intention": 36 * "1"}
-PLACES |= {"gateway": "g", "query": 36 * "1"}
+PLACES |= {"entry": "service-defaults", "gateway": "g", "query": 36 * "1"}
+EXPLAINED = {"Candidates", "Explanation"}
 NEEDED = {"/v1/connect/intentions/match": "by=source&name=a", "/v1/connect/intentions/exact": "source=a&destination=b"}
+
+
+@pytest.fixture
+def api(api: Any) -> Any:
+    api.servers.apply(SetRoot(ROOT, "key"))  # a discovery chain names the trust domain
+    return api
 
 
 def reads_that_declare(*names: str) -> list[Route]:
@@ -77,5 +86,5 @@ async def test_whatever_declares_a_filter_or_an_explanation_has_it_and_nothing_e
         is_refused = filtered.text.startswith("Failed to create boolean expression evaluator")
         assert is_refused == ("filter" in (route.query or ())), route.path
         reply = await ask(api, route, "explain")
-        is_explained = reply.status == 200 and isinstance(reply.json, dict) and "Candidates" in reply.json
+        is_explained = reply.status == 200 and isinstance(reply.json, dict) and bool(EXPLAINED & set(reply.json))
         assert is_explained == ("explain" in (route.query or ())), route.path

@@ -49,8 +49,11 @@ class Callers:
         self.came.set()
 
     def ask(self) -> dict[str, tuple[int, ...]]:
-        names = self.watched.each(IntentionsFor("web"), lambda row: str(row[SOURCE]))
+        names = self.watched.each(IntentionsFor("web"), self.source)
         return {name: self.watched.each(ConnectInstances(name), self.port) for name in names}
+
+    def source(self, row: Any) -> str:
+        return str(row[SOURCE])
 
     def port(self, row: Any) -> int:
         self.rows_made += 1
@@ -153,6 +156,7 @@ async def test_there_are_only_so_many_watches(monkeypatch: pytest.MonkeyPatch) -
 
 async def test_many_new_rows_are_taken_in_several_turns_and_give_one_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ROWS_MAX", 2)
+    monkeypatch.setattr(module, "ROWS_S", 60.0)
     async with callers() as c:
         for i in range(1, 6):
             c.instance("api", f"n{i}", i)

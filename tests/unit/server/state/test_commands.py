@@ -22,6 +22,7 @@ from rostra.wire.codec import encode_value
 from tests.support.authorizers import Nothing
 
 EDGE = {
+    "config.change",
     "acl.bootstrap",
     "acl.set-policy",
     "acl.delete-policy",

@@ -17,6 +17,7 @@ from rostra.server.state import (
     catalog,
     cluster,
     cluster_ca,
+    config_entry,
     coordinate,
     event,
     intention,
@@ -56,6 +57,11 @@ SAMPLES = {
         cluster.BindNode("c1", "cd" * 32, "client", "10.0.0.2", NODE_ID, "1.0.0", 8311, 8310),
         cluster.SetMemberStatus("c1", "failed", "cd" * 32),
         cluster.SetVoter("s1", True),
+        config_entry.ChangeEntries(
+            ({"Kind": "service-resolver", "Name": "web", "Subsets": {"v1": {"OnlyPassing": True}}},),
+            ("service-defaults/web",),
+            {"service-resolver/web": 0},
+        ),
         cluster.NodeReports((("c1", "1.0.0", ("anchor",)),)),
         catalog.Register(
             "n1",

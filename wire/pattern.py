@@ -23,8 +23,16 @@ _STEPS_MAX, _GROUPS_MAX = 400, 16
 def pattern(text: str) -> Callable[[str], bool]:
     """Whether it fits somewhere in a text. Raises BadRequest with the reason, as does the test for what would take too
     long in that text. An ordinary pattern has some 30 steps, and may meet any output of a check."""
-    compiled = _compiled(text)
-    search, chars_max = compiled.search, WORK_MAX // compiled.programsize
+    return _bounded(text, _compiled(text).search)
+
+
+def whole_pattern(text: str) -> Callable[[str], bool]:
+    """As `pattern`, but it has to fit the whole of a text."""
+    return _bounded(text, _compiled(text).fullmatch)
+
+
+def _bounded(text: str, search: Callable[[str], Any]) -> Callable[[str], bool]:
+    chars_max = WORK_MAX // _compiled(text).programsize
 
     def fits(given: str) -> bool:
         if len(given) > chars_max:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.runtime.pattern import pattern
 from rostra.wire.errors import BadRequest
+from rostra.wire.pattern import pattern
 
 
 @pytest.mark.parametrize(

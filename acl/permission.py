@@ -1,0 +1,196 @@
+"""Intentions for single HTTP requests: paths, methods, headers and the claims of tokens.
+
+intention.py finds the intention that decides. Its permissions are tried in order and the first that fits counts. Where
+none fits, the default decides and not the next intention. Permissions are maps as in a service-intentions entry.
+
+Applications differ in what they make of `//`, `..`, `%2F` or `;`. So a request is allowed only where every reading of
+its path is allowed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+from urllib.parse import quote, unquote
+
+from rostra.acl.intention import decide
+from rostra.wire.errors import BadRequest
+from rostra.wire.pattern import whole_pattern
+
+Json = dict[str, Any]
+
+#: A path with more forms, or more characters, is denied. An honest one has a handful.
+_FORMS_MAX, _PATH_CHARS_MAX = 64, 8192
+
+
+class HttpIntention(NamedTuple):
+    """`action` is for whole connections, see `connection_action`. `jwt`: what every request needs."""
+
+    source: str
+    destination: str
+    action: str
+    permissions: tuple[Json, ...] = ()
+    jwt: Json = {}
+
+
+class HttpRequest(NamedTuple):
+    """`headers`: the values of each name in lower case. `tokens`: verified payloads, by provider in lower case."""
+
+    method: str = "GET"
+    path: str = "/"
+    headers: Mapping[str, Sequence[str]] = {}
+    tokens: Mapping[str, Json] = {}
+
+
+class Verdict(NamedTuple):
+    """`winner` None: the default decided. `path`: the reading that decided. `passed`: why each earlier permission did
+    not fit; the next one, where there is any, decided. `refusal`: why it was denied before any permission."""
+
+    allowed: bool
+    winner: HttpIntention | None
+    path: str = ""
+    passed: tuple[str, ...] = ()
+    refusal: str = ""
+
+
+def connection_action(action: str, jwt: Json) -> str:
+    """What a proxy does that cannot look into requests, or is too old to know that it should: it denies."""
+    return "allow" if action == "allow" and not jwt else "deny"
+
+
+def written_action(action: str, permissions: Sequence[Json], jwt: Json) -> str:
+    """The reverse of `connection_action`: "" for an intention with permissions. A plain deny never has `jwt`."""
+    return "" if permissions else "allow" if jwt else action
+
+
+def decide_request(
+    source: str, destination: str, request: HttpRequest, intentions: Iterable[HttpIntention], default_allow: bool
+) -> Verdict:
+    """Whether `source` may send this request to `destination`."""
+    allowed, winner = decide(source, destination, intentions, default_allow)
+    if not isinstance(winner, HttpIntention):
+        return Verdict(allowed, None)
+    if winner.jwt and (lack := _token_lacks(winner.jwt, request)):
+        return Verdict(False, winner, refusal=lack)
+    if not winner.permissions:
+        return Verdict(allowed or bool(winner.jwt), winner)
+    try:
+        verdicts = [_of_path(winner, request._replace(path=path), default_allow) for path in readings(request.path)]
+    except BadRequest as error:
+        return Verdict(False, winner, refusal=error.message)
+    return next((verdict for verdict in verdicts if not verdict.allowed), verdicts[0])
+
+
+def _of_path(winner: HttpIntention, request: HttpRequest, default_allow: bool) -> Verdict:
+    passed: list[str] = []
+    for permission in winner.permissions:
+        if not (why := _misfit(permission, request)):
+            return Verdict(permission["Action"] == "allow", winner, request.path, tuple(passed))
+        passed.append(why)
+    return Verdict(default_allow, winner, request.path, tuple(passed))
+
+
+def _misfit(permission: Json, request: HttpRequest) -> str:
+    """Why it does not fit; "" where it does."""
+    match, path = permission["HTTP"], request.path
+    if "PathExact" in match and path != plain_path(match["PathExact"]):
+        return f"the path is not {match['PathExact']}"
+    if "PathPrefix" in match and not path.startswith(plain_path(match["PathPrefix"])):
+        return f"the path does not begin with {match['PathPrefix']}"
+    # A pattern may be written for escapes, and its `.` fits no line break.
+    if "PathRegex" in match and not any(map(whole_pattern(match["PathRegex"]), (path, quote(path, "/:@!$&'()*+,;=")))):
+        return f"the path does not fit {match['PathRegex']}"
+    if "Methods" in match and request.method.upper() not in match["Methods"]:
+        return f"the method is not {' or '.join(match['Methods'])}"
+    for test in match.get("Header", ()):
+        values = request.headers.get(test["Name"].lower(), ())
+        # Applications take the first of a repeated header, or the last, or all. Each is enough for a deny.
+        forms = [",".join(values), *values] if values else [None]
+        enough = any if permission["Action"] == "deny" else all
+        if not enough(_header_fits(test, value) != ("Invert" in test) for value in forms):
+            return f"the header {test['Name']} does not fit"
+    return _token_lacks(permission["JWT"], request) if "JWT" in permission else ""
+
+
+_COMPARISONS: dict[str, Callable[[str, str], bool]] = {
+    "Exact": str.__eq__,
+    "Prefix": str.startswith,
+    "Suffix": str.endswith,
+    "Contains": str.__contains__,
+}
+
+
+def _header_fits(test: Json, value: str | None) -> bool:
+    if value is None or "Present" in test:
+        return value is not None
+    if "Regex" in test:
+        return whole_pattern(test["Regex"])(value)
+    fold = str.lower if "IgnoreCase" in test else str
+    return any(fits(fold(value), fold(test[name])) for name, fits in _COMPARISONS.items() if name in test)
+
+
+def _token_lacks(jwt: Json, request: HttpRequest) -> str:
+    """What the request's tokens lack; "" where that of one provider has all."""
+    lacks = []
+    for provider in jwt["Providers"]:
+        payload = request.tokens.get(provider["Name"].lower())
+        if payload is None:
+            lacks.append(f"there is no valid token of {provider['Name']}")
+        elif wrong := [claim for claim in provider.get("VerifyClaims", ()) if not _holds(claim, payload)]:
+            lacks.append(f'the claim {".".join(wrong[0]["Path"])} is not "{wrong[0].get("Value", "")}"')
+        else:
+            return ""
+    return ", and ".join(lacks)
+
+
+def _holds(claim: Json, found: Any) -> bool:
+    for name in claim["Path"]:
+        found = found.get(name) if isinstance(found, dict) else None
+    return claim.get("Value", "") in (found if isinstance(found, list) else (found,))
+
+
+# -- paths ------------------------------------------------------------------------------------------------------------
+
+
+def plain_path(path: str) -> str:
+    """Without escapes, and with one slash for each run of slashes, backslashes and `.` between them."""
+    return re.sub(r"[/\\](?:\.?[/\\])*", "/", unquote(path))
+
+
+def readings(target: str) -> list[str]:
+    """Each plain path that some application makes of a request's target, the usual one first. Raises BadRequest."""
+    path = target.partition("?")[0]
+    if not path.startswith("/") or len(path) > _PATH_CHARS_MAX:
+        raise BadRequest(f"the path does not begin with /, or has more than {_PATH_CHARS_MAX} characters")
+    forms = [path]
+    for form in forms:
+        forms += {step(form): None for step in _STEPS}.keys() - forms
+        if len(forms) > _FORMS_MAX:
+            raise BadRequest("the path can be read in too many ways")
+    usual = _without_dots(plain_path(path))
+    return [usual, *sorted(set(map(plain_path, forms)) - {usual})]
+
+
+def _without_dots(path: str) -> str:
+    """RFC 3986, 5.2.4."""
+    kept: list[str] = []
+    segments = path.split("/")[1:]
+    for segment in segments:
+        if segment == "..":
+            del kept[-1:]
+        elif segment != ".":
+            kept.append(segment)
+    return "/" + "/".join([*kept, ""] if segments[-1] in (".", "..") else kept)
+
+
+#: What servers and frameworks do to a path: some of it, in any order, and perhaps twice.
+_STEPS: tuple[Callable[[str], str], ...] = (
+    unquote,
+    _without_dots,
+    lambda path: re.sub("%2[eE]", ".", path),
+    lambda path: path.replace("\\", "/"),
+    lambda path: re.sub("//+", "/", path),
+    lambda path: re.sub(";[^/]*", "", path),
+    lambda path: re.split("[\0?#]", path, maxsplit=1)[0],
+)

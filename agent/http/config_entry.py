@@ -1,0 +1,272 @@
+"""`/v1/config` and `/v1/discovery-chain`: configuration entries, and what they come to for one service.
+
+As in Consul, an entry that cannot be decoded is 400, and one that breaks a rule is 500. Either answer has all its
+faults, one on each line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+import orjson
+
+from rostra.acl.authorizer import Authorizer
+from rostra.agent.cluster.servers_port import Key, Row
+from rostra.agent.context import Agent
+from rostra.agent.http.declared import parameters, read_parameters
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.permissions import anybody, at_servers
+from rostra.agent.http.reads import answer, read_options
+from rostra.agent.http.routing import TEXT_TYPE, Request, Response, Route, dump_json, json_response
+from rostra.agent.http.shapes import Shape
+from rostra.agent.mesh.entries import read_entry_in_turns
+from rostra.agent.mesh.upstreams import Subset, entries_in
+from rostra.mesh import entries
+from rostra.mesh.chain import Options, compile_chain
+from rostra.mesh.entries import INTENTIONS, KINDS, key_of, kind_named, lines, title
+from rostra.mesh.fields import FAULTS_MAX, Block, ByName, Fault, Field, Findings, Json, Many, Number, Place
+from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL, TEXT
+from rostra.mesh.kinds.routing import datacenters_of
+from rostra.mesh.lint import ONLY_TCP, remarks
+from rostra.server.state.ca import Roots
+from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries
+from rostra.server.state.health import ConnectInstances
+from rostra.server.state.rows import ConfigEntryRow, read_row
+from rostra.wire.bounds import check_arguments
+from rostra.wire.codec import encode_value
+from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.turns import turns
+
+#: A JSON array of texts. The body of such an answer is `true`, for Consul's clients.
+WARNINGS_HEADER = "X-Rostra-Warnings"
+#: "allow" or "deny": what holds where no intention does.
+DEFAULT_HEADER = "X-Rostra-Default-Intention"
+#: Proxies in front of an agent take about 4 KiB of headers.
+_HEADER_CHARS_MAX = 3000
+#: The write is done by then, so its answer waits no longer for what warnings need.
+_WARNINGS_S = 2.0
+#: Fields that the built-in proxy does not obey, in kinds of which it obeys others.
+_OF_ENVOY = {"AccessLogs", "Destination", "EnvoyExtensions", "Expose", "Mode", "MutualTLSMode", "RateLimits"}
+
+# -- entries ----------------------------------------------------------------------------------------------------------
+
+
+def _show(key: Key, row: Row) -> Json:
+    entry, created, modified = read_row(ConfigEntryRow, row)
+    return entries.show(entry) | {"CreateIndex": created, "ModifyIndex": modified}
+
+
+_ENTRY = Shape(_show)
+_ONE = _ENTRY.view("one", join=b"".join)
+
+
+async def read(request: Request, agent: Agent) -> Response:
+    """With `KIND` all entries of that kind, with `KIND/NAME` one."""
+    kind, _, name = request.params["entry"].partition("/")
+    try:
+        query = ConfigEntries(kind_named(kind).name, name)
+    except BadRequest as error:
+        raise HttpError(500, error.message) from None
+    default = "allow" if agent.config.intentions_default_allow else "deny"
+    headers = {DEFAULT_HEADER: default} if kind == INTENTIONS else None
+    view = _ONE if name else _ENTRY.all
+    response = await answer(request, agent, query, view, missing_is_404=bool(name), headers=headers)
+    if response.status == 404:
+        response.body, response.hot = f'Config entry not found for "{kind}" / "{name}"'.encode(), None
+        response.headers |= {"Content-Type": TEXT_TYPE} | (headers or {})
+    return response
+
+
+async def put(request: Request, agent: Agent) -> Response:
+    """Makes or replaces an entry, see [config-entries.md](config-entries.md).
+
+    Better: a refusal has all faults, each with its path; `X-Rostra-Warnings` says what is probably not meant.
+    """
+    entry, faults = await read_entry_in_turns(_body(request))
+    _refuse(faults)
+    done = await write(agent.servers, ChangeEntries((entry,), cas=_cas(request, title(entry))), request.caller)
+    return json_response(done, headers=await warnings_header(request, agent, entry) if done else None)
+
+
+async def delete(request: Request, agent: Agent) -> Response:
+    """Deletes `KIND/NAME`, unless another entry needs it."""
+    named = request.params["entry"]
+    kind, _, name = named.partition("/")
+    if not name:
+        raise HttpError(404, "Must provide both a kind and name to delete")
+    kind_named(kind)
+    cas = _cas(request, named)
+    done = await write(agent.servers, ChangeEntries(deletes=(named,), cas=cas), request.caller)
+    return json_response(done if cas else {})
+
+
+_BESIDE_WRITES = Block(
+    Field("Delete", Many(TEXT, count_max=4096), "Each as KIND/NAME."),
+    Field("CAS", ByName(Number(0, 2**63), count_max=8192), "By KIND/NAME, the ModifyIndex that it must have."),
+)
+
+
+async def apply(request: Request, agent: Agent) -> Response:
+    """Writes the entries of `Write` and deletes each `KIND/NAME` of `Delete`, where those of `CAS` have that index.
+
+    Better: one transaction, in any order. Consul takes entries one by one, and only in the order of their needs.
+    """
+    body = _body(request)
+    given = body.pop("Write", None) or []
+    rest, writes, faults = _read(_BESIDE_WRITES, body), [], list[Fault]()
+    for i, one in enumerate(given if isinstance(given, list) else [given]):
+        entry, found = await read_entry_in_turns(one)
+        writes.append(entry)
+        faults += [fault._replace(path=("Write", i, *fault.path)) for fault in found]
+    _refuse(faults[:FAULTS_MAX])
+    command = ChangeEntries(tuple(writes), rest.get("Delete", ()), rest.get("CAS"))
+    check_arguments(encode_value(command)[1])  # a server ends the session of an agent that sends far too much
+    done = command == ChangeEntries() or await write(agent.servers, command, request.caller)
+    return json_response({"Applied": done, "Warnings": await _warnings(request, agent, writes) if done else []})
+
+
+async def schema(request: Request, agent: Agent) -> Response:
+    """The JSON Schema of a kind of entries; without a kind, their names. Better: Consul has none."""
+    kind = request.params["kind"]
+    return json_response(entries.schema(kind_named(kind)) if kind else list(KINDS))
+
+
+def _body(request: Request) -> Json:
+    try:
+        return request.json_object()
+    except BadRequest as error:
+        problem = error.message.removeprefix("Request decode failed: ")
+        raise BadRequest(f"Bad request: Request decoding failed: {problem}") from None
+
+
+def _read(table: Block, body: Json) -> Json:
+    findings = Findings()
+    found: Json = table.read(body, Place(findings))
+    _refuse([fault._replace(is_decoding=True) for fault in findings.faults])
+    return found
+
+
+def _refuse(faults: Sequence[Fault]) -> None:
+    if any(fault.is_decoding for fault in faults):
+        raise BadRequest(f"Bad request: Request decoding failed: {lines(faults)}")
+    if faults:
+        raise HttpError(500, lines(faults))
+
+
+def _cas(request: Request, named: str) -> dict[str, int] | None:
+    text = request.query.get("cas")
+    if request.query.has("cas") and not re.fullmatch(r"[0-9]{1,19}", text):
+        raise HttpError(500, f'strconv.ParseUint: parsing "{text[:64]}": invalid syntax: ?cas takes a ModifyIndex')
+    return {named: int(text)} if text else None
+
+
+# -- warnings ---------------------------------------------------------------------------------------------------------
+
+
+async def warnings_header(request: Request, agent: Agent, entry: Json) -> dict[str, str]:
+    """For the answer to a write of this entry."""
+    found = [text[:400] for text in await _warnings(request, agent, [entry])]
+    while len(json.dumps(found)) > _HEADER_CHARS_MAX:
+        found.pop()
+    return {WARNINGS_HEADER: json.dumps(found)} if found else {}
+
+
+async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> list[str]:
+    idle = sorted({entry["Kind"] for entry in written if not KINDS[entry["Kind"]].is_obeyed})
+    found = [f"{kind} is kept, but no proxy acts on it yet: the built-in one relays TCP" for kind in idle]
+    with suppress(TimeoutError, RostraError):
+        async with asyncio.timeout(_WARNINGS_S):
+            for entry in written:
+                await turns().turn()
+                found += [f"{title(entry)}: {text}" async for text in _about(request, agent, entry)]
+    return found[:FAULTS_MAX]
+
+
+async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[str]:
+    async def rows(query: Any) -> dict[Key, Row]:
+        return (await agent.results.fetch(query, token=request.token)).rows
+
+    asks_http = "JWT" in entry or any("Permissions" in source for source in entry.get("Sources", ()))
+    for remark in remarks(entry, entries_in(await rows(ChainEntries(entry["Name"])) if asks_http else {}).get):
+        yield str(remark)
+    if asks_http:
+        yield ONLY_TCP
+    if KINDS[entry["Kind"]].is_obeyed and (idle := sorted(entry.keys() & _OF_ENVOY)):
+        yield f"{', '.join(idle)}: kept, but no proxy acts on that yet"
+    if foreign := sorted(datacenters_of(entry) - {agent.datacenter}):
+        yield f"no connection can be made to {', '.join(foreign)}: there is only the datacenter {agent.datacenter}"
+    if "Until" in entry and datetime.fromisoformat(entry["Until"]) < datetime.now(UTC):
+        yield "Until: that time is over"
+    instances = (await rows(ConnectInstances(entry["Name"]))).values() if "Subsets" in entry else ()
+    for name, subset in entry.get("Subsets", {}).items():
+        for row in instances:
+            await turns().turn()
+            if Subset(subset.get("Filter", "")).selects(row):
+                break
+        else:
+            yield f"Subsets.{name}: it selects none of the {len(instances)} instances that the mesh has today"
+
+
+# -- discovery chains -------------------------------------------------------------------------------------------------
+
+_OVERRIDES = Block(
+    Field("OverrideProtocol", PROTOCOL, "With tcp, routers and splitters are left out."),
+    Field("OverrideConnectTimeout", DURATION, "In place of each resolver's."),
+    Field("OverrideMeshGateway", MESH_GATEWAY, "In place of the defaults'."),
+)
+_PART = Shape(lambda key, row: read_row(ConfigEntryRow, row).entry)
+
+
+def _reads_service(can: Authorizer, request: Request, agent: Agent) -> bool:
+    return can.service_read(request.params["service"])
+
+
+async def chain(request: Request, agent: Agent) -> Response:
+    """What routers, splitters and resolvers make of a service. A body may override protocol, timeout and gateway.
+
+    Better: `?explain` says for each node which entry made it so.
+    """
+    service = request.require("service", "Bad request: Missing chain name")
+    overrides = _read(_OVERRIDES, _body(request)) if request.method == "POST" else {}
+    is_explained = request.query.flag("explain")
+    if request.query.has("explain"):
+        request.query.drop("explain")  # `answer` would explain which rows there are
+    how = read_options(request, agent)
+    roots = await agent.results.fetch(Roots(), mode="stale" if how.cached else how.mode, token=request.token)
+    if "" not in roots.rows:
+        raise HttpError(500, "no cluster ca config setup: the first leader makes it, so ask again")
+    options = Options(
+        request.query.get("compile-dc") or agent.datacenter,
+        roots.rows[""][0],
+        agent.datacenter,
+        overrides.get("OverrideProtocol", ""),
+        overrides.get("OverrideConnectTimeout", 0),
+        overrides.get("OverrideMeshGateway", {}).get("Mode", ""),
+    )
+
+    def join(parts: list[bytes]) -> bytes:
+        compiled = compile_chain(service, {key_of(entry): entry for entry in map(orjson.loads, parts)}.get, options)
+        return dump_json({"Chain": compiled.chain} | ({"Explanation": compiled.reasons} if is_explained else {}))
+
+    view = _PART.view(options, is_explained, join=join)
+    response = await answer(request, agent, ChainEntries(service), view, options=how, cacheable=True)
+    response.hot = None  # it depends on the roots, too
+    return response
+
+
+_OF_CHAINS = read_parameters("cached compile-dc explain ns")
+ROUTES = (
+    Route("PUT", "/v1/config", put, at_servers, query=parameters("cas ns")),
+    Route("PUT", "/v1/config/apply", apply, at_servers, query=parameters()),
+    Route("GET", "/v1/config/schema/{kind}", schema, anybody, query=parameters()),
+    Route("GET", "/v1/config/{entry}", read, at_servers, query=read_parameters("ns")),
+    Route("DELETE", "/v1/config/{entry}", delete, at_servers, query=parameters("cas ns")),
+    Route("GET", "/v1/discovery-chain/{service}", chain, _reads_service, query=_OF_CHAINS),
+    Route("POST", "/v1/discovery-chain/{service}", chain, _reads_service, query=_OF_CHAINS),
+)

@@ -1,0 +1,73 @@
+"""What servers do not judge of a configuration entry, because it takes time: patterns, filters and certificates.
+
+`mesh/` judges all else, and the leader does that again. So whoever uses a pattern or a filter has to bear a faulty one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from rostra.agent.http.shapes import INSTANCE_FIELDS
+from rostra.mesh.entries import Decoded, decode
+from rostra.mesh.fields import Fault, Findings, Json
+from rostra.runtime.filter import compiled
+from rostra.wire.errors import BadRequest
+from rostra.wire.turns import turns
+
+_RSA_BITS_MIN = 2048
+
+
+def read_entry(given: Any) -> Decoded:
+    """As `mesh.entries.decode`, with these faults, too."""
+    findings = Findings()
+    decoded = decode(given, findings)
+    for _ in _judge(decoded.entry, findings):
+        pass
+    return decoded
+
+
+async def read_entry_in_turns(given: Any) -> Decoded:
+    """The same on an agent's loop."""
+    findings = Findings()
+    decoded = decode(given, findings)
+    for _ in _judge(decoded.entry, findings):
+        await turns().turn()
+    return decoded
+
+
+def _judge(entry: Json, findings: Findings) -> Iterator[None]:
+    yield
+    if entry.get("Kind") == "inline-certificate" and not findings.faults:
+        findings.faults += _of_certificate(entry)
+    yield from findings.compile_patterns()
+    for name, subset in entry.get("Subsets", {}).items():
+        yield
+        try:
+            if "Filter" in subset:
+                compiled(subset["Filter"], INSTANCE_FIELDS)
+        except BadRequest as error:
+            message = f'Filter for subset "{name}" is not a valid expression: {error.message}'
+            findings.faults.append(Fault(message, ("Subsets", name, "Filter")))
+
+
+def _of_certificate(entry: Json) -> list[Fault]:
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    try:
+        public = x509.load_pem_x509_certificate(entry["Certificate"].encode()).public_key()
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        return [Fault("failed to parse certificate PEM", ("Certificate",))]
+    try:
+        # Nothing is signed with it here, and to validate a large key of RSA takes seconds.
+        key = load_pem_private_key(entry["PrivateKey"].encode(), None, unsafe_skip_rsa_key_validation=True)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        return [Fault("failed to parse private key PEM; it must have no password", ("PrivateKey",))]
+    if key.public_key() != public:
+        return [Fault("the private key is not that of the certificate", ("PrivateKey",))]
+    if isinstance(public, RSAPublicKey) and public.key_size < _RSA_BITS_MIN:
+        return [Fault(f"key length must be at least {_RSA_BITS_MIN} bits", ("PrivateKey",))]
+    return []

@@ -1,0 +1,180 @@
+"""`rostra config`: configuration entries, one by one as in Consul, or a whole set of files in one transaction."""
+
+from __future__ import annotations
+
+import difflib
+import hashlib
+import json
+
+from rostra.cli.api import path
+from rostra.cli.command import Call, Command, Flag, note, plain, say
+from rostra.cli.entry_files import OWNERSHIP, applied, read_cluster, read_files
+from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.output import columns
+from rostra.mesh.entries import KINDS, EntryKey, kind_named, lines, schema, show, title
+from rostra.mesh.fields import Json
+from rostra.mesh.graph import contradictions_among
+from rostra.wire.errors import BadRequest
+
+DIFFERS = 2  # exit status
+
+
+def _write(call: Call) -> None:
+    entry = _single(call.args)
+    with failing(f"Error writing config entry {title(entry)}"):
+        answer = call.client.put(path("config"), show(entry), _cas(call))
+    if answer.text != "true":
+        raise Failed(f"Config entry not updated: {title(entry)}: its ModifyIndex is another one")
+    say(f"Config entry written: {title(entry)}")
+    for warning in answer.warnings:
+        note(f"Warning: {warning}")
+
+
+def _read(call: Call) -> None:
+    kind, name = _needed(call, "kind"), _needed(call, "name")
+    with failing(f"Error reading config entry {kind}/{name}"):
+        say(json.dumps(call.client.get(path("config", kind, name)), indent=4, ensure_ascii=False))
+
+
+def _list(call: Call) -> None:
+    with failing("Error listing config entries"):
+        for kind in [call["kind"]] if call["kind"] else KINDS:
+            for entry in call.client.get(path("config", kind)) or ():
+                say(plain(entry["Name"] if call["kind"] else title(entry)))
+
+
+def _delete(call: Call) -> None:
+    if call["filename"]:
+        entry = _single([call["filename"]])
+    else:
+        entry = {"Kind": _needed(call, "kind"), "Name": _needed(call, "name")}
+    with failing(f"Error deleting config entry {title(entry)}"):
+        answer = call.client.put(path("config", entry["Kind"], entry["Name"]), None, _cas(call), method="DELETE")
+    if answer.text == "false":
+        raise Failed(f"Config entry not deleted: {title(entry)}: its ModifyIndex is another one")
+    say(f"Config entry deleted: {title(entry)}")
+
+
+def _validate(call: Call) -> None:
+    entries = read_files(call.args).entries
+    if call["complete"] and (problems := contradictions_among(entries)):
+        raise Failed(lines(problems))
+    say(f"Valid entries: {len(entries)}")
+
+
+def _diff(call: Call) -> int:
+    return DIFFERS if _changes(call)["CAS"] else 0
+
+
+def _apply(call: Call) -> None:
+    changes = _changes(call)
+    if not changes["CAS"]:
+        return
+    with failing("Error applying the entries"):
+        told = call.client.decoded(call.client.put(path("config", "apply"), changes))
+    if not told["Applied"]:
+        raise Failed("Nothing was changed: somebody has written one of these entries meanwhile. Run it again")
+    say(f"Applied: {len(changes['Write'])} written, {len(changes['Delete'])} deleted")
+    for warning in told["Warnings"]:
+        note(f"Warning: {warning}")
+
+
+def _changes(call: Call) -> Json:
+    """Says what the files would change, and gives the request that does just that."""
+    wanted = read_files(call.args).entries
+    with failing("Error reading the entries of the cluster"):
+        present, indexes = read_cluster(call.client, KINDS if call["prune"] else {kind for kind, _ in wanted})
+    after = applied(call, wanted, present)
+    changes: Json = {"Write": [], "Delete": [], "CAS": {}}
+    for key in sorted(present.keys() | after.keys()):
+        old, new = _lines(present, key), _lines(after, key)
+        if old != new:
+            name = "/".join(key)
+            ends = (name if old else "(new)", name if new else "(deleted)")
+            say(plain("\n".join(difflib.unified_diff(old, new, *ends, lineterm=""))))
+            changes["Write" if new else "Delete"].append(after.get(key, name))
+            changes["CAS"][name] = indexes.get(key, 0)
+    if not changes["CAS"]:
+        say("No changes")
+    return changes
+
+
+def _lines(entries: dict[EntryKey, Json], key: EntryKey) -> list[str]:
+    if key not in entries:
+        return []
+    shown = show(entries[key])
+    if key[0] == "inline-certificate":  # a diff gets into the logs of CI
+        shown["PrivateKey"] = f"(hidden, {hashlib.sha256(shown['PrivateKey'].encode()).hexdigest()[:16]})"
+    return json.dumps(shown, indent=2, ensure_ascii=False).splitlines()
+
+
+def _schema(call: Call) -> None:
+    if not call.args:
+        say(columns([[kind.name, kind.help] for kind in KINDS.values()]))
+        return
+    try:
+        say(json.dumps(schema(kind_named(call.args[0])), indent=2))
+    except BadRequest as e:
+        raise Failed(e.message) from None
+
+
+def _single(names: list[str]) -> Json:
+    entries = list(read_files(names).entries.values())
+    if len(entries) != 1:
+        raise UsageError("this takes one file; `rostra config apply` takes many")
+    return entries[0]
+
+
+def _needed(call: Call, flag: str) -> str:
+    if not call[flag]:
+        raise Failed(f"Must specify the -{flag} parameter")
+    return str(call[flag])
+
+
+def _cas(call: Call) -> dict[str, int]:
+    if call["modify-index"] is not None and not call["cas"]:
+        raise UsageError("-modify-index counts only with -cas")
+    return {"cas": call["modify-index"] or 0} if call["cas"] else {}
+
+
+_KIND = Flag("kind", "Kind of the entry; `rostra config schema` lists them.")
+_NAME = Flag("name", "Name of the entry.")
+_CAS = (
+    Flag("cas", "Only if the entry still has -modify-index.", "switch"),
+    Flag("modify-index", "The ModifyIndex that it must have; 0: there must be none.", "whole"),
+)
+_COMPLETE = Flag("complete", "These are all entries that there are: see whether they fit together, too.", "switch")
+
+COMMANDS = {
+    "write": Command("config write [options] FILE|-", "Create or update an entry", _write, _CAS, "server", takes=1),
+    "read": Command("config read -kind=KIND -name=NAME", "Show an entry", _read, (_KIND, _NAME), "server", takes=0),
+    "list": Command("config list [options]", "List the entries of a kind, or all", _list, (_KIND,), "server", takes=0),
+    "delete": Command(
+        "config delete -kind=KIND -name=NAME | -filename=FILE",
+        "Delete an entry",
+        _delete,
+        (_KIND, _NAME, Flag("filename", "File with the entry that is meant."), *_CAS),
+        "server",
+        takes=0,
+    ),
+    "validate": Command(
+        "config validate [options] FILE|DIR...", "Name all faults of files, without a cluster", _validate, (_COMPLETE,)
+    ),
+    "diff": Command(
+        "config diff [options] FILE|DIR...",
+        "Show what apply would change",
+        _diff,
+        OWNERSHIP,
+        "server",
+        text="Exit status: 0 nothing, 2 something, 1 it did not work.",
+    ),
+    "apply": Command(
+        "config apply [options] FILE|DIR...",
+        "Write a set of entries in one transaction",
+        _apply,
+        OWNERSHIP,
+        "server",
+        text="It shows the changes first, and makes exactly those or none. The order of the files does not matter.",
+    ),
+    "schema": Command("config schema [KIND]", "List the kinds, or show the JSON Schema of one", _schema, takes=1),
+}

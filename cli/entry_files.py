@@ -1,0 +1,173 @@
+"""Configuration entries from files, from a cluster or from a snapshot, for `rostra config` and `rostra intention`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from rostra.cli.api import Client, path
+from rostra.cli.command import Call, Flag
+from rostra.cli.errors import Failed, UsageError
+from rostra.mesh.entries import EntryKey, decode, key_of, title
+from rostra.mesh.fields import Findings, Json, Path, Place, folded
+from rostra.mesh.kinds.intentions import SOURCE
+from rostra.wire.hcl import Document, SyntaxProblem, parse_hcl
+
+#: The key in `Meta` by which `apply -prune` knows its own.
+OWNER = "rostra-owner"
+OWNERSHIP = (
+    Flag("owner", "Name of this set, which its entries are marked with. Default: that of the directory, if it is one."),
+    Flag("prune", "Delete the entries of this owner that the files no longer have.", "switch"),
+    Flag("force", "Take over entries of another owner; with -prune and no files, delete all of this one.", "switch"),
+)
+_FILE_CHARS_MAX = 1 << 20
+
+
+class Written(NamedTuple):
+    """An entry, and the file that has it."""
+
+    entry: Json
+    document: Document
+
+    def where(self, path: Path = ()) -> str:
+        """`file:line:column` of as much of the path as the file has."""
+        place, value = self.document.file, self.document.value
+        for step in path:
+            container, key = _below(value, step)
+            if container is not None:
+                place, value = self.document.where(container, key), container[key]
+            elif step != 0:  # a single block is a list of one
+                break
+        return place
+
+
+class Files(NamedTuple):
+    """`faults`: (where, what) of all files; an entry that has any is not among `written`."""
+
+    written: dict[EntryKey, Written]
+    faults: list[tuple[str, str]]
+
+    @property
+    def entries(self) -> dict[EntryKey, Json]:
+        """Raises Failed with all faults."""
+        if self.faults:
+            raise Failed("\n".join(f"{where}: {what}" for where, what in self.faults))
+        return {key: one.entry for key, one in self.written.items()}
+
+
+def read_files(names: Sequence[str]) -> Files:
+    """Each file has one entry, in HCL or JSON. A directory stands for all such files below it, and `-` for stdin."""
+    from rostra.agent.mesh.entries import read_entry
+
+    if not names:
+        raise UsageError("name the files with the entries, or their directory")
+    found = Files({}, [])
+    for name in dict.fromkeys(file for given in names for file in _files(given)):
+        try:
+            document = parse_hcl(text_of(name), name)
+        except SyntaxProblem as e:
+            found.faults.append((f"{e.file}:{e.line}:{e.column}", e.message))
+            continue
+        entry, faults = read_entry(document.value)
+        one = Written(entry, document)
+        problems = [(one.where(fault.path), str(fault)) for fault in faults]
+        problems += [(document.where(block, key), f"{key} is given twice") for block, key in document.repeated]
+        if not problems and (first := found.written.setdefault(key_of(entry), one)) is not one:
+            problems = [(name, f"{title(entry)} is in {first.document.file}, too")]
+        found.faults.extend(problems)
+    return found
+
+
+def read_cluster(client: Client, kinds: Iterable[str]) -> tuple[dict[EntryKey, Json], dict[EntryKey, int]]:
+    """All entries of these kinds that the token may see, and the ModifyIndex of each."""
+    shown = [one for kind in kinds for one in client.get(path("config", kind)) or ()]
+    return {key_of(one): decoded(one) for one in shown}, {key_of(one): one["ModifyIndex"] for one in shown}
+
+
+def decoded(shown: Json) -> Json:
+    """An entry of a cluster. Raises Failed where parts of it would be lost."""
+    entry, faults = decode(shown)
+    for fault in faults:
+        if fault.is_decoding:
+            raise Failed(f"{title(shown)} of the cluster cannot be read by this version: {fault}")
+    if faults and "Sources" in shown:  # the older API takes more sources than an entry does
+        entry["Sources"] = tuple(SOURCE.read(source, Place(Findings())) for source in shown["Sources"])
+    return entry
+
+
+def read_snapshot(name: str) -> dict[EntryKey, Json]:
+    """Raises Failed."""
+    from rostra.server.saved import look
+    from rostra.server.state.config_entry import all_entries
+    from rostra.wire.errors import RostraError
+
+    try:
+        with open(name, "rb") as file:
+            return all_entries(look(file).tables)
+    except (OSError, RostraError) as e:
+        raise Failed(f"{name}: {getattr(e, 'strerror', None) or e}") from None
+
+
+def owner_of(entry: Json) -> str:
+    return str(entry.get("Meta", {}).get(OWNER, ""))
+
+
+def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Json]) -> dict[EntryKey, Json]:
+    """All entries that there are after `config apply` with these files, and with the flags of OWNERSHIP."""
+    is_directory = len(call.args) == 1 and os.path.isdir(call.args[0])
+    owner = call["owner"] or (os.path.basename(os.path.abspath(call.args[0])) if is_directory else "")
+    if call["prune"] and not owner:
+        raise UsageError("-prune has to know whose entries it may delete: give -owner, or one directory")
+    if not call["force"]:
+        if not wanted:
+            raise Failed(
+                f"{', '.join(call.args)}: no file ends in .hcl or .json; -prune -force would delete all of its owner"
+            )
+        for entry in (present[key] for key in wanted if owner and key in present):
+            if owner_of(entry) not in ("", owner):
+                raise Failed(
+                    f'{title(entry)} belongs to "{owner_of(entry)}": give that as -owner, or take it by -force'
+                )
+    after = {key: entry for key, entry in present.items() if not call["prune"] or owner_of(entry) != owner}
+    for key, entry in wanted.items():
+        whose = owner or owner_of(present.get(key, {}))
+        after[key] = (
+            entry | {"Meta": dict(sorted((entry.get("Meta", {}) | {OWNER: whose}).items()))} if whose else entry
+        )
+    return after
+
+
+def _files(name: str) -> Iterator[str]:
+    def fail(error: OSError) -> None:
+        raise Failed(f"{error.filename}: {error.strerror}")  # else -prune would delete what is in there
+
+    if not os.path.isdir(name):
+        yield name
+        return
+    for directory, below, files in os.walk(name, onerror=fail, followlinks=True):
+        below[:] = sorted(one for one in below if one[0] != ".")
+        yield from (os.path.join(directory, f) for f in sorted(files) if f.endswith((".hcl", ".json")) and f[0] != ".")
+
+
+def text_of(name: str) -> str:
+    try:
+        if name == "-":
+            text = sys.stdin.read(_FILE_CHARS_MAX + 1)
+        else:
+            with open(name, encoding="utf-8") as file:
+                text = file.read(_FILE_CHARS_MAX + 1)
+    except (OSError, UnicodeDecodeError) as e:
+        raise Failed(f"{name}: {getattr(e, 'strerror', None) or 'it is no text in UTF-8'}") from None
+    if len(text) > _FILE_CHARS_MAX:
+        raise Failed(f"{name}: it has more than {_FILE_CHARS_MAX} characters")
+    return text
+
+
+def _below(value: Any, step: str | int) -> tuple[Any, Any]:
+    """The container that has this step, and its key there."""
+    if isinstance(step, int):
+        return (value, step) if isinstance(value, list) and step < len(value) else (None, None)
+    blocks = [block for block in (value if isinstance(value, list) else [value]) if isinstance(block, dict)]
+    return next(((block, key) for block in blocks for key in block if folded(key) == folded(step)), (None, None))

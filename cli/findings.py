@@ -1,0 +1,63 @@
+"""What a check of files has found, for people and for CI: as lines, JSON, SARIF 2.1.0 or JUnit's XML."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from rostra.cli.command import Flag, plain, say
+
+FORMAT = Flag(
+    "format",
+    "pretty, json, sarif or junit. Default: pretty.",
+    default="pretty",
+    values=("pretty", "json", "sarif", "junit"),
+)
+
+
+class Finding(NamedTuple):
+    """`where`: `file`, `file:line:column`, or "". `more`: fields for the JSON form."""
+
+    rule: str
+    message: str
+    where: str = ""
+    level: str = "warning"
+    more: dict[str, str] = {}
+
+
+def report(findings: Sequence[Finding], form: str, tool: str, nothing: str) -> int:
+    """Says them, or for people `nothing`. The exit status: 0 for none, 1 with an error among them, else 2."""
+    if form == "json":
+        rows = [{"Rule": f.rule, "Level": f.level, "Message": f.message, "Where": f.where} | f.more for f in findings]
+        say(json.dumps(rows, indent=2))
+    elif form == "sarif":
+        run = {"tool": {"driver": {"name": tool}}, "results": [_result(finding) for finding in findings]}
+        say(json.dumps({"version": "2.1.0", "runs": [run]}, indent=2))
+    elif form == "junit":
+        say(_junit(findings, tool))
+    else:
+        say(plain("\n".join(": ".join(filter(None, (f.where, f.rule, f.message))) for f in findings) or nothing))
+    return 1 if any(finding.level == "error" for finding in findings) else 2 if findings else 0
+
+
+def _result(finding: Finding) -> dict[str, Any]:
+    result: dict[str, Any] = {"ruleId": finding.rule, "level": finding.level, "message": {"text": finding.message}}
+    if place := re.fullmatch(r"(.+?)(?::(\d+):(\d+))?", finding.where):
+        region = {"startLine": int(place[2] or 1), "startColumn": int(place[3] or 1)}
+        result["locations"] = [{"physicalLocation": {"artifactLocation": {"uri": quote(place[1])}, "region": region}}]
+    return result
+
+
+def _junit(findings: Sequence[Finding], tool: str) -> str:
+    from xml.etree.ElementTree import Element, SubElement, tostring
+
+    suite = Element("testsuite", name=tool, tests=str(len(findings) or 1), failures=str(len(findings)))
+    for finding in findings:
+        case = SubElement(suite, "testcase", classname=finding.where or tool, name=f"{finding.rule}: {finding.message}")
+        SubElement(case, "failure", type=finding.rule, message=finding.message)
+    if not findings:
+        SubElement(suite, "testcase", classname=tool, name="nothing was found")
+    return plain(tostring(suite, encoding="unicode"))

@@ -1,0 +1,212 @@
+"""`rostra intention explain|lint|plan`: why a call is allowed, and what files would do."""
+
+from __future__ import annotations
+
+import base64
+import shlex
+from collections.abc import Iterator
+from typing import Any
+
+from rostra.acl.intention import ANY, precedence
+from rostra.acl.permission import HttpIntention, HttpRequest, Verdict, decide_request, written_action
+from rostra.cli import findings
+from rostra.cli.api import Client, path
+from rostra.cli.command import FORMAT, Call, Command, Flag, note, parse, plain, say
+from rostra.cli.entry_files import OWNERSHIP, applied, decoded, read_cluster, read_files, read_snapshot, text_of
+from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.findings import Finding, report
+from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
+from rostra.mesh.fields import Json
+from rostra.mesh.graph import contradictions_among
+from rostra.mesh.kinds.intentions import providers_of
+from rostra.mesh.lint import ONLY_TCP, remarks_among
+from rostra.mesh.plan import Policy, plan
+
+# -- explain ----------------------------------------------------------------------------------------------------------
+
+
+def _explain(call: Call) -> int:
+    if len(call.args) > 2:  # the request may be described behind the two names, too
+        later = parse(call.args[2:], [flag._replace(default=None) for flag in COMMANDS["explain"].all_flags])
+        flags = {name: value for name, value in later.flags.items() if value}
+        call = Call({**call.flags, **flags, "header": call["header"] + later["header"]}, call.args[:2] + later.args)
+    if len(call.args) != 2:
+        raise Failed("Error: command requires exactly two arguments: src and dst", 2)
+    source, destination = call.args
+    with failing("Error explaining", 2):
+        keys = [(INTENTIONS, destination), (INTENTIONS, ANY), ("service-defaults", destination), GLOBAL]
+        entries = {key_of(one): decoded(one) for key in keys if (one := call.client.find(path("config", *key)))}
+        policy = Policy(entries, _default_allow(call.client))
+        request = _request(call, providers_of(entries.get((INTENTIONS, destination.lower()), {})))
+    fitting, ruling = policy.fitting(source, destination), policy.ruling(source, destination)
+    if isinstance(ruling, bool):
+        allowed, (reasons, change) = ruling, _of_connection(source, destination, fitting, ruling)
+    else:
+        verdict = decide_request(source, destination, request, fitting, policy.default_allow)
+        allowed, (reasons, change) = verdict.allowed, _of_request(ruling, request, verdict)
+    told: Json = {
+        "Winner": _spelled(fitting[0]) if fitting else "none",
+        "Because": reasons,
+        "Overruled": [_spelled(one) for one in fitting[1:]],
+        "Default": "allow" if policy.default_allow else "deny",
+        "Change": change,
+    }
+    if not call.said_as_json({"Allowed": allowed} | told):
+        say("Allowed" if allowed else "Denied")
+        for label, value in told.items():
+            for i, line in enumerate(value if isinstance(value, list) else [value]):
+                say(plain(f"  {'' if i else label + ':':<11}{line}"))
+    if not isinstance(ruling, bool):
+        note(f"Warning: {ONLY_TCP}")
+    return 0 if allowed else 1
+
+
+def _of_connection(source: str, destination: str, fitting: list[HttpIntention], allowed: bool) -> tuple[list[str], str]:
+    """Why, and what would change it."""
+    if fitting and (fitting[0].permissions or fitting[0].jwt):
+        why = f"it is about requests, but {destination} speaks tcp: nobody could look at them, so it denies"
+        return [why], f'set Protocol = "http" in the service-defaults of {destination}'
+    is_exact = bool(fitting) and precedence(*fitting[0][:2]) == precedence(source, destination)
+    flags = ["-deny" if allowed else "-allow", *(["-replace"] if is_exact else ())]
+    why = "the most exact intention decides" if fitting else "no intention fits, so the default decides"
+    return [why], shlex.join(["rostra", "intention", "create", *flags, source, destination])
+
+
+def _of_request(winner: HttpIntention, request: HttpRequest, verdict: Verdict) -> tuple[list[str], str]:
+    if verdict.refusal:
+        return [verdict.refusal], "send a request without that fault"
+    if not winner.permissions:
+        return ["its token has all that the entry asks for"], "ask for another claim in the JWT of the entry"
+    at = len(verdict.passed)
+    reasons = [f"an application may read the path as {verdict.path}"] if verdict.path != request.path else []
+    reasons += [f"Permissions[{i}] does not fit: {why}" for i, why in enumerate(verdict.passed)]
+    change = f"add a permission that {'denies' if verdict.allowed else 'allows'} {request.method} {verdict.path}"
+    if at == len(winner.permissions):
+        return [*reasons, "no permission fits, so the default decides"], change
+    fits = f"Permissions[{at}] fits, and says {winner.permissions[at]['Action']}"
+    return [*reasons, fits], f"{change} before Permissions[{at}]"
+
+
+def _spelled(one: HttpIntention) -> str:
+    action = written_action(*one[2:]) or f"{len(one.permissions)} permissions"
+    return f"{one.source} => {one.destination} ({action}), precedence {precedence(one.source, one.destination)}"
+
+
+def _request(call: Call, providers: set[str]) -> HttpRequest:
+    headers: dict[str, list[str]] = {}
+    for header in call["header"]:
+        name, colon, value = header[1:].partition(":")  # a name may begin with a colon
+        if not colon:
+            raise Failed(f'-header: "{header}" must have the form Name:value')
+        headers.setdefault((header[0] + name).lower(), []).append(value.strip())
+    tokens = dict(_verified(call.client, text_of(call["jwt"]).strip(), providers)) if call["jwt"] else {}
+    return HttpRequest(call["method"].upper(), call["path"], headers, tokens)
+
+
+def _verified(client: Client, token: str, providers: set[str]) -> Iterator[tuple[str, Json]]:
+    """The payload for each provider that takes the token."""
+    import jwt
+
+    for name in sorted(providers):
+        provider = decoded(client.get(path("config", "jwt-provider", name)))
+        given = provider["JSONWebKeySet"].get("Local", {}).get("JWKS")
+        if not given:
+            note(f"Warning: the keys of {name} are not in its entry, so the signature is taken on trust")
+        checks: Any = dict.fromkeys(("verify_exp", "verify_nbf", "verify_iss"), True)
+        checks |= {"verify_signature": bool(given), "verify_aud": "Audiences" in provider}
+        wanted = {"issuer": provider.get("Issuer"), "audience": provider.get("Audiences")}
+        try:
+            keys: list[Any] = jwt.PyJWKSet.from_json(base64.b64decode(given).decode()).keys if given else []
+            named = [key for key in keys if key.key_id == jwt.get_unverified_header(token).get("kid")]
+            key, skew_s = (named or keys or [""])[0], provider.get("ClockSkewSeconds", 30)
+            yield name.lower(), jwt.decode(token, key, options=checks, leeway=skew_s, **wanted)
+        except (jwt.PyJWTError, ValueError, AttributeError) as e:
+            note(f"{name} does not take the token: {e}")
+
+
+def _default_allow(client: Client) -> bool:
+    answer = client.request("GET", path("config", INTENTIONS, ANY))
+    if "X-Rostra-Default-Intention" not in answer.headers:
+        raise Failed(f"{client.address} does not say what holds without an intention: {answer.text[:200]}")
+    return answer.headers["X-Rostra-Default-Intention"] == "allow"
+
+
+# -- lint and plan ----------------------------------------------------------------------------------------------------
+
+
+def _lint(call: Call) -> int:
+    files = read_files(call.args)
+    found = [Finding("invalid", what, where, "error") for where, what in files.faults]
+    if not found:  # without a faulty entry, the others would be blamed for its absence
+        found += [Finding("contradiction", problem, level="error") for problem in contradictions_among(files.entries)]
+        for entry, remark in remarks_among(files.entries):
+            found.append(Finding(remark.rule, str(remark), files.written[key_of(entry)].where(remark.path)))
+    return report(found, call["format"], "rostra intention lint", f"No findings in {len(files.written)} entries")
+
+
+def _plan(call: Call) -> int:
+    if call["against"] and call["snapshot"]:
+        raise UsageError("give -against or -snapshot, not both")
+    files = read_files(call.args)
+    call = Call({**call.flags, "force": True}, call.args)  # a plan takes nothing from anybody
+    wanted, default_allow = files.entries, call["default"] == "allow"
+    if call["against"]:
+        before, after = read_files(call["against"]).entries, wanted
+    elif call["snapshot"]:
+        before = read_snapshot(call["snapshot"])
+        after = applied(call, wanted, before)
+    else:
+        with failing("Error reading the entries of the cluster"):
+            before, _ = read_cluster(call.client, (INTENTIONS, "service-defaults", GLOBAL[0]))
+            default_allow = default_allow if call["default"] else _default_allow(call.client)
+        after = applied(call, wanted, before)
+    found = []
+    for effect in plan(Policy(before, default_allow), Policy(after, default_allow)):
+        file = files.written.get((INTENTIONS, effect.destination))
+        rule = "may-differ" if effect.outcome == "changed" else f"newly-{effect.outcome}"
+        more = {name.capitalize(): value for name, value in effect._asdict().items()}
+        found.append(Finding(rule, str(effect), file.where() if file else "", more=more))
+    if any(one.more["Requests"] for one in found):
+        note(f"Warning: {ONLY_TCP}")
+    return report(found, call["format"], "rostra intention plan", "Nothing is newly allowed or denied")
+
+
+COMMANDS = {
+    "explain": Command(
+        "intention explain [options] SRC DST",
+        "Say which intention decides about a call, and what would change that",
+        _explain,
+        (
+            Flag("method", "Of the request. Default: GET.", default="GET"),
+            Flag("path", "Of the request. Default: /.", default="/"),
+            Flag("header", "Of the request, as Name:value. Repeatable.", "texts"),
+            Flag("jwt", "File with the token that the request has."),
+            FORMAT,
+        ),
+        reach="server",
+        text="Exit status: 0 allowed, 1 denied, 2 not known.",
+    ),
+    "lint": Command(
+        "intention lint [options] FILE|DIR...",
+        "Find what is wrong, unreachable or wide open in configuration entries",
+        _lint,
+        (findings.FORMAT,),
+        text="""
+It needs no cluster, and takes the files for all entries that there are.
+Exit status: 0 nothing, 2 warnings, 1 errors.""",
+    ),
+    "plan": Command(
+        "intention plan [options] FILE|DIR...",
+        "Show who could newly call whom after `config apply`, and who no longer",
+        _plan,
+        (
+            Flag("against", "Files or a directory that these replace, in place of the cluster. Repeatable.", "texts"),
+            Flag("snapshot", "A saved snapshot, in place of the cluster."),
+            Flag("default", "Without an intention. Default: the cluster's, or deny.", values=("allow", "deny")),
+            *(flag for flag in OWNERSHIP if flag.name != "force"),
+            findings.FORMAT,
+        ),
+        reach="server",
+        text="Exit status: 0 nothing changes, 2 something does, 1 it did not work.",
+    ),
+}

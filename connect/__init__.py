@@ -1,0 +1,5 @@
+"""For applications in Python that take part in the mesh without a proxy. docs/mesh.md has an example."""
+
+from rostra.connect.service import Refused, Service
+
+__all__ = ["Refused", "Service"]

@@ -1,0 +1,204 @@
+"""A service of the mesh inside an application: its certificates, who may call it, and the way to others.
+
+It asks the agent of its host by the routes that Consul has for native applications. A thread keeps leaf and roots
+current. Intentions are asked once, when a connection is accepted: a later deny does not end it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+import random
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from typing import Any, NamedTuple, Self
+from urllib.parse import quote
+
+from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
+from rostra.connect_proxy.outbound import ATTEMPTS_MAX
+from rostra.connect_proxy.snapshot import Leaf
+from rostra.connect_proxy.source import AgentClient, AgentError
+from rostra.connect_proxy.tls import TlsError, parse_certificate, tls_context
+
+#: Is given the name of the calling service, too.
+Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter, str], Awaitable[None]]
+
+REFRESH_S = 2.0
+HANDSHAKE_S = 10.0
+
+
+class Refused(ConnectionError):
+    """The peer is not allowed, is somebody else, or is not there; or the agent does not say."""
+
+
+class _Credentials(NamedTuple):
+    made_of: tuple[Leaf, tuple[str, ...]]
+    identity: ServiceIdentity
+    server: ssl.SSLContext
+    client: ssl.SSLContext
+
+
+class Service:
+    """Speaks as the service `name`, for which the token needs `service:write`. Raises Refused.
+
+    Address and token default to CONSUL_HTTP_ADDR and CONSUL_HTTP_TOKEN. Making one waits for the agent. Close it, or
+    use it in a `with`.
+    """
+
+    def __init__(self, name: str, *, http_addr: str = "", token: str = "") -> None:
+        self.name = name
+        self._address = http_addr or os.environ.get("CONSUL_HTTP_ADDR") or "127.0.0.1:8500"
+        self._token = token or os.environ.get("CONSUL_HTTP_TOKEN", "")
+        self._closed = threading.Event()
+        self._now = self._fetch(None)
+        threading.Thread(target=self._refresh, name=f"leaf of {name}", daemon=True).start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Certificates are no longer renewed. Connections go on."""
+        self._closed.set()
+
+    # -- for frameworks that take a context -----------------------------------------------------------------------
+
+    def ssl_context(self, *, server_side: bool = True) -> ssl.SSLContext:
+        """It proves only that the peer belongs to the mesh: call `authorize` or `verify` after each handshake.
+
+        A server's context follows renewals by itself. A client takes its context anew for each connection.
+        """
+        return self._now.server if server_side else self._now.client
+
+    def authorize(self, connection: ssl.SSLSocket | ssl.SSLObject) -> str:
+        """The name of the service that has connected. Raises Refused unless the intentions allow it."""
+        peer = _identity(connection)
+        told = self._ask("/v1/agent/connect/authorize", {"Target": self.name, "ClientCertURI": peer.uri})
+        if told["Authorized"] is not True:
+            raise Refused(f"{peer.service} may not call {self.name}: {told['Reason']}")
+        return peer.service
+
+    def verify(self, connection: ssl.SSLSocket | ssl.SSLObject, upstream: str) -> None:
+        """Raises Refused unless the server at the other end is that service."""
+        peer = _identity(connection)
+        if peer.uri.lower() != dataclasses.replace(self._now.identity, service=upstream).uri.lower():
+            raise Refused(f"{peer.uri} has answered in place of {upstream}")
+
+    # -- with sockets ---------------------------------------------------------------------------------------------
+
+    def accept(self, accepted: socket.socket) -> tuple[ssl.SSLSocket, str]:
+        """TLS on a connection of a listener, and who calls. Raises OSError, such as Refused; it is closed then."""
+        timeout_s = accepted.gettimeout()
+        accepted.settimeout(HANDSHAKE_S)
+        secure = self._now.server.wrap_socket(accepted, server_side=True)
+        try:
+            secure.settimeout(timeout_s)
+            return secure, self.authorize(secure)
+        except OSError:
+            secure.close()
+            raise
+
+    def dial(self, upstream: str, timeout_s: float = HANDSHAKE_S) -> ssl.SSLSocket:
+        """A connection to a healthy instance, with that timeout. Raises Refused. One that it denies ends at once."""
+        problem = "it has no healthy instance in the mesh"
+        for address in self._instances(upstream):
+            secure = None
+            try:
+                plain = socket.create_connection(address, timeout_s)
+                secure = self._now.client.wrap_socket(plain, server_hostname=self._server_name(upstream))
+                self.verify(secure, upstream)
+                return secure
+            except OSError as error:
+                problem = f"{address[0]}: {error!r}"
+                if secure is not None:
+                    secure.close()
+        raise Refused(f"{upstream} cannot be reached: {problem}")
+
+    # -- with asyncio ---------------------------------------------------------------------------------------------
+
+    async def start_server(self, handler: Handler, host: str, port: int) -> asyncio.Server:
+        """As asyncio's. `handler` gets only connections that the intentions allow; each is closed when it returns."""
+
+        async def admit(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with closing(writer):
+                try:
+                    source = await asyncio.to_thread(self.authorize, writer.get_extra_info("ssl_object"))
+                except Refused:
+                    return
+                await handler(reader, writer, source)
+
+        return await asyncio.start_server(admit, host, port, ssl=self._now.server, ssl_handshake_timeout=HANDSHAKE_S)
+
+    async def open_connection(self, upstream: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """As `dial`, with streams."""
+        problem = "it has no healthy instance in the mesh"
+        for address in await asyncio.to_thread(self._instances, upstream):
+            writer, name = None, self._server_name(upstream)
+            try:
+                async with asyncio.timeout(HANDSHAKE_S):
+                    reader, writer = await asyncio.open_connection(*address, ssl=self._now.client, server_hostname=name)
+                self.verify(writer.get_extra_info("ssl_object"), upstream)
+                return reader, writer
+            except OSError as error:
+                problem = f"{address[0]}: {error!r}"
+                if writer is not None:
+                    writer.close()
+        raise Refused(f"{upstream} cannot be reached: {problem}")
+
+    # -- from the agent -------------------------------------------------------------------------------------------
+
+    def _instances(self, upstream: str) -> list[tuple[str, int]]:
+        rows = self._ask(f"/v1/health/connect/{quote(upstream, safe='')}?passing&cached")
+        drawn = random.sample(rows, min(len(rows), ATTEMPTS_MAX))
+        return [(row["Service"]["Address"] or row["Node"]["Address"], row["Service"]["Port"]) for row in drawn]
+
+    def _server_name(self, upstream: str) -> str:
+        own = self._now.identity
+        return f"{upstream[:63]}.default.{own.datacenter}.internal.{own.trust_domain}"
+
+    def _refresh(self) -> None:
+        while not self._closed.wait(REFRESH_S):
+            with suppress(Refused, TlsError):  # the leaf at hand is good for hours, and the next look mends it
+                self._now = self._fetch(self._now)
+
+    def _fetch(self, known: _Credentials | None) -> _Credentials:
+        leaf = self._ask(f"/v1/agent/connect/ca/leaf/{quote(self.name, safe='')}")
+        roots = tuple(root["RootCert"] for root in self._ask("/v1/agent/connect/ca/roots")["Roots"])
+        made_of = Leaf(leaf["CertPEM"], leaf["PrivateKeyPEM"]), roots
+        if known is not None and known.made_of == made_of:
+            return known
+        server = tls_context(ssl.PROTOCOL_TLS_SERVER, *made_of)
+        server.sni_callback = lambda connection, *_: setattr(connection, "context", self._now.server)
+        return _Credentials(
+            made_of, _service(leaf["ServiceURI"]), server, tls_context(ssl.PROTOCOL_TLS_CLIENT, *made_of)
+        )
+
+    def _ask(self, path: str, body: Any = None) -> Any:
+        try:
+            with closing(
+                AgentClient(self._address, self._token, ca_file=os.environ.get("CONSUL_CACERT", ""))
+            ) as client:
+                return client.ask("GET" if body is None else "POST", path, body)
+        except AgentError as error:
+            raise Refused(str(error)) from None
+
+
+def _identity(connection: ssl.SSLSocket | ssl.SSLObject) -> ServiceIdentity:
+    certificate = parse_certificate(connection.getpeercert() or {})
+    if certificate.not_after_s < time.time():  # a resumed session brings the certificate of its first handshake
+        raise Refused("the peer has no certificate, or one that has expired")
+    return _service(certificate.uri)
+
+
+def _service(uri: str) -> ServiceIdentity:
+    with suppress(BadIdentity):
+        if isinstance(identity := parse(uri), ServiceIdentity):
+            return identity
+    raise Refused(f"the certificate names no service of the mesh: {uri!r}")

@@ -1,0 +1,326 @@
+"""The discovery chain of a service: what its router, splitters and resolvers come to, as a graph that a proxy follows.
+
+`compile_chain` gives it as `/v1/discovery-chain` of Consul 1.8 has it. Servers refuse every change after which it would
+raise, and they do so while they apply the log. So a version that refuses more, or less, needs a new level.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import blake2b
+from typing import NamedTuple, TypeVar
+
+from rostra.mesh.entries import GLOBAL, EntryKey, Find, title
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
+from rostra.mesh.kinds.routing import HASHING, ROUTE
+from rostra.wire.durations import SECOND, format_duration
+from rostra.wire.errors import BadRequest
+
+T = TypeVar("T", str, int)
+
+CONNECT_TIMEOUT_NS = 5 * SECOND
+#: Targets and splits that one chain may visit; nested splitters multiply.
+STEPS_MAX = 1024
+NESTING_MAX = 16
+#: What a chain reads of service-defaults.
+_OF_DEFAULTS = ("Kind", "Name", "Protocol", "MeshGateway", "ExternalSNI")
+
+
+class Options(NamedTuple):
+    """For whom it is compiled. `datacenter`: where the service is meant; `caller_datacenter`: where the proxy is.
+
+    The last three are overrides of an upstream.
+    """
+
+    datacenter: str
+    trust_domain: str = ""
+    caller_datacenter: str = ""
+    protocol: str = ""
+    connect_timeout_ns: int = 0
+    mesh_gateway: str = ""
+
+
+class Compiled(NamedTuple):
+    """`reasons`: by node, and for "Protocol", which entries made it so. `steps`: what it has cost."""
+
+    chain: Json
+    reasons: dict[str, list[str]]
+    steps: int
+
+
+class _Target(NamedTuple):
+    service: str
+    subset: str
+    datacenter: str
+
+    @property
+    def id(self) -> str:
+        return ".".join(filter(None, (self.subset, self.service, "default", self.datacenter)))
+
+    def towards(self, to: Json) -> _Target:
+        """What `to` does not name stays, but a subset is of one service."""
+        service = to.get("Service", self.service)
+        if service.lower() == self.service.lower():
+            service = self.service
+        subset = to.get("ServiceSubset", self.subset if service == self.service else "")
+        return _Target(service, subset, to.get("Datacenter", self.datacenter))
+
+
+def compile_chain(service: str, find: Find, options: Options) -> Compiled:
+    """Raises BadRequest where the entries contradict each other."""
+    return _Compiler(service, find, options).compiled()
+
+
+def entries_read(service: str, find: Find, datacenter: str) -> list[EntryKey]:
+    """The keys on which its chain depends under any options, whether there are such entries or not."""
+    keys = {GLOBAL, ("service-defaults", service.lower())}
+
+    def noting(key: EntryKey) -> Json | None:
+        keys.add(key)
+        return find(key)
+
+    for protocol in ("", "tcp"):
+        try:
+            compile_chain(service, noting, Options(datacenter, protocol=protocol))
+        except BadRequest:
+            pass  # whoever compiles it from these entries is told the same
+    return sorted(keys)
+
+
+def chain_part(entry: Json) -> Json:
+    """What chains can read of an entry."""
+    if entry["Kind"] == "service-defaults":
+        return {name: entry[name] for name in _OF_DEFAULTS if name in entry}
+    part = {name: value for name, value in entry.items() if name != "Meta"}
+    if entry["Kind"] == "proxy-defaults":
+        part = {name: entry[name] for name in _OF_DEFAULTS if name in entry}
+        part["Config"] = {"protocol": entry.get("Config", {}).get("protocol", "")}
+    return part
+
+
+def protocol_of(service: str, find: Find) -> tuple[str, str]:
+    """What a service speaks, and the entry that says so; "" for that where none does."""
+    own, general = find(("service-defaults", service.lower())), find(GLOBAL)
+    if own and "Protocol" in own:
+        return own["Protocol"], title(own)
+    if general and (protocol := general.get("Config", {}).get("protocol")):
+        return protocol.lower(), title(general)
+    return "tcp", ""
+
+
+class _Compiler:
+    def __init__(self, service: str, find: Find, options: Options) -> None:
+        self._service, self._find, self._options = service, find, options
+        self._nodes: Json = {}
+        self._targets: Json = {}
+        self._reasons: dict[str, list[str]] = {}
+        self._protocol = ""
+        self._is_of_requests = False
+        self._overridden: set[str] = set()
+        self._steps = 0
+
+    def compiled(self) -> Compiled:
+        options = self._options
+        start = self._router(_Target(self._service, "", options.datacenter))
+        if self._is_of_requests and self._protocol not in HTTP_PROTOCOLS:
+            raise BadRequest(
+                f'discovery chain "{self._service}" uses a protocol "{self._protocol}" that does not permit advanced '
+                'routing or splitting behavior: set Protocol = "http" in its service-defaults'
+            )
+        protocol = self._override("protocol", self._protocol)
+        chain: Json = {"ServiceName": self._service, "Namespace": "default", "Datacenter": options.datacenter}
+        if self._overridden:
+            overrides = repr([(name, getattr(options, name)) for name in sorted(self._overridden)])
+            chain["CustomizationHash"] = blake2b(overrides.encode(), digest_size=4).hexdigest()
+        chain |= {"Protocol": protocol, "StartNode": start, "Nodes": self._nodes, "Targets": self._targets}
+        return Compiled(chain, self._reasons, self._steps)
+
+    # -- by request -----------------------------------------------------------------------------------------------
+
+    def _router(self, own: _Target) -> str:
+        """The name of the node at which requests for `own` begin."""
+        router = self._of_requests("service-router", own)
+        if router is None:
+            return self._splitter(own)
+        self._speaks(own.service)
+        rest = {"Match": {"HTTP": {"PathPrefix": "/"}}, "Destination": {"Service": own.service, "Namespace": "default"}}
+        routes = [
+            {"Definition": ROUTE.show(route), "NextNode": self._splitter(own.towards(route.get("Destination", {})))}
+            for route in (*router.get("Routes", ()), rest)
+        ]
+        name = self._node("router", f"{own.service}.default", Routes=routes)
+        self._because(name, f"{title(router)} has the routes; the last one is implied")
+        return name
+
+    def _splitter(self, target: _Target) -> str:
+        splitter = self._of_requests("service-splitter", target)
+        if splitter is None:
+            return self._resolver(target)
+        name = f"splitter:{target.service}.default"
+        if name in self._nodes:
+            return name
+        splits = list(self._splits(splitter, target, (name,)))
+        balancers = (self._nodes[split["NextNode"]].get("LoadBalancer", {}) for split in splits)
+        hashing = next((balancer for balancer in balancers if balancer.get("Policy") in HASHING), None)
+        return self._node("splitter", f"{target.service}.default", Splits=splits, LoadBalancer=hashing)
+
+    def _splits(self, splitter: Json, own: _Target, way: tuple[str, ...]) -> Iterator[Json]:
+        """Those of nested splitters take the place of the one that leads to them."""
+        self._because(way[0], f"{title(splitter)} has {'the' if len(way) == 1 else 'nested'} weights")
+        for split in splitter["Splits"]:
+            self._step()
+            target, weight = own.towards(split), split.get("Weight", 0)
+            nested = self._of_requests("service-splitter", target) if target != own else None
+            further = (*way, f"splitter:{target.service}.default")
+            if nested is None:
+                yield _split(weight, self._resolver(target), split, {})
+            elif further[-1].lower() in map(str.lower, way):
+                raise BadRequest(f"detected circular reference: [{' -> '.join(further)}]")
+            elif len(way) >= NESTING_MAX:
+                raise BadRequest(f'discovery chain "{self._service}" nests more than {NESTING_MAX} splitters')
+            else:
+                for inner in self._splits(nested, target, further):
+                    share = int(weight * inner.get("Weight", 0) + 0.5) / 100
+                    yield _split(share, inner["NextNode"], split, inner.get("Definition", {}))
+
+    def _of_requests(self, kind: str, target: _Target) -> Json | None:
+        """The router or splitter of a whole service, unless the caller speaks no HTTP."""
+        entry = None if target.subset else self._find((kind, target.service.lower()))
+        if entry is not None and self._options.protocol not in ("", *HTTP_PROTOCOLS):
+            self._overridden.add("protocol")
+            return None
+        self._is_of_requests |= entry is not None
+        return entry
+
+    # -- by connection --------------------------------------------------------------------------------------------
+
+    def _resolver(self, asked: _Target) -> str:
+        target, resolver, reasons = self._resolved(asked)
+        name = f"resolver:{target.id}"
+        self._because(name, *reasons)
+        if name in self._nodes:
+            return name
+        timeout_ns = self._override("connect_timeout_ns", resolver.get("ConnectTimeout", CONNECT_TIMEOUT_NS))
+        shown: Json = {"ConnectTimeout": format_duration(timeout_ns), "Target": target.id}
+        if resolver.keys() <= {"Kind", "Name", "Meta"}:
+            shown["Default"] = True
+            self._because(name, f"no service-resolver says anything of {target.service}: all its instances count")
+        for field in ("ConnectTimeout", "RequestTimeout", "LoadBalancer"):
+            if field in resolver:
+                self._because(name, f"{title(resolver)} has the {field}")
+        if "RequestTimeout" in resolver:
+            shown["RequestTimeout"] = resolver["RequestTimeout"]
+        if others := [self._resolved(other)[0].id for other in _failovers(target, resolver) if other != target]:
+            shown["Failover"] = {"Targets": others}
+            self._because(name, f"{title(resolver)} fails over to {', '.join(others)}")
+        return self._node("resolver", target.id, Resolver=shown, LoadBalancer=resolver.get("LoadBalancer"))
+
+    def _resolved(self, target: _Target) -> tuple[_Target, Json, list[str]]:
+        """Where redirects and default subsets lead, the resolver there, and why."""
+        way: dict[_Target, None] = {}
+        reasons = []
+        while target not in way:
+            way[target] = None
+            self._step()
+            self._speaks(target.service)
+            resolver = self._find(("service-resolver", target.service.lower())) or {}
+            if (redirected := target.towards(resolver.get("Redirect", {}))) != target:
+                reasons.append(f"{title(resolver)} redirects to {redirected.id}")
+                target = redirected
+            elif not target.subset and "DefaultSubset" in resolver:
+                target = target._replace(subset=resolver["DefaultSubset"])
+                reasons.append(f"{title(resolver)} has the DefaultSubset {target.subset}")
+            else:
+                shown = self._target(target, resolver)
+                if self._targets.setdefault(target.id, shown) != shown:
+                    raise BadRequest(f"two targets are called {target.id}: rename a subset or a service with a dot")
+                if target.subset:
+                    reasons.append(f"{title(resolver)} defines the subset {target.subset}")
+                return target, resolver, reasons
+        raise BadRequest(f"detected circular resolver redirect: [{' -> '.join(t.id for t in (*way, target))}]")
+
+    def _target(self, target: _Target, resolver: Json) -> Json:
+        service, subset, datacenter = target
+        if subset and subset not in resolver.get("Subsets", ()):
+            raise BadRequest(f'service "{service}" does not have a subset named "{subset}"')
+        defaults = self._find(("service-defaults", service.lower())) or {}
+        external = defaults.get("ExternalSNI", "")
+        for field, what in (("Redirect", "redirects"), ("Subsets", "subsets"), ("Failover", "failover")):
+            if external and field in resolver:
+                raise BadRequest(
+                    f'service "{service}" has an external SNI set; cannot define {what} for external services'
+                )
+        mode = ""
+        if not external and datacenter != (self._options.caller_datacenter or self._options.datacenter):
+            gateway = defaults.get("MeshGateway") or (self._find(GLOBAL) or {}).get("MeshGateway", {})
+            mode = self._override("mesh_gateway", gateway.get("Mode", ""))
+        name = f"{target.id}.internal.{self._options.trust_domain}"
+        return {
+            "ID": target.id,
+            "Service": service,
+            **({"ServiceSubset": subset} if subset else {}),
+            "Namespace": "default",
+            "Datacenter": datacenter,
+            "MeshGateway": {"Mode": mode} if mode else {},
+            "Subset": resolver["Subsets"][subset] if subset else {},
+            **({"External": True} if external else {}),
+            "SNI": external or name,
+            "Name": name,
+        }
+
+    # -- of all nodes ---------------------------------------------------------------------------------------------
+
+    def _speaks(self, service: str) -> None:
+        """The first service sets the protocol. A proxy translates among the three of HTTP, so these may meet."""
+        protocol, entry = protocol_of(service, self._find)
+        if not self._protocol:
+            self._protocol = protocol
+            self._because("Protocol", f"{entry} says {protocol}" if entry else "no entry names one, so it is tcp")
+        elif (protocol in HTTP_PROTOCOLS) != (self._protocol in HTTP_PROTOCOLS):
+            raise BadRequest(
+                f'discovery chain "{self._service}" uses inconsistent protocols; service "{service}" has "{protocol}" '
+                f'which is not "{self._protocol}"'
+            )
+
+    def _override(self, option: str, value: T) -> T:
+        given: T = getattr(self._options, option)
+        if given and given != value:
+            self._overridden.add(option)
+        return given or value
+
+    def _node(self, kind: str, name: str, **fields: object) -> str:
+        self._nodes[f"{kind}:{name}"] = {"Type": kind, "Name": name} | {k: v for k, v in fields.items() if v}
+        return f"{kind}:{name}"
+
+    def _because(self, name: str, *reasons: str) -> None:
+        self._reasons[name] = list(dict.fromkeys([*self._reasons.get(name, ()), *reasons]))
+
+    def _step(self) -> None:
+        self._steps += 1
+        if self._steps > STEPS_MAX:
+            raise BadRequest(f'discovery chain "{self._service}" has more than {STEPS_MAX} splits and targets')
+
+
+def _failovers(target: _Target, resolver: Json) -> list[_Target]:
+    sections = resolver.get("Failover", {})
+    section = sections.get(target.subset) or sections.get("*") or {}
+    others = section.get("Targets") or [section | {"Datacenter": name} for name in section.get("Datacenters", ())]
+    return [target.towards(other) for other in others or (section,)]
+
+
+def _split(weight: float, next_node: str, outer: Json, inner: Json) -> Json:
+    """The later change of a header counts: a request meets the outer splitter first, a response the inner one."""
+    changes = {
+        name: _header_changes(first.get(name, {}), later.get(name, {}))
+        for name, first, later in (("RequestHeaders", outer, inner), ("ResponseHeaders", inner, outer))
+        if name in outer or name in inner
+    }
+    shown: Json = {"Weight": weight if weight % 1 else int(weight)} if weight else {}
+    return shown | {"NextNode": next_node} | ({"Definition": changes} if changes else {})
+
+
+def _header_changes(first: Json, later: Json) -> Json:
+    both = {name: first.get(name, {}) | later.get(name, {}) for name in ("Add", "Set")}
+    both["Remove"] = sorted({*first.get("Remove", ()), *later.get("Remove", ())})
+    return {name: value for name, value in both.items() if value}

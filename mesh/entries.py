@@ -1,0 +1,141 @@
+"""Configuration entries: all kinds, and the way from what somebody wrote to an entry and back.
+
+An entry is a plain map in the decoded form of fields.py, with its `Kind` and `Name`. Names that differ by case only are
+one name, as those of services are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+from rostra.acl.authorizer import Authorizer
+from rostra.mesh.fields import Fault, Findings, Json, Place, nearest
+from rostra.mesh.kinds import defaults, gateways, intentions, routing, traffic
+from rostra.mesh.kinds.kind import OF_SERVICE, Kind
+from rostra.wire.errors import BadRequest
+
+#: The kind, and the name in lower case.
+EntryKey = tuple[str, str]
+#: Gives the entry of a key, or None.
+Find = Callable[[EntryKey], Json | None]
+
+VALUES_MAX, CHARS_MAX = 10_000, 256 << 10
+
+KINDS: dict[str, Kind] = {
+    kind.name: kind
+    for kind in (
+        defaults.PROXY_DEFAULTS,
+        defaults.SERVICE_DEFAULTS,
+        routing.RESOLVER,
+        routing.SPLITTER,
+        routing.ROUTER,
+        intentions.INTENTIONS,
+        intentions.JWT_PROVIDER,
+        defaults.MESH,
+        defaults.EXPORTED_SERVICES,
+        gateways.INGRESS,
+        gateways.TERMINATING,
+        gateways.API_GATEWAY,
+        gateways.HTTP_ROUTE,
+        gateways.TCP_ROUTE,
+        gateways.INLINE_CERTIFICATE,
+        gateways.FILE_CERTIFICATE,
+        traffic.FAULT_INJECTION,
+        traffic.RATE_LIMIT,
+        traffic.TELEMETRY,
+    )
+}
+INTENTIONS = intentions.INTENTIONS.name
+GLOBAL: EntryKey = ("proxy-defaults", "global")
+
+
+class Decoded(NamedTuple):
+    """With faults, `entry` is only what could be made out."""
+
+    entry: Json
+    faults: list[Fault]
+
+
+def kind_named(name: str) -> Kind:
+    """Raises BadRequest."""
+    if name not in KINDS:
+        raise BadRequest(f"invalid config entry kind: {name[:64]}{nearest(name, KINDS)}")
+    return KINDS[name]
+
+
+def decode(given: Any, findings: Findings | None = None) -> Decoded:
+    """The entry that parsed JSON or HCL describes, and its faults. Never raises. `findings` gets its patterns."""
+    findings = findings or Findings()
+    try:
+        kind = _kind_in(given)
+    except BadRequest as error:
+        findings.faults.append(Fault(error.message, is_decoding=True))
+        return Decoded({}, findings.faults)
+    entry = kind.table.read(given, Place(findings)) or {}
+    findings.faults += map(Fault, too_large(entry))
+    return Decoded({"Kind": kind.name, "Name": kind.only_name} | entry, findings.faults)
+
+
+def too_large(decoded: Any) -> list[str]:
+    """Why it is more than one entry may be. An entry is one row, which has to fit answers and saved snapshots."""
+    values, chars = [decoded], 0
+    for value in values:
+        if type(value) is str:
+            chars += len(value)
+        elif type(value) is dict:
+            values += value.values()
+            chars += sum(map(len, value))
+        elif type(value) is tuple:
+            values += value
+    fits = len(values) <= VALUES_MAX and chars <= CHARS_MAX
+    return [] if fits else [f"the entry is too large: it may have {VALUES_MAX} values and {CHARS_MAX} characters"]
+
+
+def show(entry: Json) -> Json:
+    """An entry as the API has it, without its indexes. `decode` reads it."""
+    shown: Json = KINDS[entry["Kind"]].table.show(entry)
+    return intentions.ranked(shown) if entry["Kind"] == INTENTIONS else shown
+
+
+def schema(kind: Kind) -> Json:
+    """The JSON Schema of what `show` gives. `decode` takes more: other spellings, and numbers as texts."""
+    head = {"$schema": "https://json-schema.org/draft/2020-12/schema", "title": kind.name, "description": kind.help}
+    return head | kind.table.schema()
+
+
+def key_of(entry: Json) -> EntryKey:
+    return entry["Kind"], entry["Name"].lower()
+
+
+def title(entry: Json) -> str:
+    """`service-router/web`."""
+    return f"{entry['Kind']}/{entry['Name']}"
+
+
+def services_of(entry: Json) -> list[str]:
+    """The other services to which it sends traffic, in lower case and in order."""
+    return sorted({name.lower() for name in KINDS[entry["Kind"]].services(entry)} - {"*"})
+
+
+def may_write(can: Authorizer, entry: Json) -> bool:
+    """A service's owner has to see those to which it sends its traffic."""
+    kind = KINDS[entry["Kind"]]
+    others = services_of(entry) if kind.may_write is OF_SERVICE[1] else ()
+    return kind.may_write(can, entry["Name"]) and all(map(can.service_read, others))
+
+
+def lines(faults: Iterable[object]) -> str:
+    """One for each. The first begins the text, since clients look for Consul's words there."""
+    return "\n".join(dict.fromkeys(map(str, faults)))
+
+
+def _kind_in(given: Any) -> Kind:
+    if type(given) is not dict:
+        raise BadRequest("an entry must be an object")
+    name = given.get("Kind", given.get("kind"))
+    if name is None:
+        raise BadRequest("Payload does not contain a kind/Kind key at the top level")
+    if type(name) is not str:
+        raise BadRequest("Kind value in payload is not a string")
+    return kind_named(name)

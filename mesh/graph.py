@@ -1,0 +1,136 @@
+"""Whether entries fit together: protocols, circles, subsets, and what a deletion would break.
+
+Only what a change can reach is looked at. Servers ask while they apply the log, so a version that refuses more, or
+less, needs a new level.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+from rostra.mesh.chain import STEPS_MAX, Options, chain_part, compile_chain
+from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey, Find, key_of, services_of, title
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.intentions import providers_of
+from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
+from rostra.wire.errors import BadRequest
+
+#: The entry before and after; None where there is none.
+Change = tuple[Json | None, Json | None]
+#: Gives the entries among whose `needs` this is, in the order of their keys.
+Users = Callable[[EntryKey], Iterable[EntryKey]]
+
+_ROUTING = ("service-router", "service-splitter", "service-resolver")
+_GATEWAYS = ("ingress-gateway", "terminating-gateway", "api-gateway")
+#: Every server's loop waits for this check. So many steps are 5,000 services that each have a splitter.
+_STEPS_MAX = 30_000
+
+
+def needs(entry: Json) -> list[EntryKey]:
+    """What can break it: proxy-defaults, and ("service", name) for all entries of a service."""
+    if entry["Kind"] == INTENTIONS:
+        return sorted({("jwt-provider", name.lower()) for name in providers_of(entry)})
+    services = [("service", name) for name in services_of(entry)]
+    return [GLOBAL, *services] if services or entry["Kind"] in _ROUTING[:2] else []
+
+
+def contradictions(changes: Iterable[Change], find: Find, users: Users, datacenter: str) -> Iterator[str]:
+    """What is wrong after these changes. `find` and `users` know the entries as they are then."""
+    reached: list[EntryKey] = []
+    for old, new in changes:
+        key = key_of(new or old or {})
+        if new is not None:
+            yield from _of_entry(old or {}, new, find)
+        elif key[0] == "jwt-provider":
+            for kind, name in users(key):
+                yield f'cannot delete jwt provider config entry "{key[1]}" referenced by an intention: {kind}/{name}'
+        if not (old and new and chain_part(old) == chain_part(new)):
+            reached += users(key) if key == GLOBAL else (key,)
+    chains, gateways = _Chains(find, datacenter), {}
+    seen = set()
+    for kind, name in reached:
+        if kind in ("service-defaults", *_ROUTING) and name not in seen:
+            seen.add(name)
+            reached += users(("service", name))
+            chains.protocol(name)
+        elif kind in ("ingress-gateway", "http-route", "tcp-route"):
+            gateways[kind, name] = find((kind, name))
+    for gateway in filter(None, gateways.values()):
+        for service, wanted in _listened(gateway):
+            has = chains.protocol(service.lower()) if service != "*" else ""
+            if has and (has in HTTP_PROTOCOLS) != (wanted in HTTP_PROTOCOLS):
+                yield (
+                    f'service "{service}" has protocol "{has}", which does not match defined listener protocol '
+                    f'"{wanted}" of {title(gateway)}'
+                )
+    yield from chains.errors
+
+
+def contradictions_among(entries: Mapping[EntryKey, Json], datacenter: str = "dc1") -> list[str]:
+    """What is wrong where these are all entries that there are."""
+    changes = [(entry, entry) if "MutualTLSMode" in entry else (None, entry) for entry in entries.values()]
+    return list(dict.fromkeys(contradictions(changes, entries.get, lambda _: (), datacenter)))
+
+
+def missing_providers(intentions: Json, find: Callable[[EntryKey], object]) -> list[str]:
+    """A sentence for each jwt-provider that a service-intentions entry names in vain."""
+    missing = [name for kind, name in needs(intentions) if find((kind, name)) is None]
+    return [f"Referenced JWT Provider does not exist. Provider Name: {name}" for name in missing]
+
+
+class _Chains:
+    """Compiles each once."""
+
+    def __init__(self, find: Find, datacenter: str) -> None:
+        self._find, self._datacenter = find, datacenter
+        self._protocols: dict[str, str] = {}
+        self._steps, self._largest = 0, (0, "")
+        self.errors: dict[str, None] = {}
+
+    def protocol(self, service: str) -> str:
+        """That of its chain; "" where the chain is among `errors`."""
+        if service in self._protocols:
+            return self._protocols[service]
+        found = ""
+        try:
+            if self._steps > _STEPS_MAX:
+                raise BadRequest(
+                    f"the change reaches too many discovery chains to check; the largest is {self._largest[1]}"
+                )
+            whole = compile_chain(service, self._find, Options(self._datacenter))
+            self._steps += whole.steps
+            self._largest = max(self._largest, (whole.steps, service))
+            if not whole.chain["StartNode"].startswith("resolver:"):  # a proxy of TCP takes another way
+                self._steps += compile_chain(service, self._find, Options(self._datacenter, protocol="tcp")).steps
+            found = whole.chain["Protocol"]
+        except BadRequest as error:
+            self.errors[error.message] = None
+            self._steps += STEPS_MAX
+        self._protocols[service] = found
+        return found
+
+
+def _of_entry(old: Json, entry: Json, find: Find) -> Iterator[str]:
+    kind, name = key_of(entry)
+    for other in _GATEWAYS if kind in _GATEWAYS else ():
+        if other != kind and find((other, name)):
+            yield (
+                f'cannot create a "{kind}" config entry with name "{entry["Name"]}", '
+                f'a "{other}" config entry with that name already exists'
+            )
+    if kind == INTENTIONS:
+        yield from missing_providers(entry, find)
+    is_opened = entry.get("MutualTLSMode") == "permissive" != old.get("MutualTLSMode")
+    if is_opened and "AllowEnablingPermissiveMutualTLS" not in (find(("mesh", "mesh")) or ()):
+        yield (
+            "cannot set MutualTLSMode=permissive because "
+            "AllowEnablingPermissiveMutualTLS=false in the mesh config entry"
+        )
+
+
+def _listened(entry: Json) -> list[tuple[str, str]]:
+    """Each service of an ingress or a route, with the protocol by which it is reached there."""
+    if entry["Kind"] != "ingress-gateway":
+        return [(name, entry["Kind"].removesuffix("-route")) for name in services_of(entry)]
+    listeners = entry.get("Listeners", ())
+    return [(service["Name"], one.get("Protocol", "tcp")) for one in listeners for service in one["Services"]]

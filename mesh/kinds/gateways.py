@@ -1,0 +1,307 @@
+"""The edges of the mesh: gateways that let requests in and out, their routes and their certificates."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from rostra.mesh.fields import Block, Field, Json, Many, Number, Pattern, Place, Text, repeated
+from rostra.mesh.kinds import parts
+from rostra.mesh.kinds.intentions import JWT
+from rostra.mesh.kinds.kind import OF_GATEWAY, OF_MESH, Kind
+from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, PORT, SWITCH, TENANCY, TEXT, how_many, needed
+
+_LABEL = re.compile(r"[A-Za-z0-9_-]{1,63}")
+_SDS = Field(
+    "SDS",
+    Block(
+        Field("ClusterName", NAME, "The cluster of Envoy that serves it."),
+        Field("CertResource", NAME, "Its name there."),
+        title="Secret discovery",
+    ),
+    "A certificate from a service of the operator's.",
+)
+_SERVICE_TLS = Field("TLS", Block(_SDS), "A certificate for its hosts.")
+
+
+def _host(host: str) -> Iterator[str]:
+    name = re.sub(r":[0-9]+$", "", host).removeprefix("*.").removesuffix(".")
+    if host == "*":
+        return
+    if "*" in name:
+        yield f'Host "{host}" is not valid, a wildcard specifier is only allowed as the leftmost label'
+    elif not all(map(_LABEL.fullmatch, name.split("."))):
+        yield f'Host "{host}" must be a valid DNS hostname'
+
+
+# -- ingress-gateway --------------------------------------------------------------------------------------------------
+
+
+def _ingress_listener(listener: Json) -> Iterator[str]:
+    port, services = listener.get("Port", 0), listener.get("Services", ())
+    is_tcp, on = "Protocol" not in listener, f"(listener on port {port})"
+    if not services:
+        yield f"No service declared for listener with port {port}"
+    if is_tcp and len(services) > 1:
+        yield f"Multiple services per listener are only supported for protocol = 'http' {on}, 'http2' and 'grpc'"
+    for service in services:
+        name = service.get("Name", "")
+        if is_tcp and name == "*":
+            yield f"Wildcard service name is only valid for protocol = 'http' {on}"
+        if is_tcp and "Hosts" in service:
+            yield f"Associating hosts to a service is not supported for the tcp protocol {on}"
+        if is_tcp and (service.get("RequestHeaders") or service.get("ResponseHeaders")):
+            yield f"changes of headers are only valid for http, http2 and grpc protocols {on}"
+        if not name:
+            yield f"Service name cannot be blank {on}"
+        if name == "*" and "Hosts" in service:
+            yield f"Associating hosts to a wildcard service is not supported {on}"
+        if "CertResource" in service.get("TLS", {}).get("SDS", ()) and "Hosts" not in service:
+            yield f"A service specifying TLS.SDS.CertResource must have at least one item in Hosts {on}"
+    for name in repeated(service.get("Name", "").lower() for service in services):
+        yield f"Service {name} cannot be added multiple times {on}"
+    for host in repeated(host.lower() for service in services for host in service.get("Hosts", ())):
+        yield f"Hosts must be unique within a specific listener {on}: {host}"
+
+
+def _ingress(entry: Json) -> Iterator[str]:
+    listeners = entry.get("Listeners", ())
+    for port in repeated(listener.get("Port", 0) for listener in listeners):
+        yield f"port {port} declared on two listeners"
+    for listener in listeners:
+        for service in listener.get("Services", ()):
+            levels = [holder.get("TLS", {}) for holder in (entry, listener, service)]
+            if "*" in service.get("Hosts", ()) and any("Enabled" in tls for tls in levels):
+                yield (
+                    "Host '*' is not allowed when TLS is enabled, "
+                    "all hosts must be valid DNS records to add as a DNSSAN"
+                )
+            if {name for tls in levels for name in tls.get("SDS", ())} == {"CertResource"}:
+                yield f"TLS.SDS.ClusterName is required if CertResource is set (port {listener.get('Port')})"
+
+
+_INGRESS_TLS = parts.tls_block(
+    Field("Enabled", SWITCH, "With a certificate of the mesh's CA.", always=True), _SDS, title="TLS of an ingress"
+)
+_INGRESS_SERVICE = Block(
+    Field("Name", NAME, "A service, or `*` for all of that protocol."),
+    Field(
+        "Hosts",
+        Many(NAME),
+        "By default `NAME.ingress.*`.",
+        rule=lambda hosts: (problem for host in hosts for problem in _host(host)),
+        always=True,
+    ),
+    *TENANCY,
+    _SERVICE_TLS,
+    *parts.HEADERS,
+    *parts.LIMITS,
+    parts.PASSIVE_HEALTH,
+)
+_UNSUPPORTED = "protocol must be 'tcp', 'http', 'http2', or 'grpc'. '{}' is an unsupported protocol"
+_INGRESS_LISTENER = Block(
+    needed("Port", PORT, "Where it listens."),
+    Field("Protocol", Text(parts.PROTOCOL.words, _UNSUPPORTED, str.lower), "Of its services.", "", "tcp", always=True),
+    Field("TLS", _INGRESS_TLS, "In place of the gateway's.", "1.11"),
+    Field("Services", Many(_INGRESS_SERVICE), "What is reached there; with tcp one."),
+    rule=_ingress_listener,
+)
+INGRESS = Kind(
+    "ingress-gateway",
+    "Lets callers from outside reach services of the mesh.",
+    Field("TLS", _INGRESS_TLS, "For all listeners.", always=True),
+    Field("Defaults", Block(*parts.LIMITS, parts.PASSIVE_HEALTH), "For all services.", "1.13"),
+    Field("Listeners", Many(_INGRESS_LISTENER), "One for each port.", always=True),
+    since="1.8",
+    rights=OF_GATEWAY,
+    rule=_ingress,
+    services=lambda entry: (s["Name"] for listener in entry.get("Listeners", ()) for s in listener["Services"]),
+)
+
+# -- terminating-gateway ----------------------------------------------------------------------------------------------
+
+
+def _linked(service: Json) -> Iterator[str]:
+    if how_many(service, "CertFile KeyFile") and how_many(service, "CAFile CertFile KeyFile") < 3:
+        yield f'Service "{service.get("Name")}" must have a CertFile, CAFile, and KeyFile specified for TLS origination'
+
+
+def _linked_once(services: tuple[Json, ...]) -> Iterator[str]:
+    for name in repeated(service.get("Name", "").lower() for service in services):
+        yield f'Service "{name}" was specified more than once within a namespace'
+
+
+_LINKED = Block(
+    Field("Name", NAME, "A service, or `*`.", required="Service name cannot be blank."),
+    *TENANCY,
+    Field("CAFile", TEXT, "Whom to trust; with it, the service is called over TLS."),
+    Field("CertFile", TEXT, "The certificate that the gateway shows."),
+    Field("KeyFile", TEXT, "Its key."),
+    Field("SNI", NAME, "The name that is asked for and verified."),
+    Field("DisableAutoHostRewrite", SWITCH, "The header Host stays as it came.", "1.19"),
+    rule=_linked,
+)
+TERMINATING = Kind(
+    "terminating-gateway",
+    "Lets services of the mesh reach those that have no proxy.",
+    Field("Services", Many(_LINKED), "For which it stands.", rule=_linked_once, always=True),
+    since="1.8",
+    rights=OF_GATEWAY,
+)
+
+# -- api-gateway and what belongs to it -------------------------------------------------------------------------------
+
+
+def _api_listener(listener: Json) -> Iterator[str]:
+    if not re.fullmatch(r"[A-Za-z0-9-]+", name := listener.get("Name", "")):
+        yield f'listener name "{name}" is invalid: it takes letters, numbers and dashes, and at least one'
+    if listener.get("Protocol") == "tcp" and "Hostname" in listener:
+        yield "hostname specification is not supported when using TCP"
+    if how_many(listener.get("TLS", {}), "SDS Certificates") > 1:
+        yield "TLS.SDS and TLS.Certificates cannot both be set"
+
+
+def _api_listeners(listeners: tuple[Json, ...]) -> Iterator[str]:
+    for name in repeated(listener.get("Name", "") for listener in listeners):
+        yield f'found multiple listeners with the name "{name}"'
+    on_port: dict[int, Json] = {}
+    for listener in listeners:
+        first = on_port.setdefault(listener.get("Port", 0), listener)
+        if any(first.get(name) != listener.get(name) for name in ("Hostname", "Protocol")):
+            yield f'listeners "{first.get("Name")}" and "{listener.get("Name")}" cannot be merged'
+
+
+def _reference(kinds: str, what: str) -> Block:
+    kind = Text(kinds, f'unsupported {what} kind: "{{}}"')
+    return Block(
+        Field("Kind", kind, "Of that entry.", default=kinds.split()[0], always=True),
+        Field("Name", NAME, "Its name.", required=f"{what} reference must have a name"),
+        Field("SectionName", NAME, "One listener of a gateway; by default all."),
+        *TENANCY,
+    )
+
+
+_CERTIFICATES = Many(_reference("inline-certificate file-system-certificate", "certificate"))
+_POLICY = Block(Field("JWT", JWT, "Requests need such a token."))
+_API_LISTENER = Block(
+    Field("Name", NAME, "For routes to name it."),
+    Field("Hostname", NAME, "Only requests for this host; it may begin with `*.`.", rule=_host),
+    needed("Port", Number(0, 65535, "listener port {} not in the range 1-65535"), "Where it listens."),
+    needed("Protocol", Text(parts.PROTOCOL.words, 'unsupported listener protocol "{}"', str.lower), "Of its routes."),
+    Field("MaxRequestHeadersKB", Number(0, 8192), "Of one request.", "2.0", 60),
+    Field("TLS", parts.tls_block(Field("Certificates", _CERTIFICATES, "To show."), _SDS, prefix=""), "To callers."),
+    Field("Default", _POLICY, "For routes that say nothing.", "1.17"),
+    Field("Override", _POLICY, "Whatever routes say.", "1.17"),
+    rule=_api_listener,
+)
+_NO_LISTENER = "api gateway must have at least one listener"
+API_GATEWAY = Kind(
+    "api-gateway",
+    "Listens for callers from outside; routes say where their requests go.",
+    Field("Listeners", Many(_API_LISTENER), "Its ports.", rule=_api_listeners, required=_NO_LISTENER),
+    since="1.15",
+    rights=OF_GATEWAY,
+)
+
+
+class _Test(Block):
+    """`Match` says how `Value` is meant."""
+
+    def __init__(self, ways: str, *more: Field) -> None:
+        way = Field("Match", Text(ways, 'match type "{}" is not supported'), "How it is compared.")
+        super().__init__(way, *more, Field("Value", TEXT, "With what."))
+        self._is_of_path = not more
+
+    def read(self, given: object, at: Place) -> Json | None:
+        test: Json | None = super().read(given, at)
+        if test:
+            way, value = test.get("Match"), test.get("Value", "")
+            if way is None:
+                at.breaks("Match is required")
+            elif way == "regex":
+                Pattern().read(value, at.below("Value"))
+            elif self._is_of_path and not value.startswith("/"):
+                at.breaks(f"Path, {way} type match doesn't start with '/': \"{value}\"")
+        return test
+
+
+def _hostnames(hosts: tuple[str, ...]) -> Iterator[str]:
+    for host in hosts:
+        yield from [f'host "{host}" must not be a wildcard'] if "*" in host else _host(host)
+
+
+_PARENTS = Field(
+    "Parents",
+    Many(_reference("api-gateway", "parent")),
+    "The gateways that have this route.",
+    rule=lambda parents: ("route parents must be unique" for _ in repeated(tuple(p.items()) for p in parents)),
+)
+_NAMED = Field("Name", TEXT, "Its name.", required="missing required Name field")
+_HEADER = _Test("present exact prefix suffix regex", _NAMED, Field("Invert", SWITCH, "The opposite.", "2.1"))
+_MATCH = Block(
+    Field("Method", Text(parts.METHODS, 'Method contains an invalid method "{}"', str.upper), "By default any."),
+    Field("Path", _Test("exact prefix regex"), "By default any."),
+    Field("Headers", Many(_HEADER, "Headers[{}], "), "Each has to fit."),
+    Field("Query", Many(_Test("present exact regex", _NAMED), "Query[{}], "), "Each has to fit."),
+)
+_HEADER_FILTERS = Field("Headers", Many(parts.HEADER_CHANGES), "Changes, in this order.")
+_REQUEST_FILTERS = Block(
+    _HEADER_FILTERS,
+    Field("URLRewrite", Block(Field("Path", TEXT, "Replaces the prefix that fitted.")), "Another path."),
+    Field("RetryFilter", Block(*parts.RETRIES), "Retries.", "1.17"),
+    Field("TimeoutFilter", Block(*parts.TIMEOUTS), "Timeouts.", "1.17"),
+    Field("JWT", JWT, "Requests need such a token.", "1.17"),
+    title="Request filters",
+)
+_FILTERS = (
+    Field("Filters", _REQUEST_FILTERS, "What is done to requests."),
+    Field("ResponseFilters", Block(_HEADER_FILTERS), "What is done to responses.", "1.18"),
+)
+_BACKEND = (needed("Name", NAME, "A service."), *TENANCY)
+_HTTP_BACKEND = Block(
+    *_BACKEND,
+    Field("Weight", COUNT, "Its share, beside the others'.", default=1, always=True),
+    *_FILTERS,
+    Field("Limits", Block(*parts.LIMITS, parts.PASSIVE_HEALTH), "What is above them is refused.", "2.1"),
+    _SERVICE_TLS,
+)
+_RULE = Block(
+    Field("Matches", Many(_MATCH, "Match[{}], "), "One is enough; none: all requests."),
+    *_FILTERS,
+    Field("Services", Many(_HTTP_BACKEND), "Where they go."),
+)
+HTTP_ROUTE = Kind(
+    "http-route",
+    "Sends requests from an api-gateway to services.",
+    _PARENTS,
+    Field("Hostnames", Many(NAME), "By default that of the listener.", rule=_hostnames),
+    Field("Rules", Many(_RULE, "Rule[{}], "), "Which requests go where."),
+    since="1.15",
+    rights=OF_MESH,
+    services=lambda entry: (service["Name"] for rule in entry.get("Rules", ()) for service in rule.get("Services", ())),
+)
+TCP_ROUTE = Kind(
+    "tcp-route",
+    "Sends connections from an api-gateway to a service.",
+    _PARENTS,
+    Field("Services", Many(Block(*_BACKEND), count_max=1), "Where they go; one."),
+    since="1.15",
+    rights=OF_MESH,
+    services=lambda entry: (service["Name"] for service in entry.get("Services", ())),
+)
+INLINE_CERTIFICATE = Kind(
+    "inline-certificate",
+    "A certificate of an api-gateway. Its key is in the log and in snapshots: prefer file-system-certificate.",
+    needed("Certificate", LONG_TEXT, "As PEM, followed by its chain."),
+    needed("PrivateKey", LONG_TEXT, "As PEM."),
+    since="1.15",
+    rights=(OF_MESH[1], OF_MESH[1]),  # a reader has the key
+)
+FILE_CERTIFICATE = Kind(
+    "file-system-certificate",
+    "A certificate of an api-gateway, in files on its host.",
+    needed("Certificate", TEXT, "The path of the certificate."),
+    needed("PrivateKey", TEXT, "The path of its key."),
+    since="1.19",
+    rights=OF_MESH,
+)

@@ -1,0 +1,248 @@
+"""Who may call a service, down to paths, headers and claims; and whose tokens count."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from rostra.acl.intention import ANY, KEEP, precedence
+from rostra.acl.permission import HttpIntention, connection_action
+from rostra.mesh.fields import Block, Duration, Field, Json, Many, Place, Text, Unread
+from rostra.mesh.kinds import parts
+from rostra.mesh.kinds.kind import OF_MESH, Kind
+from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, SWITCH, TEXT, exactly_one, how_many, needed
+from rostra.wire.durations import HOUR, MILLISECOND, format_duration, parse_duration
+
+#: Each source of an entry holds a copy of what the entry asks of tokens.
+_JWT_CHARS_MAX, _JWT_COPIES_CHARS_MAX = 2048, 256 << 10
+_NO_ACTION = "Action must be set to 'allow' or 'deny'"
+_ACTION = Text("allow deny", _NO_ACTION)
+
+
+def intentions_of(entry: Json) -> list[HttpIntention]:
+    """One for each source of a service-intentions entry."""
+    found = []
+    for source in entry["Sources"]:
+        action, permissions = source.get("Action", ""), source.get("Permissions", ())
+        jwt = entry.get("JWT", {}) if action != "deny" else {}
+        found.append(HttpIntention(source["Name"], entry["Name"], connection_action(action, jwt), permissions, jwt))
+    return found
+
+
+def providers_of(entry: Json) -> set[str]:
+    """The jwt-providers that a service-intentions entry names."""
+    holders = [entry, *(each for source in entry.get("Sources", ()) for each in source.get("Permissions", ()))]
+    return {provider["Name"] for holder in holders for provider in holder.get("JWT", {}).get("Providers", ())}
+
+
+def drain_ms(open_connections: str) -> int:
+    """What `OpenConnections` means: 0 to close them, KEEP, or how long they may go on. Raises ValueError."""
+    if open_connections in ("", "close", "keep"):
+        return KEEP if open_connections == "keep" else 0
+    ns = parse_duration(open_connections)
+    if not 0 <= ns <= 24 * HOUR:
+        raise ValueError(open_connections)
+    return ns // MILLISECOND
+
+
+def open_connections(ms: int) -> str:
+    """The reverse of `drain_ms`; "" for the default."""
+    return "keep" if ms == KEEP else format_duration(ms * MILLISECOND) if ms else ""
+
+
+class _OpenConnections(Text):
+    def read(self, given: Any, at: Place) -> Any:
+        try:
+            return open_connections(drain_ms(super().read(given, at) or ""))
+        except ValueError:
+            return at.is_not('"close", "keep", or a duration of up to "24h"', given)
+
+
+def _header(test: Json) -> Iterator[str]:
+    if how_many(test, "Present Exact Prefix Suffix Contains Regex") != 1:
+        yield "HTTP.Header should only contain one of Present, Exact, Prefix, Suffix, Contains, or Regex"
+    if "IgnoreCase" in test and how_many(test, "Present Regex"):
+        yield "HTTP.Header should set one of Exact, Prefix, Suffix, or Contains when using IgnoreCase"
+
+
+def _http(match: Json) -> Iterator[str]:
+    if not match:
+        yield "HTTP should not be empty"
+    yield from (f"HTTP {problem}" for problem in parts.one_path(match))
+
+
+def _source(source: Json) -> Iterator[str]:
+    name = source.get("Name", "")
+    if ANY in name and name != ANY:
+        yield "Name: wildcard character '*' cannot be used with partial values"
+    if (given := how_many(source, "Action Permissions")) != 1:
+        yield "Action must be omitted if Permissions are specified" if given else _NO_ACTION
+
+
+def _intentions(entry: Json) -> Iterator[str]:
+    seen = set()
+    for i, source in enumerate(entry.get("Sources", ())):
+        name = source.get("Name", "")
+        if name and name.lower() in seen:
+            yield f'Sources[{i}] defines "{name}" more than once'
+        seen.add(name.lower())
+        if entry.get("Name") == ANY and "Permissions" in source:
+            yield f"Sources[{i}].Permissions cannot be specified on intentions with wildcarded destinations"
+    if entry.get("Name") == ANY and "JWT" in entry:
+        yield "JWT cannot be specified on intentions with wildcarded destinations"
+    if len(repr(entry.get("JWT"))) > (most := min(_JWT_CHARS_MAX, _JWT_COPIES_CHARS_MAX // (len(seen) or 1))):
+        yield f"JWT exceeds maximum length {most} for {len(seen)} sources"
+
+
+_CLAIM = Block(
+    needed("Path", Many(TEXT, count_max=16), "The way to the claim, from the top of the payload."),
+    Field("Value", TEXT, "The claim is this, or a list that has it."),
+)
+_PROVIDER = Block(
+    Field("Name", NAME, "A jwt-provider.", required="JWT provider name is required"),
+    Field("VerifyClaims", Many(_CLAIM, count_max=16), "Each has to hold."),
+)
+JWT = Block(needed("Providers", Many(_PROVIDER, count_max=16), "One is enough."), title="JWT requirement")
+_HEADER = Block(
+    *parts.HEADER_TESTS,
+    Field("Contains", TEXT, "A part of its value.", "1.20"),
+    Field("IgnoreCase", SWITCH, "Of its value.", "1.20"),
+    rule=_header,
+)
+_HTTP = Block(*parts.PATHS, Field("Header", Many(_HEADER), "Each has to fit."), parts.METHOD_LIST, rule=_http)
+_PERMISSION = Block(
+    Field("Action", _ACTION, "For requests that fit.", required=_NO_ACTION),
+    needed("HTTP", _HTTP, "All of it has to fit."),
+    Field("JWT", JWT, "It fits only requests with such a token.", "1.16"),
+)
+_LEGACY = ("LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
+SOURCE = Block(
+    needed("Name", NAME, "A service, or `*`."),
+    *parts.ELSEWHERE,
+    Field("Action", _ACTION, "For all that it sends."),
+    Field("Permissions", Many(_PERMISSION, "Permissions[{}]."), "The first that fits counts; else the default."),
+    Field("Type", Text("consul", "Type must be set to 'consul'"), "Of the source.", default="consul", always=True),
+    Field("Description", Text(chars_max=512), "For people."),
+    Field(
+        "OpenConnections",
+        _OpenConnections(chars_max=32),
+        "What a deny does to them: `close`, `keep`, or how long they may drain, such as `30s`.",
+        "Rostra",
+        "close",
+    ),
+    *(Field(name, Unread(), "Set by the servers.") for name in ("Precedence", *_LEGACY)),
+    rule=_source,
+)
+INTENTIONS = Kind(
+    "service-intentions",
+    "Who may call a service, or with the name `*` any service. The same data as `/v1/connect/intentions`.",
+    Field("Sources", Many(SOURCE, "Sources[{}].", 2048), "The callers.", required="At least one source is required"),
+    Field("JWT", JWT, "Every request of these sources needs such a token.", "1.16"),
+    since="1.9",
+    rights=(lambda can, name: can.intention_read(name), lambda can, name: can.intention_write(name)),
+    rule=_intentions,
+    takes_wildcard=True,
+    is_obeyed=True,
+)
+
+
+def ranked(shown: Json) -> Json:
+    """A shown entry with the precedence of each source, the strongest first."""
+    sources = [source | {"Precedence": precedence(source["Name"], shown["Name"])} for source in shown["Sources"]]
+    return shown | {"Sources": sorted(sources, key=lambda source: (-source["Precedence"], source["Name"]))}
+
+
+# -- jwt-provider -----------------------------------------------------------------------------------------------------
+
+
+def _base64(text: str) -> Iterator[str]:
+    try:
+        base64.b64decode("".join(text.split()), validate=True)
+    except ValueError:
+        yield "JWKS must be valid base64 encoded string"
+
+
+def _uri(text: str) -> Iterator[str]:
+    if not re.fullmatch(r"https?://[^\s/]\S*", text):
+        yield f"Remote JWKS URI is invalid: it must begin with https:// or http://, uri: {text}"
+
+
+def _back_off(times: Json) -> Iterator[str]:
+    if "MaxInterval" in times and times["MaxInterval"] < times.get("BaseInterval", 0):
+        yield "retry policy backoff's MaxInterval should be greater or equal to BaseInterval"
+
+
+_NS = Duration(as_number=True)
+_LOCAL = Block(
+    Field("JWKS", LONG_TEXT, "The set, in base64.", rule=_base64),
+    Field("Filename", TEXT, "A file on each proxy's host."),
+    rule=exactly_one("JWKS Filename", "must specify exactly one of String or filename for local keyset"),
+)
+_BACK_OFF = Block(
+    Field("BaseInterval", _NS, "The first pause.", default="1s"),
+    Field("MaxInterval", _NS, "The longest; by default ten times the first."),
+    rule=_back_off,
+)
+_TRUSTED = Block(
+    Field("Filename", TEXT, "A file on each proxy's host."),
+    Field("EnvironmentVariable", TEXT, "A variable of each proxy."),
+    Field("InlineString", LONG_TEXT, "As PEM."),
+    Field("InlineBytes", LONG_TEXT, "As PEM, in base64."),
+    rule=exactly_one("Filename EnvironmentVariable InlineString InlineBytes"),
+)
+_INSTANCE = Block(Field("InstanceName", TEXT, "The provider."), Field("CertificateName", TEXT, "Its certificate."))
+_CERTIFICATES = Block(
+    Field("CaCertificateProviderInstance", _INSTANCE, "From a provider of Envoy."),
+    Field("TrustedCA", _TRUSTED, "From here."),
+    rule=exactly_one("CaCertificateProviderInstance TrustedCA"),
+)
+_DISCOVERY = Text("STRICT_DNS STATIC LOGICAL_DNS EDS ORIGINAL_DST", 'unsupported jwks cluster discovery type: "{}"')
+_CLUSTER = Block(
+    Field("DiscoveryType", _DISCOVERY, "How its host is found.", default="STRICT_DNS"),
+    Field("ConnectTimeout", _NS, "For a connection.", default="5s"),
+    Field("TLSCertificates", _CERTIFICATES, "Whom to trust."),
+)
+_RETRY = Block(Field("NumRetries", COUNT, "How often."), Field("RetryPolicyBackOff", _BACK_OFF, "The pauses."))
+_REMOTE = Block(
+    Field("URI", TEXT, "Of the set.", rule=_uri, required="Remote JWKS URI is required"),
+    Field("RequestTimeoutMs", COUNT, "For one fetch."),
+    Field("CacheDuration", _NS, "Until it is fetched anew.", default="10m"),
+    Field("FetchAsynchronously", SWITCH, "Before the first request needs it."),
+    Field("UseSNI", SWITCH, "The host's name is said in the handshake."),
+    Field("RetryPolicy", _RETRY, "For fetches that fail."),
+    Field("JWKSCluster", _CLUSTER, "How it is reached."),
+)
+_KEYS = Block(
+    Field("Local", _LOCAL, "They are given."),
+    Field("Remote", _REMOTE, "They are fetched."),
+    rule=exactly_one("Local Remote"),
+)
+_NAMED = needed("Name", TEXT, "Its name.")
+_IN_HEADER = Block(
+    _NAMED, Field("ValuePrefix", TEXT, "Such as `Bearer `."), Field("Forward", SWITCH, "The application gets it, too.")
+)
+_LOCATION = Block(
+    Field("Header", _IN_HEADER, "In a header."),
+    Field("QueryParam", Block(_NAMED), "In a parameter."),
+    Field("Cookie", Block(_NAMED), "In a cookie."),
+    rule=exactly_one("Header QueryParam Cookie", "must set exactly one of: JWT location header, query param or cookie"),
+)
+_FORWARDING = Block(
+    Field("HeaderName", TEXT, "In this header.", required="Header name required for forwarding config"),
+    Field("PadForwardPayloadHeader", SWITCH, "With the padding of base64."),
+)
+JWT_PROVIDER = Kind(
+    "jwt-provider",
+    "An issuer of tokens that intentions can ask for.",
+    Field("Issuer", TEXT, "The claim `iss` has to be this."),
+    needed("JSONWebKeySet", _KEYS, "The keys that sign."),
+    Field("Audiences", Many(TEXT), "The claim `aud` has to have one of them."),
+    Field("Locations", Many(_LOCATION), "Where a request has it; by default `Authorization` or `access_token`."),
+    Field("Forwarding", _FORWARDING, "The application is told the payload."),
+    Field("ClockSkewSeconds", COUNT, "So far may clocks differ.", default=30),
+    Field("CacheConfig", Block(Field("Size", COUNT, "So many.")), "Verified tokens are remembered."),
+    since="1.16",
+    rights=OF_MESH,
+)

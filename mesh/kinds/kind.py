@@ -1,0 +1,75 @@
+"""What a kind of configuration entry declares: its fields, who may read and write it, and which others it names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from rostra.acl.authorizer import Authorizer
+from rostra.mesh.fields import Block, ByName, Field, Json, Rule, Text, Unread
+from rostra.mesh.kinds.parts import NAME, TENANCY
+
+#: Asked with the entry's name.
+May = Callable[[Authorizer, str], bool]
+
+#: Each is who may read, and who may write.
+OF_SERVICE: tuple[May, May] = (lambda can, name: can.service_read(name), lambda can, name: can.service_write(name))
+OF_MESH: tuple[May, May] = (lambda can, _: can.mesh_read(), lambda can, _: can.mesh_write())
+OF_GATEWAY: tuple[May, May] = (OF_SERVICE[0], OF_MESH[1])
+#: Every proxy needs these.
+PUBLIC: tuple[May, May] = (lambda can, _: True, OF_MESH[1])
+
+
+def _meta(meta: Json) -> Iterator[str]:
+    for key, value in meta.items():
+        if len(key.encode()) > 128:
+            yield f'Meta key "{key[:256]}" exceeds maximum length 128'
+        if len(value.encode()) > 512:
+            yield f'Meta value for key "{key[:256]}" exceeds maximum length 512'
+
+
+#: What every entry may have besides its own fields.
+EVERY_ENTRY = (
+    Field("Meta", ByName(Text(), count_max=64), "Notes for people and tools.", rule=_meta),
+    *TENANCY,
+    *(Field(name, Unread(), "Set by the servers.") for name in ("Hash", "Status", "CreateIndex", "ModifyIndex")),
+)
+
+
+class Kind:
+    """`only_name`: there is one such entry, of this name. `services(entry)`: those to which it sends traffic.
+
+    `is_obeyed`: whether any proxy of today acts on it. The answer to a write says so where none does.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        help: str,
+        *fields: Field,
+        since: str,
+        rights: tuple[May, May],
+        rule: Rule | None = None,
+        only_name: str = "",
+        takes_wildcard: bool = False,
+        services: Callable[[Json], Iterable[str]] = lambda _: (),
+        is_obeyed: bool = False,
+    ) -> None:
+        self.name, self.help, self.fields, self.since = name, help, fields, since
+        self.may_read, self.may_write = rights
+        self.only_name, self.takes_wildcard = only_name, takes_wildcard
+        self.services, self.is_obeyed = services, is_obeyed
+        self.table = Block(
+            Field("Kind", Text(name), "The kind of this entry.", required="Kind is required"),
+            Field("Name", NAME, "What it is about.", rule=self._name, required="" if only_name else "Name is required"),
+            *fields,
+            *EVERY_ENTRY,
+            rule=rule,
+        )
+
+    def _name(self, name: str) -> Iterator[str]:
+        if self.only_name and name != self.only_name:
+            yield f'invalid name ("{name}"), only "{self.only_name}" is supported'
+        elif name == "*" and not self.takes_wildcard:
+            yield f"{self.name} name must be the name of a service, and not a wildcard"
+        elif "*" in name and name != "*":
+            yield "Name: wildcard character '*' cannot be used with partial values"

@@ -1,0 +1,267 @@
+"""Blocks and rules that stand in several kinds of entries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from rostra.acl.identity import BadIdentity, ServiceIdentity
+from rostra.mesh.fields import (
+    Block,
+    ByName,
+    Duration,
+    Field,
+    Json,
+    Many,
+    Number,
+    Pattern,
+    Place,
+    Rule,
+    Switch,
+    Text,
+    repeated,
+)
+
+HTTP_PROTOCOLS = ("http", "http2", "grpc")
+METHODS = "GET HEAD POST PUT PATCH DELETE CONNECT OPTIONS TRACE"
+
+
+class _Name(Text):
+    """Names get into logs, certificates and terminals."""
+
+    def read(self, given: Any, at: Place) -> Any:
+        name = super().read(given, at)
+        return at.is_not("a printable name", name) if name and not name.isprintable() else name
+
+
+class _Default(Text):
+    """Clients send "default" where they mean nothing."""
+
+    def read(self, given: Any, at: Place) -> Any:
+        if given not in ("", "default"):
+            at.is_not(f'"default" ({str(at.path[-1]).lower()}s are a consul enterprise feature)', given)
+        return ""
+
+
+TEXT, LONG_TEXT, NAME, SWITCH = Text(), Text(chars_max=64 << 10), _Name(chars_max=255), Switch()
+COUNT, PORT, PERCENT, SHARE = Number(), Number(0, 65535), Number(0, 100), Number(0, 100, digits=4)
+DURATION, TIMEOUT = Duration(), Duration(negative="")
+PROTOCOL = Text("tcp http http2 grpc", 'protocol "{}" is not supported', str.lower)
+
+TENANCY = (
+    Field("Namespace", _Default("default"), "There is one namespace."),
+    Field("Partition", _Default("default"), "There is one partition."),
+)
+
+
+def is_name(text: str) -> bool:
+    """Whether NAME takes it."""
+    return len(text) <= NAME.chars_max and text.isprintable()
+
+
+def can_be_service(name: str) -> bool:
+    """Whether a certificate can say it."""
+    try:
+        return name != "*" and bool(ServiceIdentity("mesh.consul", "dc1", name).uri)
+    except BadIdentity:
+        return False
+
+
+def needed(name: str, type: Any, help: str) -> Field:
+    """A field that has to be there."""
+    return Field(name, type, help, required=f"{name} is required")
+
+
+def how_many(value: Json, names: str) -> int:
+    """Of these fields, with spaces between, so many are set."""
+    return sum(name in value for name in names.split())
+
+
+def exactly_one(names: str, says: str = "") -> Rule:
+    message = says or f"must set exactly one of: {', '.join(names.split())}"
+    return lambda value: () if how_many(value, names) == 1 else (message,)
+
+
+def _alone(name: str) -> Field:
+    """Ignored, a rule about another cluster's service would count for the one of that name here."""
+    return Field(
+        name, NAME, "Refused: there is no peering.", rule=lambda _: [f"{name} is set, but there is no peering"]
+    )
+
+
+ELSEWHERE = (*TENANCY, _alone("Peer"), _alone("SamenessGroup"))
+
+MESH_GATEWAY = Block(
+    Field("Mode", Text("none local remote", 'Invalid Mesh Gateway Mode: "{}"'), "Whose gateway is passed."),
+    title="Mesh gateway",
+)
+LOCALITY = Field(
+    "PrioritizeByLocality",
+    Block(Field("Mode", Text("none failover"), "`failover`: near instances first.")),
+    "Whether near instances are preferred.",
+    "1.17",
+)
+FAILOVER_POLICY = Block(
+    Field("Mode", Text("sequential order-by-locality"), "The order of targets.", default="sequential"),
+    Field("Regions", Many(NAME), "Regions, the preferred one first."),
+    title="Failover policy",
+)
+
+# -- HTTP -------------------------------------------------------------------------------------------------------------
+
+HEADER_CHANGES = Block(
+    Field("Add", ByName(TEXT), "Headers to add beside those that are there."),
+    Field("Set", ByName(TEXT), "Headers that replace those that are there."),
+    Field("Remove", Many(TEXT), "Names of headers to drop."),
+    title="Header changes",
+)
+HEADERS = (
+    Field("RequestHeaders", HEADER_CHANGES, "Changes to each request.", "1.11"),
+    Field("ResponseHeaders", HEADER_CHANGES, "Changes to each response.", "1.11"),
+)
+_CONDITIONS = (
+    "5xx gateway-error reset connect-failure envoy-ratelimited retriable-4xx refused-stream cancelled "
+    "deadline-exceeded internal resource-exhausted unavailable"
+)
+TIMEOUTS = (
+    Field("RequestTimeout", TIMEOUT, "For a request with all its retries; negative: none.", default="15s"),
+    Field("IdleTimeout", TIMEOUT, "For a request on which nothing moves; negative: none."),
+)
+RETRIES = (
+    Field("NumRetries", COUNT, "How often a request is repeated."),
+    Field("RetryOnConnectFailure", SWITCH, "Repeat where no connection could be made."),
+    Field("RetryOn", Many(Text(_CONDITIONS, 'contains an invalid retry condition: "{}"')), "Repeat after these."),
+    Field("RetryOnStatusCodes", Many(Number(100, 599)), "Repeat after these statuses."),
+)
+
+
+def absolute(name: str) -> Rule:
+    return lambda path: () if path.startswith("/") else (f"{name} doesn't start with '/': \"{path}\"",)
+
+
+PATHS = (
+    Field("PathExact", TEXT, "The whole path.", rule=absolute("PathExact")),
+    Field("PathPrefix", TEXT, "The beginning of the path.", rule=absolute("PathPrefix")),
+    Field("PathRegex", Pattern(), "Fits the whole path."),
+)
+METHOD_LIST = Field(
+    "Methods",
+    Many(Text(METHODS, 'Methods contains an invalid method "{}"', str.upper)),
+    "One of these; none: any.",
+    rule=lambda methods: (f'Methods contains "{method}" more than once' for method in repeated(methods)),
+)
+_NAMED = Field("Name", TEXT, "Its name.", required="missing required Name field")
+_PRESENT = Field("Present", SWITCH, "It is there.")
+_EXACT = Field("Exact", TEXT, "Its whole value.")
+_REGEX = Field("Regex", Pattern(), "Fits its whole value.")
+HEADER_TESTS = (
+    _NAMED,
+    _PRESENT,
+    _EXACT,
+    Field("Prefix", TEXT, "The beginning of its value."),
+    Field("Suffix", TEXT, "The end of its value."),
+    _REGEX,
+    Field("Invert", SWITCH, "Fits where the test does not."),
+)
+
+
+def one_path(match: Json) -> Iterator[str]:
+    if how_many(match, "PathExact PathPrefix PathRegex") > 1:
+        yield "should only contain at most one of PathExact, PathPrefix, or PathRegex"
+
+
+_HEADER = Block(
+    *HEADER_TESTS,
+    rule=exactly_one(
+        "Present Exact Prefix Suffix Regex", "should only contain one of Present, Exact, Prefix, Suffix, or Regex"
+    ),
+)
+_PARAMETER = Block(
+    *(_NAMED, _PRESENT, _EXACT, _REGEX),
+    rule=exactly_one("Present Exact Regex", "should only contain one of Present, Exact, or Regex"),
+)
+_HTTP_MATCH = Block(
+    *PATHS,
+    Field("CaseInsensitive", SWITCH, "PathExact and PathPrefix fit in any case.", "1.17"),
+    Field("Header", Many(_HEADER, "Header[{}] "), "Each has to fit."),
+    Field("QueryParam", Many(_PARAMETER, "QueryParam[{}] "), "Each has to fit."),
+    METHOD_LIST,
+    rule=one_path,
+    title="HTTP match",
+)
+MATCH = Field("Match", Block(Field("HTTP", _HTTP_MATCH, "All of it has to fit.")), "Which requests; none: all.")
+
+# -- limits -----------------------------------------------------------------------------------------------------------
+
+
+def _limit(name: str, words: str, help: str) -> Field:
+    return Field(name, Number(says=f"max {words} cannot be negative, nor above 4294967295"), help, keeps_zero=True)
+
+
+def _percentage(name: str, spelled: str, help: str, default: int) -> Field:
+    says = f"passive health check {spelled} must be a percentage between 0 and 100"
+    return Field(name, Number(0, 100, says), help, default=default, keeps_zero=True)
+
+
+def _time(spelled: str) -> Duration:
+    return Duration(f"passive health check {spelled} cannot be negative", as_number=True)
+
+
+LIMITS = (
+    _limit("MaxConnections", "connections", "Open connections of one proxy; 0: no limit."),
+    _limit("MaxPendingRequests", "pending requests", "Requests that wait for a connection."),
+    _limit("MaxConcurrentRequests", "concurrent requests", "Requests under way."),
+)
+PASSIVE_HEALTH = Field(
+    "PassiveHealthCheck",
+    Block(
+        Field("Interval", _time("interval"), "Between two looks at the instances.", default="10s"),
+        Field("MaxFailures", COUNT, "Failures in a row that eject an instance.", default=5),
+        _percentage("EnforcingConsecutive5xx", "enforcing_consecutive_5xx", "The chance that they do.", 100),
+        _percentage("MaxEjectionPercent", "max_ejection_percent", "So many may be out; one always, all never.", 10),
+        Field("BaseEjectionTime", _time("base_ejection_time"), "Of the first ejection; grows.", default="30s"),
+        Field("Consecutive5xx", COUNT, "Answers of 5xx in a row that eject an instance.", "2.1"),
+        Field("ConsecutiveGatewayFailure", COUNT, "The same for 502, 503 and 504.", "2.1"),
+        Field("EnforcingConsecutiveGatewayFailure", PERCENT, "The chance that those do.", "2.1"),
+        title="Passive health check",
+    ),
+    "When an instance that fails gets no traffic for a while.",
+)
+_BURST = Field("RequestsMaxBurst", COUNT, "So many at once; by default those of one second.")
+_RATED_ROUTE = Block(
+    *PATHS,
+    needed("RequestsPerSecond", COUNT, "For each instance."),
+    _BURST,
+    rule=exactly_one("PathExact PathPrefix PathRegex"),
+    title="Rate of a path",
+)
+RATE = (
+    Field("RequestsPerSecond", COUNT, "For each instance."),
+    _BURST,
+    Field("Routes", Many(_RATED_ROUTE), "Other rates for some paths; the first that fits counts."),
+)
+INSTANCE_LEVEL = Field("InstanceLevel", Block(*RATE, title="Rate"), "For all sources together.")
+
+# -- TLS --------------------------------------------------------------------------------------------------------------
+
+_TLS_VERSION = Text("TLS_AUTO TLSv1_0 TLSv1_1 TLSv1_2 TLSv1_3")
+
+
+def tls_block(*more: Field, prefix: str = "TLS", title: str = "") -> Block:
+    """Versions and ciphers; the names of the versions begin with `prefix`."""
+
+    def rule(tls: Json) -> Iterator[str]:
+        low, high = (tls.get(prefix + end, "TLS_AUTO") for end in ("MinVersion", "MaxVersion"))
+        if "TLS_AUTO" not in (low, high) and high < low:
+            yield f"configuring max version {high} less than the configured min version {low} is invalid"
+        if low == "TLSv1_3" and "CipherSuites" in tls:
+            yield "configuring CipherSuites is only applicable to connections negotiated with TLS 1.2 or earlier"
+
+    return Block(
+        *more,
+        Field(prefix + "MinVersion", _TLS_VERSION, "The oldest version."),
+        Field(prefix + "MaxVersion", _TLS_VERSION, "The newest version."),
+        Field("CipherSuites", Many(NAME), "For TLS 1.2 and older."),
+        rule=rule,
+        title=title,
+    )

@@ -1,0 +1,243 @@
+"""The three steps of a discovery chain: a router chooses by request, a splitter by chance, a resolver the instances."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+
+from rostra.mesh.fields import Block, ByName, Duration, Field, Json, Many, Number, Text, nearest, repeated
+from rostra.mesh.kinds import parts
+from rostra.mesh.kinds.kind import OF_SERVICE, Kind
+from rostra.mesh.kinds.parts import COUNT, NAME, SWITCH, TEXT, how_many
+
+
+def _service(name: str) -> Iterator[str]:
+    if not parts.can_be_service(name):
+        yield f'no service of the mesh can be called "{name}"'
+
+
+_WHERE_TO = (
+    Field("Service", NAME, "By default the entry's own.", rule=_service),
+    Field("ServiceSubset", NAME, "A subset of its resolver; by default the DefaultSubset."),
+)
+
+
+def _services(destinations: Iterable[Json]) -> list[str]:
+    return [destination["Service"] for destination in destinations if "Service" in destination]
+
+
+# -- service-router ---------------------------------------------------------------------------------------------------
+
+
+def http_match(route: Json) -> Json:
+    """What a request has to be like for this route; {} where all are."""
+    match: Json = route.get("Match", {}).get("HTTP", {})
+    return match
+
+
+def _route(route: Json) -> Iterator[str]:
+    if "PrefixRewrite" in route.get("Destination", ()) and not how_many(http_match(route), "PathExact PathPrefix"):
+        yield "cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix"
+
+
+_DESTINATION = Block(
+    *_WHERE_TO,
+    *parts.TENANCY,
+    Field("PrefixRewrite", TEXT, "Replaces the part of the path that fitted."),
+    *parts.TIMEOUTS,
+    *parts.RETRIES,
+    *parts.HEADERS,
+)
+
+
+class _Route(Block):
+    def show(self, value: Json) -> Json:
+        shown: Json = super().show(value)
+        if "Methods" in http_match(value) and "Destination" in value:  # only then does Consul 1.8 say it
+            shown["Destination"]["Namespace"] = "default"
+        return shown
+
+
+ROUTE = _Route(parts.MATCH, Field("Destination", _DESTINATION, "Where they go."), rule=_route)
+ROUTER = Kind(
+    "service-router",
+    "Sends requests for a service elsewhere, by their path, headers or method.",
+    Field("Routes", Many(ROUTE, "Route[{}] "), "The first that fits counts; else the service itself.", always=True),
+    since="1.6",
+    rights=OF_SERVICE,
+    services=lambda entry: _services(route.get("Destination", {}) for route in entry.get("Routes", ())),
+)
+
+# -- service-splitter -------------------------------------------------------------------------------------------------
+
+
+def _splitter(entry: Json) -> Iterator[str]:
+    splits = entry.get("Splits", ())
+    legs = ((split.get("Service", entry.get("Name", "")).lower(), split.get("ServiceSubset", "")) for split in splits)
+    for service, subset in repeated(legs):
+        yield f'split destination occurs more than once: service="{service}", subset="{subset}", namespace=""'
+    total = sum(round(split.get("Weight", 0) * 100) for split in splits)
+    if splits and total != 10_000:
+        yield f"the sum of all split weights must be 100, not {total / 100:f}"
+
+
+_WEIGHT = Number(0, 100, "weight must be between 0 and 100, not {}", digits=2)
+_SPLIT = Block(
+    Field("Weight", _WEIGHT, "Percent, in steps of 0.01.", always=True), *_WHERE_TO, *parts.TENANCY, *parts.HEADERS
+)
+SPLITTER = Kind(
+    "service-splitter",
+    "Shares the requests for a service out among subsets or other services.",
+    Field("Splits", Many(_SPLIT), "Their weights add up to 100.", required="no splits configured"),
+    since="1.6",
+    rights=OF_SERVICE,
+    rule=_splitter,
+    services=lambda entry: _services(entry["Splits"]),
+)
+
+# -- service-resolver -------------------------------------------------------------------------------------------------
+
+
+def _subset_names(subsets: Json) -> Iterator[str]:
+    for name in subsets:
+        if not name:
+            yield "Subset defined with empty name"
+        elif not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", name):
+            yield (
+                f'Subset "{name[:128]}" is invalid: must be 63 characters or fewer, begin or end with lower case '
+                "alphanumeric characters, and contain lower case alphanumeric characters or '-' in between"
+            )
+
+
+def _resolver(entry: Json) -> Iterator[str]:
+    name, subsets = entry.get("Name", ""), entry.get("Subsets", {})
+
+    def own_subset(label: str, to: Json) -> Iterator[str]:
+        subset = to.get("ServiceSubset")
+        if subset and str(to.get("Service", name)).lower() == name.lower() and subset not in subsets:
+            yield f'{label}.ServiceSubset "{subset}" is not a valid subset of "{name}"'
+
+    if (default := entry.get("DefaultSubset")) and default not in subsets:
+        yield f'DefaultSubset "{default}" is not a valid subset{nearest(default, subsets)}'
+    if (redirect := entry.get("Redirect")) is not None:
+        if "Failover" in entry:
+            yield "Redirect and Failover cannot both be set"
+        if not redirect:
+            yield "Redirect is empty"
+        elif "ServiceSubset" in redirect and "Service" not in redirect:
+            yield "Redirect.ServiceSubset defined without Redirect.Service"
+        elif set(redirect) == {"Service"} and redirect["Service"].lower() == name.lower():
+            yield f'Redirect.Service is "{name}" itself: name another service, a subset or a datacenter'
+        else:
+            yield from own_subset("Redirect", redirect)
+    for subset, failover in entry.get("Failover", {}).items():
+        label = f'Bad Failover["{subset[:128]}"]'
+        if subset != "*" and subset not in subsets:
+            yield f"{label}: not a valid subset"
+        if not how_many(failover, "Service ServiceSubset Datacenters Targets"):
+            yield f"{label} one of Service, ServiceSubset, Namespace, or Datacenters is required, or Targets"
+        for other in ("Datacenters", "ServiceSubset", "Service"):
+            if "Targets" in failover and other in failover:
+                yield f"{label}: Targets cannot be set with {other}"
+        yield from own_subset(label, failover)
+        for i, target in enumerate(failover.get("Targets", ())):
+            yield from own_subset(f"{label}.Targets[{i}]", target)
+        if "" in failover.get("Datacenters", ()):
+            yield f"{label}.Datacenters: found empty datacenter"
+
+
+def datacenters_of(resolver: Json) -> set[str]:
+    """Those that its redirect and its failovers name."""
+    return {
+        name for to in _resolved_to(resolver) for name in (to.get("Datacenter"), *to.get("Datacenters", ())) if name
+    }
+
+
+def _resolved_to(entry: Json) -> list[Json]:
+    failovers = entry.get("Failover", {}).values()
+    targets = [target for failover in failovers for target in failover.get("Targets", ())]
+    return [entry.get("Redirect", {}), *failovers, *targets]
+
+
+def _hash_policy(policy: Json) -> Iterator[str]:
+    field = policy.get("Field", "")
+    if "SourceIP" in policy:
+        if field:
+            yield f'A single hash policy cannot hash both a source address and a "{field}"'
+        if "FieldValue" in policy:
+            yield "A FieldValue cannot be specified when hashing SourceIP"
+    elif field and "FieldValue" not in policy:
+        yield f'Field "{field}" was specified without a FieldValue'
+    elif not field and "FieldValue" in policy:
+        yield "FieldValue requires a Field to apply to"
+    if "CookieConfig" in policy and field != "cookie":
+        yield f'cookie_config provided for "{field}"'
+    if how_many(policy.get("CookieConfig", {}), "Session TTL") == 2:
+        yield "a session cookie cannot have an associated TTL"
+
+
+def _balancer(balancer: Json) -> Iterator[str]:
+    policy = balancer.get("Policy", "")
+    for name, its in (("RingHashConfig", "ring_hash"), ("LeastRequestConfig", "least_request")):
+        if name in balancer and policy != its:
+            yield f'Bad LoadBalancer configuration. {name} specified for incompatible load balancing policy "{policy}"'
+    if "HashPolicies" in balancer and policy not in HASHING:
+        yield f'Bad LoadBalancer configuration: HashPolicies specified for non-hash-based Policy: "{policy}"'
+
+
+HASHING = ("ring_hash", "maglev")
+_COOKIE = Block(
+    Field("Session", SWITCH, "It ends with the browser's session."),
+    Field("TTL", Duration(as_number=True), "It ends after this."),
+    Field("Path", TEXT, "Its path."),
+)
+_HASH_POLICY = Block(
+    Field("Field", Text("header cookie query_parameter", '"{}" is not a supported field'), "What is hashed."),
+    Field("FieldValue", TEXT, "The name of that."),
+    Field("CookieConfig", _COOKIE, "The cookie is made where it is missing."),
+    Field("SourceIP", SWITCH, "The caller's address is hashed."),
+    Field("Terminal", SWITCH, "Later policies are skipped where this one finds something."),
+    rule=_hash_policy,
+)
+_POLICY = Text("random round_robin least_request ring_hash maglev", 'Bad LoadBalancer policy: "{}" is not supported')
+_RING = Block(
+    Field("MinimumRingSize", COUNT, "Places at least.", default=1024),
+    Field("MaximumRingSize", COUNT, "Places at most.", default=8192),
+)
+_LEAST = Block(Field("ChoiceCount", Number(0, 64), "So many are drawn and compared.", default=2))
+_BALANCER = Block(
+    Field("Policy", _POLICY, "How one is chosen.", default="least_request"),
+    Field("RingHashConfig", _RING, "For `ring_hash`."),
+    Field("LeastRequestConfig", _LEAST, "For `least_request`."),
+    Field("HashPolicies", Many(_HASH_POLICY, "Bad LoadBalancer HashPolicy[{}]: "), "For `ring_hash` and `maglev`."),
+    rule=_balancer,
+)
+_SUBSET = Block(
+    Field("Filter", TEXT, "As `?filter=` of `/v1/health/connect`, such as `Service.Meta.version == v2`."),
+    Field("OnlyPassing", SWITCH, "Instances with a warning are left out, too."),
+)
+_TARGET = Block(*_WHERE_TO, *parts.ELSEWHERE, Field("Datacenter", NAME, "By default the caller's."), title="Target")
+_FAILOVER = Block(
+    *_WHERE_TO,
+    *parts.ELSEWHERE,
+    Field("Datacenters", Many(NAME, count_max=16), "In this order."),
+    Field("Targets", Many(_TARGET, count_max=16), "In this order; in place of the fields above.", "1.14"),
+    Field("Policy", parts.FAILOVER_POLICY, "Another order.", "1.16"),
+)
+RESOLVER = Kind(
+    "service-resolver",
+    "Which instances stand for a service, which take over, and how one of them is chosen.",
+    Field("DefaultSubset", NAME, "For callers that name none; by default all instances."),
+    Field("Subsets", ByName(_SUBSET, count_max=64), "Groups of instances, by name.", rule=_subset_names),
+    Field("Redirect", _TARGET, "All traffic goes there instead."),
+    Field("Failover", ByName(_FAILOVER, count_max=65), "By subset or `*`: where to go while none is healthy."),
+    Field("ConnectTimeout", Duration("Bad ConnectTimeout '{}', must be >= 0"), "For one instance.", default="5s"),
+    Field("RequestTimeout", parts.TIMEOUT, "For one request; negative: none.", "1.15", "15s"),
+    Field("LoadBalancer", _BALANCER, "Which instance gets the next connection or request.", "1.9"),
+    parts.LOCALITY,
+    since="1.6",
+    rights=OF_SERVICE,
+    rule=_resolver,
+    services=lambda entry: _services(_resolved_to(entry)),
+    is_obeyed=True,
+)

@@ -1,0 +1,145 @@
+"""What is lawful in entries, and probably not meant: rules that nothing reaches, rules that open much, ways to nowhere.
+
+The answer to a write has the remarks about that entry, and `rostra intention lint` those about a set of files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from rostra.acl.intention import ANY
+from rostra.acl.permission import plain_path
+from rostra.mesh.chain import protocol_of
+from rostra.mesh.entries import INTENTIONS, EntryKey, Find, services_of
+from rostra.mesh.fields import Json, Path, dotted
+from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, can_be_service
+from rostra.mesh.kinds.routing import HASHING, http_match
+from rostra.wire.durations import MILLISECOND, SECOND, format_duration
+
+ONLY_TCP = "the built-in proxy cannot look into requests, so it denies sources with Permissions or a JWT"
+#: Each rule is compared with so many before it, and a catch-all is found anywhere.
+_COMPARED_MAX = 32
+
+
+class Remark(NamedTuple):
+    """`rule`: a stable name for programs."""
+
+    rule: str
+    message: str
+    path: Path = ()
+
+    def __str__(self) -> str:
+        return f"{dotted(self.path)}: {self.message}" if self.path else self.message
+
+
+def remarks(entry: Json, find: Find) -> Iterator[Remark]:
+    """About one entry. `find` knows at least what the chain of its name reads."""
+    if entry["Kind"] in _OF_KIND:
+        yield from _OF_KIND[entry["Kind"]](entry, find)
+
+
+def remarks_among(entries: Mapping[EntryKey, Json]) -> Iterator[tuple[Json, Remark]]:
+    """About all entries that there are, each with its entry."""
+    named = {name for _, name in entries}
+    for entry in entries.values():
+        for remark in remarks(entry, entries.get):
+            yield entry, remark
+        for service in services_of(entry):
+            if service not in named:
+                yield entry, Remark("nowhere", f'it sends traffic to "{service}", of which no entry speaks')
+
+
+def _intentions(entry: Json, find: Find) -> Iterator[Remark]:
+    name, sources = entry["Name"], entry["Sources"]
+    is_http = protocol_of(name, find)[0] in HTTP_PROTOCOLS
+    general = (find((INTENTIONS, ANY)) or {}).get("Sources", ()) if name != ANY else ()
+    banned = {one["Name"] for one in general if one["Action"] == "deny"} - {one["Name"] for one in sources}
+    for i, source in enumerate(sources):
+        at, permissions = ("Sources", i), source.get("Permissions", ())
+        if source["Name"] != ANY and not can_be_service(source["Name"]):
+            yield Remark("never-matches", f'no certificate can name a service "{source["Name"]}"', at)
+        if source["Name"] == ANY and source.get("Action") == "allow" and "JWT" not in entry:
+            yield Remark("widening", f"every service may call {'every other' if name == ANY else name}", at)
+            for other in sorted(banned):
+                yield Remark("shadowed", f"it overrules {other} => * (deny)", at)
+        if not is_http and source.get("Action") != "deny" and (permissions or "JWT" in entry):
+            yield Remark("not-http", f"it denies all, for {name} speaks tcp: set Protocol in its service-defaults", at)
+        if "OpenConnections" in source and source.get("Action") == "allow":
+            yield Remark("never-matches", "OpenConnections counts for a deny only", at)
+        matches = [one["HTTP"] | ({"JWT": one["JWT"]} if "JWT" in one else {}) for one in permissions]
+        yield from _unreachable(matches, (*at, "Permissions"))
+
+
+def _router(entry: Json, find: Find) -> Iterator[Remark]:
+    routes = entry.get("Routes", ())
+    yield from _unreachable([http_match(route) for route in routes], ("Routes",))
+    for i, route in enumerate(routes):
+        to, at = route.get("Destination", {}), ("Routes", i, "Destination")
+        retries, timeout_ns = to.get("NumRetries", 0), to.get("RequestTimeout", 15 * SECOND)
+        # Envoy pauses for up to 25 ms before the first retry, twice as long before the next, and 250 ms at most.
+        pauses_ns = (sum(25 << n for n in range(min(retries, 4))) + 250 * max(0, retries - 4)) * MILLISECOND
+        if 0 < timeout_ns <= pauses_ns:
+            took = f"{format_duration(pauses_ns)}, and the request ends after {format_duration(timeout_ns)}"
+            yield Remark("retries", f"the pauses between {retries} retries can take {took}", at)
+        if retries and not any(name.startswith("RetryOn") for name in to):
+            yield Remark("retries", "NumRetries does nothing without a condition, such as RetryOnConnectFailure", at)
+
+
+def _resolver(entry: Json, find: Find) -> Iterator[Remark]:
+    balancer = entry.get("LoadBalancer", {})
+    if balancer.get("Policy") in HASHING and "HashPolicies" not in balancer:
+        yield Remark("no-hash", "without HashPolicies an instance is chosen by chance", ("LoadBalancer",))
+    if entry.get("Redirect", {}).get("Service", entry["Name"]).lower() != entry["Name"].lower():
+        for field in sorted(entry.keys() - {"Kind", "Name", "Meta", "Redirect"}):
+            yield Remark("unreachable", "the Redirect comes before it", (field,))
+
+
+def _terminating(entry: Json, find: Find) -> Iterator[Remark]:
+    for i, service in enumerate(entry.get("Services", ())):
+        if "CAFile" in service and "SNI" not in service:
+            yield Remark("widening", "without SNI, any certificate of that CA is accepted", ("Services", i))
+
+
+_OF_KIND: dict[str, Callable[[Json, Find], Iterator[Remark]]] = {
+    INTENTIONS: _intentions,
+    "service-router": _router,
+    "service-resolver": _resolver,
+    "terminating-gateway": _terminating,
+}
+
+
+def _unreachable(matches: Sequence[Json], at: Path) -> Iterator[Remark]:
+    demands = [_Demands.of(match) for match in matches]
+    catch_all = [i for i, one in enumerate(demands) if one.covers(_Demands.of({}))][:1]
+    for i, match in enumerate(matches):
+        if "?" in match.get("PathExact", "") + match.get("PathPrefix", ""):
+            yield Remark("never-matches", "a path ends before its `?`", (*at, i))
+        for earlier in (*catch_all, *range(max(0, i - _COMPARED_MAX), i)):
+            if earlier < i and demands[earlier].covers(demands[i]):
+                yield Remark("unreachable", f"{at[-1]}[{earlier}] takes every request that would fit", (*at, i))
+                break
+
+
+class _Demands(NamedTuple):
+    """What a match asks of a request, in a form that is quickly compared."""
+
+    prefix: str
+    is_any_case: bool
+    methods: frozenset[str]
+    tests: frozenset[str]
+
+    @classmethod
+    def of(cls, match: Json) -> _Demands:
+        tests = [(name, test) for name in ("Header", "QueryParam") for test in match.get(name, ())]
+        tests += [(name, match[name]) for name in ("JWT", "PathExact", "PathRegex") if name in match]
+        tests = [test for test in tests if test not in (("PathRegex", ".*"), ("PathRegex", "/.*"))]
+        prefix = plain_path(match.get("PathExact") or match.get("PathPrefix") or "/")
+        is_any_case = "CaseInsensitive" in match or prefix == "/"
+        return cls(prefix, is_any_case, frozenset(match.get("Methods", ())), frozenset(map(repr, tests)))
+
+    def covers(self, later: _Demands) -> bool:
+        """Whether it surely fits every request that `later` fits."""
+        has_methods = not self.methods or frozenset() < later.methods <= self.methods
+        has_paths = later.prefix.startswith(self.prefix) and self.is_any_case >= later.is_any_case
+        return has_methods and has_paths and self.tests <= later.tests

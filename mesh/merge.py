@@ -1,0 +1,65 @@
+"""A proxy's settings: its registration over the service-defaults of its service, and those over proxy-defaults.
+
+Registrations are maps with the names of definition files, as the catalog keeps them. For an upstream the order is, from
+weak to strong: its own protocol, `UpstreamConfig.Defaults`, `UpstreamConfig.Overrides`, the registration.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from rostra.mesh.chain import protocol_of
+from rostra.mesh.entries import GLOBAL, Find
+from rostra.mesh.fields import Json
+
+#: Fields of service-defaults that are keys of `proxy.config`.
+_IN_CONFIG = (
+    "Protocol",
+    "BalanceInboundConnections",
+    "MaxInboundConnections",
+    "LocalConnectTimeoutMs",
+    "LocalRequestTimeoutMs",
+)
+
+
+def merged(proxy: Json, find: Find) -> Json:
+    """The registration `proxy`, with what the entries say where it says nothing."""
+    general = find(GLOBAL) or {}
+    own = find(("service-defaults", proxy.get("destination_service_name", "").lower())) or {}
+    config = general.get("Config", {}) | _snake({name: own[name] for name in _IN_CONFIG if name in own})
+    central = _snake(own.get("MeshGateway") or general.get("MeshGateway") or {})
+    exposed = _snake(general.get("Expose", {}) | own.get("Expose", {}))
+    return proxy | _set(
+        config=config | (proxy.get("config") or {}),
+        mesh_gateway=_gateway(proxy) or central,
+        expose=exposed | _set(**proxy.get("expose") or {}),
+        upstreams=tuple(_upstream(upstream, proxy, central, own, find) for upstream in proxy.get("upstreams") or ()),
+    )
+
+
+def _upstream(upstream: Json, proxy: Json, central_gateway: Json, own: Json, find: Find) -> Json:
+    if upstream.get("destination_type", "service") != "service":
+        return upstream
+    name, settings = upstream["destination_name"], own.get("UpstreamConfig", {})
+    defaults = _snake(settings.get("Defaults", {}))
+    override = _snake(next((one for one in settings.get("Overrides", ()) if one["Name"].lower() == name.lower()), {}))
+    protocol, entry = protocol_of(name, find)
+    config = ({"protocol": protocol} if entry else {}) | defaults | override
+    config = {key: value for key, value in config.items() if key not in ("name", "mesh_gateway")}
+    gateway = next(filter(None, map(_gateway, (upstream, override, proxy, defaults))), central_gateway)
+    return upstream | _set(config=config | (upstream.get("config") or {}), mesh_gateway=gateway)
+
+
+def _gateway(holder: Json) -> Json:
+    return _set(**holder.get("mesh_gateway") or {})
+
+
+def _set(**fields: Any) -> Json:
+    return {name: value for name, value in fields.items() if value}
+
+
+def _snake(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {re.sub(r"(?<=[a-z])(?=[A-Z0-9])", "_", name).lower(): _snake(one) for name, one in value.items()}
+    return tuple(map(_snake, value)) if isinstance(value, tuple) else value

@@ -1,0 +1,264 @@
+"""Configuration entries: how operators describe the mesh. `mesh/` says what they are; here they are kept.
+
+One command writes and deletes any number of them, and is refused as a whole where they would not fit together. A
+service-intentions entry is another view of the rows of intention.py: its own row has only what belongs to no source.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice
+from typing import Any, ClassVar
+
+from rostra.acl.authorizer import Authorizer
+from rostra.acl.permission import written_action
+from rostra.mesh.chain import chain_part, entries_read
+from rostra.mesh.entries import INTENTIONS, KINDS, EntryKey, decode, key_of, kind_named, lines, may_write
+from rostra.mesh.fields import FAULTS_MAX, Json, repeated
+from rostra.mesh.graph import contradictions, needs
+from rostra.mesh.kinds.intentions import drain_ms, open_connections
+from rostra.mesh.kinds.parts import is_name
+from rostra.server.state.given import canonical
+from rostra.server.state.intention import DeleteIntention, SetIntention, touch_entry
+from rostra.server.state.resource import Resource, Table, add, take
+from rostra.server.state.rows import ConfigEntryRow, IntentionRow
+from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, View, granule_index
+from rostra.wire.errors import BadRequest
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeEntries:
+    """Write and delete entries, all or none. False where an index of `cas` is not the present one.
+
+    `deletes` are `kind/name`. `cas` has, by `kind/name`, the ModifyIndex that an entry must have; 0: there is none.
+    """
+
+    kind: ClassVar[str] = "config.change"
+    since: ClassVar[int] = 3
+    writes: tuple[dict[str, Any], ...] = ()
+    deletes: tuple[str, ...] = ()
+    cas: dict[str, int] | None = None
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        """Names are asked first, so that a stranger makes the leader decode nothing."""
+        named = [(str(entry.get("Kind")), str(entry.get("Name"))) for entry in self.writes]
+        named += map(_named, (*self.deletes, *(self.cas or ())))
+        if not named:
+            return can.mesh_write()
+        if not all(kind in KINDS and KINDS[kind].may_write(can, name) for kind, name in named):
+            return False
+        return all(may_write(can, checked(entry)) for entry in self.writes)
+
+    def before_log(self, leader: Leader) -> ChangeEntries:
+        writes = tuple(map(checked, self.writes))
+        keys = [*map(key_of, writes), *map(_key, self.deletes)]
+        for kind, name in repeated(keys):
+            raise BadRequest(f"{kind}/{name} is named twice")
+        for kind, _ in keys:
+            kind_named(kind)
+        return replace(self, writes=writes)
+
+    def apply(self, tx: Tx) -> bool:
+        tables = tx.tables
+        for title, index in (self.cas or {}).items():
+            row = entry_row(tables, _key(title))
+            if index != (row.modify_index if row else 0):
+                return False
+        wanted = dict.fromkeys(map(_key, self.deletes)) | {key_of(entry): canonical(entry) for entry in self.writes}
+        changes = []
+        for key, entry in wanted.items():
+            old = entry_row(tables, key)
+            if (before := old.entry if old else None) != entry:
+                changes.append((before, entry))
+                (_set_intentions if key[0] == INTENTIONS else _set)(tx, key, entry)
+        found = contradictions(changes, partial(_find, tables), partial(_users, tables), _datacenter(tables))
+        if problems := lines(islice(found, FAULTS_MAX)):
+            raise BadRequest(problems)
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigEntries:
+    """{(kind, name in lower case): ConfigEntryRow} of the entries of a kind, or of the one with that `name`."""
+
+    kind: ClassVar[str] = "config.list"
+    of_kind: str
+    name: str = ""
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return not self.name or (self.of_kind in KINDS and KINDS[self.of_kind].may_read(can, self.name))
+
+    def keys(self, view: View) -> list[EntryKey]:
+        kind, name = self.of_kind, self.name.lower()
+        if name:
+            view.reads(f"intention:{name}" if kind == INTENTIONS else f"config:{name}")
+            return [(kind, name)]
+        if kind == INTENTIONS:
+            view.reads("table:intentions")
+            return [(kind, destination) for destination in sorted(view.tables.intentions_for)]
+        view.reads(f"table:{kind}")
+        return list(view.tables.entries_of_kind.get(kind, ()))
+
+    def row(self, view: View, key: EntryKey) -> ConfigEntryRow | None:
+        is_meant = key[0] == self.of_kind and self.name.lower() in ("", key[1])
+        return entry_row(view.tables, key) if is_meant else None
+
+    def visible(self, can: Authorizer, key: EntryKey, row: ConfigEntryRow) -> bool:
+        return KINDS[self.of_kind].may_read(can, row.entry["Name"])
+
+
+@dataclass(frozen=True, slots=True)
+class ChainEntries(OpenToAll):
+    """{(kind, name in lower case): ConfigEntryRow} of what the discovery chain of a service is compiled from.
+
+    A row has only what chains read, and no indexes. So other changes reach no proxy, and stay unseen.
+    """
+
+    kind: ClassVar[str] = "config.chain"
+    service: str
+
+    def keys(self, view: View) -> list[EntryKey]:
+        keys = entries_read(self.service, partial(_find, view.tables), _datacenter(view.tables))
+        for name in sorted({name for _, name in keys}):
+            view.reads(f"config:{name}")
+        return keys
+
+    def row(self, view: View, key: EntryKey) -> ConfigEntryRow | None:
+        entry = _find(view.tables, key)
+        return ConfigEntryRow(chain_part(entry)) if entry else None
+
+    def visible(self, can: Authorizer, key: EntryKey, row: ConfigEntryRow) -> bool:
+        return can.service_read(self.service)
+
+
+class ConfigEntryResource(Resource, commands=(ChangeEntries,), queries=(ConfigEntries, ChainEntries)):
+    """Entries, and which of them a change can break."""
+
+    def declare(self) -> None:
+        self.entries_named: dict[str, list[EntryKey]] = {}
+        self.entries_of_kind: dict[str, list[EntryKey]] = {}
+        self.entries_needing: dict[EntryKey, list[EntryKey]] = {}
+        self.entries: Table[EntryKey, ConfigEntryRow] = Table(
+            "config-entries", ConfigEntryRow, self._entry_changed, key=lambda row: key_of(row.entry)
+        )
+        self.has_granules("config-entries", config=self.entries_named)
+
+    def _entry_changed(self, key: EntryKey, old: ConfigEntryRow | None, new: ConfigEntryRow | None) -> None:
+        for row, change in ((old, take), (new, add)):
+            if row is not None and key[0] != INTENTIONS:
+                change(self.entries_named, key[1], key)
+                change(self.entries_of_kind, key[0], key)
+                for needed in needs(row.entry):
+                    change(self.entries_needing, needed, key)
+
+
+def checked(given: Json) -> Json:
+    """The entry in its decoded form. Raises BadRequest with all its faults."""
+    entry, faults = decode(given)
+    if faults:
+        raise BadRequest(lines(faults))
+    return entry
+
+
+def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
+    """An entry as users see it."""
+    row = tables.entries.get(key)
+    if key[0] != INTENTIONS:
+        return row
+    intentions = [tables.intentions.rows[pair] for pair in tables.intentions_for.get(key[1], ())]
+    # The older API takes names that no entry and no certificate can have. Such an intention never decides.
+    intentions = [one for one in intentions if is_name(one.source) and is_name(one.destination)]
+    if not intentions:
+        return None
+    head = row.entry if row else {"Kind": INTENTIONS, "Name": intentions[0].destination}
+    created = row.create_index if row else min(one.create_index for one in intentions)
+    modified = granule_index(tables, f"intention:{key[1]}")
+    return ConfigEntryRow(head | {"Sources": tuple(map(source_of, intentions))}, created, modified)
+
+
+def all_entries(tables: Tables) -> dict[EntryKey, Json]:
+    """As users see them."""
+    keys = [*tables.entries.rows, *((INTENTIONS, destination) for destination in tables.intentions_for)]
+    return {key: row.entry for key in keys if (row := entry_row(tables, key))}
+
+
+def source_of(row: IntentionRow) -> Json:
+    """An intention as one of the `Sources` of its entry."""
+    source = {
+        "Name": row.source,
+        "Action": written_action(row.action, row.permissions, row.jwt),
+        "Permissions": row.permissions,
+        "Description": row.description,
+        "OpenConnections": open_connections(row.drain_ms),
+    }
+    return {name: value for name, value in source.items() if value}
+
+
+def _set(tx: Tx, key: EntryKey, entry: Json | None) -> None:
+    _put(tx, key, entry)
+    tx.touch(f"config:{key[1]}")  # without a key: a chain may read other entries now
+    tx.touch(f"table:{key[0]}", key)
+
+
+def _put(tx: Tx, key: EntryKey, entry: Json | None) -> None:
+    table = tx.tables.entries
+    if entry is None:
+        tx.delete(table, key)
+    else:
+        old = table.get(key)
+        tx.put(table, key, ConfigEntryRow(entry, old.create_index if old else tx.index, tx.index))
+
+
+def _set_intentions(tx: Tx, key: EntryKey, entry: Json | None) -> None:
+    tables, kept = tx.tables, set()
+    if entry is not None:
+        head, old = {name: value for name, value in entry.items() if name != "Sources"}, tables.entries.get(key)
+        if is_other := old is None or old.entry != head:
+            _put(tx, key, head)
+        for source in entry["Sources"]:
+            pair = (source["Name"], entry["Name"])
+            kept.add(pair)
+            former = tables.intentions_like(*pair)
+            SetIntention(
+                *pair,
+                source.get("Action", ""),
+                source.get("Description", ""),
+                tables.intentions.rows[former[0]].meta if former else {},  # only the older API can say it
+                permissions=source.get("Permissions", ()),
+                drain_ms=drain_ms(source.get("OpenConnections", "")),
+            ).put(tx)
+        if is_other:
+            touch_entry(tx, key[1])
+    for pair in [pair for pair in tables.intentions_for.get(key[1], ()) if pair not in kept]:
+        DeleteIntention(*pair).apply(tx)
+
+
+def _find(tables: Tables, key: EntryKey) -> Json | None:
+    row = tables.entries.get(key)
+    return row.entry if row else None
+
+
+def _users(tables: Tables, key: EntryKey) -> Iterable[EntryKey]:
+    if key[0] != "jwt-provider":
+        return tables.entries_needing.get(key, ())
+    # A provider is seldom deleted, so no index is kept for this.
+    asking = {row.destination.lower() for row in tables.intentions.rows.values() if row.permissions}
+    asking |= {name for (kind, name), row in tables.entries.rows.items() if kind == INTENTIONS and "JWT" in row.entry}
+    rows = (entry_row(tables, (INTENTIONS, name)) for name in sorted(asking))
+    return [key_of(row.entry) for row in rows if row and key in needs(row.entry)]
+
+
+def _datacenter(tables: Tables) -> str:
+    return tables.cluster.rows[""].datacenter if tables.cluster.rows else ""
+
+
+def _named(title: str) -> tuple[str, str]:
+    kind, _, name = title.partition("/")
+    return kind, name
+
+
+def _key(title: str) -> EntryKey:
+    kind, name = _named(title)
+    return kind, name.lower()

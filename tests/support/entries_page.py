@@ -1,0 +1,66 @@
+"""The tables of docs/config-entries.md, from those of the kinds: `make docs` writes them, and a test compares them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from rostra.mesh import fields
+from rostra.mesh.entries import KINDS
+from rostra.mesh.fields import Block, ByName, Field, Many, Type
+from rostra.mesh.kinds.parts import ELSEWHERE
+from tests.support.api_page import table
+
+PAGE = Path(__file__).parents[2] / "docs" / "config-entries.md"
+BEGIN = "<!-- Below this line `make docs` writes, from the tables in mesh/kinds. -->\n"
+_HEAD = ("field", "type", "default", "since", "meaning")
+_NAMES: dict[type, str] = {
+    fields.Pattern: "regex",
+    fields.Text: "text",
+    fields.Number: "number",
+    fields.Switch: "bool",
+    fields.Duration: "duration",
+    Type: "object",
+}
+
+
+def tables() -> str:
+    """All that follows BEGIN."""
+    shared: list[Block] = []
+    parts = ["## Kinds"]
+    for kind in KINDS.values():
+        facts = [f"Since Consul {kind.since}." if kind.since != "Rostra" else "Rostra's own."]
+        facts += [f"Its name is `{kind.only_name}`."] if kind.only_name else []
+        facts += [] if kind.is_obeyed else ["**Validated and kept; no proxy acts on it yet.**"]
+        parts += [f"### {kind.name}", " ".join([kind.help, *facts]), table(_HEAD, list(_rows(kind.fields, "", shared)))]
+    parts.append("## Blocks of several kinds")
+    for block in shared:
+        parts += [f"### {block.title}", table(_HEAD, list(_rows(block.fields, "", shared)))]
+    return "\n" + "\n\n".join(parts) + "\n"
+
+
+def _rows(those: Iterable[Field], prefix: str, shared: list[Block]) -> Iterator[tuple[str, ...]]:
+    for field in those:
+        if field in ELSEWHERE or isinstance(field.type, fields.Unread):
+            continue
+        name, kind = prefix + field.name, field.type
+        if isinstance(kind, Many):
+            name, kind = name + ("[name]" if isinstance(kind, ByName) else "[]"), kind.item
+        default = "required" if field.required else "" if field.default is None else f"`{field.default}`"
+        yield f"`{name}`", _named(kind), default, field.since, field.help
+        if isinstance(kind, Block) and not kind.title:
+            yield from _rows(kind.fields, name + ".", shared)
+        elif isinstance(kind, Block) and kind not in shared:
+            shared.append(kind)
+
+
+def _named(kind: Type) -> str:
+    if isinstance(kind, Block) and kind.title:
+        return f"[{kind.title}](#{kind.title.lower().replace(' ', '-')})"
+    if isinstance(kind, fields.Text) and kind.words:
+        return " ".join(f"`{word}`" for word in kind.words.split())
+    return next(name for of, name in _NAMES.items() if isinstance(kind, of))
+
+
+if __name__ == "__main__":
+    PAGE.write_text(PAGE.read_text().partition(BEGIN)[0] + BEGIN + tables())

@@ -1,0 +1,88 @@
+"""Configuration entries for tests: written by hand, or drawn by chance."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+from rostra.acl.permission import HttpRequest
+from rostra.mesh.entries import EntryKey, decode, key_of
+from rostra.mesh.fields import Json
+
+SERVICES = ("a", "b", "c", "d")
+PATHS = ("/", "/x", "/x/", "/x/y", "/z")
+
+
+def entry(kind: str, name: str, **fields: Any) -> Json:
+    """A valid one, decoded."""
+    found, faults = decode({"Kind": kind, "Name": name, **fields})
+    assert not faults, faults
+    return found
+
+
+def by_key(*entries: Json) -> dict[EntryKey, Json]:
+    return {key_of(one): one for one in entries}
+
+
+def all_http() -> Json:
+    return entry("proxy-defaults", "global", Config={"protocol": "http"})
+
+
+def intentions(destination: str, **sources: Any) -> Json:
+    """Each source with its action, or with its permissions; `any` is `*`."""
+    given = [
+        {"Name": name.replace("any", "*"), "Action" if isinstance(what, str) else "Permissions": what}
+        for name, what in sources.items()
+    ]
+    return entry("service-intentions", destination, Sources=sorted(given, key=lambda one: one["Name"]))
+
+
+def permission(action: str, **http: Any) -> Json:
+    return {"Action": action, "HTTP": http}
+
+
+def some_intentions(chance: Random) -> dict[EntryKey, Json]:
+    """Among the first three SERVICES, of which some speak HTTP."""
+
+    def action() -> str:
+        return chance.choice(("allow", "deny"))
+
+    def one() -> Json:
+        path = {chance.choice(("PathExact", "PathPrefix")): chance.choice(PATHS)}
+        return permission(action(), **path, Methods=chance.sample(("GET", "PUT"), chance.randrange(3)))
+
+    found = [entry("service-defaults", name, Protocol="http") for name in SERVICES if chance.random() < 0.7]
+    for destination in chance.sample((*SERVICES[:3], "*"), chance.randrange(5)):
+        sources = {
+            name: action()
+            if destination == "*" or chance.random() < 0.5
+            else [one() for _ in range(chance.randint(1, 3))]
+            for name in chance.sample((*SERVICES[:3], "any"), chance.randint(1, 3))
+        }
+        found.append(intentions(chance.choice((str.lower, str.upper))(destination), **sources))
+    return by_key(*found)
+
+
+def some_request(chance: Random) -> HttpRequest:
+    return HttpRequest(chance.choice(("GET", "PUT", "POST")), chance.choice(PATHS) + chance.choice(("", "q")))
+
+
+def some_routing(chance: Random) -> Json:
+    """An entry that is valid by itself, and often does not fit to others."""
+    name, *others = chance.sample(SERVICES, 3)
+
+    def to(service: str) -> Json:
+        return {"Service": service, "ServiceSubset": chance.choice(("", "", "v1"))}
+
+    subsets: Json = {"Subsets": {"v1": {}}, "DefaultSubset": chance.choice(("", "v1"))}
+    splits = [to(service) | {"Weight": 50} for service in chance.sample(SERVICES, 2)]
+    choices: list[tuple[str, Json]] = [
+        ("service-defaults", {"Protocol": chance.choice(("tcp", "http", "http", ""))}),
+        ("service-resolver", subsets),
+        ("service-resolver", subsets | {"Failover": {"*": to(others[0])}}),
+        ("service-resolver", {"Redirect": to(others[0])}),
+        ("service-splitter", {"Splits": splits}),
+        ("service-router", {"Routes": [{"Destination": to(other)} for other in others]}),
+    ]
+    kind, fields = chance.choice(choices)
+    return entry(kind, name, **fields) if chance.random() < 0.85 else all_http()

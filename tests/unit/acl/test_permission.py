@@ -1,0 +1,89 @@
+"""Intentions for requests: the order of permissions, headers, claims, and paths that try to slip past a deny."""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import Any
+
+import pytest
+
+from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
+from tests.support.mesh_entries import permission
+
+#: Ways to reach the root, and ways to say `admin/keys` from there.
+ROOTS = r"""/ // /// /./ /%2e/ /%2F /%2f /\ /%5C /../ /%2e%2e/ /x/../ /x/%2E%2e/ /x/.%2e/ /x/..%2F /x%2f..%2f
+    /x/..\ /x//../ /x//../../ /x/..;/ /;a/ /x/%252e%252e/ /%252F /x%2Fy/../ /x%2Fy/%2e%2e/ /x\y/../"""
+ADMIN = r"""admin/keys %61dmin/keys ad%6Din/keys ad%6din/keys admin%2Fkeys admin//keys admin\keys admin/./keys
+    admin;v=1/keys %2561dmin/keys admin/keys?/../.. admin/keys%00.png admin/keys#a"""
+EVASIONS = ["".join(parts) for parts in product(ROOTS.split(), ADMIN.split())]
+
+
+def allows(*permissions: Any, default: bool = False, jwt: Any = None, **request: Any) -> bool:
+    rules = [HttpIntention("web", "db", "deny", permissions, jwt or {}), HttpIntention("*", "db", "allow")]
+    return decide_request("web", "db", HttpRequest(**request), rules, default).allowed
+
+
+@pytest.mark.parametrize(
+    "denied", [{"PathPrefix": "/admin/"}, {"PathExact": "/admin/keys"}, {"PathRegex": "/admin/.*"}]
+)
+def test_no_spelling_of_a_path_passes_its_deny(denied: Any) -> None:
+    assert len(EVASIONS) > 200
+    assert [path for path in EVASIONS if allows(permission("deny", **denied), default=True, path=path)] == []
+    assert allows(permission("deny", **denied), default=True, path="/x/../shop//keys;v=1")
+
+
+@pytest.mark.parametrize(
+    "path", ["/open/../a", "/open/%2e%2e/a", "/open/..;/a", "/a/../open/", "/open/%252e%252e/a", "*"]
+)
+def test_no_spelling_leads_out_of_what_is_allowed(path: str) -> None:
+    assert not allows(permission("allow", PathPrefix="/open/"), path=path)
+
+
+@pytest.mark.parametrize("path", ["/caf%C3%A9/a", "//café//a?b=/../..", "/caf%c3%a9/./100%25"])
+def test_harmless_spellings_are_allowed(path: str) -> None:
+    assert allows(permission("allow", PathPrefix="/caf%C3%A9/"), path=path)
+
+
+def test_a_line_break_does_not_pass_a_pattern_and_a_pattern_that_would_take_long_denies() -> None:
+    assert not allows(permission("deny", PathRegex="/admin/.*"), default=True, path="/admin/%0a")
+    assert not allows(permission("deny", PathRegex="/(b|c){500}"), default=True, path="/" + "a" * 8000)
+
+
+def test_the_first_permission_that_fits_decides_and_then_the_default_not_the_next_intention() -> None:
+    rules = permission("deny", Methods=("PUT",)), permission("allow", PathPrefix="/a")
+    assert (allows(*rules, path="/a"), allows(*rules, method="PUT", path="/a")) == (True, False)
+    assert (allows(*rules, path="/b"), allows(*rules, default=True, path="/b")) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("test", "fitting", "other"),
+    [
+        ({"Present": True}, [""], []),
+        ({"Exact": "a"}, ["a"], ["A"]),
+        ({"Exact": "a", "IgnoreCase": True}, ["A"], ["b"]),
+        ({"Prefix": "a"}, ["ab"], ["ba"]),
+        ({"Suffix": "a"}, ["ba"], ["ab"]),
+        ({"Contains": "a"}, ["bab"], []),
+        ({"Regex": "a+"}, ["aa"], ["aab"]),
+    ],
+)
+def test_a_header_is_tested_and_invert_gives_the_opposite(test: Any, fitting: Any, other: Any) -> None:
+    for more, wanted in (({}, [True, False]), ({"Invert": True}, [False, True])):
+        rule = permission("allow", Header=[{"Name": "X-Role", **test, **more}])
+        assert [allows(rule, headers={"x-role": values}) for values in (fitting, other)] == wanted
+
+
+def test_a_repeated_header_neither_passes_a_deny_nor_earns_an_allow() -> None:
+    headers = {"role": ["guest", "root"]}
+    assert not allows(permission("deny", Header=[{"Name": "role", "Exact": "root"}]), default=True, headers=headers)
+    assert not allows(permission("allow", Header=[{"Name": "role", "Prefix": "guest"}]), headers=headers)
+
+
+@pytest.mark.parametrize(
+    ("tokens", "wanted"),
+    [({}, False), ({"sso": {"a": "b"}}, False), ({"sso": {"a": {"b": ["x", "ops"]}}}, True), ({"other": {}}, True)],
+)
+def test_one_provider_with_all_its_claims_is_enough(tokens: Any, wanted: bool) -> None:
+    jwt = {"Providers": [{"Name": "SSO", "VerifyClaims": [{"Path": ["a", "b"], "Value": "ops"}]}, {"Name": "other"}]}
+    assert allows(jwt=jwt, default=True, tokens=tokens) is wanted
+    assert allows(permission("allow", PathPrefix="/") | {"JWT": jwt}, tokens=tokens) is wanted

@@ -1,0 +1,137 @@
+"""What somebody wrote becomes one form, or is refused with all its faults."""
+
+from __future__ import annotations
+
+import json
+from random import Random
+from typing import Any
+
+import jsonschema
+import pytest
+
+from rostra.agent.mesh.entries import read_entry
+from rostra.mesh import fields
+from rostra.mesh.entries import KINDS, decode, key_of, schema, show
+from rostra.mesh.graph import contradictions_among
+from rostra.mesh.lint import remarks_among
+from rostra.wire.hcl import parse_hcl
+from tests.support import entries_page
+from tests.support.mesh_entries import entry
+
+
+def faults(kind: str, **given: Any) -> list[str]:
+    return [str(fault) for fault in read_entry({"Kind": kind, "Name": "web", **given}).faults]
+
+
+def test_hcl_with_blocks_snake_case_and_weak_types_means_the_same_as_json() -> None:
+    text = """
+        kind = "service-resolver"
+        name = "web"
+        connect_timeout = "1.5s"
+        subsets "v1" { only_passing = "true" }
+        subsets "v2" { only_passing = false }
+        failover "*" { targets { service = "old" } }
+        load_balancer { policy = "least_request" least_request_config { choice_count = "3" } }
+    """
+    meant = {
+        "Kind": "service-resolver",
+        "Name": "web",
+        "ConnectTimeout": 1_500_000_000,
+        "Subsets": {"v1": {"OnlyPassing": True}, "v2": {}},
+        "Failover": {"*": {"Targets": ({"Service": "old"},)}},
+        "LoadBalancer": {"Policy": "least_request", "LeastRequestConfig": {"ChoiceCount": 3}},
+    }
+    assert decode(parse_hcl(text).value) == (meant, [])
+
+
+def test_all_faults_are_named_at_once_each_with_its_path_and_the_nearest_name() -> None:
+    routes = [
+        {"Match": {"HTTP": {"PathRegex": "(?=a)", "Methods": ["FETCH"]}}},
+        {"Destination": {"num_retrys": 1, "RequestTimeout": "soon"}},
+    ]
+    method, name, duration, regex = faults("service-router", Routes=routes)
+    assert regex.endswith("invalid perl operator: (?= (at Routes[0].Match.HTTP.PathRegex)")
+    assert method.startswith('Route[0] Methods contains an invalid method "FETCH"; it may be GET, ')
+    assert name == 'invalid config key "Routes[1].Destination.num_retrys"; did you mean "NumRetries"?'
+    assert duration == "Routes[1].Destination.RequestTimeout must be a duration such as \"5s\", not 'soon'"
+
+
+ALLOWED = {"Name": "a", "Action": "allow"}
+BY_PATH = {"Name": "a", "Permissions": [{"Action": "allow", "HTTP": {"PathExact": "/"}}]}
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "said"),
+    [
+        ("service-splitter", {"Splits": [{"Weight": -10}, {"Weight": 110, "Service": "b"}]}, "between 0 and 100"),
+        ("service-resolver", {"Redirect": {"Service": "WEB"}}, 'is "web" itself'),
+        ("service-resolver", {"LoadBalancer": {"HashPolicies": [{"SourceIP": True}]}}, "non-hash-based Policy"),
+        ("service-defaults", {"Protocol": "htpp"}, "it may be tcp, http"),
+        ("service-defaults", {"protocol": "tcp", "Protocol": "http"}, "Protocol is given twice"),
+        ("service-defaults", {"UpstreamConfig": {"Overrides": [{}]}}, "Name is required"),
+        ("proxy-defaults", {}, 'only "global" is supported'),
+        ("service-intentions", {"Sources": [ALLOWED | {"Peer": "other"}]}, "there is no peering"),
+        ("service-intentions", {"Sources": [ALLOWED | {"Namespace": "other"}]}, "enterprise feature"),
+        (
+            "service-intentions",
+            {"Sources": [ALLOWED, ALLOWED | {"Name": "A"}]},
+            'Sources[1] defines "A" more than once',
+        ),
+        ("service-intentions", {"Sources": [ALLOWED | BY_PATH]}, "Sources[0].Action must be omitted"),
+        ("service-intentions", {"Name": "*", "Sources": [BY_PATH]}, "wildcarded destinations"),
+        ("service-intentions", {"Sources": [ALLOWED | {"OpenConnections": "-1ms"}]}, '"close", "keep", or a duration'),
+        ("jwt-provider", {"JSONWebKeySet": {"Local": {"JWKS": "{"}}}, "valid base64"),
+        ("http-route", {"Rules": [{"Matches": [{"Path": {"Match": "regex", "Value": "("}}]}]}, "missing )"),
+        ("tcp-route", {"Services": [{"Name": "a"}, {"Name": "b"}]}, "maximum element count 1"),
+        ("api-gateway", {"Listeners": [{"Name": "a", "Port": 1, "Protocol": "tcp", "Hostname": "a"}]}, "using TCP"),
+        ("fault-injection", {"Faults": [{"Abort": 503}]}, "Until is required"),
+        ("fault-injection", {"Faults": [{"Abort": 503}], "Until": "2030-01-01"}, "with its zone"),
+        ("rate-limit", {"Sources": [{"Name": "a"}]}, "RequestsPerSecond or Routes"),
+    ],
+)
+def test_what_cannot_work_is_refused(kind: str, given: Any, said: str) -> None:
+    assert said in faults(kind, **given)[0]
+
+
+def test_a_zero_that_means_something_is_kept() -> None:
+    checked = {"Defaults": {"PassiveHealthCheck": {"EnforcingConsecutive5xx": 0}}}
+    assert entry("service-defaults", "web", UpstreamConfig=checked)["UpstreamConfig"] == checked
+
+
+ODD: tuple[Any, ...] = (None, "", "\n", -1, 2**70, 0.5, float("nan"), True, [], [None], [[]], {}, {1: 2}, b"x", "*")
+
+
+def _something(of: fields.Type, chance: Random, odd: float) -> Any:
+    if chance.random() < odd:
+        return chance.choice(ODD)
+    if isinstance(of, fields.Block):
+        those = [field for field in of.fields if field.required or chance.random() < 0.4]
+        return {f.name: _something(f.type, chance, odd) for f in those if f.name not in ("Peer", "SamenessGroup")}
+    if isinstance(of, fields.Many):
+        items = [_something(of.item, chance, odd) for _ in range(chance.choice((1, 1, 2)))]
+        return dict(zip(("a", "b"), items)) if isinstance(of, fields.ByName) else items
+    if isinstance(of, fields.Text):
+        return chance.choice(of.words.split() or ("a", "keep", "/a", "2030-01-01T00:00:00Z"))
+    if isinstance(of, fields.Number):
+        return chance.choice((of.low, of.high))
+    return "1s" if isinstance(of, fields.Duration) else {"a": [1]} if isinstance(of, fields.Opaque) else True
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_anything_is_refused_or_comes_back_as_it_was_decoded_and_fits_the_schema(kind: str) -> None:
+    chance, valid, validator = Random(kind), 0, jsonschema.Draft202012Validator(schema(KINDS[kind]))
+    for _ in range(300):
+        given = _something(KINDS[kind].table, chance, chance.choice((0, 0, 0.1)))
+        found, wrong = decode(given)
+        if not wrong and (valid := valid + 1) <= 30:
+            shown = json.loads(json.dumps(show(found)))
+            assert decode(found) == (found, [])
+            assert show(decode(shown).entry) == show(found)
+            validator.validate(shown)
+            contradictions_among({key_of(found): found})
+            list(remarks_among({key_of(found): found}))
+    assert valid
+
+
+def test_the_page_has_the_tables_as_they_are() -> None:
+    assert entries_page.PAGE.read_text().partition(entries_page.BEGIN)[2] == entries_page.tables(), "run `make docs`"

@@ -1,0 +1,171 @@
+"""Entries in the state: whole sets or nothing, intentions in two views, and answers that move only when they must."""
+
+from __future__ import annotations
+
+from itertools import permutations, product
+from random import Random
+from typing import Any
+
+import pytest
+
+from rostra.acl.intention import decide
+from rostra.acl.permission import HttpRequest, decide_request
+from rostra.agent.mesh.proxycfg import in_order, rule_of
+from rostra.connect_proxy import inbound
+from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot
+from rostra.mesh.entries import INTENTIONS, key_of, title
+from rostra.mesh.graph import contradictions_among
+from rostra.mesh.plan import Policy, plan
+from rostra.server.dump import dry_restore
+from rostra.server.state.capture import dump
+from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries, all_entries
+from rostra.server.state.intention import DeleteIntention, IntentionsFor, SetIntention
+from rostra.wire.errors import BadRequest
+from rostra.wire.level import LEVEL
+from tests.support.authorizers import Only
+from tests.support.mesh_entries import (
+    SERVICES,
+    all_http,
+    by_key,
+    entry,
+    intentions,
+    permission,
+    some_intentions,
+    some_request,
+    some_routing,
+)
+
+CANARY = (
+    entry("service-splitter", "web", Splits=[{"Weight": 100, "ServiceSubset": "v1"}]),
+    entry("service-resolver", "web", Subsets={"v1": {}}),
+    all_http(),
+)
+PROVIDER = entry("jwt-provider", "sso", JSONWebKeySet={"Local": {"Filename": "keys"}})
+GUARDED = intentions("db", thief="deny", web="allow") | {"JWT": {"Providers": ({"Name": "sso"},)}}
+
+
+def test_a_set_is_written_and_deleted_in_any_order_and_a_part_of_it_is_refused(log: Any) -> None:
+    for entries in permutations(CANARY):
+        assert log.do(ChangeEntries(entries))
+        with pytest.raises(BadRequest, match="does not have a subset"):
+            log.do(ChangeEntries((intentions("db", web="allow"),), ("service-resolver/WEB",)))
+        assert all_entries(log.store.tables) == by_key(*CANARY)
+        assert log.do(ChangeEntries(deletes=tuple(map(title, entries))))
+        assert not log.store.tables.entries_needing
+
+
+def test_a_look_at_what_a_change_reaches_refuses_just_what_a_look_at_all_does(log: Any, reloaded: Any) -> None:
+    chance, entries, refused = Random(2), by_key(), 0
+    for _ in range(600):
+        one = some_routing(chance)
+        wanted, command = entries | by_key(one), ChangeEntries((one,))
+        if chance.random() < 0.3:
+            del wanted[key_of(one)]
+            command = ChangeEntries(deletes=(title(one),))
+        chain = ChainEntries(chance.choice(SERVICES))
+        rows, read = log.ask(chain), log.store.evaluate(chain)
+        is_taken = log.apply(command).result[0] == "ok"
+        assert is_taken == (not contradictions_among(wanted)), command
+        if log.ask(chain) != rows:
+            assert log.touched() & set(read.granules)
+            assert log.index_of(chain) > read.index
+        entries, refused = wanted if is_taken else entries, refused + (not is_taken)
+    assert all_entries(reloaded(log.store).tables) == entries
+    assert 50 < refused < 500
+
+
+def test_a_chain_is_not_touched_by_other_services_nor_by_a_write_that_changes_nothing(log: Any) -> None:
+    log.do(ChangeEntries(CANARY))
+    index = log.index_of(ChainEntries("web"))
+    log.do(ChangeEntries((*CANARY, entry("service-defaults", "db"), intentions("web", a="deny"))))
+    assert log.index_of(ChainEntries("web")) == index
+
+
+def test_a_deletion_by_the_older_api_fails_a_write_that_has_not_seen_it(log: Any) -> None:
+    for source in ("a", "b"):
+        log.do(SetIntention(source, "db", "allow", meta={"by": "hand"}))
+    (seen,) = log.ask(ConfigEntries(INTENTIONS, "DB")).values()
+    assert seen.entry == intentions("db", a="allow", b="allow")
+    log.do(DeleteIntention("a", "db"))
+    assert not log.do(ChangeEntries((seen.entry,), cas={title(seen.entry): seen.modify_index}))
+
+    (before,) = log.ask(IntentionsFor("db")).values()
+    log.do(ChangeEntries((intentions("db", b="deny"),)))
+    (after,) = log.ask(IntentionsFor("db")).values()
+    assert (after.action, after.id, after.meta) == ("deny", before.id, {"by": "hand"})
+
+
+def test_whoever_cannot_look_into_requests_denies_all_sources_of_an_entry_that_asks_for_tokens(log: Any) -> None:
+    with pytest.raises(BadRequest, match="JWT Provider does not exist"):
+        log.do(ChangeEntries((GUARDED,)))
+    log.do(ChangeEntries((GUARDED, PROVIDER)))
+    assert all_entries(log.store.tables) == by_key(GUARDED, PROVIDER)
+    log.do(SetIntention("late", "db", "allow"))
+    assert {row.action for row in log.ask(IntentionsFor("db")).values()} == {"deny"}
+    with pytest.raises(BadRequest, match="referenced by an intention: service-intentions/db"):
+        log.do(ChangeEntries(deletes=("jwt-provider/sso",)))
+
+
+def test_the_leader_judges_what_an_agent_sends(log: Any) -> None:
+    with pytest.raises(BadRequest, match="no splits configured"):
+        ChangeEntries(({"Kind": "service-splitter", "Name": "web"},)).before_log(log.store)
+    with pytest.raises(BadRequest, match="HTTP is required"):
+        SetIntention("a", "b", "", permissions=({"Action": "allow"},)).before_log(log.store)
+    only_web: Any = Only("web")
+    assert not ChangeEntries(CANARY[1:2], cas={"service-defaults/db": 0}).allowed(only_web, log.store.tables)
+
+
+def test_a_saved_state_has_the_entries_and_one_with_a_faulty_entry_is_refused(log: Any) -> None:
+    entries = (*CANARY, GUARDED, PROVIDER, intentions("x", a=[permission("deny", Methods=["GET"])]))
+    log.do(ChangeEntries(entries))
+    log.do(SetIntention("no\tname", "db", "allow"))
+    *_, saved = dump(log.store)
+    assert saved is not None
+    assert all_entries(dry_restore(saved.chunks(), LEVEL)) == by_key(*entries)
+    for word in (b"Weight", b"Methods"):
+        with pytest.raises(BadRequest, match="invalid config key"):
+            dry_restore([chunk.replace(word, word[::-1]) for chunk in saved.chunks()], LEVEL)
+
+
+def _naive(entries: Any, source: str, destination: str, request: HttpRequest | None, default: bool) -> bool:
+    """Without a request: for a whole connection."""
+    for to, of in product((destination, "*"), (source, "*")):
+        for one in entries.get((INTENTIONS, to), {}).get("Sources", ()):
+            if one["Name"] != of:
+                continue
+            if "Action" in one or request is None or ("service-defaults", destination) not in entries:
+                return bool(one.get("Action") == "allow")
+            for each in one["Permissions"]:
+                http, (method, path, *_) = each["HTTP"], request
+                is_path = path == http.get("PathExact", path) and path.startswith(http.get("PathPrefix", ""))
+                if is_path and method in http.get("Methods", [method]):
+                    return bool(each["Action"] == "allow")
+            return default
+    return default
+
+
+@pytest.mark.parametrize("pairs", [4_000, pytest.param(100_000, marks=pytest.mark.long)])
+def test_proxy_api_command_line_and_plan_decide_as_the_naive_model_does(log: Any, pairs: int) -> None:
+    chance, before = Random(pairs), by_key()
+    for _ in range(pairs // len(SERVICES) ** 2):
+        entries, default = some_intentions(chance), chance.random() < 0.5
+        log.do(ChangeEntries(tuple(entries.values()), tuple(map("/".join, before.keys() - entries.keys()))))
+        old, policy = Policy(before, default), Policy(all_entries(log.store.tables), default)
+        effects = {effect[:3] for effect in plan(old, policy) if "built-in" not in effect.requests}
+        for source, destination in product(SERVICES, SERVICES):
+            rows, request = log.ask(IntentionsFor(destination)).values(), some_request(chance)
+            rules = in_order(map(rule_of, rows))
+            snapshot = ProxySnapshot("p", destination, "t", "", Leaf("c", "k"), ("r",), None, None, default, rules)
+            of_connection = _naive(entries, source, destination, None, default)
+            assert inbound.decide(snapshot, source).allowed == of_connection
+            assert decide(source, destination, rows, default).allowed == of_connection
+
+            allowed, ruling = _naive(entries, source, destination, request, default), policy.ruling(source, destination)
+            if not isinstance(ruling, bool):
+                ruling = decide_request(source, destination, request, [ruling], default).allowed
+            assert ruling == allowed
+            if allowed != _naive(before, source, destination, request, default):
+                to = destination if destination in {*old.of, *policy.of} else "*"
+                assert {(of, to, "allowed" if allowed else "denied") for of in (source, "*")} & effects
+        assert not list(plan(policy, Policy(entries, default)))
+        before = entries
