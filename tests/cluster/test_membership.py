@@ -593,7 +593,8 @@ async def test_changed_members_survive_the_restart_of_all(tmp_path: Path) -> Non
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster)
         await cluster.grow("s4")
-        await cluster.grow("r1", non_voting_server=True)
+        replica = await cluster.grow("r1", non_voting_server=True)
+        await eventually(lambda: replica.node.raft, what="r1 has heard that it is in")  # it restarts without retry_join
         await votes(cluster, "s1", "s2", "s3", "s4")
         gone = next(c.settings.node_name for c in cluster.followers() if c.settings.node_name in ("s1", "s2", "s3"))
         await cluster.act("raft.remove-peer", {"name": gone})

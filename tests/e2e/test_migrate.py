@@ -160,7 +160,7 @@ OWN = {"CreateIndex", "ModifyIndex", "LockIndex", "ID", "CreatedAt", "UpdatedAt"
 def seen(ask: Ask, path: str) -> Any:
     def plain(value: Any) -> Any:
         if isinstance(value, dict):
-            return {name: plain(one) for name, one in value.items() if name not in OWN and one}
+            return {name: plain(one) for name, one in sorted(value.items()) if name not in OWN and one}
         return sorted(map(plain, value), key=str) if isinstance(value, list) else value
 
     return plain(ask("GET", path))

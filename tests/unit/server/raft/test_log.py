@@ -345,6 +345,7 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
             with pytest.raises(Timeout, match="may or may not"):
                 await raft.propose(b"held by the disk")
         assert (raft.is_leader, raft.term) == (False, 1)
+        await eventually(lambda: raft._elections.disk_hangs)  # a pause of this process may have deposed it before
         following.cancel()
         peer.heard.clear()
         await asyncio.sleep(3 * TIMING.election_max_s)
