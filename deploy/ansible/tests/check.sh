@@ -13,4 +13,11 @@ cp -rL deploy/ansible "$scratch/ansible_collections/rostra/rostra"
 cd "$scratch/ansible_collections/rostra/rostra"
 export PATH="$tools/bin:$PATH" ANSIBLE_COLLECTIONS_PATH="$scratch" LC_ALL=C.UTF-8
 ansible-lint --offline --profile=production
-ansible-test sanity --python "$(python -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
+# ansible-test would fetch pip from a host of its own. Python brings one, and the package index has the wanted version.
+mkdir -p "$tools/.ansible/test/cache"
+cat >"$tools/.ansible/test/cache/get_pip_24_2.py" <<'PYTHON'
+import subprocess, sys
+for words in (["ensurepip"], ["pip", "install", *(word for word in sys.argv if "==" in word)]):
+    subprocess.run([sys.executable, "-m", *words], check=True)
+PYTHON
+HOME=$tools ansible-test sanity --python "$(python -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
