@@ -26,10 +26,12 @@ def measure_host(agent: Agent, found: Metrics) -> None:
         found.count("check.changes", check.changes, labels)
     for service in agent.local.services.values():
         if service.row.kind == "connect-proxy":
-            labels, ends_ms = {"proxy": service.row.id}, agent.proxies.leaf_ends_ms(service.row.id)
-            found.gauge("mesh.proxy.configured", int(ends_ms is not None), labels)
-            if ends_ms is not None:
-                found.gauge("mesh.proxy.leaf.expiry", ends_ms / 1000 - time.time(), labels)
+            labels, leaf = {"proxy": service.row.id}, agent.proxies.leaf_of(service.row.id)
+            found.gauge("mesh.proxy.configured", int(leaf is not None), labels)
+            if leaf is not None:
+                left_ms, life_ms = leaf.valid_before_ms - time.time() * 1000, leaf.valid_before_ms - leaf.valid_after_ms
+                found.gauge("mesh.proxy.leaf.expiry", left_ms / 1000, labels)
+                found.gauge("mesh.proxy.leaf.life_left", left_ms / max(1, life_ms), labels)
     found.count("dns.domain_query.count", agent.metrics.counter("dns.queries"))
     if place := agent.config.data_dir:
         with suppress(OSError):

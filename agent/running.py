@@ -38,6 +38,7 @@ from rostra.agent.definitions.definition import Scripts
 from rostra.agent.dns_source import CatalogSource, dns_config
 from rostra.agent.handlers import Handlers
 from rostra.agent.http.app import HttpServer
+from rostra.agent.mesh.bundles import tell_bundles
 from rostra.agent.mesh.leaf import Leaves
 from rostra.agent.mesh.proxy_processes import find_processes
 from rostra.agent.mesh.proxycfg import ProxyConfigs
@@ -127,6 +128,7 @@ class RunningAgent:
         await agent.proxies.start()
         self._ends.append(("proxy snapshots", agent.proxies.stop))
         self._ends.append(("leaves", agent.leaves.stop))
+        self._tasks.keep("bundles of the mesh", lambda: tell_bundles(agent))
         processes = find_processes(data_dir(config))
         sidecars = Sidecars(local, processes, own_url, config.log_level, agent.tokens, config.proxy_shared)
         sidecars.start()

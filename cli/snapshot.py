@@ -34,6 +34,7 @@ def _save(call: Call) -> None:
     note(f"{where}: {saved.bytes} bytes, {saved.rows}")
     if not saved.tables.roots.rows:
         note("It has nothing of the mesh's CA, as the servers have no `encrypt`; a restore leaves the CA that is there")
+        note("If they have one, they cannot open the CA's key: rostra connect ca status")
 
 
 def _restore(call: Call) -> None:

@@ -246,6 +246,7 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
         sidecar_for=options.sidecar_for,
         read_token=read_token if options.token_file and not options.token else None,
         obey=proxy.obey,
+        uses=proxy.uses,
     )
 
 

@@ -182,6 +182,12 @@ class Proxy:
         """From any thread: use this one from now on."""
         self.loop.post(lambda: self.apply(snapshot))
 
+    def uses(self, snapshot: ProxySnapshot) -> bool:
+        """From another thread: whether the one that was posted is in force. Raises queue.Empty, as `obey` does."""
+        answer: SimpleQueue[bool] = SimpleQueue()
+        self.loop.post(lambda: answer.put(self.snapshot is snapshot))
+        return answer.get(timeout=_OBEY_S)
+
     def obey(self, order: dict[str, Any]) -> list[dict[str, Any]]:
         """From another thread: the connections that the agent asks about. Raises queue.Empty where the loop is gone."""
         answer: SimpleQueue[list[dict[str, Any]]] = SimpleQueue()
@@ -240,6 +246,7 @@ class Proxy:
             if old is not None:
                 self.log.info("certificates replaced", leaf_serial=snapshot.leaf.serial_number or "-")
         self.snapshot = snapshot
+        self.contexts.require_sni(snapshot.requires_sni)
         self._guests.rules = Inbound(snapshot)
         self._cut_off_denied()
         self._apply_upstreams(snapshot, is_renamed=old is not None and old.trust_domain != snapshot.trust_domain)

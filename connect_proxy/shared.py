@@ -88,6 +88,7 @@ class SharedProxies:
             proxy_id=proxy_id,
             read_token=lambda: self._tokens.get(proxy_id, ""),
             obey=proxy.obey,
+            uses=proxy.uses,
         )
         self._running[proxy_id] = proxy, source
         source.start(log.error)

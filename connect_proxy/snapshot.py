@@ -337,6 +337,7 @@ class ProxySnapshot(Part):
     node: Annotated[str, "Node", NOTE] = ""
     inbound_connections_max: Annotated[int, "InboundConnectionsMax", COUNT] = 0  # 0: no limit
     local_connect_timeout_ms: Annotated[int, "LocalConnectTimeoutMs", TIMEOUT_MS] = CONNECT_TIMEOUT_MS
+    requires_sni: Annotated[bool, "RequiresSNI", Scalar(bool)] = False
 
     def __post_init__(self) -> None:
         Part.__post_init__(self)

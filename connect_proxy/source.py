@@ -207,10 +207,12 @@ class AgentSource(Source):
         sidecar_for: str = "",
         read_token: Callable[[], str] | None = None,
         obey: Callable[[dict[str, Any]], Any] | None = None,
+        uses: Callable[[ProxySnapshot], bool] = lambda snapshot: True,
     ) -> None:
         """One of `proxy_id` and `sidecar_for`. `read_token` is asked again after a 403, for tokens that rotate.
 
-        `obey` does what the agent orders, and gives the report: see `agent/mesh/orders.py`.
+        `obey` does what the agent orders, and gives the report: see `agent/mesh/orders.py`. `uses` says whether the
+        proxy has taken a snapshot: a rotation of the CA waits until the agent hears that.
         """
         super().__init__(log, use)
         self._client = client
@@ -218,7 +220,7 @@ class AgentSource(Source):
         self._sidecar_for = sidecar_for
         self._read_token = read_token
         self._obey, self._order_id = obey, ""
-        self._hash = ""
+        self._uses, self._hash, self._used_hash = uses, "", ""
         self._complaint = ""
         self._is_gone = False  # the last answer was that nobody knows this proxy
 
@@ -266,6 +268,7 @@ class AgentSource(Source):
         path = f"/v1/agent/connect/proxy/{quote(self._proxy_id, safe='')}"
         query = {"hash": self._hash, "wait": f"{WAIT_S}s"} if self._hash else {}
         query |= {"order": self._order_id} if self._obey else {}
+        query |= {"uses": self._used_hash or "none"} if self._used_hash != self._hash else {}
         asked_at = time.monotonic()
         answer = self._client.get(f"{path}?{urlencode(query)}" if query else path, WAIT_S * 17 / 16 + TIMEOUT_S)
         self._expect_ok(answer)
@@ -277,6 +280,10 @@ class AgentSource(Source):
             except SnapshotError as error:
                 raise AgentError(f"the agent's snapshot cannot be used: {error}") from None
             self._use(snapshot)
+            try:
+                self._used_hash = new_hash if self._uses(snapshot) else self._used_hash
+            except Empty:
+                return  # its loop is busy or gone: this snapshot is asked for again
         self._hash = "" if self._is_unresolved else new_hash  # then it asks, and resolves, once more
         self._is_gone = False
         if self._obey is not None and _ORDER in answer.fields:

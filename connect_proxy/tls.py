@@ -53,6 +53,9 @@ class TlsContexts:
         self._tickets_due: dict[str, int] = {}  # by client host
         self._client = tls_context(ssl.PROTOCOL_TLS_CLIENT, leaf, roots)
 
+    def require_sni(self, is_required: bool) -> None:
+        self._server.sni_callback = _refuse_without_name if is_required else None
+
     def accept(self, host: str) -> TlsChannel:
         """A channel for a peer that connected to us from `host`. It must show a certificate."""
         # A ticket costs both sides 0.16 ms together, and proxies like this one use theirs many times, so a host gets
@@ -251,6 +254,10 @@ def _load_leaf(context: ssl.SSLContext, leaf: Leaf) -> None:
         os.close(fd)
 
 
+def _refuse_without_name(channel: object, name: str | None, context: object) -> int | None:
+    return None if name else ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
+
+
 def _tls_error(error: ssl.SSLError) -> TlsError:
     if isinstance(error, ssl.SSLCertVerificationError):
         detail = error.verify_message
@@ -260,6 +267,8 @@ def _tls_error(error: ssl.SSLError) -> TlsError:
     code = (error.reason or "").lower()
     if "did_not_return_a_certificate" in code:
         return TlsError("no_certificate", "the peer showed no certificate")
+    if code == "callback_failed":
+        return TlsError("no_sni", "the peer named no server, and require_sni is set")
     if "alert" in code:
         return TlsError("refused_by_peer", code.replace("_", " "))
     return TlsError("protocol", code.replace("_", " ") or str(error))

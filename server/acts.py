@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.identity import ServiceIdentity
 from rostra.runtime import log as logging
 from rostra.server.endpoint import Act
 from rostra.server.leader import LeaderDuties
@@ -25,7 +24,6 @@ from rostra.server.members.roster import Roster, address_of, find
 from rostra.server.node import ServerNode
 from rostra.server.raft.members import Member
 from rostra.server.requests import Peer, about_node, coordinate_in
-from rostra.server.state.ca import ROOT_KEY
 from rostra.server.state.cluster import CLUSTER_CA_KEY, NodeReports
 from rostra.server.state.cluster_ca import trust_of
 from rostra.server.state.rows import MemberRow
@@ -38,8 +36,6 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.rpc import Lost
 
-LEAF_TTL_S = 72 * 3600
-CSR_BYTES_MAX = 16 << 10
 #: Signing costs about 1 ms; more than this many waiting means that somebody asks in a loop.
 SIGNING_MAX = 256
 #: A node that asks again for a certificate within this time gets the same one.
@@ -54,12 +50,12 @@ def _anybody(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
     return True
 
 
-def _by_its_key(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def by_its_key(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
     """The node asks for itself, and TLS has proved its key: `run` looks at who it is, and no token counts."""
     return True
 
 
-def _operator_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+def operator_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
     return can.operator_read()
 
 
@@ -68,17 +64,17 @@ def operator_write(can: Authorizer, tables: Tables, args: dict[str, Any]) -> boo
 
 
 def _of_the_session(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    session = tables.sessions.get(_text(args, "id", 255))
+    session = tables.sessions.get(text_in(args, "id", 255))
     return session is None or can.session_write(session.node)
 
 
 def _of_the_node(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return can.node_write(_text(args, "node", 255))
+    return can.node_write(text_in(args, "node", 255))
 
 
 def _of_the_lock(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
     """The right to read the key, and the session that holds it."""
-    key = _text(args, "key", NAME_CHARS_MAX)
+    key = text_in(args, "key", NAME_CHARS_MAX)
     row = tables.kv.get(key)
     session = tables.sessions.get(row.session) if row is not None else None
     return can.key_read(key) and (session is None or can.session_read(session.node))
@@ -86,10 +82,6 @@ def _of_the_lock(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
 
 def _of_all_parts(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
     return Looks(args["parts"]).allowed(can, tables)
-
-
-def _of_the_service(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return can.service_write(_text(args, "service", 255))
 
 
 class Acts:
@@ -117,32 +109,31 @@ class Acts:
         #: What each may be asked by: the only place where that is said.
         self.table: dict[str, Act] = {
             "ping": Act(self.ping, _anybody),
-            "heard": Act(self.heard, _by_its_key),
-            "session.held": Act(self.session_held, _by_its_key),
+            "heard": Act(self.heard, by_its_key),
+            "session.held": Act(self.session_held, by_its_key),
             "session.renew": Act(self.renew_session, _of_the_session),
             "coordinate.update": Act(self.update_coordinate, _of_the_node),
             "lock.why": Act(self.why_locked, _of_the_lock),
             "txn.read": Act(self.read_together, _of_all_parts),
             "member.force-leave": Act(self.force_leave, operator_write),
-            "member.leave": Act(self.leave, _by_its_key),
+            "member.leave": Act(self.leave, by_its_key),
             "member.revoke": Act(self.revoke, operator_write),
-            "connect.sign": Act(self.sign_leaf, _of_the_service),
-            "node.certificate": Act(self.node_certificate, _by_its_key),
-            "node.report": Act(self.node_report, _by_its_key),
+            "node.certificate": Act(self.node_certificate, by_its_key),
+            "node.report": Act(self.node_report, by_its_key),
             "status.leader": Act(self.status_leader, _anybody),
             "status.peers": Act(self.status_peers, _anybody),
-            "server.metrics": Act(self.server_metrics, _by_its_key),
-            "servers": Act(self.list_servers, _by_its_key),
-            "join.found": Act(self.join_found, _by_its_key),
-            "log.configure": Act(self.configure_log, _by_its_key),
-            "raft.configuration": Act(self.raft_configuration, _operator_read),
-            "raft.waiting": Act(self.raft_waiting, _operator_read),
+            "server.metrics": Act(self.server_metrics, by_its_key),
+            "servers": Act(self.list_servers, by_its_key),
+            "join.found": Act(self.join_found, by_its_key),
+            "log.configure": Act(self.configure_log, by_its_key),
+            "raft.configuration": Act(self.raft_configuration, operator_read),
+            "raft.waiting": Act(self.raft_waiting, operator_read),
             "raft.add-peer": Act(self.raft_add_peer, operator_write),
             "raft.remove-peer": Act(self.raft_remove_peer, operator_write),
             "raft.transfer-leader": Act(self.raft_transfer_leader, operator_write),
-            "raft.moved": Act(self.raft_moved, _by_its_key),
-            "autopilot.health": Act(self.autopilot_health, _operator_read),
-            "feature.list": Act(self.feature_list, _operator_read),
+            "raft.moved": Act(self.raft_moved, by_its_key),
+            "autopilot.health": Act(self.autopilot_health, operator_read),
+            "feature.list": Act(self.feature_list, operator_read),
         }
 
     async def ping(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
@@ -167,11 +158,11 @@ class Acts:
         """{name, key_hash} -> whether that node's agent has a connection here."""
         if peer.role != "server":
             raise Denied("only servers ask who is connected")
-        return self._holds(_text(args, "name", 128), _text(args, "key_hash", 128))
+        return self._holds(text_in(args, "name", 128), text_in(args, "key_hash", 128))
 
     async def renew_session(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{id} -> the session's row, or None where there is none."""
-        session_id = _text(args, "id", 255)
+        session_id = text_in(args, "id", 255)
 
         def renew() -> Any:
             row = self._leader.renew(session_id)
@@ -190,7 +181,7 @@ class Acts:
 
     async def why_locked(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{key} -> what the leader knows of the lock on it, see `LeaderDuties.about_lock`."""
-        key = _text(args, "key", NAME_CHARS_MAX)
+        key = text_in(args, "key", NAME_CHARS_MAX)
         return await self._at_leader(
             "lock.why", {"key": key}, caller, lambda: self._leader.about_lock(key), answer_s=2.0
         )
@@ -207,7 +198,7 @@ class Acts:
 
     async def force_leave(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{name, prune: bool}: an operator says that this node is gone for good."""
-        name, prune = _text(args, "name", 128), args["prune"] is True
+        name, prune = text_in(args, "name", 128), args["prune"] is True
 
         async def leave() -> Any:
             await self._leader.force_leave(name, prune=prune)
@@ -217,7 +208,7 @@ class Acts:
 
     async def revoke(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{name}: that node's key opens no door any more, from this moment on."""
-        name = _text(args, "name", 128)
+        name = text_in(args, "name", 128)
 
         async def out() -> Any:
             await self._leader.revoke(name)
@@ -228,9 +219,9 @@ class Acts:
     async def leave(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{}: the node of the agent that asks leaves the cluster, and stops. Servers pass it on as {name, key_hash}."""
         if peer.role == "server":
-            whose = {name: _text(args, name, 128) for name in ("name", "key_hash")}
+            whose = {name: text_in(args, name, 128) for name in ("name", "key_hash")}
         else:
-            member = self._node.store.tables.members.get(self._node.name) if peer.local else self._bound(peer)
+            member = self._node.store.tables.members.get(self._node.name) if peer.local else self.bound(peer)
             if member is None:
                 raise NoLeader(self._why_no_leader())
             whose = {"name": member.name, "key_hash": member.key_hash}
@@ -288,42 +279,11 @@ class Acts:
             return "No cluster leader: this server was removed from the cluster; ask the agent of one that is in it"
         return "No cluster leader"
 
-    async def sign_leaf(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
-        """{csr_pem, service} -> {cert_pem, serial, valid_after_ms, valid_before_ms, root_id, uri, service}"""
-        from rostra.server.ca.issue import sign_leaf
-
-        service, csr_pem = _text(args, "service", 255), _text(args, "csr_pem", CSR_BYTES_MAX)
-        await self._node.barrier("default")
-        store = self._node.store
-        root = next((r for r in store.tables.roots.rows.values() if r.active), None)
-        key_pem = store.secret(ROOT_KEY + root.id) if root is not None else None
-        if root is None or key_pem is None:
-            raise NoLeader("the mesh CA is not ready yet: the leader makes its first root after its election")
-        leaf = await self._sign(
-            sign_leaf,
-            root,
-            key_pem,
-            csr_pem,
-            uri=ServiceIdentity(root.trust_domain, self._node.datacenter, service).uri,
-            now_ms=int(time.time() * 1000),
-            ttl_s=LEAF_TTL_S,
-            serial=secrets.randbits(120) | 1,
-        )
-        return {
-            "cert_pem": leaf.cert_pem,
-            "serial": leaf.serial_hex,
-            "valid_after_ms": leaf.valid_after_ms,
-            "valid_before_ms": leaf.valid_before_ms,
-            "root_id": root.id,
-            "uri": leaf.uri,
-            "service": service,
-        }
-
     async def node_certificate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """-> {cert_pem, anchors_pem, trusts_secret}: the cluster CA's certificate for the peer's own key, name and
         role, and whom it has to trust."""
         await self._node.barrier("default")
-        member = self._bound(peer)
+        member = self.bound(peer)
         proved = peer.address if peer.address == member.address else ""  # what it says of itself is no proof
         return await self.certificate_for(member, peer.public_key, proved)
 
@@ -374,7 +334,7 @@ class Acts:
             if type(anchor) is not str or len(anchor) != 64 or not set(anchor) <= set("0123456789abcdef"):
                 raise BadRequest("an anchor is named by its SHA-256 in hexadecimal")
         await self._node.barrier("default")
-        return await self.report(self._bound(peer), anchors, issuer)
+        return await self.report(self.bound(peer), anchors, issuer)
 
     async def report(self, member: MemberRow, anchors: tuple[str, ...], issuer: str) -> bool:
         """True when it was news."""
@@ -385,7 +345,7 @@ class Acts:
         await self._node.own_write(reports, hold_s=5)
         return True
 
-    def _bound(self, peer: Peer) -> MemberRow:
+    def bound(self, peer: Peer) -> MemberRow:
         """What the log says of the node whose key the peer has proved. Raises Denied."""
         if peer.local or not peer.public_key:
             raise Denied("only for nodes that show a certificate: the agent of a server shares that of its server")
@@ -477,7 +437,7 @@ class Acts:
         """{host, port}: the server at the other end has this address now. On the leader only."""
         if peer.role != "server":
             raise Denied("only servers say that they have moved")
-        host, port = _text(args, "host", 253), args["port"]
+        host, port = text_in(args, "host", 253), args["port"]
         about_node({"address": host}, "", "")
         if type(port) is not int or not 0 < port < 65536:
             raise BadRequest("that is not a port")
@@ -505,7 +465,7 @@ class Acts:
         if not peer.local:
             raise Denied("only the agent of this host says how its server logs")
         try:
-            logging.configure(_text(args, "level", 16), as_json=args["as_json"] is True)
+            logging.configure(text_in(args, "level", 16), as_json=args["as_json"] is True)
         except ValueError as e:
             raise BadRequest(str(e)) from None
         return ()
@@ -515,14 +475,14 @@ def _server_named(args: dict[str, Any]) -> dict[str, str]:
     """The parts of {id, name, address} that say which server is meant; "" is as if it were not there."""
     if not set(args) <= {"id", "name", "address"}:
         raise BadRequest("a server is named by id, name or address")
-    return {key: _text(args, key, 300) for key, value in args.items() if value != ""}
+    return {key: text_in(args, key, 300) for key, value in args.items() if value != ""}
 
 
 def _described(member: Member) -> dict[str, Any]:
     return {"id": member.id, "name": member.name, "address": address_of(member), "suffrage": member.suffrage}
 
 
-def _text(args: dict[str, Any], name: str, chars_max: int) -> str:
+def text_in(args: dict[str, Any], name: str, chars_max: int) -> str:
     value = args[name]
     if type(value) is not str or not value:
         raise BadRequest(f"{name} must be a text")

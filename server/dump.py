@@ -7,14 +7,15 @@ mesh's root can sign. Private keys are sealed (`ca/sealing.py`), and opened on t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 import msgpack
 
 from rostra.mesh.entries import INTENTIONS
 from rostra.runtime.secret import Secret
-from rostra.server.state.ca import ROOT_KEY
+from rostra.server.ca.settings import read_config
+from rostra.server.state.authority import SECRETS, signing_key_name
 from rostra.server.state.capture import CHUNK_ROWS, FORMAT, Dump, Loader
 from rostra.server.state.config_entry import checked, source_of
 from rostra.server.state.given import service_fields
@@ -64,6 +65,8 @@ class DumpReader:
             max_map_len=ITEMS_MAX,
         )
         self._keep, self._open_with = keep, secrets
+        self.for_the_log: Callable[[str, str], str] = lambda name, key: key  # a server seals it anew
+        self._inactive: set[str] = set()  # the next root and former ones
         self.index = 0  # of the dump, once it has begun
         self._tables = {table.name: table for table in Tables().all if table.stays is not True}  # that may follow
         for table in self._tables.values():
@@ -152,6 +155,10 @@ class DumpReader:
             self._roots.append(RootRow(*row))
         elif table == "ca":
             self._ca = CaRow(*row)
+            problems = _of_ca_config(self._ca.config)
+        elif table in ("rotation", "former-roots"):
+            self._inactive.update(filter(None, row[:1]))
+            problems = _of_ca_config(fields.get("config", {}))
         for problem in problems:
             raise BadRequest(f"{table}: {problem}")
         if table == "services":
@@ -166,32 +173,38 @@ class DumpReader:
     def _opened(self, name: Any, key: Any) -> tuple[str, str]:
         if type(name) is not str or type(key) is not str:
             raise BadRequest("secrets: a row is two texts")
-        if not name.startswith(ROOT_KEY):
+        if not name.startswith(SECRETS):
             raise BadRequest(f"secrets: {name[:64]!r} is no key of a root of the mesh, and does not belong into a dump")
         if self._open_with is not None:
             from rostra.server.ca.sealing import unseal
 
             key = unseal(self._open_with, name, key)
         self._keys[name] = key
-        return name, key
+        return name, self.for_the_log(name, key)
 
     def _check_ca(self) -> None:
         """Where the root cannot sign, the mesh ends with its leaves."""
-        if self._ca is None and not self._roots and not self._keys:
+        if self._ca is None and not self._roots and not self._keys and not self._inactive:
             return
-        from rostra.server.ca.issue import is_key_of
+        from rostra.server.ca.issue import is_key_of, signer_of
 
         active = [(root.id, root.trust_domain) for root in self._roots if root.active]
         if self._ca is None or active != [(self._ca.active_root_id, self._ca.trust_domain)]:
             raise BadRequest("roots: exactly one is the active one, and `ca` says which")
+        if not self._inactive <= {root.id for root in self._roots if not root.active}:
+            raise BadRequest("roots: the next one or a former one is not among them")
         for root in self._roots:
-            key = self._keys.get(ROOT_KEY + root.id, "")
-            if root.active and (not key or (self._open_with is not None and not is_key_of(key, root.cert_pem))):
+            key = self._keys.get(signing_key_name(root), "")
+            if (self._open_with is not None and not is_key_of(key, signer_of(root))) if key else root.active:
                 raise BadRequest(f"roots: the private key of root {root.id} is not there")
 
 
 #: What makes a whole entry of the row of a service-intentions entry.
 _ANY_SOURCES = {"Sources": ({"Name": "*", "Action": "deny"},)}
+
+
+def _of_ca_config(config: dict[str, Any]) -> list[str]:
+    return [] if read_config(config) == (config, {}) else ["the configuration is not as a server would have written it"]
 
 
 def _of_entry(entry: dict[str, Any]) -> list[str]:

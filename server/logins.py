@@ -19,7 +19,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import urlencode
 
 from rostra.acl.auth_method import (
     BadMethod,
@@ -35,6 +35,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.runtime.filter import ByName, Fields, Kind, compiled
 from rostra.runtime.log import RateLimited, get
 from rostra.server.endpoint import Act
+from rostra.server.fetch import Unreachable, fetch
 from rostra.server.node import ServerNode
 from rostra.server.requests import Peer
 from rostra.server.rights import TokenRights
@@ -48,8 +49,6 @@ from rostra.wire.rounds import Rounds
 log = get("acl")
 
 BEARER_CHARS_MAX, META_MAX = 16_384, 32
-ANSWER_BYTES_MAX = 1 << 20
-FETCH_S = 2.5
 #: Keys are fetched again when they are so old, and for a signature that none of them made: after so long at the least.
 KEYS_FRESH_S, KEYS_AGAIN_S = 300.0, 10.0
 #: Logins of one method that wait for a thread; nobody else uses these. A provider that gave no answer gets a rest.
@@ -65,44 +64,16 @@ SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
 _VERIFIES_ALL = {f"verify_{what}": False for what in ("aud", "exp", "iat", "iss", "jti", "nbf", "sub")}
 
 
-class Unreachable(Exception):
-    """Why a provider gave no answer that counts."""
-
-
 def fetch_json(url: str, ca_pem: str, form: Mapping[str, str] | None = None, bearer: str = "") -> dict[str, Any]:
-    """What `url` answers, or the POST of `form`. It follows no redirects. Blocks. Raises Unreachable."""
-    import http.client
-    import ssl
-
-    parts = urlsplit(url)
-    if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise Unreachable(f"{url[:200]!r} is no http:// or https:// address")
-    try:
-        if parts.scheme == "https":
-            context = ssl.create_default_context(cadata=ca_pem or None)
-            connection: Any = http.client.HTTPSConnection(
-                parts.hostname, parts.port or 443, timeout=FETCH_S, context=context
-            )
-        else:
-            connection = http.client.HTTPConnection(parts.hostname, parts.port or 80, timeout=FETCH_S)
-    except (OSError, ValueError, TypeError, http.client.HTTPException) as e:  # no port, or no certificate
-        raise Unreachable(f"{url[:200]}: {e}") from None
+    """What `url` answers, or the POST of `form`. Blocks. Raises Unreachable."""
     headers = {"Accept": "application/json"}
     if bearer:
         headers["Authorization"] = f"Bearer {bearer}"
     if form is not None:
         headers["Content-Type"] = "application/x-www-form-urlencoded"
-    target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-    try:
-        connection.request("GET" if form is None else "POST", target, urlencode(form) if form else None, headers)
-        answer = connection.getresponse()
-        body = answer.read(ANSWER_BYTES_MAX + 1)
-    except (OSError, http.client.HTTPException, ValueError) as e:
-        raise Unreachable(f"{url[:200]}: {e}") from None
-    finally:
-        connection.close()
-    if answer.status != 200 or len(body) > ANSWER_BYTES_MAX:
-        raise Unreachable(f"{url[:200]}: it answers {answer.status} with {len(body)} bytes")
+    status, body = fetch(url, ca_pem, headers, None if form is None else urlencode(form))
+    if status != 200:
+        raise Unreachable(f"{url[:200]}: it answers {status} with {len(body)} bytes")
     try:
         found = json.loads(body)
     except (ValueError, RecursionError):

@@ -10,9 +10,11 @@ import time
 from typing import Any
 
 from rostra.runtime.metrics import Histogram
+from rostra.server.ca.rotation import lives
 from rostra.server.endpoint import Endpoint
 from rostra.server.members.autopilot import Autopilot
 from rostra.server.node import ServerNode
+from rostra.server.state.rows import RootRow
 from rostra.wire.errors import NoLeader
 
 _GAUGES = ("raft.applied_index", "raft.last_index")
@@ -65,8 +67,16 @@ def _of_state(node: ServerNode) -> dict[str, float]:
         "state.service_instances": len(tables.services.rows),
         "state.kv_entries": len(tables.kv.rows),
         "session_ttl.active": len(tables.sessions.rows),
-        **({"mesh.active-root-ca.expiry": active.not_after_ms / 1000 - time.time()} if active is not None else {}),
+        **(_of_ca(active, node.wall_ms()) if active is not None else {}),
     }
+
+
+def _of_ca(active: RootRow, now_ms: int) -> dict[str, float]:
+    found, chain = {}, lives(active)
+    for name, life in (("root", chain[0]), ("signing", chain[-1])):
+        found[f"mesh.active-{name}-ca.expiry"] = (life.ends_ms - now_ms) / 1000
+        found[f"mesh.active-{name}-ca.life_left"] = life.share_left(now_ms)
+    return found
 
 
 def _of_servers(autopilot: Autopilot) -> dict[str, Any]:

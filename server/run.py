@@ -38,7 +38,10 @@ from rostra.server.audit.acts import Audit
 from rostra.server.ca.change import ClusterCa
 from rostra.server.ca.enrolment import Enrolment
 from rostra.server.ca.founding import found
+from rostra.server.ca.leaves import LeafSigner
+from rostra.server.ca.mesh_ca import MeshCa
 from rostra.server.ca.own_certificate import OwnCertificate
+from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.endpoint import Act, Endpoint
 from rostra.server.joining import Joining
 from rostra.server.leader import LeaderDuties
@@ -141,6 +144,7 @@ class Core:
         self._steps.start()
         self._tasks.start("join the cluster", self._join())
         self._tasks.keep("own certificate", self._own_certificate.keep)
+        self._tasks.keep("mesh CA", self._mesh_ca.keep)
         self._tasks.keep("tell systemd", notify.live)
         if self._temporary is not None:
             self._tasks.start("remove stale directories", asyncio.to_thread(remove_stale, self._temporary.parent))
@@ -159,7 +163,7 @@ class Core:
             accessor=rights.accessor,
             acl_reset=lambda: reset_index(self._directory),
         )
-        cluster_ca = ClusterCa(node)
+        cluster_ca, self._seal_keys = ClusterCa(node), SealKeys(node, self._directory)
         acls, logins = Acls(node, rights, s.acl_management), Logins(node, rights, self._spawn)
         self._peers = Peers(
             me=self._identity.node_id,
@@ -184,7 +188,7 @@ class Core:
             sessions=lambda: self._endpoint.agents.heard(),
             peer=self._peers.client,
             probe=self._answers,
-            ensure_roots=lambda: found(node, self._roster, self._members),
+            ensure_roots=lambda: found(node, self._roster, self._members, self._mesh_ca),
             remove_server=lambda node_id: self._roster.remove(node_id=node_id),
             is_leaving=self._roster.leaving.__contains__,
             duties=(cluster_ca.care, *((acls.care,) if s.acl_enabled else ())),
@@ -209,6 +213,7 @@ class Core:
             holds=lambda name, key_hash: self._endpoint.agents.holds(name, key_hash),
             metrics=self.metrics,
         )
+        self._mesh_ca = MeshCa(node, self._seal_keys, self._acts.bound)
         node.on_effects = self._note_names
         node.on_outdated = lambda: self._exit(EXIT_DAMAGED)
         self._own_certificate = OwnCertificate(self._identity, node, self._acts, s.node_name)
@@ -239,7 +244,10 @@ class Core:
                 **self._acts.table,
                 **joining.table,
                 **self._audit.table,
-                **Streams(node, () if s.secrets_are_local else parse_secrets(s.secrets)).table,
+                **self._mesh_ca.table,
+                **self._seal_keys.table,
+                **LeafSigner(node, self._seal_keys).table,
+                **Streams(node, self._seal_keys, () if s.secrets_are_local else parse_secrets(s.secrets)).table,
                 **more_acts,
             },
             about=self._about,

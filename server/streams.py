@@ -16,11 +16,15 @@ from rostra import __version__
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log_lines import follow_log
 from rostra.runtime.secret import Secret
+from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.dump import DumpReader, sealed
 from rostra.server.endpoint import Act
 from rostra.server.node import ServerNode
 from rostra.server.requests import Peer
+from rostra.server.state.authority import SetAuthority, signing_key_name
+from rostra.server.state.capture import Dump
 from rostra.server.state.replacement import DropStagedState, ReplaceState, StageState
+from rostra.server.state.rows import RootRow
 from rostra.server.state.tables import Tables
 from rostra.wire.archive import STATE_BYTES_MAX
 from rostra.wire.caller import Caller
@@ -43,9 +47,9 @@ def _acl_write(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
 class Streams:
     """`table` is as that of `Acts`."""
 
-    def __init__(self, node: ServerNode, secrets: Sequence[Secret]) -> None:
+    def __init__(self, node: ServerNode, keys: SealKeys, secrets: Sequence[Secret]) -> None:
         """`secrets`: the cluster's, under which private keys go into snapshots."""
-        self._node, self._secrets = node, secrets
+        self._node, self._keys, self._secrets = node, keys, secrets
         self._may_copy = asyncio.Semaphore()
         self.table: dict[str, Act] = {
             "server.log": Act(self.follow_log, self._agent_read, streams=True),
@@ -72,10 +76,11 @@ class Streams:
         await self._may_copy.acquire()
         began = time.monotonic()
         try:
-            dump = sealed(await node.dump(), self._secrets)
+            dump = await node.dump()
         finally:
             apart_s = COPIES_APART * (time.monotonic() - began)
             asyncio.get_running_loop().call_later(apart_s, self._may_copy.release)
+        dump = await self._to_leave(dump)
         size = 0  # an archive says it first, and to pack rows twice costs less than to keep their bytes
         for chunk in dump.chunks():
             size += len(chunk)
@@ -97,6 +102,13 @@ class Streams:
             await stream.send_bytes(chunk)
             await turns().turn()
 
+    async def _to_leave(self, dump: Dump) -> Dump:
+        """Secrets that cannot be opened stay behind. Where the active root's is one of them, the whole CA does."""
+        opened = await self._keys.opened(dump.rows["secrets"]) if self._secrets else {}
+        is_whole = all(signing_key_name(RootRow(*row)) in opened for row in dump.rows["roots"] if RootRow(*row).active)
+        dump = Dump(dump.index, dump.history, {**dump.rows, "secrets": list(opened.items())})
+        return sealed(dump, self._secrets if is_whole else ())
+
     async def restore(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
         """{level, cluster_id, keep} and what `save` gave behind its map -> the index at which it is the state.
 
@@ -106,6 +118,8 @@ class Streams:
         if args["level"] > node.level.in_force:
             raise node.level.too_early("this snapshot", args["level"])
         reader = DumpReader(node.level.in_force, args["keep"], self._secrets)
+        if self._secrets and "ca" not in args["keep"] and node.level.in_force >= SetAuthority.since:
+            reader.for_the_log = await self._keys.sealer()
         try:
             while (data := await stream.take_bytes()) is not None:
                 size += len(data)

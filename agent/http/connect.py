@@ -80,7 +80,7 @@ def _show_config(key: Key, row: Row) -> dict[str, Any]:
         "Config": {**_CONFIG_DEFAULTS, **given},
         "State": None,
         "ForceWithoutCrossSigning": False,
-        "CreateIndex": index,
+        "CreateIndex": 1,  # the defaults are as old as the cluster
         "ModifyIndex": index,
     }
 

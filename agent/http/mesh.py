@@ -89,6 +89,7 @@ async def proxy(request: Request, agent: Agent) -> Response:
     """A proxy's snapshot; with `?hash=` it waits for another one, with `?order=` also for an order."""
     known, last_order = request.query.get("hash"), next(iter(request.query.all("order")), None)
     proxy_id = request.require("id", "Missing proxy ID")
+    agent.proxies.acknowledge(proxy_id, request.query.get("uses", known))
     served = await agent.proxies.wait(proxy_id, known, how_long(request, agent) if known else 10.0, last_order)
     headers = {"Content-Type": "application/json", "X-Consul-ContentHash": served.hash}
     if (orders := agent.proxies.orders(proxy_id)) and (order := orders.take(last_order)):
@@ -152,7 +153,7 @@ ROUTES = (
         "/v1/agent/connect/proxy/{id}",
         proxy,
         holds_key_of_proxy,
-        query=parameters("hash wait order"),
+        query=parameters("hash wait order uses"),
         datacenter=False,
     ),
 )

@@ -138,6 +138,10 @@ class Leaves:
 
         return stop
 
+    def root_ids(self) -> set[str]:
+        """Of the leaves that this agent would hand out now."""
+        return {held.leaf.root_id for held in self._held.values() if held.leaf is not None}
+
     # -- renewal --------------------------------------------------------------------------------------------------
 
     def _hold(self, service: str, token: str) -> _Held:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -39,6 +40,7 @@ from rostra.connect_proxy.snapshot import (
 )
 from rostra.mesh.chain import Options
 from rostra.runtime import log as _log
+from rostra.server.state.authority import Holder
 from rostra.server.state.ca import Roots
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, RootRow, read_row
@@ -75,6 +77,7 @@ class Served(NamedTuple):
     snapshot: ProxySnapshot
     encoded: bytes
     hash: str
+    holder: Holder  # what a proxy holds that uses it
 
 
 #: The `config` of a proxy with the central defaults, and its upstreams.
@@ -129,6 +132,9 @@ class _Proxy:
             except TimeoutError:
                 return
 
+    def leaf(self) -> OwnLeaf | None:
+        return self._owner.leaves.current(self._destination, token=self.token)
+
     def _wake(self) -> None:
         self._woken.set()
         self._woken = asyncio.Event()
@@ -175,7 +181,7 @@ class _Proxy:
     def _make(self) -> Served | None:
         """None while an answer, the CA or the leaf is missing: the next change brings it."""
         answers = self._ask()
-        leaf = self._owner.leaves.current(self._destination, token=self.token)
+        leaf = self.leaf()
         if answers is None or leaf is None:
             return None
         snapshot = self._snapshot(answers, leaf)
@@ -188,7 +194,8 @@ class _Proxy:
             return document
 
         encoded = orjson.dumps(snapshot, written, orjson.OPT_PASSTHROUGH_DATACLASS)
-        return Served(snapshot, encoded, hashlib.blake2b(encoded, digest_size=8).hexdigest())
+        holder = Holder(self.row.id, tuple(sorted(str(key) for key in answers.roots if key)), leaf.root_id)
+        return Served(snapshot, encoded, hashlib.blake2b(encoded, digest_size=8).hexdigest(), holder)
 
     def _snapshot(self, answers: _Answers, leaf: OwnLeaf) -> ProxySnapshot:
         owner, row = self._owner, self.row
@@ -214,6 +221,7 @@ class _Proxy:
             node=row.node,
             inbound_connections_max=whole_in(answers.config, "max_inbound_connections"),
             local_connect_timeout_ms=local_ms or CONNECT_TIMEOUT_MS,
+            requires_sni=answers.config.get("require_sni") in (True, "true"),
         )
 
 
@@ -229,6 +237,8 @@ class ProxyConfigs:
     default_allow: bool = True
     tokens: Tokens = field(default_factory=Tokens)
     _proxies: dict[str, _Proxy] = field(default_factory=dict)
+    _sent: dict[str, deque[tuple[str, Holder]]] = field(default_factory=dict)  # by proxy: its last few, with hashes
+    _held: dict[str, Holder] = field(default_factory=dict)
     _remover: Callable[[], None] | None = None
     _stopped: bool = False
 
@@ -270,17 +280,29 @@ class ProxyConfigs:
                 continue  # registered anew meanwhile, or gone: then this raises
             if proxy.served is None:
                 raise Timeout(f"the configuration of {proxy_id} is not complete yet")
+            self._sent.setdefault(proxy_id, deque(maxlen=8)).append((proxy.served.hash, proxy.served.holder))
             return proxy.served
+
+    def acknowledge(self, proxy_id: str, used_hash: str) -> None:
+        """A proxy says which snapshot it uses."""
+        if holder := dict(self._sent.get(proxy_id, ())).get(used_hash):
+            self._held[proxy_id] = holder
+
+    def held_by(self, proxy_id: str) -> Holder | None:
+        """What it has acknowledged last; None where no process has got a snapshot of it."""
+        if (proxy := self._proxies.get(proxy_id)) and proxy.leaf() is None:
+            return Holder(proxy_id)
+        return self._held.get(proxy_id, Holder(proxy_id) if proxy_id in self._sent else None)
 
     def orders(self, proxy_id: str) -> Orders | None:
         """None where no process has asked for this proxy's snapshot."""
         proxy = self._proxies.get(proxy_id)
         return proxy.orders if proxy is not None else None
 
-    def leaf_ends_ms(self, proxy_id: str) -> int | None:
-        """When the certificate ends that a proxy was given last; None while it has no configuration."""
+    def leaf_of(self, proxy_id: str) -> Leaf | None:
+        """The one that a proxy was given last; None while it has no configuration."""
         proxy = self._proxies.get(proxy_id)
-        return proxy.served.snapshot.leaf.valid_before_ms if proxy is not None and proxy.served is not None else None
+        return proxy.served.snapshot.leaf if proxy is not None and proxy.served is not None else None
 
     def failed(self, proxy: _Proxy, error: RostraError) -> None:
         """There is no snapshot: those who wait are told, and the next question starts anew."""
@@ -303,6 +325,9 @@ class ProxyConfigs:
 
     def _compare(self) -> None:
         """Proxies that are gone or were registered differently lose their watches."""
+        for proxy_id in [one for one in self._sent if one not in self._local.services]:
+            del self._sent[proxy_id]
+            self._held.pop(proxy_id, None)
         for proxy_id, proxy in list(self._proxies.items()):
             service = self._local.services.get(proxy_id)
             now = (service.row, self.token_of(service), self.targets) if service is not None else None

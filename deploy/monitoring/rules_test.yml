@@ -91,6 +91,8 @@ tests:
       - {series: 'consul_host_disk_available{node="filling",path="/d"}', values: 39-0.1x60}
       - {series: 'consul_agent_tls_cert_expiry{node="old"}', values: 2000000-60x60}
       - {series: 'consul_mesh_proxy_leaf_expiry{node="old",proxy="web-sidecar-proxy"}', values: 9000-60x60}
+      - {series: 'consul_mesh_proxy_leaf_life_left{node="old",proxy="web-sidecar-proxy"}', values: 0.03x60}
+      - {series: 'consul_mesh_active_signing_ca_life_left{node="old"}', values: 0.05x60}
       - {series: 'consul_mesh_proxy_configured{node="web-1",proxy="web-sidecar-proxy"}', values: 0x60}
       - {series: 'consul_check_changes{node="web-1",check="service:web"}', values: 0+1x60}
     promql_expr_test:
@@ -101,5 +103,7 @@ tests:
           - {labels: '{alertname="RostraDiskFullSoon",node="small"}', value: 1}
           - {labels: '{alertname="RostraDiskFullSoon",node="filling"}', value: 1}
           - {labels: '{alertname="RostraCertificateExpires",node="old"}', value: 2}
+          - {labels: '{alertname="RostraMeshCaAges",node="old"}', value: 1}
+          - {labels: '{alertname="RostraMeshCaExpires",node="old"}', value: 1}
           - {labels: '{alertname="RostraProxyWithoutConfiguration",node="web-1"}', value: 1}
           - {labels: '{alertname="RostraCheckFlaps",node="web-1"}', value: 1}

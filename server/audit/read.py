@@ -32,7 +32,7 @@ BATCH = b"\x00"
 #: What of a command says on what it was done; never a value.
 _NAMING = (
     *("key", "prefix", "name", "node", "id", "accessor", "source", "destination", "service", "service_id", "check_id"),
-    *("method", "session", "token", "policy", "role", "kind", "trusts_secret"),
+    *("method", "session", "token", "policy", "role", "kind", "trusts_secret", "why"),
 )
 _TEXT_CHARS_MAX = 200
 Line = dict[str, Any]

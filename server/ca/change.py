@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import get
-from rostra.server.acts import operator_write
+from rostra.server.acts import operator_read, operator_write
 from rostra.server.ca.issue import create_cluster_ca
 from rostra.server.endpoint import Act
 from rostra.server.node import ServerNode
@@ -25,7 +24,6 @@ from rostra.server.state.cluster_ca import (
     hash_of,
     trust_of,
 )
-from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
 
@@ -35,15 +33,11 @@ log = get("cluster-ca")
 SHOWN_MAX = 256
 
 
-def _operator_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return can.operator_read()
-
-
 class ClusterCa:
     def __init__(self, node: ServerNode) -> None:
         self._node = node
         self.table: dict[str, Act] = {
-            "cluster-ca.status": Act(self.status, _operator_read),
+            "cluster-ca.status": Act(self.status, operator_read),
             "cluster-ca.rotate": Act(self.rotate, operator_write),
             "cluster-ca.trust-secret": Act(self.trust_secret, operator_write),
         }

@@ -6,32 +6,42 @@ import asyncio
 import time
 
 from rostra.runtime import log as logging
+from rostra.server.ca.issue import create_cluster_ca, create_root
+from rostra.server.ca.mesh_ca import MeshCa
 from rostra.server.members.roster import Roster
 from rostra.server.node import ServerNode
 from rostra.server.raft.members import Members
+from rostra.server.state.authority import SetAuthority
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.cluster import Bootstrap
 
 log = logging.get("server")
 
+MEETING_S = 5.0
 
-async def found(node: ServerNode, roster: Roster, members: Members) -> None:
+
+async def found(node: ServerNode, roster: Roster, members: Members, mesh_ca: MeshCa) -> None:
     """What of it is not there yet. Raises as a write does."""
     if not node.store.cluster_id:
         await _found_cluster(node, members)
     await roster.keep_rows()
-    if not any(r.active for r in node.store.tables.roots.rows.values()):
-        from rostra.server.ca.issue import create_root
-
-        trust_domain = f"{node.cluster_id}.consul"
-        fields, key_pem = await asyncio.to_thread(create_root, trust_domain, int(time.time() * 1000), 1)
+    if node.tables.roots.rows:
+        return
+    # Sealing needs a level, and that needs a word from every server. They have only just elected this one.
+    deadline = node.clock() + MEETING_S
+    while not all(server.level for server in node.level.announced()) and node.clock() < deadline:
+        await asyncio.sleep(0.02)
+    await node.level.raise_it()
+    trust_domain = f"{node.cluster_id}.consul"
+    if node.level.in_force >= SetAuthority.since:
+        await mesh_ca.found(trust_domain)
+    else:
+        fields, key_pem = await asyncio.to_thread(create_root, trust_domain, node.wall_ms(), 1)
         await node.own_write(SetRoot(root=fields, private_key_pem=key_pem, expected_active=""), hold_s=5)
-        log.info("made the mesh CA's first root", trust_domain=trust_domain)
+        log.warn("the mesh CA's first root is not sealed: a server is old or away", later="rostra connect ca rotate")
 
 
 async def _found_cluster(node: ServerNode, members: Members) -> None:
-    from rostra.server.ca.issue import create_cluster_ca
-
     certificate, key = await asyncio.to_thread(create_cluster_ca, int(time.time() * 1000))
     await node.own_write(
         Bootstrap(

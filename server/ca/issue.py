@@ -9,6 +9,7 @@ they expect; `runtime/tls.py` makes the requests.
 from __future__ import annotations
 
 import datetime
+import functools
 import hashlib
 import re
 from collections.abc import Iterable, Sequence
@@ -18,7 +19,7 @@ from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rostra.acl import identity as spiffe
@@ -33,6 +34,9 @@ NODE_TTL_S = 8760 * 3600
 SKEW_S = 60
 CSR_BYTES_MAX = 16 << 10
 
+PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
+
+_CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1(), 521: ec.SECP521R1()}
 _COMMON_NAME_CHARS_MAX = 64  # RFC 5280, ub-common-name
 #: A node may be called as it likes: with dots it could be somebody else's host.
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?")
@@ -50,43 +54,120 @@ class LeafCertificate:
 # -- the mesh CA -----------------------------------------------------------------------------------------------------
 
 
+def create_key(key_type: str = "ec", bits: int = 256) -> str:
+    """A private key as PEM. One of RSA can take seconds."""
+    return _key_pem(
+        rsa.generate_private_key(65537, bits) if key_type == "rsa" else ec.generate_private_key(_CURVES[bits])
+    )
+
+
 def create_root(
-    trust_domain: str, now_ms: int, serial: int, name: str = "Consul CA Root Cert"
+    trust_domain: str, now_ms: int, serial: int, *, key_pem: str = "", ttl_s: int = ROOT_TTL_S
 ) -> tuple[dict[str, Any], str]:
     """A new root of the mesh: the fields of its RootRow, and its private key as PEM."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    identifier = _key_identifier(key.public_key())
-    common_name = f"pri-{identifier.digest.hex()[:8]}.rostra.ca.{trust_domain[:8]}.{_suffix(trust_domain)}"
-    begin, end = _validity(now_ms, ROOT_TTL_S)
+    key_pem = key_pem or create_key()
+    key = _load_key(key_pem)
     certificate = _issue(
         None,
         key,
         key.public_key(),
-        subject=_name(common_name),
+        subject=_authority_name("pri", key, trust_domain),
         serial=serial,
-        valid=(begin, end),
+        valid=_validity(now_ms, ttl_s),
         usage=CA_USES,
         uri=spiffe.AuthorityIdentity(trust_domain).uri,
     )
-    fields = {
-        "id": certificate.fingerprint(hashes.SHA1()).hex(":"),  # noqa: S303 -- a name that Consul gives roots, not a protection
-        "name": name,
-        "serial": serial,
-        "signing_key_id": identifier.digest.hex(":"),
-        "trust_domain": trust_domain,
-        "not_before_ms": _ms(begin),
-        "not_after_ms": _ms(end),
-        "cert_pem": pem(certificate),
-        "intermediates_pem": (),
-        "active": True,
-        "key_type": "ec",
-        "key_bits": 256,
-    }
-    return fields, _key_pem(key)
+    fields = root_row([certificate], trust_domain)._asdict()
+    del fields["create_index"], fields["modify_index"]
+    return fields, key_pem
+
+
+def root_row(chain: Sequence[x509.Certificate], trust_domain: str) -> RootRow:
+    """`chain` leads from the certificate that signs leaves to the root."""
+    *intermediates, root = chain
+    public: Any = root.public_key()
+    return RootRow(
+        id=root.fingerprint(hashes.SHA1()).hex(":"),  # noqa: S303 -- a name that Consul gives roots, not a protection
+        name="Consul CA Root Cert",
+        serial=root.serial_number % (1 << 53),  # JSON's numbers are exact up to there
+        signing_key_id=_identifier_of(chain[0]).digest.hex(":"),
+        trust_domain=trust_domain,
+        not_before_ms=_ms(root.not_valid_before_utc),
+        not_after_ms=_ms(root.not_valid_after_utc),
+        cert_pem=pem(root),
+        intermediates_pem=tuple(map(pem, intermediates)),
+        key_type="rsa" if isinstance(public, rsa.RSAPublicKey) else "ec",
+        key_bits=public.key_size,
+    )
+
+
+def intermediate_request(key_pem: str, trust_domain: str) -> str:
+    """A certificate request (PEM) that asks a root to let this key sign leaves."""
+    key = _load_key(key_pem)
+    name = x509.UniformResourceIdentifier(spiffe.AuthorityIdentity(trust_domain).uri)
+    request = (
+        x509.CertificateSigningRequestBuilder()
+        .subject_name(_authority_name("int", key, trust_domain))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(key_usage(*CA_USES), critical=True)
+        .add_extension(x509.SubjectAlternativeName([name]), critical=False)
+    )
+    return request.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
+
+
+def sign_intermediate(root_pem: str, root_key_pem: str, csr_pem: str, *, now_ms: int, ttl_s: int) -> str:
+    """The certificate for an `intermediate_request`. It ends with the root at the latest."""
+    root, request = x509.load_pem_x509_certificate(root_pem.encode()), x509.load_pem_x509_csr(csr_pem.encode())
+    begin, end = _validity(now_ms, ttl_s)
+    certificate = _issue(
+        root,
+        _load_key(root_key_pem),
+        request.public_key(),
+        subject=request.subject,
+        serial=x509.random_serial_number(),
+        valid=(begin, min(end, root.not_valid_after_utc)),
+        usage=CA_USES,
+        path_length=0,
+        uri=request.extensions.get_extension_for_class(x509.SubjectAlternativeName).value[0].value,
+    )
+    return pem(certificate)
+
+
+def cross_sign(root_pem: str, root_key_pem: str, other_pem: str) -> str:
+    """The other root, as this one vouches for it."""
+    root, other = (x509.load_pem_x509_certificate(text.encode()) for text in (root_pem, other_pem))
+    certificate = _issue(
+        root,
+        _load_key(root_key_pem),
+        other.public_key(),
+        subject=other.subject,
+        serial=x509.random_serial_number(),
+        valid=(other.not_valid_before_utc, other.not_valid_after_utc),
+        usage=CA_USES,
+        identifier=_identifier_of(other),
+    )
+    return pem(certificate)
+
+
+@functools.lru_cache(maxsize=32)
+def life_of(cert_pem: str) -> tuple[int, int]:
+    """Begin and end, in milliseconds since 1970."""
+    certificate = x509.load_pem_x509_certificate(cert_pem.encode())
+    return _ms(certificate.not_valid_before_utc), _ms(certificate.not_valid_after_utc)
+
+
+def is_made_here(root: RootRow) -> bool:
+    """False for a root that an operator or a provider has brought."""
+    return ".rostra.ca." in x509.load_pem_x509_certificate(root.cert_pem.encode()).subject.rfc4514_string()
+
+
+def signer_of(root: RootRow) -> str:
+    """The certificate that signs leaves under this root."""
+    return root.intermediates_pem[0] if root.intermediates_pem else root.cert_pem
 
 
 def sign_leaf(
-    root: RootRow, root_key_pem: str, csr_pem: str, *, uri: str, now_ms: int, serial: int, ttl_s: int = LEAF_TTL_S
+    root: RootRow, signer_key_pem: str, csr_pem: str, *, uri: str, now_ms: int, serial: int, ttl_s: int = LEAF_TTL_S
 ) -> LeafCertificate:
     """A certificate for the key in `csr_pem` and the one identity `uri`, which the request must name too.
 
@@ -99,14 +180,13 @@ def sign_leaf(
     if isinstance(identity, spiffe.AuthorityIdentity) or identity.trust_domain != root.trust_domain:
         raise BadRequest(f"certificate request: {uri} is not a service or agent of {root.trust_domain}")
     public = _checked_request(csr_pem, uri)
-    issuer = x509.load_pem_x509_certificate(root.cert_pem.encode())
     begin, end = _validity(now_ms, ttl_s)
-    end = min(end, issuer.not_valid_after_utc)
-    if _at(now_ms) >= issuer.not_valid_after_utc:
-        raise Internal(f"the active root {root.id} expired at {issuer.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}")
+    end = min(end, *(_at(life_of(one)[1]) for one in (root.cert_pem, *root.intermediates_pem)))
+    if _at(now_ms) >= end:
+        raise Internal(f"the active root {root.id} or its intermediate expired at {end:%Y-%m-%dT%H:%M:%SZ}")
     certificate = _issue(
-        issuer,
-        _load_key(root_key_pem),
+        x509.load_pem_x509_certificate(signer_of(root).encode()),
+        _load_key(signer_key_pem),
         public,
         subject=_name(_common_name(identity, root.trust_domain)),
         serial=serial,
@@ -165,6 +245,11 @@ def _common_name(identity: spiffe.Identity, trust_domain: str) -> str:
     label = re.sub(r"[^a-z0-9-]", "", label.lower())
     rest = f".{kind}.{trust_domain[:8]}.{_suffix(trust_domain)}"
     return (label[: max(1, _COMMON_NAME_CHARS_MAX - len(rest))] + rest)[:_COMMON_NAME_CHARS_MAX]
+
+
+def _authority_name(role: str, key: PrivateKey, trust_domain: str) -> x509.Name:
+    mark = _key_identifier(key.public_key()).digest.hex()[:8]
+    return _name(f"{role}-{mark}.rostra.ca.{trust_domain[:8]}.{_suffix(trust_domain)}")
 
 
 def _suffix(trust_domain: str) -> str:
@@ -244,8 +329,8 @@ def _https_names(name: str, address: str) -> list[x509.GeneralName]:
 
 def _issue(
     issuer: x509.Certificate | None,
-    issuer_key: ec.EllipticCurvePrivateKey,
-    public: ec.EllipticCurvePublicKey,
+    issuer_key: PrivateKey,
+    public: Any,
     *,
     subject: x509.Name,
     serial: int,
@@ -254,11 +339,11 @@ def _issue(
     path_length: int | None = None,
     uri: str = "",
     names: Sequence[x509.GeneralName] = (),
+    identifier: x509.SubjectKeyIdentifier | None = None,
 ) -> x509.Certificate:
-    """`issuer` None: it is a CA, and signs its own certificate."""
-    own = authority = _key_identifier(public)
-    if issuer is not None:
-        authority = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    """`issuer` None: it signs its own certificate."""
+    is_ca, own = usage == CA_USES, identifier or _key_identifier(public)
+    authority = own if issuer is None else _identifier_of(issuer)
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -269,11 +354,11 @@ def _issue(
         .not_valid_after(valid[1])
         .add_extension(key_usage(*usage), critical=True)
     )
-    if issuer is not None:
+    if not is_ca:
         purposes = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH])
         builder = builder.add_extension(purposes, critical=False)
     builder = (
-        builder.add_extension(x509.BasicConstraints(ca=issuer is None, path_length=path_length), critical=True)
+        builder.add_extension(x509.BasicConstraints(ca=is_ca, path_length=path_length), critical=True)
         .add_extension(own, critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(authority), critical=False)
     )
@@ -283,7 +368,14 @@ def _issue(
     return builder.sign(issuer_key, hashes.SHA256())
 
 
-def _key_identifier(public: ec.EllipticCurvePublicKey) -> x509.SubjectKeyIdentifier:
+def _identifier_of(certificate: x509.Certificate) -> x509.SubjectKeyIdentifier:
+    try:
+        return certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        return _key_identifier(certificate.public_key())
+
+
+def _key_identifier(public: Any) -> x509.SubjectKeyIdentifier:
     """SHA-256 of the whole SubjectPublicKeyInfo, as Consul has it (SigningKeyID is this)."""
     der = public.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     return x509.SubjectKeyIdentifier(hashlib.sha256(der).digest())
@@ -307,14 +399,15 @@ def _ms(moment: datetime.datetime) -> int:
     return round(moment.timestamp() * 1000)
 
 
-def _key_pem(key: ec.EllipticCurvePrivateKey) -> str:
+def _key_pem(key: PrivateKey) -> str:
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
     ).decode()
 
 
-def _load_key(pem: str) -> ec.EllipticCurvePrivateKey:
+@functools.lru_cache(maxsize=8)  # OpenSSL checks an RSA key for a tenth of a second and more
+def _load_key(pem: str) -> PrivateKey:
     key = serialization.load_pem_private_key(pem.encode(), None)
-    if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise Internal("a CA's key is not an EC key")
+    if not isinstance(key, PrivateKey):
+        raise Internal("a CA's key is neither EC nor RSA")
     return key

@@ -1,8 +1,7 @@
 """The mesh CA in the state: root certificates, which of them signs, its configuration, serial numbers given out.
 
-Private keys lie in the table of secrets, which no query reads; a server takes them from its own store to sign. When
-and how to rotate is decided outside (a pure plan of the leader); these commands only refuse what would leave no valid
-root.
+Private keys lie in the table of secrets, which no query reads; a server takes them from its own store to sign. The
+commands here are those of version 0.1, which old logs have. Since then the one of authority.py changes the CA.
 """
 
 from __future__ import annotations
@@ -91,15 +90,12 @@ class DropRoot(OfServers):
 
 
 @dataclass(frozen=True, slots=True)
-class SetCaConfig:
+class SetCaConfig(OfServers):
     """Replace the CA's configuration. `cas`: only if its `config_index` is this."""
 
     kind: ClassVar[str] = "ca.config"
     config: dict[str, Any]
     cas: int | None = None
-
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        return can.operator_write()
 
     def apply(self, tx: Tx) -> bool:
         """True when set; False when `cas` names another version."""

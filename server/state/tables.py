@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rostra.server.state.acl import AclResource
 from rostra.server.state.auth_method import AuthMethodResource
+from rostra.server.state.authority import AuthorityResource
 from rostra.server.state.ca import CaResource
 from rostra.server.state.catalog import CatalogResource
 from rostra.server.state.cluster import ClusterResource
@@ -45,5 +46,6 @@ class Tables(
     RevokedResource,
     ClusterCaResource,
     ConfigEntryResource,
+    AuthorityResource,
 ):
     """All that is replicated, and what follows from it."""

@@ -76,6 +76,7 @@ _STATE = (
     "/v1/query",
     "/v1/operator/raft/configuration",
     "/v1/operator/cluster-ca",
+    "/v1/connect/ca/status",
     "/v1/operator/revoked-keys",
 )
 
@@ -255,6 +256,9 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
     "restores a snapshot": ("PUT", "/v1/snapshot", b"x"),
     "makes a join token": ("PUT", "/v1/operator/join-token", {}),
     "revokes a node": ("PUT", "/v1/operator/node/s1/revoke", None),
+    "rotates the mesh's root": ("PUT", "/v1/connect/ca/rotation", None),
+    "sets the mesh's CA up": ("PUT", "/v1/connect/ca/configuration", {"Provider": "consul"}),
+    "brings a root of its own": ("PUT", "/v1/connect/ca/chain", {"Chain": "x"}),
     "exchanges the cluster CA": ("PUT", "/v1/operator/cluster-ca/rotate", None),
     "lets nobody in by the secret": ("DELETE", "/v1/operator/cluster-ca/secret", None),
 }

@@ -549,7 +549,7 @@ async def test_requests_that_make_no_sense_are_answered_and_the_server_lives_on(
             ("x" * 1000,),
         ]
         harmless = {"ping", "status.leader", "status.peers", "servers", "server.metrics", "node.certificate"}
-        harmless |= {"cluster-ca.status", "cluster-ca.rotate"}
+        harmless |= {"cluster-ca.status", "cluster-ca.rotate", "ca.status", "ca.request"}
         harmless.add("member.leave")  # whatever is said with it: the node that asks leaves
         harmless |= {"raft.configuration", "raft.waiting", "raft.transfer-leader", "autopilot.health", "feature.list"}
         async with line(core, enrolled(cluster, "c1")) as caller:

@@ -335,6 +335,7 @@ def test_every_known_difference_has_its_row_in_the_docs() -> None:
 ONLY_OURS = re.compile(
     "/v1/(acl/(explain|oidc|templated-polic|who-can)"
     "|agent/(connect/(proxy|connections)|dns|leave|metrics/stream|version)"
+    "|connect/ca/(chain|csr|health|rotation|status)"
     "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|join|node|raft/transfer-leader|revoked|usage)).*"
     "|POST /v1/operator/raft/peer|PUT /v1/agent/service/register/preview|/v1/config/(apply|schema)"
 )
@@ -349,6 +350,6 @@ def test_every_route_is_asked_with_all_its_parameters() -> None:
     missing = {}
     for route in all_routes():
         if not ONLY_OURS.search(f"{route.method} {route.path}"):
-            wanted = {"", *(route.query or ())} - EVERYWHERE - {"explain", "why", "keep"}
+            wanted = {"", *(route.query or ())} - EVERYWHERE - {"explain", "why", "keep", "force"}
             missing[f"{route.method} {route.path}"] = wanted - asked[route]
     assert not {route: names for route, names in missing.items() if names}

@@ -216,6 +216,7 @@ def test_all_tokens_and_certificates_are_exchanged(ansible: Ansible) -> None:
     list(follow(ansible, "Rotate"))
     for name in names:
         assert not set(secrets(name)) & set(before[name]), name
+    assert len(json.loads(host["s1"].said("rostra", "connect", "ca", "status", TOKEN, "-format=json"))["Roots"]) == 2
     former = ("-token", before["s1"][2].strip())
     assert "ACL not found" in host["s1"].call("rostra", "kv", "get", *former, "last").stderr
     assert host["s4"].said("rostra", "kv", "get", TOKEN, "last") == "word\n"

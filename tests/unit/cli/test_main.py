@@ -92,9 +92,10 @@ def test_a_command_that_is_none_is_one_line_and_exit_127(rostra_cli: Any) -> Non
     [
         (["kv", "gett"], "rostra kv: there is no subcommand 'gett'; did you mean \"get\"?"),
         (["kv", "zzz"], "rostra kv: there is no subcommand 'zzz'; there are get, put, delete, export, import"),
-        (["connect", "ca", "x"], "rostra connect ca: there is no subcommand 'x'; there are get-config"),
-        (["connect", "ca", "set-config"], "rostra connect ca set-config: not yet available in this version; the mesh "
-         "CA has its defaults: leaves last 72 hours (rostra connect ca get-config)"),
+        (["connect", "ca", "x"], "rostra connect ca: there is no subcommand 'x'; there are get-config, set-config, "
+         "status, rotate, csr, import"),
+        (["connect", "ca", "set-config"], "rostra connect ca set-config: The -config-file flag is required "
+         "(rostra connect ca set-config -h)"),
         (["connect", "envoy"], "rostra connect envoy: not yet available in this version; rostra connect "
          "proxy -sidecar-for ID is the proxy, and the agent runs it for registered sidecars"),
         (["kv", "get", "-bogus", "a"], "rostra kv get: flag provided but not defined: -bogus (rostra kv get -h)"),

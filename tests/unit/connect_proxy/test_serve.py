@@ -17,6 +17,7 @@ from mesh_certs import MeshCA, service_uri
 
 from rostra.connect_proxy.serve import Limits
 from rostra.connect_proxy.snapshot import Address, Endpoint, Rule
+from rostra.connect_proxy.tls import tls_context
 
 
 def exchange(connection: socket.socket, data: bytes) -> bytes:
@@ -222,6 +223,21 @@ def test_a_certificate_that_names_no_service_is_refused(mesh, uris, eventually):
     assert is_refused(client)
     eventually(lambda: server.stats["denied"] == 1)
     assert "reason=not_a_service" in server.log
+
+
+def test_a_caller_without_sni_is_refused_where_that_is_asked_for(mesh, eventually):
+    server = mesh.server(mesh.app())
+    client = mesh.client(server)
+    nameless = tls_context(ssl.PROTOCOL_TLS_CLIENT, client.snapshot.leaf, client.snapshot.roots)
+    with nameless.wrap_socket(server.connect("public")) as connection:
+        connection.sendall(b"x")
+        assert connection.recv(1) == b"x"
+    server.change(requires_sni=True)
+    with pytest.raises(OSError, match=r"(?i)unrecognized.name|reset"):
+        nameless.wrap_socket(server.connect("public"))
+    eventually(lambda: server.stats["handshake_failures"] == {"no_sni": 1})
+    with client.connect("upstream:web") as connection:
+        assert exchange(connection, b"x") == b"x"
 
 
 def test_a_peer_with_an_unknown_ca_is_refused(mesh, eventually):

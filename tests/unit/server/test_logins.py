@@ -16,7 +16,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from rostra.acl.auth_method import BadMethod, NotBelieved, Settings
-from rostra.server.logins import KEYS_AGAIN_S, REST_S, Keys, Unreachable, believed, fetch_json
+from rostra.server.fetch import Unreachable
+from rostra.server.logins import KEYS_AGAIN_S, REST_S, Keys, believed, fetch_json
 
 NOW = 1_800_000_000
 CLAIMS = {"sub": "job", "exp": NOW + 60}

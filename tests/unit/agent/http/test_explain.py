@@ -307,5 +307,6 @@ async def test_what_cannot_be_explained_is_refused_in_one_line(api):
 
 async def test_every_list_of_the_catalog_and_of_health_can_be_explained(api):
     paths = {route.path for route in all_routes() if route.query and "explain" in route.query}
+    paths.remove("/v1/discovery-chain/{service}")  # no list
     asked = {path: path.replace("{service}", "web").replace("{node}", "s1").replace("{state}", "any") for path in paths}
     assert set(FILTERS) - {"/v1/health/state/critical"} == {path.replace("s1", "n1") for path in asked.values()}

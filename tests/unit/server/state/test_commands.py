@@ -45,7 +45,6 @@ EDGE = {
     "session.destroy",
     "intention.set",
     "intention.delete",
-    "ca.config",
     "operator.autopilot",
     "event.fire",
     "query.set",

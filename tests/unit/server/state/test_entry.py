@@ -13,6 +13,7 @@ import pytest
 from rostra.server.state import (
     acl,
     auth_method,
+    authority,
     ca,
     catalog,
     cluster,
@@ -32,6 +33,7 @@ from rostra.server.state import (
 )
 from rostra.server.state.commands import COMMAND_VOCABULARY, COMMANDS
 from rostra.server.state.entry import UnknownEntry, decode_entry
+from rostra.server.state.rows import RootRow
 from rostra.server.state.store import Store
 from tests.support.entries import apply, encode_entry
 
@@ -83,6 +85,15 @@ SAMPLES = {
         kv.DeleteTree("app/"),
         intention.SetIntention("web", "db", "allow", "why", {"a": "b"}, NODE_ID),
         intention.DeleteIntention("web", "db"),
+        authority.SetAuthority(
+            "made the first root",
+            0,
+            (RootRow("0a", "CA", 1, "0b", f"{CLUSTER}.consul", 1, 2, "ROOT", ("INTERMEDIATE",))._asdict(),),
+            {},
+            {"leaves_end_ms": 1},
+            (),
+            {"intermediate:0a": "SEALED"},
+        ),
         ca.SetRoot(ROOT, "KEY", ""),
         ca.DropRoot("ee:ff"),
         ca.SetCaConfig({"leaf_cert_ttl_ms": 259_200_000}, 0),
@@ -130,6 +141,7 @@ SAMPLES = {
         cluster_ca.BeginClusterCa("CERT", "KEY"),
         cluster_ca.GoOnWithClusterCa(False),
         cluster_ca.TrustSecret(True),
+        authority.ReportBundles("n1", 7, ({"name": "web-sidecar-proxy", "trusts": ("1f:6e",), "shows": "1f:6e"},)),
         acl.DeleteToken(CLUSTER),
         acl.DeleteTokens((CLUSTER,)),
         acl.DeleteRole(NODE_ID),

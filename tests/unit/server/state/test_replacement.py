@@ -125,7 +125,7 @@ def test_a_dump_has_nothing_of_the_cluster_itself(log) -> None:
 
 def test_who_adds_a_table_says_whether_it_belongs_to_the_cluster_itself() -> None:
     stay = {table.name for table in Tables().all if table.stays}
-    of_the_cluster = {"cluster", "cluster_ca", "members", "join_tokens", "revoked", "secrets"}
+    of_the_cluster = {"cluster", "cluster_ca", "members", "join_tokens", "revoked", "secrets", "bundles"}
     assert stay == of_the_cluster | {"counters", "staged", "replaced"}
 
 

@@ -14,3 +14,25 @@
     msg: "{{ rostra_rotated.stdout_lines }}"
   run_once: true
   when: rostra_rotated is not skipped
+
+- name: Rotate the root of the mesh
+  environment:
+    CONSUL_HTTP_ADDR: "{{ rostra_api }}"
+  delegate_to: "{{ rostra_operator_host }}"
+  run_once: true
+  block:
+    - name: Look at the CA of the mesh
+      ansible.builtin.command:
+        argv: [rostra, connect, ca, status, -format=json, "-token-file={{ rostra_token_file }}"]
+      register: rostra_mesh_ca
+      changed_when: false
+      check_mode: false
+      failed_when: rostra_mesh_ca.rc == 1
+
+    - name: Begin a rotation, unless one goes on
+      ansible.builtin.command:
+        argv: [rostra, connect, ca, rotate, -detach, "-token-file={{ rostra_token_file }}"]
+      changed_when: true
+      when:
+        - (rostra_mesh_ca.stdout | from_json).MakesRoots
+        - (rostra_mesh_ca.stdout | from_json).Step in ['', 'retiring']

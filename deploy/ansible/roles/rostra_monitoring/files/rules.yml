@@ -94,10 +94,28 @@ groups:
           description: It has less than a tenth left, or is full within a day if this goes on. A server stops on a full disk.
           action: Free space, or enlarge it. The log of a server itself stays bounded.
 
+      - alert: RostraMeshCaAges
+        expr: consul_mesh_active_root_ca_life_left < 0.5 or consul_mesh_active_signing_ca_life_left < 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "the mesh's CA has {{ $value | humanizePercentage }} of its life left"
+          description: "Its root or its intermediate is past half of its life, says {{ $labels.node }}."
+          action: "`rostra connect ca status` says which one, and what to do."
+
+      - alert: RostraMeshCaExpires
+        expr: consul_mesh_active_root_ca_life_left < 0.1 or consul_mesh_active_signing_ca_life_left < 0.1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "the mesh's CA has {{ $value | humanizePercentage }} of its life left"
+          description: "When its root or its intermediate ends, no service can connect to another."
+          action: "`rostra connect ca status` says which one, and what to do."
+
       - alert: RostraCertificateExpires
         expr: >-
           consul_agent_tls_cert_expiry < 30 * 86400
-          or consul_mesh_proxy_leaf_expiry < 4 * 3600
+          or (consul_mesh_proxy_leaf_expiry and consul_mesh_proxy_leaf_life_left < 0.1)
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -1,0 +1,73 @@
+"""What changes the mesh's CA, and how far a change is. Its public side is in connect.py."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rostra.agent.context import Agent
+from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.http.declared import parameters, read_body
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.routing import Request, Response, Route, json_response
+
+#: A server may have to make RSA keys, and to ask a provider.
+CHANGE_S = 55.0
+_STATUSES = {"passing": 200, "warning": 429, "critical": 503}
+_CHAIN = Table(fields(Type.TEXT, "chain"))
+
+
+async def status(request: Request, agent: Agent) -> Response:
+    """The roots, who holds which of them, for whom a rotation waits, and what nears its end.
+
+    Better: Consul cannot say who has a root.
+    """
+    return json_response(await agent.servers.act("ca.status", {}, caller=request.caller))
+
+
+async def health(request: Request, agent: Agent) -> Response:
+    """For an HTTP check: 429 once half the life of the root or the intermediate is left, 503 at a tenth."""
+    found = await agent.servers.act("ca.status", {}, caller=request.caller)
+    return Response(
+        _STATUSES[found["Health"]],
+        "\n".join((found["Health"], *found["Alarms"])).encode(),
+        {"Content-Type": "text/plain"},
+    )
+
+
+async def configure(request: Request, agent: Agent) -> Response:
+    """Sets the CA up. Another provider or type of key begins a rotation, and is in force once the new root signs.
+
+    Better: the new root is tried first, and used only when all trust it.
+    """
+    return await _change(request, agent, "ca.configure", config=request.json_object())
+
+
+async def rotate(request: Request, agent: Agent) -> Response:
+    """Begins a rotation of the root, which goes on by itself; or takes another `step` of it."""
+    return await _change(request, agent, "ca.rotate", step=request.query.get("step", "begin"))
+
+
+async def make_request(request: Request, agent: Agent) -> Response:
+    """A certificate request for an intermediate, which a root outside is to sign."""
+    return json_response({"CSR": await agent.servers.act("ca.request", {}, caller=request.caller, timeout_s=CHANGE_S)})
+
+
+async def take_chain(request: Request, agent: Agent) -> Response:
+    """Takes the `Chain` from that intermediate up to its root. A root that is new begins a rotation."""
+    return await _change(request, agent, "ca.import", chain_pem=read_body(request, _CHAIN)["chain"])
+
+
+async def _change(request: Request, agent: Agent, kind: str, **args: Any) -> Response:
+    args["force"] = request.query.all("force")
+    is_rotating = await agent.servers.act(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
+    return Response(200, b"", {"X-Rostra-Rotation": "begun"} if is_rotating else {})
+
+
+ROUTES = (
+    Route("GET", "/v1/connect/ca/status", status, at_servers, query=parameters()),
+    Route("GET", "/v1/connect/ca/health", health, at_servers, query=parameters()),
+    Route("PUT", "/v1/connect/ca/configuration", configure, at_servers, query=parameters("force")),
+    Route("PUT", "/v1/connect/ca/rotation", rotate, at_servers, query=parameters("step force")),
+    Route("PUT", "/v1/connect/ca/csr", make_request, at_servers, query=parameters()),
+    Route("PUT", "/v1/connect/ca/chain", take_chain, at_servers, query=parameters("force")),
+)

@@ -1,0 +1,296 @@
+"""What operators ask of the mesh CA, and what it does by itself. The decisions are those of `rotation.py`.
+
+Any server takes an operator's request. The leader takes the steps that are due. All that a rotation knows is in the
+log, so the next leader goes on with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from rostra.runtime.log import RateLimited, get
+from rostra.runtime.wall import show_time
+from rostra.server.acts import by_its_key, operator_read, operator_write, text_in
+from rostra.server.ca import issue, rotation
+from rostra.server.ca.leaves import present_ca
+from rostra.server.ca.providers import External, Provider, new_provider, provider_of
+from rostra.server.ca.seal_keys import SealKeys
+from rostra.server.ca.settings import OF_A_VAULT, read_config, settings_of
+from rostra.server.ca.status import status_of
+from rostra.server.ca.trial import CHAIN_CHARS_MAX, tried_cross, tried_root
+from rostra.server.endpoint import Act
+from rostra.server.node import ServerNode
+from rostra.server.requests import Peer
+from rostra.server.state.authority import (
+    HOLDERS_MAX,
+    INTERMEDIATE_KEY,
+    PROVIDER_TOKEN,
+    REQUEST_KEY,
+    Authority,
+    ReportBundles,
+    RotationRow,
+    SetAuthority,
+    authority_of,
+    edition_of,
+    signing_key_name,
+)
+from rostra.server.state.rows import MemberRow, RootRow
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Conflict, RostraError
+
+log = get("mesh-ca")
+
+LOOK_S = 1.0
+#: A provider has so long for one thing, and is asked for an intermediate again after the other time.
+PROVIDER_S, RENEWAL_AGAIN_S = 15.0, 600.0
+ALARM_AGAIN_S = 3600.0
+_T = TypeVar("_T")
+
+
+class MeshCa:
+    """`table` is as that of `Acts`. `bound` gives the member whose key a peer has proved."""
+
+    def __init__(self, node: ServerNode, keys: SealKeys, bound: Callable[[Peer], MemberRow]) -> None:
+        self._node, self._keys, self._bound = node, keys, bound
+        self._alarms = RateLimited(log, ALARM_AGAIN_S)
+        self._renewal_at = 0.0
+        self._have_reported: set[str] = set()  # a moment ago
+        self._opened: dict[str, str] = {}  # sealed secrets whose keys this server is known to have
+        self._changing = asyncio.Lock()  # keys are costly: one at a time is made
+        self.table = {
+            "ca.status": Act(self.status, operator_read),
+            "ca.configure": Act(self.configure, operator_write),
+            "ca.rotate": Act(self.rotate, operator_write),
+            "ca.request": Act(self.request, operator_write),
+            "ca.import": Act(self.take_chain, operator_write),
+            "ca.bundles": Act(self.take_bundles, by_its_key),
+        }
+
+    # -- by itself ----------------------------------------------------------------------------------------------------
+
+    async def found(self, trust_domain: str) -> None:
+        """The first root. Raises as a write does."""
+        ca = authority_of(self._node.tables)
+        provider = await _beside(new_provider, {}, {}, trust_domain, self._node.wall_ms())
+        root, key_pem = await _beside(self._intermediate, provider, {}, trust_domain, "")
+        first = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
+        await self._write("made the mesh CA's first root", first)
+
+    async def keep(self) -> None:
+        """For as long as the server runs."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            try:
+                if self._node.tables.roots.rows:
+                    await self._care(authority_of(self._node.tables), self._node.wall_ms())
+            except RostraError as error:
+                self._alarms.warn("cannot take the next step; trying again", error=error.message)
+
+    async def _care(self, ca: Authority, now_ms: int) -> None:
+        if ca.secrets != self._opened and len(await self._keys.opened(ca.secrets.items())) == len(ca.secrets):
+            self._opened = ca.secrets
+        if not self._node.is_leader:
+            return
+        for life in rotation.lives(ca.active):
+            if (status := life.status(now_ms)) != "passing":
+                tell = self._alarms.err if status == "critical" else self._alarms.warn
+                ends = show_time(life.ends_ms / 1000)
+                tell(f"the mesh's {life.what} nears its end", key=status, ends=ends, see="rostra connect ca status")
+        if step := rotation.next_step(ca, self._node.tables, now_ms, await self._has_key(ca)):
+            await self._write(*step)
+        elif rotation.needs_intermediate(ca, now_ms) and self._node.clock() >= self._renewal_at:
+            self._renewal_at = self._node.clock() + RENEWAL_AGAIN_S
+            if settings_of(ca.config).provider != "external":
+                await self._adopt(ca, ca.config, await self._provider(ca), may_rotate=False)
+
+    async def take_bundles(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{edition, holders: [fields of Holder]} -> (): what a node says of itself. Logged where it is news."""
+        if type(args["edition"]) is not int or len(args["holders"]) > HOLDERS_MAX:
+            raise BadRequest(f"a report has an edition, and at most {HOLDERS_MAX} holders")
+        ca = await present_ca(self._node)
+        name = self._node.name if peer.local else self._bound(peer).name
+        report = ReportBundles(name, args["edition"], tuple(args["holders"]))
+        for holder, trusts, shows, _ in report.row().holders:
+            if len(holder) > 128 or len(trusts) > rotation.ROOTS_MAX or max(map(len, (shows, *trusts))) > 64:
+                raise BadRequest("a holder has too many roots, or too long a name")
+        is_wanted = len(ca.roots) > 1 and report.edition == edition_of(ca.roots)
+        if is_wanted and self._node.tables.bundles.get(name) != report.row():
+            if name in self._have_reported:
+                raise Conflict("one report a second; try again")
+            self._have_reported.add(name)
+            asyncio.get_running_loop().call_later(LOOK_S / 2, self._have_reported.discard, name)
+            await self._node.own_write(report)
+        return ()
+
+    # -- for operators ------------------------------------------------------------------------------------------------
+
+    async def status(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> what `status.py` says."""
+        ca = await present_ca(self._node)
+        return status_of(ca, self._node.tables, await self._keys.opened(ca.secrets.items()), self._node.wall_ms())
+
+    async def configure(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{config, force: [node]} -> whether it waits for a new root."""
+        (config, handed), forced = read_config(args["config"]), self._forced(args)
+        async with self._changing:
+            ca = await self._to_change()
+            if ca.rotation.next_id and config == ca.rotation.config and not handed:
+                return True
+            rotation.refuse_during_rotation(ca)
+            if "Provider" not in config and (present := settings_of(ca.config).provider) != "consul":
+                raise BadRequest(f'Provider is missing: the whole configuration is replaced, and it is "{present}" now')
+            if not handed and _keeps_root(ca.config, config):
+                await self._write("has another configuration", rotation.configure(ca, config, self._node.wall_ms()))
+                return False
+            return await self._adopt(ca, config, await self._new_provider(ca, config, handed), forced)
+
+    async def rotate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{step, force: [node]} -> whether a rotation has begun. The root of a provider may be the same as before."""
+        step, forced = text_in(args, "step", 16), self._forced(args)
+        async with self._changing:
+            ca = await self._to_change()
+            if step == "begin":
+                rotation.refuse_during_rotation(ca)
+                return await self._adopt(ca, ca.config, await self._new_provider(ca, ca.config, {}), forced)
+            if step in ("pause", "resume"):
+                await self._write(f"the rotation is {step}d", rotation.hold(ca, step == "pause", forced))
+            elif step == "rollback":
+                await self._write("the rotation is rolled back", rotation.roll_back(ca, self._node.wall_ms()))
+            elif step == "finish":
+                await self._write("former roots are trusted no more", rotation.finish(ca, self._node.tables, forced))
+            else:
+                raise BadRequest("the step of a rotation is begin, pause, resume, rollback or finish")
+        return False
+
+    async def request(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> a certificate request in PEM. It is for the same key until a certificate of that is imported."""
+        async with self._changing:
+            ca = await self._to_change()
+            key_pem = (await self._keys.opened(ca.secrets.items())).get(REQUEST_KEY)
+            if key_pem is None:
+                key_pem = await _beside(issue.create_key, *settings_of(ca.config).key)
+                secrets = ca.secrets | {REQUEST_KEY: (await self._keys.sealer())(REQUEST_KEY, key_pem)}
+                await self._write("made a key for an external root to sign", replace(ca, secrets=secrets))
+            return await _beside(issue.intermediate_request, key_pem, ca.active.trust_domain)
+
+    async def take_chain(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{chain_pem, force: [node]} -> whether it waits for a new root."""
+        provider, forced = External(text_in(args, "chain_pem", CHAIN_CHARS_MAX)), self._forced(args)
+        async with self._changing:
+            ca = await self._to_change()
+            key_pem = (await self._keys.opened(ca.secrets.items())).get(REQUEST_KEY)
+            if key_pem is None:
+                raise Conflict("no request waits for its certificate: make one by `rostra connect ca csr`")
+            ca = rotation.without_request(ca)
+            kept = {name: value for name, value in ca.config.get("Config", {}).items() if name not in OF_A_VAULT}
+            return await self._adopt(ca, {"Config": kept, "Provider": "external"}, provider, forced, key_pem)
+
+    # -- how a root comes ---------------------------------------------------------------------------------------------
+
+    async def _adopt(
+        self,
+        ca: Authority,
+        config: dict[str, Any],
+        provider: Provider,
+        forced: tuple[str, ...] = (),
+        key_pem: str = "",
+        *,
+        may_rotate: bool = True,
+    ) -> bool:
+        """Gets an intermediate. One of the active root signs at once. Else a rotation begins, and this is True."""
+        root, key_pem = await _beside(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
+        now_ms = self._node.wall_ms()
+        if root.id == ca.active.id:
+            renewed = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
+            await self._write("has a new intermediate", rotation.configure(renewed, config, now_ms))
+            return False
+        if not may_rotate:
+            raise Conflict("the provider has another root now: if that is meant, run `rostra connect ca rotate`")
+        try:
+            signed = await _beside((await self._provider(ca)).cross_sign, root.cert_pem)
+            cross_pem = await _beside(tried_cross, signed, root, key_pem, ca.active, now_ms)
+        except BadRequest as error:
+            cross_pem = ""
+            log.warn("the present root cannot sign the new one", why=error.message)
+        planned = RotationRow(root.id, config, cross_pem, forced=forced)
+        secrets = await self._sealed(root, provider, key_pem)
+        await self._write("hands out a new root", rotation.begin(ca, self._node.tables, root, secrets, planned))
+        return True
+
+    def _intermediate(
+        self, provider: Provider, config: dict[str, Any], trust_domain: str, key_pem: str
+    ) -> tuple[RootRow, str]:
+        """The provider's root with a new intermediate, and the key of that. Blocks."""
+        settings, now_ms = settings_of(config), self._node.wall_ms()
+        key_pem = key_pem or issue.create_key(*settings.key)
+        chain_pem = provider.sign(
+            issue.intermediate_request(key_pem, trust_domain), now_ms, settings.intermediate_ttl_s
+        )
+        return tried_root(chain_pem, key_pem, trust_domain, now_ms, settings.leaf_ttl_s), key_pem
+
+    async def _new_provider(self, ca: Authority, config: dict[str, Any], handed: dict[str, str]) -> Provider:
+        if "PrivateKey" in handed:
+            if await _beside(issue.is_key_of, handed["PrivateKey"], ca.active.cert_pem):
+                handed = {"RootCert": ca.active.cert_pem} | handed
+        elif settings_of(ca.config).provider == settings_of(config).provider == "consul" and not issue.is_made_here(
+            ca.active
+        ):
+            raise Conflict("the root is one of your own: give the next one by set-config, as PrivateKey and RootCert")
+        if _is_same_vault(ca.config, config) and (token := (await self._of_active(ca)).get(PROVIDER_TOKEN)):
+            handed = {"Token": token} | handed
+        return await _beside(new_provider, config, handed, ca.active.trust_domain, self._node.wall_ms())
+
+    async def _provider(self, ca: Authority) -> Provider:
+        return provider_of(ca.config, ca.active.cert_pem, await self._of_active(ca))
+
+    async def _of_active(self, ca: Authority) -> dict[str, str]:
+        """The secrets of the active root, by their kinds."""
+        opened = await self._keys.opened(pair for pair in ca.secrets.items() if pair[0].endswith(ca.active.id))
+        return {name.removesuffix(ca.active.id): secret for name, secret in opened.items()}
+
+    async def _has_key(self, ca: Authority) -> bool:
+        return signing_key_name(ca.active).removesuffix(ca.active.id) in await self._of_active(ca)
+
+    async def _sealed(self, root: RootRow, provider: Provider, key_pem: str) -> dict[str, str]:
+        seal, secrets = await self._keys.sealer(), provider.secrets() | {INTERMEDIATE_KEY: key_pem}
+        return {kind + root.id: seal(kind + root.id, secret) for kind, secret in secrets.items()}
+
+    async def _to_change(self) -> Authority:
+        ca = await present_ca(self._node)
+        if self._node.level.in_force < SetAuthority.since:
+            raise self._node.level.too_early("a change of the CA", SetAuthority.since)
+        return ca
+
+    def _forced(self, args: dict[str, Any]) -> tuple[str, ...]:
+        for name in args["force"]:
+            if name not in self._node.tables.members.rows:
+                raise BadRequest(f"force: there is no node {str(name)[:64]!r}; `rostra members` lists them")
+        return tuple(sorted(set(args["force"])))
+
+    async def _write(self, why: str, ca: Authority) -> None:
+        present = self._node.tables.roots.get(ca.active.id)
+        if present is not None and not present.active and not await self._has_key(ca):
+            raise Conflict(f"root {ca.active.id[:11]} cannot sign: no server that can be reached opens its key")
+        await self._node.own_write(ca.command(why))
+        log.info(why, root=ca.rotation.next_id or ca.active.id)
+
+
+def _keeps_root(config: dict[str, Any], other: dict[str, Any]) -> bool:
+    """Whether no provider has to be asked for the other configuration."""
+    old, new = settings_of(config), settings_of(other)
+    has_same_key = old.key == new.key or new.provider == "external"
+    return old.provider == new.provider and has_same_key and _is_same_vault(config, other)
+
+
+def _is_same_vault(config: dict[str, Any], other: dict[str, Any]) -> bool:
+    return all(config.get("Config", {}).get(name) == other.get("Config", {}).get(name) for name in OF_A_VAULT)
+
+
+async def _beside(work: Callable[..., _T], *args: Any) -> _T:
+    try:
+        return await asyncio.wait_for(asyncio.to_thread(work, *args), PROVIDER_S)
+    except TimeoutError:
+        raise BadRequest(f"the CA's provider was not done after {PROVIDER_S:g} seconds") from None

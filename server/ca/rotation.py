@@ -1,0 +1,230 @@
+"""How the mesh changes its root: pure functions from one `Authority` to the next.
+
+    begin   the new root is handed out, and signs nothing
+    use     once all have said that they trust it, it signs; the one before is a former root
+    drop    a former root leaves when the last leaf of it has ended
+
+No step depends on how long another one took. So a network that is broken delays a rotation, and does no more.
+Functions that an operator asks for raise Conflict, with what to do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import Any, NamedTuple
+
+from rostra.server.ca.issue import SKEW_S, life_of
+from rostra.server.ca.settings import settings_of
+from rostra.server.state.authority import REQUEST_KEY, Authority, FormerRow, Holder, RotationRow, edition_of
+from rostra.server.state.rows import RootRow
+from rostra.server.state.tables import Tables
+from rostra.wire.errors import Conflict
+
+#: Each former root makes handshakes longer by one certificate.
+ROOTS_MAX = 4
+#: An intermediate is renewed with this share of its life left, so that an alarm means that this has failed.
+RENEWAL_SHARE = 2 / 3
+#: Status by the share of its life that a certificate has left.
+ALARMS = (("critical", 0.1), ("warning", 0.5))
+CANNOT_SAY = "is no built-in proxy, and cannot say what it holds"
+_HOLDS_NOTHING = "has taken no configuration from its agent: it does not run, or gets no leaf"
+_NAMED_MAX = 32
+
+
+class Straggler(NamedTuple):
+    """`holder`: the id of a service, or "" for the node's agent."""
+
+    node: str
+    holder: str
+    why: str
+
+    def __str__(self) -> str:
+        return f"{self.node}: {self.holder or 'its agent'} {self.why}"
+
+
+class Life(NamedTuple):
+    what: str
+    begins_ms: int
+    ends_ms: int
+
+    def share_left(self, now_ms: int) -> float:
+        return (self.ends_ms - now_ms) / max(1, self.ends_ms - self.begins_ms)
+
+    def status(self, now_ms: int) -> str:
+        return next((status for status, share in ALARMS if self.share_left(now_ms) < share), "passing")
+
+
+def lives(root: RootRow) -> list[Life]:
+    """Of the root, and of the intermediate that signs leaves. That one ends with the first of its chain that ends."""
+    found = [Life("root", root.not_before_ms, root.not_after_ms)]
+    if chain := [life_of(cert_pem) for cert_pem in root.intermediates_pem]:
+        found.append(Life("intermediate", chain[0][0], min(ends_ms for _, ends_ms in chain)))
+    return found
+
+
+def needs_intermediate(ca: Authority, now_ms: int) -> bool:
+    """Whether it is time for a new one, and that would last longer."""
+    last = lives(ca.active)[-1]
+    return last.ends_ms < ca.active.not_after_ms and last.share_left(now_ms) < RENEWAL_SHARE
+
+
+def chain_of(ca: Authority) -> str:
+    """What follows a leaf. It leads to the active root, and on to former ones for those who know no other."""
+    formers = sorted(ca.formers.values(), key=lambda former: -former.since_ms)
+    return "".join((*ca.active.intermediates_pem, *(former.cross_pem for former in formers)))
+
+
+# -- who is behind ----------------------------------------------------------------------------------------------------
+
+
+def stragglers(ca: Authority, tables: Tables) -> Iterator[Straggler]:
+    """Who does not trust the next root; without one, who may show a leaf of a former root; else, who is away."""
+    edition, active_id, rotation = edition_of(ca.roots), ca.active.id, ca.rotation
+    for member in tables.members.rows.values():
+        said = tables.bundles.get(member.name)
+        if member.status == "left" or (rotation.next_id and member.name in rotation.forced):
+            continue
+        if said is None or said.edition != edition or len(ca.roots) == 1:
+            if member.status != "alive":
+                yield Straggler(member.name, "", "cannot be reached")
+            elif member.version.startswith("0.1."):
+                yield Straggler(member.name, "", f"is of version {member.version}, which cannot say: upgrade it")
+            elif len(ca.roots) > 1:
+                yield Straggler(member.name, "", "has not answered yet")
+            continue
+        for holder in (Holder(*fields) for fields in said.holders):
+            if not holder.can_say:
+                if not rotation.cross_pem:  # with it, new leaves are good under the root that it has
+                    yield Straggler(member.name, holder.name, CANNOT_SAY)
+            elif not holder.trusts:
+                yield Straggler(member.name, holder.name, _HOLDS_NOTHING)
+            elif rotation.next_id and rotation.next_id not in holder.trusts:
+                yield Straggler(member.name, holder.name, "does not trust the new root yet")
+            elif not rotation.next_id and holder.shows != active_id:
+                yield Straggler(member.name, holder.name, "has no leaf of the active root yet")
+
+
+def _refuse_to_cut_off(behind: Iterator[Straggler], forced: Collection[str], why: str) -> None:
+    if named := list(islice((one for one in behind if one.node not in forced), _NAMED_MAX)):
+        flags = " ".join(dict.fromkeys(f"-force={one.node}" for one in named))
+        raise Conflict("\n".join((f"{why}, so these would be cut off:", *map(str, named), f"To do it anyway: {flags}")))
+
+
+# -- steps ------------------------------------------------------------------------------------------------------------
+
+
+def refuse_during_rotation(ca: Authority) -> None:
+    if ca.rotation.next_id:
+        raise Conflict("a rotation is under way: `rostra connect ca status` shows it, `rotate -rollback` ends it")
+
+
+def configure(ca: Authority, config: dict[str, Any], now_ms: int) -> Authority:
+    """Other settings under the same root."""
+    return replace(ca, config=config, rotation=ca.rotation._replace(leaves_end_ms=_leaves_end_ms(ca, now_ms)))
+
+
+def with_root(ca: Authority, root: RootRow, secrets: dict[str, str]) -> Authority:
+    """It is listed, or has another intermediate. `secrets` are all that belong to it."""
+    root = root._replace(active=not ca.roots or root.id == ca.active.id)
+    others = _without(ca, {root.id})
+    return replace(others, roots=others.roots | {root.id: root}, secrets=others.secrets | secrets)
+
+
+def without_request(ca: Authority) -> Authority:
+    return replace(ca, secrets={name: key for name, key in ca.secrets.items() if name != REQUEST_KEY})
+
+
+def begin(ca: Authority, tables: Tables, root: RootRow, secrets: dict[str, str], rotation: RotationRow) -> Authority:
+    refuse_during_rotation(ca)
+    finish_first = "wait until they leave, or: rostra connect ca rotate -finish"
+    if root.id in ca.formers:
+        raise Conflict(f"that is one of the former roots: go back by `rotate -rollback`, {finish_first}")
+    if len(ca.roots) >= ROOTS_MAX:
+        raise Conflict(f"{len(ca.formers)} former roots are trusted still: {finish_first}")
+    if not rotation.cross_pem:
+        away = stragglers(_without(ca, ca.formers), tables)
+        _refuse_to_cut_off(away, rotation.forced, "the present root cannot sign the new one")
+    ca = without_request(ca)  # whoever has stolen the other keys has that one, too
+    return replace(with_root(ca, root, secrets), rotation=rotation._replace(leaves_end_ms=ca.rotation.leaves_end_ms))
+
+
+def hold(ca: Authority, is_paused: bool, forced: Collection[str] = ()) -> Authority:
+    """Pause, or resume without waiting for these nodes."""
+    if not ca.rotation.next_id:
+        raise Conflict("no new root waits to be used: rostra connect ca status")
+    forced = tuple(sorted({*ca.rotation.forced, *forced}))
+    return replace(ca, rotation=ca.rotation._replace(is_paused=is_paused, forced=forced))
+
+
+def roll_back(ca: Authority, now_ms: int) -> Authority:
+    """The next root is forgotten; else the last former one signs again. That needs no waiting: all trust it still."""
+    if ca.rotation.next_id:
+        rotation = RotationRow(leaves_end_ms=ca.rotation.leaves_end_ms)
+        return replace(_without(ca, {ca.rotation.next_id}), rotation=rotation)
+    # One that was rolled back itself is newer: those who were forced do not know it.
+    older = [one for one in ca.formers.values() if ca.roots[one.id].create_index < ca.active.create_index]
+    if not older:
+        raise Conflict("there is no older root to go back to")
+    former = max(older, key=lambda one: one.since_ms)
+    if _has_ended(ca.roots[former.id], now_ms):
+        raise Conflict("the former root or its intermediate has ended: rotate to a new one")
+    back = _use(ca, RotationRow(former.id, former.config), now_ms)
+    return replace(back, rotation=RotationRow(leaves_end_ms=former.leaves_end_ms))
+
+
+def finish(ca: Authority, tables: Tables, forced: Collection[str]) -> Authority:
+    """Former roots leave now, before their time."""
+    refuse_during_rotation(ca)
+    _refuse_to_cut_off(
+        stragglers(ca, tables) if ca.formers else iter(()), forced, "leaves of a former root may be in use"
+    )
+    return _without(ca, ca.formers)
+
+
+def next_step(ca: Authority, tables: Tables, now_ms: int, has_key: bool = True) -> tuple[str, Authority] | None:
+    """What is due by itself, with a sentence for the log. `has_key`: that of the active root can be opened."""
+    if ended := [former.id for former in ca.formers.values() if former.leaves_end_ms < now_ms]:
+        return "a former root is trusted no more", _without(ca, ended)
+    rotation = ca.rotation
+    if not rotation.next_id or rotation.is_paused:
+        return None
+    # A proxy gets no roots without a leaf. Where only the new root can sign one, they would wait for each other.
+    can_sign = has_key and not _has_ended(ca.active, now_ms)
+    if any(can_sign or one.why != _HOLDS_NOTHING for one in stragglers(ca, tables)):
+        return None
+    if _has_ended(ca.roots[rotation.next_id], now_ms):
+        return "the new root has waited until its intermediate ended, and is given up", roll_back(ca, now_ms)
+    return "the new root signs", _use(ca, rotation, now_ms)
+
+
+def _has_ended(root: RootRow, now_ms: int) -> bool:
+    return any(life.ends_ms <= now_ms for life in lives(root))
+
+
+def _use(ca: Authority, rotation: RotationRow, now_ms: int) -> Authority:
+    # It does not leave before an earlier one: the way from that to the active root leads through it.
+    end_ms = max([_leaves_end_ms(ca, now_ms), *(one.leaves_end_ms for one in ca.formers.values())])
+    former = FormerRow(ca.active.id, ca.config, rotation.cross_pem, now_ms, end_ms)
+    return replace(
+        ca,
+        roots={root.id: root._replace(active=root.id == rotation.next_id) for root in ca.roots.values()},
+        config=rotation.config,
+        rotation=RotationRow(forced=rotation.forced),
+        formers={one.id: one for one in (*ca.formers.values(), former) if one.id != rotation.next_id},
+    )
+
+
+def _leaves_end_ms(ca: Authority, now_ms: int) -> int:
+    """When all leaves have ended that the active root has signed until now."""
+    return max(ca.rotation.leaves_end_ms, now_ms + (settings_of(ca.config).leaf_ttl_s + SKEW_S) * 1000)
+
+
+def _without(ca: Authority, root_ids: Collection[str]) -> Authority:
+    return replace(
+        ca,
+        roots={key: root for key, root in ca.roots.items() if key not in root_ids},
+        formers={key: former for key, former in ca.formers.items() if key not in root_ids},
+        secrets={name: key for name, key in ca.secrets.items() if name.partition(":")[2] not in root_ids},
+    )

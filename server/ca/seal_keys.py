@@ -1,0 +1,135 @@
+"""Keeps the mesh CA's secrets out of journals and Raft's snapshots: these have them sealed, and the key lies elsewhere.
+
+Whoever seals makes a new key, and has a quorum write it to disk before the log gets anything of it. So a key survives
+what an entry survives. A server that lacks one asks the others. Keys travel only between members of Raft.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import re
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from rostra.runtime.files import sync, write_durably
+from rostra.runtime.secret import Secret
+from rostra.server.acts import by_its_key
+from rostra.server.ca.sealing import seal, unseal
+from rostra.server.endpoint import Act
+from rostra.server.node import ServerNode
+from rostra.server.raft.members import voters
+from rostra.server.requests import Peer
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError
+
+DIRECTORY = "seal-keys"
+ASK_S = 2.0
+_KEY_BYTES = 32
+_SEALED = re.compile(r"sealed:([0-9a-f]{32}):(.*)")
+
+#: (name of a secret, the secret) -> what the log gets
+Sealer = Callable[[str, str], str]
+
+
+def is_sealed(stored: str) -> bool:
+    return bool(_SEALED.match(stored))
+
+
+class SealKeys:
+    """Those of one server. `table` is as that of `Acts`."""
+
+    def __init__(self, node: ServerNode, data_dir: Path) -> None:
+        self._node, self._directory = node, data_dir / DIRECTORY
+        self._keys: dict[str, bytes] = {}
+        self._fetching = asyncio.Lock()
+        self.table = {"seal-key.give": Act(self._give, by_its_key), "seal-key.take": Act(self._take, by_its_key)}
+
+    async def sealer(self) -> Sealer:
+        """With a new key. Raises NoLeader where no quorum has taken it."""
+        key, raft = os.urandom(_KEY_BYTES), self._node.raft
+        voting = voters(raft.members) if raft is not None else frozenset()
+        has_it = {self._node.node_id, *await self._ask_others("seal-key.take", {"key": key})}
+        if 2 * len(has_it & voting) <= len(voting):
+            raise NoLeader("too few servers have taken the key that seals the CA: rostra operator autopilot state")
+        await self._keep(key)
+        return lambda name, secret: f"sealed:{_name_of(key)}:{seal(Secret(key), name, secret)}"
+
+    async def opened(self, secrets: Iterable[tuple[str, str]]) -> dict[str, str]:
+        """By name; without those whose key no server gives. What version 0.1 has stored is open already."""
+        found, lost = {}, set()
+        for name, stored in secrets:
+            if not (sealed := _SEALED.match(stored)):
+                found[name] = stored
+            elif sealed[1] not in lost and (key := self._keys.get(sealed[1]) or await self._fetch(sealed[1])):
+                found[name] = unseal([Secret(key)], name, sealed[2])
+            else:
+                lost.add(sealed[1])
+        return found
+
+    async def _fetch(self, name: str) -> bytes | None:
+        async with self._fetching:
+            if await self._own(name) is None:
+                given = (await self._ask_others("seal-key.give", {"name": name})).values()
+                if key := next((one for one in given if type(one) is bytes and _name_of(one) == name), None):
+                    await self._keep(key)
+        return self._keys.get(name)
+
+    async def _own(self, name: str) -> bytes | None:
+        if name not in self._keys:
+            with suppress(OSError):
+                key = await asyncio.to_thread((self._directory / name).read_bytes)
+                if _name_of(key) == name:  # else it is damaged, and another server's takes its place
+                    self._keys[name] = key
+        return self._keys.get(name)
+
+    async def _keep(self, key: bytes) -> None:
+        def write() -> None:
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            write_durably(self._directory / _name_of(key), key)
+            sync(self._directory.parent)
+
+        try:
+            await asyncio.to_thread(write)
+        except OSError as error:
+            raise Internal(f"server {self._node.name} cannot write {self._directory}: {error.strerror}") from None
+        self._keys[_name_of(key)] = key
+
+    async def _ask_others(self, kind: str, args: dict[str, Any]) -> dict[str, Any]:
+        """The answers that come in time, by the id of the server."""
+        node, answers = self._node, {}
+
+        async def ask(server_id: str) -> None:
+            with suppress(RostraError, TimeoutError):
+                if (other := node.peer(server_id)) is not None:
+                    answers[server_id] = await asyncio.wait_for(other.call("act", kind, args), ASK_S)
+
+        await asyncio.gather(
+            *(ask(one.id) for one in (node.raft.members if node.raft else ()) if one.id != node.node_id)
+        )
+        return answers
+
+    async def _give(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{name} -> that key, or None."""
+        self._refuse_strangers(peer)
+        return await self._own(bytes.fromhex(args["name"]).hex())
+
+    async def _take(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{key} -> (), once it is on disk."""
+        self._refuse_strangers(peer)
+        if type(args["key"]) is not bytes or len(args["key"]) != _KEY_BYTES:
+            raise BadRequest(f"a key has {_KEY_BYTES} bytes")
+        await self._keep(args["key"])
+        return ()
+
+    def _refuse_strangers(self, peer: Peer) -> None:
+        members = self._node.raft.members if self._node.raft else ()
+        if peer.role != "server" or not any(one.key_hash == peer.key_hash for one in members):
+            raise Denied("only servers of this cluster have the keys that seal its CA")
+
+
+def _name_of(key: bytes) -> str:
+    return hashlib.sha256(key).hexdigest()[:32]

@@ -1,0 +1,135 @@
+"""The configuration of the mesh CA, with the names and bounds of Consul's `/v1/connect/ca/configuration`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+from rostra.mesh.entries import lines
+from rostra.mesh.fields import Block, Duration, Field, Findings, Json, Number, Place, Text, Unread
+from rostra.runtime.secret import is_loopback
+from rostra.wire.durations import parse_duration
+from rostra.wire.errors import BadRequest
+
+#: The first size of each is its default. TLS 1.3 has no P-224, which Consul takes.
+KEY_BITS = {"ec": (256, 384, 521), "rsa": (4096, 2048, 3072)}
+#: What says which Vault is meant. A token is kept for a new configuration only while these stay.
+OF_A_VAULT = ("Address", "Namespace", "RootPKIPath", "CAFile")
+#: These are used, and never stored with the configuration or shown.
+_HANDED = ("Token", "PrivateKey", "RootCert")
+_HOUR_S, _YEAR_S = 3600, 8760 * 3600
+
+
+class Settings(NamedTuple):
+    """What a configuration means. 0 is no limit."""
+
+    provider: str
+    leaf_ttl_s: int
+    intermediate_ttl_s: int
+    root_ttl_s: int
+    key: tuple[str, int]  # type and bits
+    leaves_per_s: float
+    leaves_at_once: int
+
+
+def settings_of(config: Json) -> Settings:
+    given = config.get("Config", {})
+
+    def seconds(name: str, default: str) -> int:
+        return parse_duration(given.get(name, default)) // 10**9
+
+    key_type = given.get("PrivateKeyType", "ec")
+    return Settings(
+        config.get("Provider", "consul"),
+        seconds("LeafCertTTL", "72h"),
+        seconds("IntermediateCertTTL", "8760h"),
+        seconds("RootCertTTL", "87600h"),
+        (key_type, given.get("PrivateKeyBits", KEY_BITS.get(key_type, (0,))[0])),
+        given.get("CSRMaxPerSecond", 0),
+        given.get("CSRMaxConcurrent", 0),
+    )
+
+
+def read_config(given: Any) -> tuple[Json, dict[str, str]]:
+    """(what is stored, what is handed over with it). Raises BadRequest with all faults."""
+    findings = Findings()
+    config = _TABLE.read(given, Place(findings))
+    if findings.faults:
+        raise BadRequest(lines(findings.faults))
+    fields = config.get("Config", {})
+    return config, {name: fields.pop(name) for name in _HANDED if name in fields}
+
+
+class _Lifetime(Duration):
+    """Keeps its spelling: tools compare what they read with what they have written."""
+
+    def read(self, given: Any, at: Place) -> Any:
+        ns = super().read(given, at)
+        if ns and abs(ns) > 100 * _YEAR_S * 10**9:
+            return at.breaks(f"{at.path[-1]} must be less than 100 years")
+        return None if ns is None else given if type(given) is str else self.show(ns)
+
+
+def _together(config: Json) -> Iterator[str]:
+    settings, given = settings_of(config), config.get("Config", {})
+    if settings.leaf_ttl_s < _HOUR_S:
+        yield "leaf cert TTL must be greater or equal than 1h0m0s"
+    if settings.leaf_ttl_s > _YEAR_S:
+        yield "leaf cert TTL must be less than 8760h0m0s"
+    if settings.intermediate_ttl_s < 3 * settings.leaf_ttl_s:
+        yield "Intermediate Cert TTL must be greater or equal than 3 * LeafCertTTL"
+    if settings.root_ttl_s < settings.intermediate_ttl_s:
+        yield "RootCertTTL must be greater or equal than IntermediateCertTTL"
+    key_type, bits = settings.key
+    if bits not in KEY_BITS.get(key_type, (bits,)):
+        yield f"{key_type.upper()} key length must be one of {tuple(sorted(KEY_BITS[key_type]))} bits"
+    if "RootCert" in given and "PrivateKey" not in given:
+        yield "must provide a private key when providing a root cert; without one: rostra connect ca csr"
+    if settings.provider == "vault":
+        yield from (f"the provider vault needs {name}" for name in ("Address", "RootPKIPath") if name not in given)
+    for name, provider in (("PrivateKey", "consul"), *((name, "vault") for name in ("Token", *OF_A_VAULT))):
+        if name in given and settings.provider != provider:
+            yield f"{name} is for the provider {provider}"
+
+
+def _address(url: str) -> Iterator[str]:
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        parts = urlsplit("")
+    is_local = parts.scheme == "http" and is_loopback(parts.hostname or "")
+    if not (parts.scheme == "https" or is_local) or "@" in parts.netloc:
+        yield "Address must be https://HOST[:PORT], or http:// on loopback: the mesh will trust the root that it gives"
+
+
+def _header(text: str) -> Iterator[str]:
+    if not (text.isascii() and text.isprintable()):
+        yield "it has a line break, or another character that HTTP cannot send"
+
+
+_PEM = Text(chars_max=16 << 10)
+CONFIG = Block(
+    Field("LeafCertTTL", _Lifetime(), "Life of a service's certificate."),
+    Field("IntermediateCertTTL", _Lifetime(), "Life of the certificate that signs leaves."),
+    Field("RootCertTTL", _Lifetime(), "Life of the next root."),
+    Field("PrivateKeyType", Text("ec rsa"), "Of roots and intermediates."),
+    Field("PrivateKeyBits", Number(), "Their size."),
+    Field("CSRMaxPerSecond", Number(digits=2), "Leaves that one server signs in a second."),
+    Field("CSRMaxConcurrent", Number(), "Leaves that one server signs at once."),
+    Field("PrivateKey", _PEM, "The key of a root of your own."),
+    Field("RootCert", _PEM, "Its certificate."),
+    Field("Address", Text(), "Of Vault.", rule=_address),
+    Field("Token", Text(), "For Vault.", rule=_header),
+    Field("Namespace", Text(), "In Vault.", rule=_header),
+    Field("RootPKIPath", Text(), "Where Vault has the root."),
+    Field("CAFile", Text(), "On each server: the CA of Vault's HTTPS."),
+    Field("IntermediatePKIPath", Text(), "Without effect: servers keep the intermediate."),
+    Field("RotationPeriod", _Lifetime(), "Without effect, as in Consul."),
+)
+_TABLE = Block(
+    Field("Provider", Text("consul vault external", 'unknown CA provider "{}"'), "Who has the root's key."),
+    Field("Config", CONFIG, "The rest."),
+    *(Field(name, Unread(), "") for name in ("State", "ForceWithoutCrossSigning", "CreateIndex", "ModifyIndex")),
+    rule=_together,
+)

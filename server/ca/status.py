@@ -1,0 +1,92 @@
+"""What an operator is told of the mesh CA, in the shape of `GET /v1/connect/ca/status`. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from typing import Any
+
+from rostra.runtime.wall import show_time
+from rostra.server.ca.issue import is_made_here
+from rostra.server.ca.leaves import KEY_IS_LOST
+from rostra.server.ca.rotation import CANNOT_SAY, lives, stragglers
+from rostra.server.ca.seal_keys import is_sealed
+from rostra.server.ca.settings import settings_of
+from rostra.server.state.authority import Authority, Holder, signing_key_name
+from rostra.server.state.rows import RootRow
+from rostra.server.state.tables import Tables
+
+#: Names in one list.
+SHOWN_MAX = 256
+_ADVICE = {
+    ("root", "consul"): "rostra connect ca rotate",
+    ("root", "vault"): "make a new one in Vault, then: rostra connect ca rotate",
+    ("root", "external"): "have a new root sign `rostra connect ca csr`, then: rostra connect ca import",
+    ("intermediate", "external"): "have `rostra connect ca csr` signed, then: rostra connect ca import",
+}
+
+
+def status_of(ca: Authority, tables: Tables, opened: Container[str], now_ms: int) -> dict[str, Any]:
+    """`opened`: the names of the secrets that this server can open."""
+    behind = sorted(stragglers(ca, tables), key=lambda one: (one.why == CANNOT_SAY, one))
+    alarms = sorted(_alarms(ca, opened, now_ms))
+    if ca.rotation.next_id:
+        step = "paused" if ca.rotation.is_paused else "distributing"
+    elif ca.formers:
+        is_awaited = any(one.why != CANNOT_SAY and one.node not in ca.rotation.forced for one in behind)
+        step = "renewing" if is_awaited else "retiring"
+    else:
+        step = ""
+    return {
+        "Provider": settings_of(ca.config).provider,
+        "MakesRoots": is_made_here(ca.active),
+        "Step": step,
+        "Health": alarms[0][0] if alarms else "passing",
+        "Alarms": [text for _, text in alarms],
+        "Roots": [_root(ca, root) for root in sorted(ca.roots.values(), key=lambda root: root.create_index)],
+        "CrossSigned": bool(ca.rotation.cross_pem),
+        "Forced": ca.rotation.forced if step else (),
+        "Bundles": _bundles(ca, tables),
+        "Stragglers": [{"Node": one.node, "Holder": one.holder, "Why": one.why} for one in behind[:SHOWN_MAX]],
+        "More": max(0, len(behind) - SHOWN_MAX),
+    }
+
+
+def _alarms(ca: Authority, opened: Container[str], now_ms: int) -> Iterator[tuple[str, str]]:
+    name = signing_key_name(ca.active)
+    if name not in opened:
+        yield "critical", KEY_IS_LOST
+    if not is_sealed(ca.secrets[name]):
+        yield "warning", "the root's key stands in the log unsealed, as version 0.1 has it: rostra connect ca rotate"
+    for life in lives(ca.active):
+        if (status := life.status(now_ms)) != "passing":
+            advice = _ADVICE.get(
+                (life.what, settings_of(ca.config).provider), "the leader's log says why it is not renewed"
+            )
+            yield status, f"the {life.what} ends at {show_time(life.ends_ms / 1000)}: {advice}"
+
+
+def _root(ca: Authority, root: RootRow) -> dict[str, str]:
+    former = ca.formers.get(root.id)
+    return {
+        "ID": root.id,
+        "Role": "active" if root.active else "former" if former else "next",
+        "Key": f"{root.key_type} {root.key_bits}",
+        "TrustedUntil": show_time((former.leaves_end_ms if former else root.not_after_ms) / 1000),
+        "IntermediateEnds": show_time(lives(root)[-1].ends_ms / 1000) if root.intermediates_pem else "",
+    }
+
+
+def _bundles(ca: Authority, tables: Tables) -> list[dict[str, Any]]:
+    """Nodes by the roots that all of their holders trust. While there is one root, nodes are not asked."""
+    nodes: dict[tuple[str, ...], list[str]] = {}
+    for member in tables.members.rows.values():
+        said, trusted = tables.bundles.get(member.name), set(ca.roots)
+        if len(trusted) > 1:
+            holders = [Holder(*fields) for fields in said.holders] if said else [Holder("")]
+            trusted.intersection_update(*(holder.trusts for holder in holders if holder.can_say))
+        if member.status != "left":
+            nodes.setdefault(tuple(sorted(trusted)), []).append(member.name)
+    return [
+        {"Roots": roots, "Count": len(names), "Nodes": sorted(names)[:SHOWN_MAX]}
+        for roots, names in sorted(nodes.items())
+    ]

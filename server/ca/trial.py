@@ -1,0 +1,87 @@
+"""Tries a root and its intermediate before the mesh gets them: by a handshake in memory, as two proxies do it.
+
+That finds what reading does not, such as constraints on names, purposes and the length of a path. Blocks.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+from contextlib import suppress
+
+from cryptography import x509
+
+from rostra.acl.identity import ServiceIdentity
+from rostra.runtime.enrolment_ca import pem
+from rostra.runtime.tls import create_csr
+from rostra.server.ca import issue
+from rostra.server.ca.rotation import lives
+from rostra.server.state.rows import RootRow
+from rostra.wire.errors import BadRequest
+
+CHAIN_MAX = 5
+CHAIN_CHARS_MAX = 16 << 10
+
+
+def tried_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, leaf_ttl_s: int) -> RootRow:
+    """The root at the end of a chain that begins with the certificate of this key. Raises BadRequest."""
+    chain = _read(chain_pem)
+    if not issue.is_key_of(key_pem, pem(chain[0])):
+        raise BadRequest(
+            "the first certificate is not that of the request: the intermediate comes first, the root last"
+        )
+    if len(chain) < 2 or chain[-1].issuer != chain[-1].subject:
+        raise BadRequest(f"the chain ends before its root: add the certificate of {chain[-1].issuer.rfc4514_string()}")
+    try:
+        root = issue.root_row(chain, trust_domain)
+    except Exception:  # extensions and keys are parsed only now, with a dozen types of errors
+        raise BadRequest("the chain cannot be read, or its root has neither an EC nor an RSA key") from None
+    for life in lives(root):
+        if life.ends_ms < now_ms + leaf_ttl_s * 1000:
+            raise BadRequest(f"the {life.what} ends sooner than a leaf that is signed now: it needs a longer life")
+    _shake_hands(root, key_pem, "", root.cert_pem, now_ms)
+    return root
+
+
+def tried_cross(cross_pem: str, root: RootRow, key_pem: str, present: RootRow, now_ms: int) -> str:
+    """It, where leaves of `root` are good with it under either root and under both. Raises BadRequest."""
+    cross_pem = pem(_read(cross_pem)[0])
+    for trusted in (present.cert_pem, root.cert_pem, present.cert_pem + root.cert_pem):
+        _shake_hands(root, key_pem, cross_pem, trusted, now_ms)
+    return cross_pem
+
+
+def _read(chain_pem: str) -> list[x509.Certificate]:
+    with suppress(ValueError, x509.InvalidVersion):
+        chain = x509.load_pem_x509_certificates(chain_pem.encode())
+        if len(chain) <= CHAIN_MAX and sum(len(pem(one)) for one in chain) <= CHAIN_CHARS_MAX:
+            return chain
+    raise BadRequest(f"that is no chain of up to {CHAIN_MAX} certificates in PEM")
+
+
+def _shake_hands(root: RootRow, key_pem: str, cross_pem: str, trusted_pem: str, now_ms: int) -> None:
+    uri = ServiceIdentity(root.trust_domain, "trial", "trial").uri
+    leaf_key_pem, csr_pem = create_csr(uri)
+    leaf = issue.sign_leaf(root, key_pem, csr_pem, uri=uri, now_ms=now_ms, serial=1, ttl_s=600)
+    shown = "".join((leaf.cert_pem, *root.intermediates_pem, cross_pem, leaf_key_pem))
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    try:
+        client = _context(ssl.PROTOCOL_TLS_CLIENT, shown, trusted_pem).wrap_bio(back, there)
+        server = _context(ssl.PROTOCOL_TLS_SERVER, shown, trusted_pem).wrap_bio(there, back, server_side=True)
+        for side in (client, server, client):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+        server.do_handshake()
+    except ssl.SSLError as error:
+        why = getattr(error, "verify_message", None) or error.reason
+        raise BadRequest(f"proxies would refuse leaves of this chain: {why}") from None
+
+
+def _context(protocol: int, shown_pem: str, trusted_pem: str) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
+    context.load_verify_locations(cadata=trusted_pem)
+    with open(os.memfd_create("trial"), "wb", buffering=0) as file:  # ssl reads keys from files only
+        file.write(shown_pem.encode())
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    return context

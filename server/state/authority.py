@@ -1,0 +1,188 @@
+"""The mesh CA as one value, the command that replaces it, and what nodes say that they trust.
+
+`server/ca/rotation.py` works out the next value. The state only sees to it that nobody came between.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, NamedTuple
+
+from rostra.server.state.ca import ROOT_KEY
+from rostra.server.state.given import canonical
+from rostra.server.state.resource import Resource, Table
+from rostra.server.state.rows import CaRow, RootRow
+from rostra.server.state.transaction import OfServers, Tables, Tx
+from rostra.wire.codec import decode_row
+from rostra.wire.errors import BadRequest, Conflict
+
+#: Names of secrets, beside ROOT_KEY. The id of a root follows.
+INTERMEDIATE_KEY, PROVIDER_TOKEN = "intermediate:", "provider:"
+#: The key of an intermediate that somebody outside is asked to sign.
+REQUEST_KEY = "request:"
+SECRETS = (ROOT_KEY, INTERMEDIATE_KEY, PROVIDER_TOKEN, REQUEST_KEY)
+#: In the report of one node.
+HOLDERS_MAX = 64
+
+
+class RotationRow(NamedTuple):
+    """`next_id`: a root that is handed out, and signs nothing yet. The next three fields are about that one."""
+
+    next_id: str = ""
+    config: dict[str, Any] = {}  # comes into force with it
+    cross_pem: str = ""  # its certificate as the active root has signed it, where that one could
+    is_paused: bool = False
+    forced: tuple[str, ...] = ()  # nodes for which the latest rotation does not wait
+    leaves_end_ms: int = 0  # of those that were signed under an earlier configuration
+
+
+class FormerRow(NamedTuple):
+    """A root that signs no more, and is trusted while leaves of it live."""
+
+    id: str
+    config: dict[str, Any]
+    cross_pem: str  # the certificate of its successor, signed by it
+    since_ms: int
+    leaves_end_ms: int
+
+
+class Holder(NamedTuple):
+    """An agent, a proxy or a native service, and its bundle."""
+
+    name: str  # the id of a service; "" is the agent
+    trusts: tuple[str, ...] = ()  # ids of roots
+    shows: str = ""  # id of the root of its leaf
+    can_say: bool = True  # False: another's program, which says nothing
+
+
+class BundlesRow(NamedTuple):
+    """What a node has said last. `edition` tells which roots it knew then, see `edition_of`."""
+
+    node: str
+    edition: int
+    holders: tuple[tuple[Any, ...], ...]
+
+
+@dataclass(frozen=True)
+class Authority:
+    """The whole CA. Roots and former ones are by id, secrets by name and as the log has them."""
+
+    roots: dict[str, RootRow] = field(default_factory=dict)
+    config: dict[str, Any] = field(default_factory=dict)
+    rotation: RotationRow = field(default_factory=RotationRow)
+    formers: dict[str, FormerRow] = field(default_factory=dict)
+    secrets: dict[str, str] = field(default_factory=dict, repr=False)
+    index: int = 0  # of the state that it was read from
+
+    @property
+    def active(self) -> RootRow:
+        return next(root for root in self.roots.values() if root.active)
+
+    def command(self, why: str) -> SetAuthority:
+        roots = tuple(root._asdict() for root in self.roots.values())
+        formers = tuple(former._asdict() for former in self.formers.values())
+        return SetAuthority(why, self.index, roots, self.config, self.rotation._asdict(), formers, self.secrets)
+
+
+def authority_of(tables: Tables) -> Authority:
+    ca = tables.ca.get("") or CaRow()
+    return Authority(
+        dict(tables.roots.rows),
+        ca.config,
+        tables.rotation.get("") or RotationRow(),
+        dict(tables.former_roots.rows),
+        {name: secret for name, secret in tables.secrets.rows.items() if name.startswith(SECRETS)},
+        ca.modify_index,
+    )
+
+
+def edition_of(roots: dict[str, RootRow]) -> int:
+    """Changes where a root comes, or another one signs. What a node has said before that counts no more."""
+    return max((root.modify_index for root in roots.values()), default=0)
+
+
+def signing_key_name(root: RootRow) -> str:
+    """A root of version 0.1 has no intermediate."""
+    return (INTERMEDIATE_KEY if root.intermediates_pem else ROOT_KEY) + root.id
+
+
+@dataclass(frozen=True, slots=True)
+class SetAuthority(OfServers):
+    """Replace the CA, which was read at index `cas`. Raises Conflict where it has changed since."""
+
+    kind: ClassVar[str] = "ca.set"
+    since: ClassVar[int] = 3
+    maps: ClassVar[dict[str, type]] = {"roots": RootRow, "rotation": RotationRow, "formers": FormerRow}
+    why: str
+    cas: int
+    roots: tuple[dict[str, Any], ...]
+    config: dict[str, Any]
+    rotation: dict[str, Any]
+    formers: tuple[dict[str, Any], ...]
+    secrets: dict[str, str]
+
+    def apply(self, tx: Tx) -> None:
+        tables, old = tx.tables, authority_of(tx.tables)
+        if self.cas != old.index:
+            raise Conflict("the CA has changed meanwhile: look at `rostra connect ca status`, and try again")
+        roots = {}
+        for row in (decode_row(RootRow, fields, "root") for fields in self.roots):
+            was = old.roots.get(row.id)
+            created = was.create_index if was else tx.index
+            roots[row.id] = row if row == was else row._replace(create_index=created, modify_index=tx.index)
+        active = [root for root in roots.values() if root.active]
+        if len(active) != 1 or signing_key_name(active[0]) not in self.secrets:
+            raise BadRequest("exactly one root is active, and its key is known")
+        for root_id in _replace(tx, tables.roots, old.roots, roots):
+            tx.touch("table:ca", root_id)
+        formers = [decode_row(FormerRow, canonical(fields), "former root") for fields in self.formers]
+        _replace(tx, tables.former_roots, old.formers, {former.id: former for former in formers})
+        _replace(tx, tables.secrets, old.secrets, self.secrets)
+        tx.put(tables.rotation, "", decode_row(RotationRow, canonical(self.rotation), "rotation"))
+        ca = tables.ca.get("") or CaRow(create_index=tx.index)
+        if (config := canonical(self.config)) != ca.config:
+            ca = ca._replace(config=config, config_index=tx.index)
+            tx.touch("table:ca", "config")
+        ca = ca._replace(trust_domain=active[0].trust_domain, active_root_id=active[0].id, modify_index=tx.index)
+        tx.put(tables.ca, "", ca)
+        tx.touch("table:ca", "")
+        for node in sorted(tables.bundles.rows.keys() - tables.members.rows.keys()):
+            tx.delete(tables.bundles, node)
+
+
+@dataclass(frozen=True, slots=True)
+class ReportBundles(OfServers):
+    """What a node says of its holders, each with the fields of `Holder`."""
+
+    kind: ClassVar[str] = "ca.bundles"
+    since: ClassVar[int] = 3
+    maps: ClassVar[dict[str, type]] = {"holders": Holder}
+    node: str
+    edition: int
+    holders: tuple[dict[str, Any], ...]
+
+    def row(self) -> BundlesRow:
+        """Raises BadRequest."""
+        holders = tuple(tuple(decode_row(Holder, fields, "holder")) for fields in self.holders)
+        return BundlesRow(self.node, self.edition, holders)
+
+    def apply(self, tx: Tx) -> None:
+        tx.put(tx.tables.bundles, self.node, self.row())
+
+
+def _replace(tx: Tx, table: Table[str, Any], old: dict[str, Any], new: dict[str, Any]) -> list[str]:
+    """The keys that have changed."""
+    changed = sorted(key for key in old | new if old.get(key) != new.get(key))
+    for key in changed:
+        if key in new:
+            tx.put(table, key, new[key])
+        else:
+            tx.delete(table, key)
+    return changed
+
+
+class AuthorityResource(Resource, commands=(SetAuthority, ReportBundles), queries=()):
+    def declare(self) -> None:
+        self.rotation: Table[str, RotationRow] = Table("rotation", RotationRow, key=lambda _: "", part="ca")
+        self.former_roots: Table[str, FormerRow] = Table("former-roots", FormerRow, key=lambda row: row.id, part="ca")
+        self.bundles: Table[str, BundlesRow] = Table("bundles", BundlesRow, key=lambda row: row.node, stays=True)

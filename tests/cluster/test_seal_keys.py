@@ -1,0 +1,84 @@
+"""The mesh CA on real servers: what their disks show of its keys, and who can open them."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.runtime.tls import create_csr
+from rostra.server.ca.seal_keys import DIRECTORY
+from rostra.server.state.authority import authority_of
+from rostra.wire.errors import Denied, RostraError
+from tests.support.cores import Cluster
+from tests.support.waiting import eventually
+
+
+async def leaf(cluster: Cluster, at: str) -> Any:
+    await cluster.leading()
+    tables = await eventually(lambda: cluster.cores[at].node.tables.roots.rows and cluster.cores[at].node.tables)
+    _, csr_pem = create_csr(f"spiffe://{tables.ca.rows[''].trust_domain}/ns/default/dc/dc1/svc/web")
+    return await cluster.act("connect.sign", {"service": "web", "csr_pem": csr_pem}, at=at)
+
+
+async def test_no_file_has_a_key_in_plain_and_a_server_that_comes_later_gets_what_opens_them(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        assert len({(await leaf(cluster, name))["root_id"] for name in cluster.names}) == 1
+        core = cluster.cores["s1"]
+        keys = await core._seal_keys.opened(authority_of(core.node.tables).secrets.items())
+        written = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+        assert [key.splitlines()[1].encode() in written for key in keys.values()] == [False, False]
+        await cluster.grow("s4")
+        (file,) = await eventually(lambda: list((tmp_path / "s4" / DIRECTORY).glob("?" * 32)))
+        assert file.stat().st_mode & 0o777 == 0o600
+        with pytest.raises(Denied):  # not even the agent of a server
+            await cluster.act("seal-key.give", {"name": file.name})
+
+
+async def test_a_log_alone_signs_nothing_and_a_rotation_mends_that(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        first = await leaf(cluster, "s1")
+        await cluster.stop("s1")
+        shutil.rmtree(tmp_path / "s1" / DIRECTORY)
+        core = await cluster.start("s1")
+        with pytest.raises(RostraError, match="make a new root: rostra connect ca rotate"):
+            await leaf(cluster, "s1")
+        assert (await cluster.act("ca.status", {}))["Health"] == "critical"
+        await cluster.act("ca.rotate", {"step": "begin", "force": ["s1"]})
+        await eventually(lambda: core.node.tables.former_roots.rows)
+        assert (await leaf(cluster, "s1"))["root_id"] != first["root_id"]
+        with pytest.raises(RostraError, match="cannot sign"):
+            await cluster.act("ca.rotate", {"step": "rollback", "force": []})
+        saved = [piece async for piece in cluster.session(core).download("snapshot.save", {"mode": "default"})]
+        assert f"intermediate:{authority_of(core.node.tables).active.id}".encode() in b"".join(saved)
+
+
+async def test_the_leader_renews_an_intermediate_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        first, node = await leaf(cluster, "s1"), cluster.cores["s1"].node
+        before = authority_of(node.tables).active
+        monkeypatch.setattr("rostra.server.ca.rotation.RENEWAL_SHARE", 1.0)
+        await eventually(lambda: authority_of(node.tables).active.intermediates_pem != before.intermediates_pem)
+        second = await leaf(cluster, "s1")
+        assert (second["root_id"], before.intermediates_pem[0] in second["cert_pem"]) == (first["root_id"], False)
+
+
+async def test_requests_wait_for_their_turn_and_too_many_are_refused(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        await leaf(cluster, "s1")
+
+        async def limit(**fields: float) -> None:
+            await cluster.act("ca.configure", {"config": {"Config": fields}, "force": []})
+
+        await limit(CSRMaxPerSecond=20, CSRMaxConcurrent=1)
+        began = time.monotonic()
+        await asyncio.gather(*(leaf(cluster, "s1") for _ in range(7)))
+        assert time.monotonic() - began >= 0.25
+        await limit(CSRMaxPerSecond=0.01)
+        await leaf(cluster, "s1")
+        with pytest.raises(RostraError, match="raise CSRMaxPerSecond"):
+            await leaf(cluster, "s1")

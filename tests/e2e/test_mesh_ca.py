@@ -1,0 +1,226 @@
+"""The mesh's CA as an operator changes it: providers on one agent, and a rotation under load in a cluster."""
+
+from __future__ import annotations
+
+import json
+import signal
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from rostra.runtime.secret import generate_secret
+from tests.e2e.test_mesh import Mesh, register
+from tests.support.outside_ca import A_CA, TOKEN, OutsideCa
+from tests.support.processes import (
+    Agent,
+    Cluster,
+    Done,
+    EchoServer,
+    Processes,
+    command_line,
+    eventually,
+    free_port,
+    send,
+)
+from tests.unit.server.ca.test_rotation import is_good
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
+
+
+def ca(agent: Agent, *words: str, given: str = "") -> Done:
+    return agent.rostra("connect", "ca", *words, stdin=given.encode())
+
+
+def status(agent: Agent) -> Any:
+    return agent.api.get("/v1/connect/ca/status").json()
+
+
+def configure(agent: Agent, provider: str = "consul", **config: Any) -> Done:
+    return ca(agent, "set-config", "-config-file=-", given=json.dumps({"Provider": provider, "Config": config}))
+
+
+def active(agent: Agent) -> Any:
+    """Once no other root waits."""
+    eventually("the root signs", lambda: status(agent)["Step"] != "distributing", 30)
+    return next(root for root in agent.api.get("/v1/connect/ca/roots").json()["Roots"] if root["Active"])
+
+
+def new_leaf_is_good_under(agent: Agent, root_pem: str) -> bool:
+    leaf = agent.api.get(f"/v1/agent/connect/ca/leaf/s{uuid4().hex}").json()
+    return is_good(leaf["CertPEM"], root_pem, int(time.time() * 1000))
+
+
+@pytest.fixture
+def agent(processes: Processes) -> Agent:
+    agent = processes.server("s1", f"-encrypt={generate_secret()}")
+    eventually("its CA", lambda: agent.api.get("/v1/connect/ca/health").text == "passing")
+    return agent
+
+
+def test_lifetimes_change_under_the_same_root_and_another_key_brings_a_new_one(agent: Agent, tmp_path: Path) -> None:
+    first = active(agent)
+    assert configure(agent, LeafCertTTL="2h").out == "Configuration updated!\n"
+    shown = ca(agent, "get-config").out
+    assert json.loads(shown)["Config"]["LeafCertTTL"] == "2h"
+    assert ca(agent, "set-config", "-config-file=-", given=shown).status == 0
+    ends = agent.api.get("/v1/agent/connect/ca/leaf/web").json()["ValidBefore"]
+    assert ends < time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(time.time() + 3 * 3600))
+    assert active(agent) == first
+
+    assert "A rotation" in configure(agent, PrivateKeyType="rsa", PrivateKeyBits=2048).out
+    second = active(agent)
+    assert (second["PrivateKeyType"], second["PrivateKeyBits"]) == ("rsa", 2048)
+    assert [new_leaf_is_good_under(agent, root["RootCert"]) for root in (first, second)] == [True, True]
+
+    saved = str(tmp_path / "saved")
+    agent.said("snapshot", "save", saved)
+    assert ca(agent, "rotate", "-rollback").status == 0
+    assert (active(agent)["ID"], json.loads(ca(agent, "get-config").out)["Config"]["LeafCertTTL"]) == (
+        first["ID"],
+        "2h",
+    )
+    assert ca(agent, "rotate", "-finish", "-force=s1").out == "No rotation is under way.\n"
+    agent.said("snapshot", "restore", saved)
+    found = status(agent)
+    assert ([root["Role"] for root in found["Roots"]], found["Health"]) == (["former", "active"], "passing")
+    assert new_leaf_is_good_under(agent, second["RootCert"])
+
+
+def test_a_root_of_ones_own_is_taken_once_and_its_key_is_never_shown(agent: Agent, tmp_path: Path) -> None:
+    outside = OutsideCa(tmp_path / "ca")
+    assert "PrivateKey is no EC or RSA key" in configure(agent, PrivateKey="x").err
+    for said in ("A rotation", "updated!\n"):
+        assert said in configure(agent, PrivateKey=outside.key_pem, RootCert=outside.root_pem).out
+        assert active(agent)["RootCert"] == outside.root_pem
+    assert "one of your own" in ca(agent, "rotate").err
+    assert configure(agent, PrivateKey="x", RootCert=outside.root_pem).status == 1
+    assert "PRIVATE" not in ca(agent, "get-config").out + agent.process.log
+
+
+def test_an_external_root_is_tried_before_the_mesh_gets_it(agent: Agent, tmp_path: Path) -> None:
+    outside, first = OutsideCa(tmp_path / "ca"), active(agent)
+    assert "make one by `rostra connect ca csr`" in ca(agent, "import", "-", given=outside.root_pem).err
+    request, root = ca(agent, "csr").out, outside.root_pem
+    for chain, told in (
+        ("nothing", "no chain"),
+        (outside.sign(request), "add the certificate of CN=corp-1"),
+        (root + outside.sign(request), "the intermediate comes first"),
+        (outside.sign(request, days=1) + root, "needs a longer life"),
+        (outside.sign(request) + first["RootCert"], "proxies would refuse"),
+        (outside.sign(request, "basicConstraints=CA:false") + root, "proxies would refuse"),
+        (outside.sign(request, A_CA + "extendedKeyUsage=serverAuth") + root, "proxies would refuse"),
+        (outside.sign(request, A_CA + "nameConstraints=permitted;URI:.corp") + root, "proxies would refuse"),
+    ):
+        answer = agent.api.put("/v1/connect/ca/chain", {"Chain": chain})
+        assert (answer.status, told in answer.text) == (400, True), answer.text
+    assert "A rotation" in ca(agent, "import", "-", given=outside.sign(request) + root).out
+    assert active(agent)["RootCert"] == root
+    assert (
+        ca(agent, "import", "-", given=outside.sign(ca(agent, "csr").out) + root).out == "The new intermediate signs.\n"
+    )
+    assert [new_leaf_is_good_under(agent, one) for one in (first["RootCert"], root)] == [True, True]
+    assert "the root is outside" in ca(agent, "rotate").err
+
+
+def test_vault_signs_the_intermediate_and_its_token_goes_nowhere_else(agent: Agent, tmp_path: Path) -> None:
+    outside = OutsideCa(tmp_path / "ca")
+    with outside.as_vault() as address:
+        vault = {"Address": address, "RootPKIPath": "pki/"}
+        assert (
+            "Vault answers 403 to pki/root/sign-intermediate: permission"
+            in configure(agent, "vault", **vault, Token="x").err
+        )
+        assert configure(agent, "vault", **vault, Token=TOKEN).status == 0
+        assert active(agent)["RootCert"] == outside.root_pem
+        assert "the same as before" in ca(agent, "rotate").out
+        assert "must provide a Vault token" in configure(agent, "vault", Address=address + "/x", RootPKIPath="pki/").err
+        assert "Provider is missing" in configure(agent, "", LeafCertTTL="24h").err
+        assert TOKEN not in ca(agent, "get-config").out + agent.process.log
+        assert configure(agent).status == 0
+        assert active(agent)["RootCert"] != outside.root_pem
+        assert new_leaf_is_good_under(agent, outside.root_pem)  # Vault has cross-signed
+        assert ca(agent, "rotate", "-rollback").status == 0
+    assert (status(agent)["Provider"], new_leaf_is_good_under(agent, outside.root_pem)) == ("vault", True)
+    assert "Vault cannot be asked" in ca(agent, "rotate").err
+
+
+@contextmanager
+def load(meshes: list[Mesh], each_second: int) -> Iterator[Counter[bool]]:
+    """64 connections stay open, and new ones are counted by whether they got through."""
+    ended, began, threads = threading.Event(), time.monotonic(), 8
+    counted: Counter[bool] = Counter()
+
+    def call(n: int) -> list[bool]:
+        results: list[bool] = []
+        while not ended.wait(began + len(results) * threads / each_second - time.monotonic()):
+            results.append(meshes[n % len(meshes)].greeted())
+        return results
+
+    with ExitStack() as stack, ThreadPoolExecutor(threads) as pool:
+        held = [stack.enter_context(meshes[n % len(meshes)].connect()) for n in range(64)]
+        assert {connection.recv(3) for connection in held} == {b"api"}
+        calling = pool.map(call, range(threads))
+        try:
+            yield counted
+        finally:
+            ended.set()
+        for results in calling:
+            counted.update(results)
+        print(f"{counted.total() / (time.monotonic() - began):.0f} new connections a second: {dict(counted)}")
+        for connection in held:
+            connection.sendall(b"x")
+            assert connection.recv(1) == b"x"
+
+
+@pytest.mark.parametrize("each_second", [20, pytest.param(500, marks=pytest.mark.long)])
+def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(
+    processes: Processes, each_second: int
+) -> None:
+    cluster = Cluster(processes, ["s1", "s2", "s3"], ["c1", "c2", "c3"])
+    cluster.start()
+    cluster.wait_until_healthy(60)
+    c1, c2, c3 = (cluster.agents[name] for name in cluster.client_names)
+
+    def behind() -> set[tuple[str, str]]:
+        return {(one["Node"], one["Holder"]) for one in status(c1)["Stragglers"]}
+
+    def kill(agent: Agent) -> None:
+        agent.process.kill_tree()
+        cluster.start(agent.name)
+
+    with closing(EchoServer(c1.host, "api")) as api1, closing(EchoServer(c2.host, "api")) as api2:
+        meshes = [register(c1, api1), register(c2, api2)]
+        for agent in (c1, c3):
+            sidecar = {"SidecarService": {"Port": free_port(agent.host)}}
+            agent.api.done("/v1/agent/service/register", {"Name": "idle", "Port": 1, "Connect": sidecar})
+        eventually("both instances", lambda: len(c1.api.get("/v1/health/connect/api?passing").json()) == 2, 40)
+        eventually("all get through", lambda: all(mesh.greeted() for mesh in meshes * 8), 30)
+        (idle,) = eventually("its proxy", lambda: [pid for pid in c1.proxy_pids() if "idle" in command_line(pid)])
+        first = active(c1)
+        with load(meshes, each_second) as counted:
+            for pid in (idle, c2.process.pid):
+                send(pid, signal.SIGSTOP)
+            assert ca(c1, "rotate", "-detach").status == 0
+            eventually("both are named", lambda: behind() == {("c1", "idle-sidecar-proxy"), ("c2", "")}, 30)
+            kill(cluster.leading())
+            kill(c3)
+            eventually("c2 has failed", lambda: "c2: its agent cannot be reached" in ca(c1, "rotate", "-plan").out, 60)
+            send(c2.process.pid, signal.SIGCONT)
+            eventually("one is left", lambda: behind() == {("c1", "idle-sidecar-proxy")}, 60)
+            assert status(c1)["Step"] == "distributing"
+            send(idle, signal.SIGCONT)
+            assert active(c1)["ID"] != first["ID"]
+            kill(cluster.others(cluster.leading())[0])
+            eventually("all have new leaves", lambda: status(c1)["Step"] == "retiring", 90, 0.5)
+            eventually("the former root goes", lambda: ca(c1, "rotate", "-finish").status == 0, 30)
+            assert not new_leaf_is_good_under(c1, first["RootCert"])
+            assert all(mesh.greeted() for mesh in meshes * 8)
+        assert set(counted) == {True}, counted
