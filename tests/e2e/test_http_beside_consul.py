@@ -188,6 +188,8 @@ def _says_the_same(ours: Answer, theirs: Answer) -> bool:
     if ours.body == theirs.body:
         return True
     said, reason = ours.body, _SEVERAL.sub(r"\1", theirs.body)
+    if reason.startswith("detected circular"):  # Consul begins a circle at any of its services, and ours names each
+        return reason in said.splitlines()
     return said.startswith(reason) or _PARSED.sub(r"\1", said) == _PARSED.sub(r"\1", reason)
 
 

@@ -12,6 +12,8 @@ from rostra.server.raft.messages import Message, decode, encode
 from tests.support.raft_state import AppliedEntries
 
 TIMING = Timing(heartbeat_s=0.02, election_min_s=0.1, election_max_s=0.2)
+#: For a leader that has to stay one: a busy machine stops a process for a tenth of a second and more.
+STEADY = Timing(heartbeat_s=0.02, election_min_s=0.8, election_max_s=0.9)
 
 
 class Peer:

@@ -16,7 +16,7 @@ from rostra.server.raft import RaftLog, Timing, stalls
 from rostra.server.raft import core as core_module
 from rostra.server.raft import log as log_module
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout, TooLarge
-from tests.support.raft_peers import TIMING, Machine, Peer
+from tests.support.raft_peers import STEADY, TIMING, Machine, Peer
 from tests.support.raft_state import Applying
 from tests.support.waiting import eventually
 
@@ -179,7 +179,7 @@ async def test_a_server_without_a_leader_refuses_writes_and_reads(machine: Machi
 
 
 async def test_a_new_leader_reads_nothing_before_its_first_entry_is_committed(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
     append = await peer.hears("append_entries")
@@ -199,7 +199,7 @@ async def test_a_new_leader_reads_nothing_before_its_first_entry_is_committed(ma
 
 
 async def test_a_read_is_answered_by_a_round_that_began_after_it(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
@@ -285,7 +285,7 @@ async def test_who_asks_what_is_committed_is_not_kept_waiting_for_the_next_notic
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_module, "COMMIT_NOTICE_S", 30.0)
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
@@ -299,7 +299,7 @@ async def test_who_asks_what_is_committed_is_not_kept_waiting_for_the_next_notic
 
 
 async def test_writes_on_their_way_are_unknown_when_another_leader_appears(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
@@ -317,7 +317,7 @@ async def test_writes_on_their_way_are_unknown_when_another_leader_appears(machi
 
 
 async def test_a_leader_that_hears_nobody_steps_down(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
@@ -450,7 +450,7 @@ async def test_the_log_exists_before_a_word_is_said(tmp_path: Path) -> None:
 
 
 async def test_the_lease_ends_while_the_leader_still_believes(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
@@ -463,7 +463,7 @@ async def test_the_lease_ends_while_the_leader_still_believes(machine: Machine, 
 
 
 async def test_a_new_connection_replaces_the_old_one(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     old, new = Peer(raft, "b"), Peer(raft, "b")
     assert (old.open, new.open) == (False, True)
     await new.votes()
@@ -477,7 +477,7 @@ async def test_strangers_and_the_wrong_side_are_refused(machine: Machine, tmp_pa
 
 
 async def test_a_bad_message_closes_the_link_and_nothing_else(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     assert peer.on_frame is not None
     peer.on_frame(b"\x80\x04\x95garbage")
@@ -497,7 +497,7 @@ async def test_a_silent_link_is_dropped(machine: Machine, tmp_path: Path, monkey
 
 
 async def test_stopping_answers_everyone_who_waits(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
