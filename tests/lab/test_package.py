@@ -17,7 +17,7 @@ from tests.support.processes import REPO, eventually
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(900)]
 
 UNITS = ("rostra-server.service", "rostra.service")
-TOKEN = "-token-file=/root/token"
+TOKEN = "-token-file=/srv/token"
 
 
 @pytest.fixture(scope="module")
@@ -54,13 +54,13 @@ def host(lab: hosts.Lab) -> hosts.Host:
 
 
 def install(host: hosts.Host, package: Path) -> str:
-    (host.directory / "root/root" / package.name).write_bytes(package.read_bytes())
-    return host.said("apt-get", "install", "--yes", f"/root/{package.name}")
+    (host.directory / "root/srv" / package.name).write_bytes(package.read_bytes())
+    return host.said("apt-get", "install", "--yes", f"/srv/{package.name}")
 
 
 def there(host: hosts.Host) -> set[str]:
     """All files, accounts and units of the host, and processes of ours. Logs and the caches of apt are not counted."""
-    not_counted = ("/proc", "/sys", "/run", "/tmp", "/root", "/var/log", "/var/cache/apt", "/var/lib/apt", "/var/tmp")
+    not_counted = ("/proc", "/sys", "/run", "/tmp", "/srv", "/var/log", "/var/cache/apt", "/var/lib/apt", "/var/tmp")
     without = [word for place in not_counted for word in ("-path", place, "-prune", "-o")]
     files = host.said("find", "/", "-xdev", *without, "-print").splitlines()
     accounts = [line.split(":")[0] for line in host.said("getent", "passwd").splitlines()]
@@ -83,7 +83,7 @@ def test_a_package_starts_nothing_by_itself_keeps_all_when_it_is_upgraded_and_le
 
     founded = host.said("runuser", "-u", "rostra", "--", "rostra", "init")
     (token,) = re.findall(r"^    ([0-9a-f-]{36})$", founded, re.MULTILINE)
-    (host.directory / "root/root/token").write_text(token)
+    (host.directory / "root/srv/token").write_text(token)
     host.said("systemctl", "enable", "--now", *UNITS)
     host.said("rostra", "services", "register", TOKEN, "-name=web", "-port=80")
     host.said("sh", "-c", "echo '# of this host' >> /etc/rostra.d/site.hcl")

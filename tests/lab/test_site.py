@@ -137,17 +137,17 @@ def under_load(
     found: dict[str, Any] = {}
     token = host["s1"].said("cat", "/etc/rostra/management-token")
     for name, rates in load.items():
-        home = host[name].directory / "root/root"
+        home = host[name].directory / "root/srv"
         (home / "load.py").write_bytes(Path(__file__).with_name("load.py").read_bytes())
         (home / "load.token").write_text(token)
-        words = ["python3", "/root/load.py", *map(str, rates), asked, "/root/load.token", "/root/load.json"]
+        words = ["python3", "/srv/load.py", *map(str, rates), asked, "/srv/load.token", "/srv/load.json"]
         host[name].said("systemd-run", "--unit=load", *words)
     try:
         yield found
     finally:
         for name in load:
             host[name].said("systemctl", "stop", "load")
-            found[name] = json.loads((host[name].directory / "root/root/load.json").read_text())
+            found[name] = json.loads((host[name].directory / "root/srv/load.json").read_text())
 
 
 def _is_whole(host: dict[str, hosts.Host]) -> bool:
