@@ -40,6 +40,11 @@ def precedence(source: str, destination: str) -> int:
     return 6 if source != ANY else 5
 
 
+def spelled(winner: Intention | None) -> str:
+    """What has decided, as flows name it."""
+    return f"{winner.source} => {winner.destination}" if winner else "default"
+
+
 def matches(intention: Intention, source: str, destination: str) -> bool:
     if intention.source != source and intention.source != ANY:
         return False

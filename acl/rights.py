@@ -127,6 +127,7 @@ class Rights:
     key_read_all, key_write_all = _may_all("read", "key"), _may_all("write", "key")
     node_read, node_write = _may("read", "node"), _may("write", "node")
     service_read, service_write = _may("read", "service"), _may("write", "service")
+    service_read_all, intention_read_all = _may_all("read", "service"), _may_all("read", "intention")
     session_read, session_write = _may("read", "session"), _may("write", "session")
     event_read, event_write = _may("read", "event"), _may("write", "event")
     query_read, query_write = _may("read", "query"), _may("write", "query")

@@ -12,14 +12,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 from rostra.agent.config.settings import Config
 from rostra.agent.rights import Known
+from rostra.agent.telemetry.inbox import Inbox
 from rostra.agent.tokens import Tokens
-from rostra.runtime.metrics import BUCKETS_S, Histogram, Metrics
+from rostra.runtime.metrics import Histogram, Metrics
 from rostra.wire.caller import Caller
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.core_process import CoreProcess
     from rostra.agent.cluster.results import Results
     from rostra.agent.cluster.servers_port import Servers
+    from rostra.agent.flows.host import HostFlows
+    from rostra.agent.mesh.envoys import Envoys
     from rostra.agent.mesh.leaf import Leaves
     from rostra.agent.mesh.proxycfg import ProxyConfigs
     from rostra.agent.registration.local import LocalAgent
@@ -36,7 +39,7 @@ class CoreNumbers:
     asked_at: float = -1.0
     numbers: dict[str, Any] = field(default_factory=dict)
     #: In milliseconds. Kept, because a summary tells what is new since it was read.
-    commit: Histogram = field(default_factory=lambda: Histogram(tuple(1000 * bound for bound in BUCKETS_S)))
+    timers: dict[str, Histogram] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -64,6 +67,9 @@ class Agent:
     local: LocalAgent = _LEFT_OUT
     leaves: Leaves = _LEFT_OUT
     proxies: ProxyConfigs = _LEFT_OUT
+    envoys: Envoys = _LEFT_OUT
+    flows: HostFlows = _LEFT_OUT
+    telemetry: Inbox = field(default_factory=Inbox)
     sync: Sync | None = None
     core: CoreProcess | None = None
     tokens: Tokens = field(default_factory=Tokens)
@@ -74,6 +80,8 @@ class Agent:
     #: What a caller may do with what this agent answers by itself; None while ACLs are off. Servers ask for the rest.
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
     core_numbers: CoreNumbers = field(default_factory=CoreNumbers)
+    #: Anybody may have the services summed up, and a session has few streams: snapshots need theirs.
+    summing: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))
     #: Held while a snapshot is restored through this agent, whose disk has it meanwhile.
     restoring: asyncio.Lock = field(default_factory=asyncio.Lock)
 

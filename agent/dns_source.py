@@ -18,8 +18,10 @@ from rostra.agent.near import CLIENTS_NODE, OWN_NODE, Nearness
 from rostra.agent.queries import chooser, definitions_in
 from rostra.dns.answer import DnsConfig
 from rostra.dns.source import AddressesView, Instance, Node, NodesView, PreparedQuery, QueriesView, Status
+from rostra.mesh.virtual import virtual_address
 from rostra.server.state.catalog import Nodes, ServiceAddresses, ServiceNames
 from rostra.server.state.coordinate import Coordinates
+from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.query import QueriesToRun, QueryRow
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
@@ -91,10 +93,22 @@ class CatalogSource:
         return _Queries(self._results, self._node, self._token)
 
     def connect(self, name: str) -> _Service | None:
-        # A service that is reached through a proxy is in the catalog itself, or its sidecar under its usual name.
-        if not (self._spelling.all_of(name) or self._spelling.all_of(name + SIDECAR_SUFFIX)):
-            return None
-        return _Service(self._results.live(ConnectInstances(name), token=self._token), self._datacenter)
+        return self._of_mesh(name, ConnectInstances(name))
+
+    def ingress(self, name: str) -> _Service | None:
+        return self._of_mesh(name, GatewayInstances(name, is_ingress=True))
+
+    def virtual(self, name: str) -> bytes:
+        return pack_address(virtual_address(name)) if self._is_listed(name) else b""
+
+    def _of_mesh(self, name: str, query: Any) -> _Service | None:
+        return (
+            _Service(self._results.live(query, token=self._token), self._datacenter) if self._is_listed(name) else None
+        )
+
+    def _is_listed(self, name: str) -> bool:
+        """A service that is reached through a proxy is in the catalog itself, or its sidecar under its usual name."""
+        return bool(self._spelling.all_of(name) or self._spelling.all_of(name + SIDECAR_SUFFIX))
 
     def service(self, name: str) -> _Service | None:
         if not self._spelling.all_of(name):

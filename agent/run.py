@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import gc
 import os
 import resource
 import signal
@@ -32,14 +33,19 @@ if TYPE_CHECKING:
 
 log = logging.get("agent")
 
+#: Stops an agent that is about to be started again: `RestartKillSignal=` of its unit.
+RESTART_SIGNAL = signal.SIGUSR2
 STOP_S = 1.6
 FDS_NEEDED = 4096
 FDS_LEAST = 64  # with fewer the loop itself cannot be made, and the process is aborted
 
 
 def main(argv: Sequence[str]) -> int:
-    """`rostra agent`. The exit status: 0 after SIGINT or SIGTERM, 1 where it could not start."""
+    """`rostra agent`. The exit status: 0 after a signal to stop, 1 where it could not start."""
     core_dumps.switch_off()
+    # A collection walks all young objects in one step of the loop: 300 parked watchers have 40,000 (8 ms).
+    # Reference counts free all that requests and rows leave behind, so only cycles and growth reach this bound.
+    gc.set_threshold(100_000, 20, 1000)
     try:
         config = load(argv)
     except ConfigErrors as e:
@@ -48,6 +54,7 @@ def main(argv: Sequence[str]) -> int:
         return 1
     logging.configure(config.log_level, as_json=config.log_json)
     try:
+        _check_python()
         _check_bind(config.bind_addr)
         for warning in config.warnings:
             log.warn(warning)
@@ -85,6 +92,7 @@ def main_server(argv: Sequence[str]) -> int:
             notify.ready(f"{config.node_name}, core of a server")
 
     try:
+        _check_python()
         _join(config)
         return run(CoreSettings.from_map(core_settings(config)), ready, None)
     except RostraError as e:
@@ -93,6 +101,14 @@ def main_server(argv: Sequence[str]) -> int:
     except OSError as e:
         print(f"rostra server: cannot start: {cannot(e)}", file=sys.stderr)
         return 1
+
+
+def _check_python() -> None:
+    if lacking := [f"os.{name}" for name in ("memfd_create", "pidfd_open") if not hasattr(os, name)]:
+        raise BadRequest(
+            f"{sys.executable} was built for an old Linux, as conda's is, and lacks {' and '.join(lacking)}:"
+            " install Rostra with your distribution's Python"
+        )
 
 
 def _check_bind(host: str) -> None:
@@ -185,18 +201,30 @@ def _raise_fd_limit() -> None:
         )
 
 
+def _import_aiohttp() -> None:
+    """It would parse all of the system's roots twice, for its client, which Rostra does not use: a tenth of a start."""
+    roots = os.environ.get("SSL_CERT_FILE")
+    os.environ["SSL_CERT_FILE"] = os.devnull
+    import aiohttp  # noqa: F401
+
+    del os.environ["SSL_CERT_FILE"]
+    if roots is not None:
+        os.environ["SSL_CERT_FILE"] = roots
+
+
 async def _serve(config: Config, core: CoreProcess | None, read: Callable[[Config], Config]) -> int:
     stop, hang_up = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
-    is_terminated = asyncio.Event()
+    stopped_by: set[int] = set()
 
-    def terminate() -> None:
-        is_terminated.set()
+    def stop_by(number: int) -> None:
+        stopped_by.add(number)
         stop.set()
 
-    loop.add_signal_handler(signal.SIGINT, stop.set)
-    loop.add_signal_handler(signal.SIGTERM, terminate)
+    for number in (signal.SIGINT, signal.SIGTERM, RESTART_SIGNAL):
+        loop.add_signal_handler(number, stop_by, number)
     loop.add_signal_handler(signal.SIGHUP, hang_up.set)
+    _import_aiohttp()
     from rostra.agent.running import RunningAgent
 
     running = RunningAgent(config, core, stop.set, read=read, hang_up=hang_up)
@@ -212,7 +240,9 @@ async def _serve(config: Config, core: CoreProcess | None, read: Callable[[Confi
             await stopping
         log.info("stopping")
         notify.stopping()
-        if is_terminated.is_set() and running.leaves_at_the_end:
+        if stopped_by == {RESTART_SIGNAL}:
+            await running.announce_restart()
+        elif signal.SIGTERM in stopped_by and running.leaves_at_the_end:
             await running.leave_at_the_end()
         return running.status
     finally:

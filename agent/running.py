@@ -33,22 +33,31 @@ from rostra.agent.cluster.place import Place
 from rostra.agent.cluster.results import Results
 from rostra.agent.cluster.servers import ServerAddress, ServerLink
 from rostra.agent.config import Config
+from rostra.agent.config.settings import GRPC_PORT
 from rostra.agent.context import Agent, InForce
 from rostra.agent.definitions.definition import Scripts
 from rostra.agent.dns_source import CatalogSource, dns_config
+from rostra.agent.flows.host import HostFlows
 from rostra.agent.handlers import Handlers
 from rostra.agent.http.app import HttpServer
+from rostra.agent.mesh.ads_ports import AdsPorts
 from rostra.agent.mesh.bundles import tell_bundles
+from rostra.agent.mesh.envoy_health import tell_problems
+from rostra.agent.mesh.envoys import Envoys
+from rostra.agent.mesh.figures import tell_figures
 from rostra.agent.mesh.leaf import Leaves
 from rostra.agent.mesh.proxy_processes import find_processes
 from rostra.agent.mesh.proxycfg import ProxyConfigs
 from rostra.agent.mesh.sidecars import Sidecars
+from rostra.agent.metrics.proxies import serve_pages
+from rostra.agent.metrics.statsd import push_to_statsd
 from rostra.agent.node_settings import api_socket, data_dir, keeps_tokens, secrets
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.sync import NodeIdentity as AboutNode
 from rostra.agent.registration.sync import Sync
 from rostra.agent.reload import Reload
 from rostra.agent.rights import AgentRights
+from rostra.agent.telemetry.switch import Telemetry
 from rostra.agent.tokens import Tokens
 from rostra.dns.serve import DnsServer
 from rostra.runtime import log as logging
@@ -71,6 +80,8 @@ T = TypeVar("T")
 LOOK_AGAIN_S = 5.0
 #: A server that leaves hands leadership over first, and is taken out of the list of servers.
 LEAVE_S = 20.0
+#: A restart waits no longer for the leader to hear of it.
+ANNOUNCE_S = 2.0
 #: So long questions that came during a restart wait for a server, at most.
 AWAITED_S = 3.0
 #: Addresses that were joined by hand and are remembered.
@@ -125,15 +136,7 @@ class RunningAgent:
         self._sync = sync
         self._ends.append(("sync", sync.stop))
         dns_port = await self._serve_dns(agent, reload)
-        await agent.proxies.start()
-        self._ends.append(("proxy snapshots", agent.proxies.stop))
-        self._ends.append(("leaves", agent.leaves.stop))
-        self._tasks.keep("bundles of the mesh", lambda: tell_bundles(agent))
-        processes = find_processes(data_dir(config))
-        sidecars = Sidecars(local, processes, own_url, config.log_level, agent.tokens, config.proxy_shared)
-        sidecars.start()
-        self._ends.append(("sidecars", sidecars.stop))
-        reload.parts.append(sidecars.follow)
+        await self._serve_mesh(agent, reload, own_url)
         handlers = Handlers(http_url)
         handlers.follow(config)
         self._ends.append(("handlers", handlers.stop))
@@ -141,12 +144,10 @@ class RunningAgent:
         if is_server and not config.dev:
             self._tasks.keep("tell the core where to join", self._tell_core_where)
         self._tasks.keep("reload at SIGHUP", partial(reload.at_each, self._hang_up))
+        self._tasks.keep("push to statsd", partial(push_to_statsd, agent))
         self._tasks.keep("tell systemd", notify.live)
         gc.collect()
         gc.freeze()
-        # A collection walks all young objects in one step of the loop: 300 parked watchers have 40,000 (8 ms).
-        # Reference counts free all that requests and rows leave behind, so only cycles and growth reach this bound.
-        gc.set_threshold(100_000, 20, 1000)
         log.info("agent is running", node=config.node_name, http=http_url, dns=dns_port, server=is_server)
 
     # -- the parts ------------------------------------------------------------------------------------------------
@@ -209,11 +210,13 @@ class RunningAgent:
             datacenter=config.datacenter,
             bind_address=config.bind_addr,
             default_allow=config.intentions_default_allow,
+            counts_flows=config.ledger_mb > 0,
             tokens=tokens,
         )
-        self._gauges(metrics, session, results)
         in_force = InForce(config)
         reload = Reload(local, in_force, self._read)
+        authorize = AgentRights(session, config.acl_down_policy) if config.acl_enabled else None
+        envoys = Envoys(local, proxies, lambda: in_force.config, authorize)
         agent = Agent(
             servers=session,
             results=results,
@@ -225,6 +228,8 @@ class RunningAgent:
             local=local,
             leaves=leaves,
             proxies=proxies,
+            envoys=envoys,
+            flows=HostFlows(session, envoys),
             sync=sync,
             core=self._core,
             tokens=tokens,
@@ -234,8 +239,9 @@ class RunningAgent:
                 "member.force-leave", {"name": node, "prune": prune}, caller=caller
             ),
             reload=lambda: self._to_its_end("reload", reload()),
-            authorize=AgentRights(session, config.acl_down_policy) if config.acl_enabled else None,
+            authorize=authorize,
         )
+        self._gauges(metrics, session, results, sync, leaves, agent.envoys)
         return agent, reload
 
     async def _serve_http(self, agent: Agent, reload: Reload) -> tuple[str, str]:
@@ -253,6 +259,42 @@ class RunningAgent:
         if not self.config.dev:
             await self._open_join_port()
         return url, own
+
+    async def _serve_mesh(self, agent: Agent, reload: Reload, own_url: str) -> None:
+        config, envoys = self.config, agent.envoys
+        agent.flows.start()
+        self._ends.append(("telemetry", Telemetry(agent, self._session).stop))
+        envoys.start()
+        await agent.proxies.start()
+        ports = AdsPorts(envoys)
+        self._ends += [("proxy snapshots", agent.proxies.stop), ("leaves", agent.leaves.stop)]
+        self._ends += [("envoys", envoys.stop), ("flows", agent.flows.stop), ("ads", ports.stop)]
+        await self._listen_grpc(ports, reload)
+        self._tasks.start("try Envoy", envoys.try_program())
+        self._tasks.keep("problems of Envoy", partial(tell_problems, envoys))
+        self._tasks.keep("figures of Envoy", partial(tell_figures, envoys, agent.servers))
+        self._tasks.keep("pages of the proxies", partial(serve_pages, envoys))
+        self._tasks.keep("bundles of the mesh", lambda: tell_bundles(agent))
+        processes, is_shared = find_processes(data_dir(config)), bool(config.proxy_shared)
+        sidecars = Sidecars(agent.local, processes, own_url, config.log_level, agent.tokens, is_shared, envoys)
+        sidecars.start()
+        self._ends.append(("sidecars", sidecars.stop))
+        reload.parts += [sidecars.follow, lambda config: envoys.changed()]
+
+    async def _listen_grpc(self, ports: AdsPorts, reload: Reload) -> None:
+        config = self.config
+        for name, hosts, port in (
+            ("grpc", config.grpc_addrs, config.grpc_port),
+            ("grpc_tls", config.grpc_tls_addrs, config.grpc_tls_port),
+        ):
+            for host in hosts if port >= 0 else ():
+                try:
+                    ports.listen(host, port, await self._tls(reload, verify=False) if name == "grpc_tls" else None)
+                except OSError as e:
+                    why = f"{host}:{port}: {_in_the_way(e, f'ports.{name}', f'addresses.{name}')}"
+                    if not (config.dev and port == GRPC_PORT):  # nobody has asked for that one
+                        raise Conflict(f"cannot listen for gRPC on {why}") from None
+                    log.info("no Envoy can be started by hand", reason=why)
 
     def _meet_the_cluster(self, tokens: Tokens) -> None:
         session = self._session
@@ -285,9 +327,7 @@ class RunningAgent:
         source, token = self._dns_source(agent), tokens.dns
         hosts = config.dns_addrs or config.client_addrs
         dns = DnsServer(dns_config(config), source, hosts=hosts, port=config.dns_port, count=agent.metrics.count)
-
-        for name in ("queries", "nxdomain", "stale_queries", "dropped_queries"):
-            agent.metrics.count(f"dns.{name}", 0)  # a number that begins above 0 would hide its first rise
+        dns.measure(agent.metrics)
 
         def follow_token() -> None:
             nonlocal source, token
@@ -484,6 +524,15 @@ class RunningAgent:
         except RostraError as e:
             log.warn("the node stops and has not left the cluster", reason=e.message)
 
+    async def announce_restart(self) -> None:
+        """Ask the leader to wait for this node. Says why where that cannot be."""
+        if self._sync is None:
+            return
+        try:
+            await self._session.act("member.restart", {}, timeout_s=ANNOUNCE_S)
+        except RostraError as e:
+            log.warn("the servers do not know of this restart: a slow one fails the node", reason=e.message)
+
     async def _to_its_end(self, name: str, work: Coroutine[Any, Any, T]) -> T:
         """Its result or refusal; it is done whole, also where the client that asks for it goes away."""
 
@@ -548,21 +597,23 @@ class RunningAgent:
             return ""
         return f"unix://{path}"
 
+    async def _tls(self, reload: Reload, *, verify: bool = True) -> ssl.SSLContext:
+        """Of HTTPS, and of gRPC. Envoy shows no certificate there: it gets its first one by that way."""
+        if not self.config.https_cert_file:
+            return own_https_context(await self._own_identity(), verify=verify and self.config.https_verify)
+        files = HttpsContext(_https_context(self.config, verify))
+
+        def follow(config: Config) -> None:
+            try:
+                files.follow(_https_context(config, verify))
+            except ValueError as e:  # it was another one when the configuration was read
+                log.err("HTTPS goes on with the certificate of before", reason=str(e))
+
+        reload.parts.append(follow)
+        return files
+
     async def _listen_https(self, http: HttpServer, reload: Reload) -> None:
-        config = self.config
-        context: ssl.SSLContext
-        if config.https_cert_file:
-            files = context = HttpsContext(_https_context(config))
-
-            def follow(config: Config) -> None:
-                try:
-                    files.follow(_https_context(config))
-                except ValueError as e:  # it was another one when the configuration was read
-                    log.err("HTTPS goes on with the certificate of before", reason=str(e))
-
-            reload.parts.append(follow)
-        else:
-            context = own_https_context(await self._own_identity(), verify=config.https_verify)
+        config, context = self.config, await self._tls(reload)
         for host in config.https_addrs:
             try:
                 await http.listen_tcp(host, config.https_port, tls=context)
@@ -570,9 +621,9 @@ class RunningAgent:
                 why = _in_the_way(e, "-https-port or ports.https", "addresses.https")
                 raise Conflict(f"cannot listen for HTTPS on {host}:{config.https_port}: {why}") from None
 
-    def _gauges(self, metrics: Any, session: Any, results: Any) -> None:
-        metrics.gauge("session.connected", lambda: int(session.connected))
-        metrics.gauge("session.reconnects", lambda: session.reconnects)
+    def _gauges(self, metrics: Any, session: Any, *parts: Any) -> None:
+        for part in (session, *parts):
+            part.measure(metrics)
         if (core := self._core) is not None:
             metrics.gauge("core.up", lambda: int(session.connected if core.attached else core.is_up))
         for name in ("runtime.rss_bytes", "runtime.alloc_bytes", "runtime.sys_bytes"):  # the last two are Consul's
@@ -586,8 +637,10 @@ class RunningAgent:
         return self._identity.ends_at - self._wall.now()
 
 
-def _https_context(config: Config) -> ssl.SSLContext:
-    files = HttpsFiles(config.https_cert_file, config.https_key_file, config.https_ca_file, config.https_verify)
+def _https_context(config: Config, verify: bool) -> ssl.SSLContext:
+    files = HttpsFiles(
+        config.https_cert_file, config.https_key_file, config.https_ca_file, verify and config.https_verify
+    )
     return files.context(datetime.now(UTC))
 
 

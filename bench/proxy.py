@@ -25,7 +25,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "support"))
+sys.path.append(str(ROOT / "tests" / "support"))
 from mesh_certs import MeshCA, service_uri  # noqa: E402
 
 BODY = "0123456789" * 10

@@ -1,6 +1,6 @@
 """What a change costs a server's watches, by how many different rights its watchers have.
 
-    python bench/watch_rights.py [--watchers 300] [--rights 10] [--instances 200] [--changes 300]
+    python -m bench.watch_rights [--watchers 300] [--rights 10] [--instances 200] [--changes 300]
 
 In one process: processor time per change, with streams that count their bytes and throw them away.
 """

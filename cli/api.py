@@ -93,6 +93,23 @@ class Client:
         answer = self.request("GET", path, query)
         return self.decoded(answer), answer.headers
 
+    def again_and_again(self, path: str, otherwise: str) -> Iterator[Any]:
+        """The state of long work, twice a second. Raises Failed, with `otherwise`, after a minute without an answer.
+
+        The work goes on through an election or a restart of the agent, and so does this.
+        """
+        answered = time.monotonic()
+        while True:
+            try:
+                found = self.get(path)
+            except Failed as error:
+                if time.monotonic() - answered > 60:
+                    raise Failed(f"{error}. {otherwise}") from None
+            else:
+                yield found
+                answered = time.monotonic()
+            time.sleep(0.5)
+
     def find(self, path: str, query: Query | None = None) -> Any | None:
         """Like get, but None where the agent answers 404."""
         answer = self.request("GET", path, query)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
-from rostra.cli.errors import Failed, failing
+from rostra.cli.errors import failing
 from rostra.cli.output import columns
 
 _CA = path("operator", "cluster-ca")
@@ -16,9 +15,6 @@ _STEPS = {
     "used": "The new CA issues the certificates, and each node gets one.",
     "": "One CA is trusted, and all certificates are of it.",
 }
-LOOK_S = 0.5
-#: Looks in a row that may fail: a minute.
-MISSED_MAX = 120
 
 
 def _status(call: Call) -> None:
@@ -51,27 +47,22 @@ def _say_awaited(found: dict[str, Any]) -> None:
 def _rotate(call: Call) -> None:
     with failing("Error changing the cluster CA"):
         call.client.put(path("operator", "cluster-ca", "rotate"))
-    step, awaited, missed = "", None, 0
-    while not call["detach"]:
-        try:
-            found = call.client.get(_CA)
-        except Failed as e:  # an election, or this agent is started anew: it goes on all the same
-            missed += 1
-            if missed > MISSED_MAX:
-                raise Failed(f"{e}. The change goes on: rostra operator cluster-ca status says how far it is") from None
-        else:
-            missed, names = 0, [one["Node"] for one in found["Awaited"]]
-            if found["Step"] != step:
-                step, awaited = found["Step"], None
-                say(_STEPS[step])
-            elif names != awaited:
-                awaited = names
-                _say_awaited(found)
-            if not found["Step"]:
-                _say_what_is_left(found)
-                return
-        time.sleep(LOOK_S)
-    say(f"{_STEPS['known']} `rostra operator cluster-ca status` says how far it is.")
+    asking = "`rostra operator cluster-ca status` says how far it is."
+    if call["detach"]:
+        say(f"{_STEPS['known']} {asking}")
+        return
+    step, awaited = "", None
+    for found in call.client.again_and_again(_CA, f"The change goes on: {asking}"):
+        names = [one["Node"] for one in found["Awaited"]]
+        if found["Step"] != step:
+            step, awaited = found["Step"], None
+            say(_STEPS[step])
+        elif names != awaited:
+            awaited = names
+            _say_awaited(found)
+        if not step:
+            _say_what_is_left(found)
+            return
 
 
 def _say_what_is_left(found: dict[str, Any]) -> None:

@@ -54,8 +54,9 @@ _SERVER_FLAGS = (
 class Call:
     """One invocation: its flags by name, its arguments, and the way to the agent."""
 
-    def __init__(self, flags: Mapping[str, Any], args: Sequence[str]) -> None:
+    def __init__(self, flags: Mapping[str, Any], args: Sequence[str], given: Sequence[str] = ()) -> None:
         self.flags = flags
+        self.given = given  # the names of the flags that were not left to their defaults
         self.args = list(args)
         self._client: Client | None = None
 
@@ -95,6 +96,7 @@ class Command(NamedTuple):
     takes: int | None = None
     program: Callable[[list[str]], int] | None = None  # takes its own flags: the agent, the server, the proxy
     program_help: Callable[[], str] | None = None
+    mixes: bool = False  # flags may follow its arguments
 
     @property
     def all_flags(self) -> tuple[Flag, ...]:
@@ -102,7 +104,7 @@ class Command(NamedTuple):
         return (*self.flags, *http)
 
 
-def parse(argv: Sequence[str], flags: Sequence[Flag]) -> Call:
+def parse(argv: Sequence[str], flags: Sequence[Flag], *, mixes: bool = False) -> Call:
     """The call that these words make. Raises UsageError or HelpWanted."""
     known = {flag.name: flag for flag in flags}
     values: dict[str, Any] = {flag.name: _default(flag) for flag in flags}
@@ -114,8 +116,12 @@ def parse(argv: Sequence[str], flags: Sequence[Flag]) -> Call:
         flag = find(name)
         return None if flag is None else flag.kind in ("switch", "choice")
 
-    rest = list(argv)
-    for name, text in take_flags(rest, is_switch):
+    rest, args = list(argv), []
+    given = list(take_flags(rest, is_switch))
+    while mixes and rest:
+        args.append(rest.pop(0))
+        given += take_flags(rest, is_switch)
+    for name, text in given:
         flag = find(name)
         if name in ("h", "help"):
             raise HelpWanted
@@ -124,7 +130,7 @@ def parse(argv: Sequence[str], flags: Sequence[Flag]) -> Call:
         if text is None:
             raise UsageError(f"flag needs an argument: -{name}")
         _take(values, flag, text)
-    return Call(values, rest)
+    return Call(values, args + rest, [_dashed(name) for name, _ in given])
 
 
 def _dashed(name: str) -> str:

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from rostra.cli import mesh_ca
+from rostra.cli import envoy, mesh_ca, redirect
 from rostra.cli.agent import help_with_settings
 from rostra.cli.command import Command
 
-NOT_YET = {
-    "envoy": "rostra connect proxy -sidecar-for ID is the proxy, and the agent runs it for registered sidecars",
-    "expose": "register a service for the path, or check it over TCP",
-    "redirect-traffic": "give each upstream a local_bind_port and let the application connect there",
-}
+NOT_YET = {"expose": "write an ingress-gateway entry, and an intention for that gateway"}
 
 
 def _proxy(argv: list[str]) -> int:
@@ -35,6 +31,8 @@ _PROXIES = "Runs the proxies of this host apart from its agent, whose restart en
 
 COMMANDS = {
     **mesh_ca.COMMANDS,
+    "envoy": envoy.COMMAND,
+    "redirect-traffic": redirect.COMMAND,
     "proxies": Command(
         "connect proxies [options]",
         "Runs the proxies of this host apart from its agent",

@@ -20,7 +20,6 @@ from rostra.cli.errors import Failed
 Json = dict[str, Any]
 
 _SIDECAR = "-sidecar-proxy"
-_GATEWAYS = ("mesh-gateway", "ingress-gateway", "terminating-gateway")
 #: Only Consul's agent hears of these, or can run them.
 _OF_CONSUL = ("ttl", "docker_container_id", "shell")
 
@@ -44,9 +43,9 @@ def definitions(source: Client, besides: Container[str] = (), *, takes_over: boo
     known = {key: in_file(one, schema.CHECK) for key, one in {**_of_files(told), **_of_directory(told)}.items()}
     notes, unknown, found = list[str](), list[str](), list[Json]()
     for service_id, row in sorted(services.items()):
-        if row.get("Kind") in _GATEWAYS:
+        if row.get("Kind") == "mesh-gateway":
             notes.append(f"service {service_id} is of kind {row['Kind']}, which there is not here")
-        if row.get("Kind") in _GATEWAYS or _parent(row, services):
+        if row.get("Kind") == "mesh-gateway" or _parent(row, services):
             continue
         one = _service(row, services.get(service_id + _SIDECAR), schema)
         own = {key: state for key, state in states.items() if state["ServiceID"] == service_id}

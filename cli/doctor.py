@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from rostra.cli.api import ApiError, Client, client_for, path
 from rostra.cli.command import FORMAT, Call, Command, Flag, plain, say
 from rostra.cli.errors import Failed
+from rostra.cli.proxy import proxies_of
 
 if TYPE_CHECKING:
     from rostra.agent.config import Config
@@ -118,11 +119,11 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tu
         pass  # no server answers the agent
     # While the agent is away, anybody may listen at its port: tokens go to its socket alone.
     if not client.address.startswith("unix://"):
-        return Api(client.address, "", version, leader, None, (), _proxies(client)), peers
+        return Api(client.address, "", version, leader, None, (), _proxies(client), _envoy_problems(client)), peers
     tokens = _tokens(config)
     is_known, lacks = _rights(config, client, tokens) if config.acl_enabled and leader else (None, ())
     own = client if flags["token"] or flags["token-file"] else client.with_token(tokens.agent)
-    return Api(client.address, "", version, leader, is_known, lacks, _proxies(own)), peers
+    return Api(client.address, "", version, leader, is_known, lacks, _proxies(own), _envoy_problems(own)), peers
 
 
 def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
@@ -170,6 +171,13 @@ def _rights(config: Config, client: Client, tokens: Tokens) -> tuple[bool | None
             return None, ()
         lacks += [f"{one['Resource']}:write on {one['Segment']}" for one in answers if not one["Allow"]]
     return True, tuple(lacks)
+
+
+def _envoy_problems(client: Client) -> tuple[str, ...]:
+    try:
+        return tuple(f"{one['ID']}: {text}" for one in proxies_of(client) for text in one["Problems"])
+    except Failed:
+        return ()
 
 
 def _proxies(client: Client) -> tuple[tuple[str, int], ...]:

@@ -11,7 +11,7 @@ import sys
 from datetime import datetime
 from typing import Any
 
-from rostra.cli import rehearsal
+from rostra.cli import flows, rehearsal
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
 from rostra.cli.errors import Failed, failing
@@ -208,6 +208,7 @@ def _rfc850(text: str) -> str:
 
 COMMANDS = {
     **rehearsal.COMMANDS,
+    **flows.OF_INTENTION,
     "create": Command(
         "intention create [options] SRC DST | -file FILE...",
         "Create intentions",

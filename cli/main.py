@@ -44,9 +44,11 @@ NOUNS = {
     "logout": "Removes a token that a login has made",
     "maint": "Controls node or service maintenance mode",
     "members": "Lists the members of a cluster",
+    "mesh": "Shows who calls whom, and why a service does not reach another",
     "migrate": "Takes over what a running Consul has",
     "monitor": "Shows the log of an agent",
     "operator": "Provides tools for operators of the servers",
+    "proxy": "Shows what the proxies of a host are told",
     "query": "Interact with prepared queries",
     "recover": "Goes on after most servers were lost",
     "reload": "Makes an agent read its configuration anew",
@@ -55,6 +57,8 @@ NOUNS = {
     "services": "Interact with services",
     "snapshot": "Saves, restores and inspects snapshots of the servers' state",
     "tls": "Creates a CA and certificates for HTTPS",
+    "trace": "Shows traces that a collector has written to a file",
+    "traffic": "Shifts requests to a canary, and injects faults",
     "validate": "Validate config files/directories",
     "version": "Prints the version",
     "watch": "Runs a program whenever something changes",
@@ -170,7 +174,7 @@ def _run_noun(noun: str, words: list[str]) -> int:
             if any(word in ("-h", "-help", "--help") for word in rest):
                 raise HelpWanted
             return command.program(rest)
-        call = parse(rest, command.all_flags)
+        call = parse(rest, command.all_flags, mixes=command.mixes)
         check_arguments(call, command.takes)
         assert command.run is not None
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
+from collections import deque
 from typing import Any
 
 from rostra.cli.api import path
@@ -11,9 +11,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag, plain, say
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import columns, tabbed_json
 
-LOOK_S = 1.0
-#: So many looks in a row may fail: there is an election, or the agent is started anew.
-MISSED_MAX = 30
+_STATUS = path("connect", "ca", "status")
 _NAMED_MAX = 8
 _STEPS = {
     "": "No rotation is under way.",
@@ -85,25 +83,20 @@ def _rotate(call: Call) -> int:
 
 
 def _follow(call: Call) -> int:
-    """Names those who stay behind from one look to the next."""
-    step, before, named, missed = None, None, None, 0
-    while True:
-        try:
-            found = _look(call)
-        except Failed as error:
-            missed += 1
-            if missed > MISSED_MAX:
-                raise Failed(f"{error}. The rotation goes on: rostra connect ca status") from None
-        else:
-            if found["Step"] != step:
-                say(_STEPS[found["Step"]])
-            elif before == found["Stragglers"] != named:
-                named = before
-                _say_stragglers(found)
-            step, before, missed = found["Step"], found["Stragglers"], 0
-            if step not in ("distributing", "renewing"):
-                return 0 if step == "retiring" else 2
-        time.sleep(LOOK_S)
+    """Names those who stay behind for three looks: agents report once a second."""
+    step, named = None, None
+    behind: deque[Any] = deque(maxlen=3)
+    for found in call.client.again_and_again(_STATUS, "The rotation goes on: rostra connect ca status"):
+        behind.append(found["Stragglers"])
+        if found["Step"] != step:
+            step = found["Step"]
+            say(_STEPS[step])
+        elif behind.count(behind[-1]) == behind.maxlen and behind[-1] != named:
+            named = behind[-1]
+            _say_stragglers(found)
+        if step not in ("distributing", "renewing"):
+            break
+    return 0 if step == "retiring" else 2
 
 
 def _say_status(found: dict[str, Any]) -> None:
@@ -146,7 +139,7 @@ def _say_stragglers(found: dict[str, Any]) -> None:
 
 def _look(call: Call) -> Any:
     with failing("Error querying the CA"):
-        return call.client.get(path("connect", "ca", "status"))
+        return call.client.get(_STATUS)
 
 
 def _change(call: Call, what: str, body: Any = None, **query: str) -> bool:

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import base64
-import shlex
 from collections.abc import Iterator
 from typing import Any
 
-from rostra.acl.intention import ANY, precedence
-from rostra.acl.permission import HttpIntention, HttpRequest, Verdict, decide_request, written_action
+from rostra.acl.intention import ANY
+from rostra.acl.permission import HttpRequest
 from rostra.cli import findings
 from rostra.cli.api import Client, path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, parse, plain, say
+from rostra.cli.command import FORMAT, Call, Command, Flag, note, plain, say
 from rostra.cli.entry_files import OWNERSHIP, applied, decoded, read_cluster, read_files, read_snapshot, text_of
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import Finding, report
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
+from rostra.mesh.explain import explain_call
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions_among
 from rostra.mesh.kinds.intentions import providers_of
@@ -26,70 +26,24 @@ from rostra.mesh.plan import Policy, plan
 
 
 def _explain(call: Call) -> int:
-    if len(call.args) > 2:  # the request may be described behind the two names, too
-        later = parse(call.args[2:], [flag._replace(default=None) for flag in COMMANDS["explain"].all_flags])
-        flags = {name: value for name, value in later.flags.items() if value}
-        call = Call({**call.flags, **flags, "header": call["header"] + later["header"]}, call.args[:2] + later.args)
     if len(call.args) != 2:
         raise Failed("Error: command requires exactly two arguments: src and dst", 2)
     source, destination = call.args
     with failing("Error explaining", 2):
         keys = [(INTENTIONS, destination), (INTENTIONS, ANY), ("service-defaults", destination), GLOBAL]
         entries = {key_of(one): decoded(one) for key in keys if (one := call.client.find(path("config", *key)))}
-        policy = Policy(entries, _default_allow(call.client))
+        policy = Policy(entries, default_allows(call.client))
         request = _request(call, providers_of(entries.get((INTENTIONS, destination.lower()), {})))
-    fitting, ruling = policy.fitting(source, destination), policy.ruling(source, destination)
-    if isinstance(ruling, bool):
-        allowed, (reasons, change) = ruling, _of_connection(source, destination, fitting, ruling)
-    else:
-        verdict = decide_request(source, destination, request, fitting, policy.default_allow)
-        allowed, (reasons, change) = verdict.allowed, _of_request(ruling, request, verdict)
-    told: Json = {
-        "Winner": _spelled(fitting[0]) if fitting else "none",
-        "Because": reasons,
-        "Overruled": [_spelled(one) for one in fitting[1:]],
-        "Default": "allow" if policy.default_allow else "deny",
-        "Change": change,
-    }
+    told = explain_call(policy, source, destination, request)
+    allowed = told.pop("Allowed")
     if not call.said_as_json({"Allowed": allowed} | told):
         say("Allowed" if allowed else "Denied")
         for label, value in told.items():
             for i, line in enumerate(value if isinstance(value, list) else [value]):
                 say(plain(f"  {'' if i else label + ':':<11}{line}"))
-    if not isinstance(ruling, bool):
+    if not isinstance(policy.ruling(source, destination), bool):
         note(f"Warning: {ONLY_TCP}")
     return 0 if allowed else 1
-
-
-def _of_connection(source: str, destination: str, fitting: list[HttpIntention], allowed: bool) -> tuple[list[str], str]:
-    """Why, and what would change it."""
-    if fitting and (fitting[0].permissions or fitting[0].jwt):
-        why = f"it is about requests, but {destination} speaks tcp: nobody could look at them, so it denies"
-        return [why], f'set Protocol = "http" in the service-defaults of {destination}'
-    is_exact = bool(fitting) and precedence(*fitting[0][:2]) == precedence(source, destination)
-    flags = ["-deny" if allowed else "-allow", *(["-replace"] if is_exact else ())]
-    why = "the most exact intention decides" if fitting else "no intention fits, so the default decides"
-    return [why], shlex.join(["rostra", "intention", "create", *flags, source, destination])
-
-
-def _of_request(winner: HttpIntention, request: HttpRequest, verdict: Verdict) -> tuple[list[str], str]:
-    if verdict.refusal:
-        return [verdict.refusal], "send a request without that fault"
-    if not winner.permissions:
-        return ["its token has all that the entry asks for"], "ask for another claim in the JWT of the entry"
-    at = len(verdict.passed)
-    reasons = [f"an application may read the path as {verdict.path}"] if verdict.path != request.path else []
-    reasons += [f"Permissions[{i}] does not fit: {why}" for i, why in enumerate(verdict.passed)]
-    change = f"add a permission that {'denies' if verdict.allowed else 'allows'} {request.method} {verdict.path}"
-    if at == len(winner.permissions):
-        return [*reasons, "no permission fits, so the default decides"], change
-    fits = f"Permissions[{at}] fits, and says {winner.permissions[at]['Action']}"
-    return [*reasons, fits], f"{change} before Permissions[{at}]"
-
-
-def _spelled(one: HttpIntention) -> str:
-    action = written_action(*one[2:]) or f"{len(one.permissions)} permissions"
-    return f"{one.source} => {one.destination} ({action}), precedence {precedence(one.source, one.destination)}"
 
 
 def _request(call: Call, providers: set[str]) -> HttpRequest:
@@ -124,7 +78,7 @@ def _verified(client: Client, token: str, providers: set[str]) -> Iterator[tuple
             note(f"{name} does not take the token: {e}")
 
 
-def _default_allow(client: Client) -> bool:
+def default_allows(client: Client) -> bool:
     answer = client.request("GET", path("config", INTENTIONS, ANY))
     if "X-Rostra-Default-Intention" not in answer.headers:
         raise Failed(f"{client.address} does not say what holds without an intention: {answer.text[:200]}")
@@ -158,7 +112,7 @@ def _plan(call: Call) -> int:
     else:
         with failing("Error reading the entries of the cluster"):
             before, _ = read_cluster(call.client, (INTENTIONS, "service-defaults", GLOBAL[0]))
-            default_allow = default_allow if call["default"] else _default_allow(call.client)
+            default_allow = default_allow if call["default"] else default_allows(call.client)
         after = applied(call, wanted, before)
     found = []
     for effect in plan(Policy(before, default_allow), Policy(after, default_allow)):
@@ -185,6 +139,7 @@ COMMANDS = {
         ),
         reach="server",
         text="Exit status: 0 allowed, 1 denied, 2 not known.",
+        mixes=True,
     ),
     "lint": Command(
         "intention lint [options] FILE|DIR...",

@@ -410,7 +410,7 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
         yield f"{len(locked)} locks, whose keys are here without them: {some_of(locked)}"
     idle = [title(one) for kind in _ENTRY_KINDS if not KINDS[kind].is_obeyed for one in _list(source, "config", kind)]
     if idle:
-        yield f"the effect of {len(idle)} configuration entries, which are copied but need Envoy: {some_of(idle)}"
+        yield f"the effect of {len(idle)} configuration entries, which no proxy obeys: {some_of(idle)}"
     if methods := _list(source, "acl", "auth-methods"):
         yield f"{len(methods)} auth methods with their binding rules: {some_of(one['Name'] for one in methods)}"
     rows = _list(source, "acl", "tokens")

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, say
+from rostra.cli.command import Call, Command, Flag, note, say
 from rostra.cli.errors import Failed, failing
 
 #: Flags whose value is a field's as it is.
@@ -24,7 +24,9 @@ def _register(call: Call) -> None:
     services = _from_files(call.args) if call.args else [_from_flags(call)]
     for service in services:
         with failing(f"Error registering service {service['Name']!r}"):
-            call.client.put(path("agent", "service", "register"), service)
+            done = call.client.put(path("agent", "service", "register"), service)
+        for warning in done.warnings:
+            note(f"Warning: {warning}")
         say(f"Registered service: {service['Name']}")
 
 

@@ -97,7 +97,7 @@ class Service:
         """TLS on a connection of a listener, and who calls. Raises OSError, such as Refused; it is closed then."""
         timeout_s = accepted.gettimeout()
         accepted.settimeout(HANDSHAKE_S)
-        secure = self._now.server.wrap_socket(accepted, server_side=True)
+        secure = self.ssl_context().wrap_socket(accepted, server_side=True)
         try:
             secure.settimeout(timeout_s)
             return secure, self.authorize(secure)
@@ -112,7 +112,9 @@ class Service:
             secure = None
             try:
                 plain = socket.create_connection(address, timeout_s)
-                secure = self._now.client.wrap_socket(plain, server_hostname=self._server_name(upstream))
+                secure = self.ssl_context(server_side=False).wrap_socket(
+                    plain, server_hostname=self._server_name(upstream)
+                )
                 self.verify(secure, upstream)
                 return secure
             except OSError as error:
@@ -134,7 +136,7 @@ class Service:
                     return
                 await handler(reader, writer, source)
 
-        return await asyncio.start_server(admit, host, port, ssl=self._now.server, ssl_handshake_timeout=HANDSHAKE_S)
+        return await asyncio.start_server(admit, host, port, ssl=self.ssl_context(), ssl_handshake_timeout=HANDSHAKE_S)
 
     async def open_connection(self, upstream: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """As `dial`, with streams."""

@@ -14,13 +14,14 @@ from typing import Final, NamedTuple
 
 from rostra.acl import intention
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
-from rostra.connect_proxy.session import Dial, Refusal
+from rostra.connect_proxy.session import Dial, Edge, Refusal
 from rostra.connect_proxy.snapshot import ProxySnapshot, Rule
 from rostra.connect_proxy.tls import PeerCertificate
 
 _DECISIONS_KEPT_MAX: Final = 4096
 #: Precedences from here on belong to intentions whose destination is the service itself.
 _EXACT_DESTINATION: Final = 7
+_STRANGER: Final = Edge()
 
 
 class Decision(NamedTuple):
@@ -29,6 +30,7 @@ class Decision(NamedTuple):
     allowed: bool
     rule: Rule | None = None
     overruled: tuple[Rule, ...] = ()  # those that fit too, with less precedence
+    edge: Edge = _STRANGER
 
     @property
     def drain_s(self) -> float:
@@ -94,7 +96,10 @@ class Inbound:
         if kept is None:
             if len(self._kept) >= _DECISIONS_KEPT_MAX:
                 self._kept.clear()
-            kept = self._kept[source] = decide(self._snapshot, source)
+            kept, public = decide(self._snapshot, source), self._snapshot.public
+            rule = intention.spelled(kept.rule)
+            edge = Edge(source, "allowed" if kept.allowed else "denied", rule, port=public.port if public else 0)
+            kept = self._kept[source] = kept._replace(edge=edge)
         return kept
 
     def has_room(self, admitted: int) -> bool:
@@ -135,13 +140,14 @@ class Guests:
 class InboundPolicy:
     """`session.Policy` of one connection to the public listener."""
 
-    __slots__ = ("_dialled", "_guests", "peer_service")
-    dials_first = False
+    __slots__ = ("_dialled", "_guests", "edge", "peer_service")
+    dials_first, tries = False, 1
 
     def __init__(self, guests: Guests) -> None:
         self._guests = guests
         self._dialled = False
         self.peer_service = ""  # the admitted peer's service
+        self.edge = _STRANGER
         guests.unidentified[self] = None
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
@@ -152,6 +158,7 @@ class InboundPolicy:
             guests.refused(certificate, identity.reason, None)
             return identity
         decision = guests.rules.decide(identity.service)
+        self.edge = decision.edge
         if not decision.allowed:
             guests.refused(certificate, "denied", decision)
             return Refusal("denied")

@@ -38,6 +38,7 @@ class Loop:
         """`fault` hears of an exception that a callback let out, and whose; the loop goes on."""
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[int], None]] = {}
+        self._added: dict[int, Callable[[int], None]] = {}  # in this turn
         self._level: set[int] = set()
         self._again: deque[Callable[[], None]] = deque()
         self._slow: deque[Callable[[], None]] = deque()
@@ -55,20 +56,22 @@ class Loop:
         self.add(self._wake, self._woken, LEVEL)
 
     def add(self, fd: int, handler: Callable[[int], None], events: int = EDGE) -> None:
-        self._handlers[fd] = handler
+        """From the next turn on: events of this one may be those of a closed socket that had the same number."""
+        self._added[fd] = handler
         if events == LEVEL:
             self._level.add(fd)
         self._epoll.register(fd, events)
 
     def remove(self, fd: int) -> None:
         """Before the socket is closed. Events of this turn for it are dropped."""
-        if self._handlers.pop(fd, None) is not None:
+        if self._handlers.pop(fd, None) or self._added.pop(fd, None):
             self._level.discard(fd)
             self._epoll.unregister(fd)
 
     def forget(self, fd: int) -> None:
         """Like `remove` for a socket that is closed in the same breath: the kernel unregisters it then."""
         self._handlers.pop(fd, None)
+        self._added.pop(fd, None)
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
         """For rare things: it cannot be taken back."""
@@ -109,6 +112,9 @@ class Loop:
     def run(self) -> None:
         poll, handlers, again, slow = self._epoll.poll, self._handlers, self._again, self._slow
         while not self._is_stopping:
+            if self._added:
+                handlers.update(self._added)
+                self._added.clear()
             events = poll(0 if again or slow else self._patience(), _EVENTS_PER_TURN)
             self.now = time.monotonic()
             current: Callable[..., None] | None = None

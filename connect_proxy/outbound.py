@@ -14,7 +14,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from rostra.connect_proxy.balance import Balancer, Target
-from rostra.connect_proxy.session import Dial, Refusal
+from rostra.connect_proxy.session import Dial, Edge, Refusal, Tally
 from rostra.connect_proxy.snapshot import Endpoint, Upstream
 from rostra.connect_proxy.tls import PeerCertificate
 
@@ -24,10 +24,11 @@ ATTEMPTS_MAX: Final = 4
 class Outbound:
     """One upstream with its balancer; it outlives snapshots as long as name, datacenter and listener stay."""
 
-    __slots__ = ("balancer", "connections", "identity", "server_name", "service", "upstream")
+    __slots__ = ("balancer", "connections", "edge", "identity", "server_name", "service", "tally", "upstream")
 
     def __init__(self, upstream: Upstream, trust_domain: str, random: Callable[[], float]) -> None:
         self.balancer = Balancer((), random)
+        self.tally = Tally()
         self.connections = 0  # that are open or being made
         self.update(upstream, trust_domain)
 
@@ -37,6 +38,8 @@ class Outbound:
         self.identity = _comparable(upstream.identity)
         self.service = unquote(upstream.identity.rpartition("/")[2])  # a resolver may have chosen another one
         self.server_name = _server_name(upstream, trust_domain)
+        subset, found, _ = self.server_name.partition(f".{self.service.lower()}.default.")
+        self.edge = Edge(self.service or upstream.name, subset=subset if found else "")
         self.balancer.update(upstream.endpoints, upstream.balancing, upstream.ejection)
 
     @property
@@ -57,6 +60,11 @@ class OutboundPolicy:
     _tried: list[Target] = field(default_factory=list)
     _in_use: Target | None = None
     peer_service: str = ""
+    edge: Edge = field(init=False)
+    tries: int = 1
+
+    def __post_init__(self) -> None:
+        self.edge = self._outbound.edge
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
         if _comparable(certificate.uri) != self._outbound.identity:
@@ -73,7 +81,7 @@ class OutboundPolicy:
                 self._failed_at(self._outbound, None, "no_endpoint")
             return None
         self._tried.append(target)
-        self._in_use = target
+        self._in_use, self.tries = target, len(self._tried)
         self._outbound.connections += 1
         endpoint, outbound = target.endpoint, self._outbound
         timeout_s = outbound.upstream.connect_timeout_ms / 1000

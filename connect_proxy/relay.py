@@ -18,8 +18,20 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from rostra.connect_proxy.loop import Loop
-from rostra.connect_proxy.session import Action, Close, Dial, Finish, Identify, Policy, ProxiedConnection, Relay, Side
+from rostra.connect_proxy.session import (
+    Action,
+    Close,
+    Dial,
+    Finish,
+    Identify,
+    Policy,
+    ProxiedConnection,
+    Relay,
+    Side,
+    Tally,
+)
 from rostra.connect_proxy.tls import TlsChannel, TlsContexts, TlsError
+from rostra.wire.address import host_port
 
 CHUNK_FIRST_BYTES: Final = 16 << 10
 CHUNK_BYTES_MAX: Final = 256 << 10
@@ -60,6 +72,8 @@ class Owner(Protocol):
 
     def handshake_failed(self, link: Link, error: TlsError) -> None: ...
 
+    def link_relays(self, link: Link) -> None: ...
+
     def link_closed(self, link: Link, reason: str) -> None: ...
 
 
@@ -70,6 +84,7 @@ class Link:
     _proxy: Owner
     policy: Policy
     _contexts: TlsContexts
+    tally: Tally
     session: ProxiedConnection = field(init=False)
     _plain: socket.socket | None = None
     _secure: socket.socket | None = None
@@ -100,9 +115,14 @@ class Link:
     marked_bytes: int = 0
     deadline_s: float = 0.0
     is_relaying: bool = False
+    has_relayed: bool = False
+    accepted_at: float = 0.0
+    told_up: int = 0  # so many bytes the flow ledger knows of
+    told_down: int = 0
 
     def __post_init__(self) -> None:
         self.session = ProxiedConnection(self.policy)
+        self.accepted_at = self._proxy.loop.now
 
     def accept_secure(self, sock: socket.socket, host: str, handshake_timeout_s: float) -> None:
         """Another proxy has connected to the public listener."""
@@ -125,6 +145,11 @@ class Link:
         """By how much its chunks have grown, to be given back to `Proxy.larger_chunk`."""
         return self._up_chunk + self._down_chunk - 2 * CHUNK_FIRST_BYTES
 
+    @property
+    def buffered_bytes(self) -> tuple[int, int]:
+        """That wait for the mesh, and for the application."""
+        return len(self._to_secure or b""), len(self._to_plain or b"")
+
     def close(self, reason: str) -> None:
         """Ends it now; both sides see a broken connection."""
         self._perform(self.session.broken(reason))
@@ -137,6 +162,11 @@ class Link:
     def peer(self) -> str:
         """The host at the other end of the mesh."""
         return self._host or (self._dialled_at.host if self._dialled_at else "")
+
+    @property
+    def dialled(self) -> str:
+        """Host and port of its last attempt."""
+        return host_port(*self._dialled_at[:2]) if self._dialled_at else ""
 
     def expired(self) -> None:
         """The loop: the deadline has passed."""
@@ -482,7 +512,8 @@ class Link:
         self._step_soon()
 
     def _relay(self) -> None:
-        self.is_relaying = True
+        self.is_relaying = self.has_relayed = True
+        self._proxy.link_relays(self)
         self._proxy.loop.relieve(self)
         tls = self._tls
         assert tls is not None

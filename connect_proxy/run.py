@@ -238,7 +238,7 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
         except ValueError as error:
             raise UsageError(str(error)) from None
         return AdHocSource(client, log, proxy.post_snapshot, plan)
-    return AgentSource(
+    source = AgentSource(
         client,
         log,
         proxy.post_snapshot,
@@ -248,6 +248,8 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
         obey=proxy.obey,
         uses=proxy.uses,
     )
+    proxy.flows.tell = source.tell_flows
+    return source
 
 
 def _thread_died(log: Log, args: threading.ExceptHookArgs) -> None:

@@ -9,6 +9,7 @@ new ones get the new leaf and roots.
 from __future__ import annotations
 
 import errno
+import json
 import math
 import random
 import resource
@@ -21,14 +22,16 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final
 
+from rostra.connect_proxy.flows import Flows
 from rostra.connect_proxy.inbound import Decision, Guests, Inbound, InboundPolicy
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import LEVEL, Loop
 from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
 from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, tune
-from rostra.connect_proxy.session import Policy
+from rostra.connect_proxy.session import Policy, Tally
 from rostra.connect_proxy.snapshot import Address, Endpoint, ProxySnapshot
 from rostra.connect_proxy.succession import HANDSHAKES_S, RETIRED_S_MAX, share, take_all
+from rostra.connect_proxy.tally import of_listeners, of_process
 from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsContexts, TlsError
 from rostra.runtime.metrics import numbers
 
@@ -136,6 +139,8 @@ class Proxy:
         self.snapshot: ProxySnapshot | None = None
         self.counters = Stats()
         self.links: dict[Policy, Link] = {}
+        self.flows = Flows(self.loop, self.links)
+        self._public, self._no_room = Tally(), 0
         self._limits = limits
         self._chance = chance
         self._connections_max = limits.connections_max or connections_allowed()
@@ -160,7 +165,7 @@ class Proxy:
     def close(self) -> None:
         """Ends listeners and connections. A snapshot that is still on its way opens none."""
         self._process.proxies.discard(self)
-        self._is_retired = True
+        self._is_retired, self.flows.is_on, self.flows.records.ppm = True, False, -1
         for listener in self._listeners.values():
             listener.close()
         for link in list(self.links.values()):
@@ -188,11 +193,17 @@ class Proxy:
         self.loop.post(lambda: answer.put(self.snapshot is snapshot))
         return answer.get(timeout=_OBEY_S)
 
-    def obey(self, order: dict[str, Any]) -> list[dict[str, Any]]:
-        """From another thread: the connections that the agent asks about. Raises queue.Empty where the loop is gone."""
-        answer: SimpleQueue[list[dict[str, Any]]] = SimpleQueue()
-        self.loop.post(lambda: answer.put(self._connections(order)))
-        return answer.get(timeout=_OBEY_S)
+    def obey(self, order: dict[str, Any]) -> dict[str, Any]:
+        """From another thread: the report that the agent asks for. Raises queue.Empty where the loop is gone."""
+        answer: SimpleQueue[Any] = SimpleQueue()
+        self.loop.post(lambda: answer.put(self._numbers() if "Numbers" in order else self._connections(order)))
+        told = answer.get(timeout=_OBEY_S)
+        # As a text, which the agent reads in a thread.
+        return {"Numbers": json.dumps(told)} if "Numbers" in order else {"Connections": told}
+
+    def _numbers(self) -> dict[str, Any]:
+        own = of_process(len(self._process.proxies)) | {"denied": self.counters.denied, "no_room": self._no_room}
+        return of_listeners(self._public, self._outbounds.values(), self.links.values(), self.loop.now) | {"": own}
 
     def _connections(self, order: dict[str, Any]) -> list[dict[str, Any]]:
         """Those of `Source` and `Destination`, summed by who is at their ends. With `End` they are closed."""
@@ -245,7 +256,8 @@ class Proxy:
                 return False
             if old is not None:
                 self.log.info("certificates replaced", leaf_serial=snapshot.leaf.serial_number or "-")
-        self.snapshot = snapshot
+        self.snapshot, self.flows.is_on = snapshot, snapshot.counts_flows
+        self.flows.records.ppm = snapshot.records_ppm
         self.contexts.require_sni(snapshot.requires_sni)
         self._guests.rules = Inbound(snapshot)
         self._cut_off_denied()
@@ -341,28 +353,35 @@ class Proxy:
         if len(strangers) >= HANDSHAKES_MAX:
             self.links[next(iter(strangers))].close("too_many_handshakes")
         self.counters.inbound_total += 1
-        self._link(InboundPolicy(self._guests)).accept_secure(sock, host, self._limits.handshake_timeout_s)
+        self._link(InboundPolicy(self._guests), self._public).accept_secure(
+            sock, host, self._limits.handshake_timeout_s
+        )
 
     def _accept_outbound(self, outbound: Outbound, sock: socket.socket, host: str) -> None:
         if outbound.is_full:
             name, limit = outbound.upstream.name, outbound.upstream.connections_max
+            outbound.tally.over_limit += 1
             self.counters.over_limit += 1
             self.log.limited("warn", "connection refused: limit reached", name, upstream=name, limit=limit)
+            self.flows.failed(outbound.edge)
             sock.close()
             return
         self.counters.outbound_total += 1
         # Applications of all hosts come from loopback. By that alone, all would be sent to one endpoint.
         source = f"{self.snapshot.node} {host}" if self.snapshot and host.startswith(("127.", "::")) else host
-        self._link(OutboundPolicy(outbound, lambda: self.loop.now, self._endpoint_failed, source)).accept_plain(sock)
+        policy = OutboundPolicy(outbound, lambda: self.loop.now, self._endpoint_failed, source)
+        self._link(policy, outbound.tally).accept_plain(sock)
 
-    def _link(self, policy: Policy) -> Link:
-        link = self.links[policy] = Link(self, policy, self.contexts)
+    def _link(self, policy: Policy, tally: Tally) -> Link:
+        tally.accepted += 1
+        link = self.links[policy] = Link(self, policy, self.contexts, tally)
         return link
 
     def has_room(self) -> bool:
         """Whether one more connection may be made; otherwise it is counted and told."""
         if len(self.links) < self._connections_max and self._process.has_room_for(self):
             return True
+        self._no_room += 1
         self.counters.over_limit += 1
         self.log.limited("warn", "connection refused: limit reached", "", limit=self._connections_max)
         return False
@@ -388,6 +407,7 @@ class Proxy:
 
     def _inbound_refused(self, certificate: PeerCertificate, reason: str, decision: Decision | None) -> None:
         if reason == "over_limit":
+            self._public.over_limit += 1
             self.counters.over_limit += 1
         else:
             self.counters.denied += 1
@@ -397,6 +417,7 @@ class Proxy:
         )
 
     def _local_failed(self, reason: str) -> None:
+        self._public.dials_failed += 1
         self.counters.dial_failures[reason] += 1
         snapshot = self.snapshot
         about = {"proxy": snapshot.proxy_id, "service": snapshot.service} if snapshot else {}
@@ -410,19 +431,28 @@ class Proxy:
     def _endpoint_failed(self, outbound: Outbound, endpoint: Endpoint | None, reason: str) -> None:
         name = outbound.upstream.name
         if endpoint is None:
+            outbound.tally.no_endpoint += 1
             self.log.limited("warn", "no endpoint", name, upstream=name)
             return
         self.counters.dial_failures[reason] += 1
+        outbound.tally.dials_failed += 1
         address = Address(endpoint.address, endpoint.port)
         self.log.limited("warn", "endpoint failed", f"{name}@{address}", upstream=name, address=address, reason=reason)
 
+    def link_relays(self, link: Link) -> None:
+        self.flows.began(link)
+        link.tally.relayed += 1
+
     def link_closed(self, link: Link, reason: str) -> None:
+        self.flows.ended(link, reason)
         self.links.pop(link.policy, None)
         self._process.grown_bytes -= link.grown_bytes
         counters = self.counters
         counters.closed[reason] += 1
         counters.bytes_to_mesh += link.bytes_up
         counters.bytes_from_mesh += link.bytes_down
+        link.tally.up += link.bytes_up
+        link.tally.down += link.bytes_down
         if self._is_retired and not self.links and not self._listeners:
             self._ended()
 

@@ -76,6 +76,29 @@ class Refusal(NamedTuple):
     reason: str
 
 
+class Edge(NamedTuple):
+    """For the flow ledger: the service at the other end. Only a connection that comes in has a `decision`."""
+
+    peer: str = ""
+    decision: str = ""
+    rule: str = ""
+    subset: str = ""
+    port: int = 0
+
+
+@dataclass(slots=True, eq=False)
+class Tally:
+    """What a listener has carried, see tally.py. `up` and `down` are bytes to the mesh and from it."""
+
+    accepted: int = 0
+    relayed: int = 0
+    dials_failed: int = 0
+    no_endpoint: int = 0
+    over_limit: int = 0
+    up: int = 0
+    down: int = 0
+
+
 class Policy(Protocol):
     """What the two directions do differently about one connection; whoever must know which of them it is asks here."""
 
@@ -83,6 +106,8 @@ class Policy(Protocol):
     dials_first: bool
 
     peer_service: str  # at the other end of the mesh, once it is admitted
+    edge: Edge
+    tries: int
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
         """None when this peer is right; it may log and count."""

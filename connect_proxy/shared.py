@@ -90,6 +90,7 @@ class SharedProxies:
             obey=proxy.obey,
             uses=proxy.uses,
         )
+        proxy.flows.tell = source.tell_flows
         self._running[proxy_id] = proxy, source
         source.start(log.error)
 

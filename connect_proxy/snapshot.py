@@ -338,6 +338,8 @@ class ProxySnapshot(Part):
     inbound_connections_max: Annotated[int, "InboundConnectionsMax", COUNT] = 0  # 0: no limit
     local_connect_timeout_ms: Annotated[int, "LocalConnectTimeoutMs", TIMEOUT_MS] = CONNECT_TIMEOUT_MS
     requires_sni: Annotated[bool, "RequiresSNI", Scalar(bool)] = False
+    counts_flows: Annotated[bool, "CountsFlows", Scalar(bool)] = False
+    records_ppm: Annotated[int, "RecordsPPM", Whole(-1, 10**6)] = -1  # see records.py
 
     def __post_init__(self) -> None:
         Part.__post_init__(self)

@@ -8,6 +8,7 @@ resolved here, because the proxy's loop must not wait.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import json
 import os
@@ -215,7 +216,7 @@ class AgentSource(Source):
         proxy has taken a snapshot: a rotation of the CA waits until the agent hears that.
         """
         super().__init__(log, use)
-        self._client = client
+        self._client, self._teller = client, copy.copy(client)  # the first waits for snapshots
         self._proxy_id = proxy_id
         self._sidecar_for = sidecar_for
         self._read_token = read_token
@@ -223,6 +224,11 @@ class AgentSource(Source):
         self._uses, self._hash, self._used_hash = uses, "", ""
         self._complaint = ""
         self._is_gone = False  # the last answer was that nobody knows this proxy
+
+    def tell_flows(self, body: dict[str, Any]) -> None:
+        """From one other thread. Raises AgentError."""
+        self._teller.token = self._client.token
+        self._teller.ask("PUT", f"/v1/agent/connect/flows/{quote(self._proxy_id, safe='')}", body)
 
     def _run(self, failed: Callable[[str], None]) -> None:
         backoff_s = BACKOFF_FIRST_S
@@ -254,6 +260,7 @@ class AgentSource(Source):
             time.sleep(backoff_s * (0.75 + 0.5 * random.random()))  # noqa: S311
             backoff_s = min(BACKOFF_MAX_S, backoff_s * 2)
         self._client.close()
+        self._teller.close()
 
     def _services(self) -> dict[str, Any]:
         answer = self._client.get("/v1/agent/services")
@@ -290,7 +297,7 @@ class AgentSource(Source):
             order = json.loads(answer.fields[_ORDER])
             self._order_id = order["ID"]
             with suppress(Empty, AgentError):  # the agent tells its caller that there was no report
-                self._client.ask("PUT", f"{path}?order={quote(self._order_id)}", {"Connections": self._obey(order)})
+                self._client.ask("PUT", f"{path}?order={quote(self._order_id)}", self._obey(order))
         if self._complaint:
             self._complaint = ""
             self._log.info("the agent answers again", agent=self._client.address)

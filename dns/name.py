@@ -21,6 +21,8 @@ class Kind(Enum):
     NODE = "node"
     ADDRESS = "addr"
     CONNECT = "connect"
+    INGRESS = "ingress"
+    VIRTUAL = "virtual"
     QUERY = "query"
     APEX = "apex"
     SERVERS = "ns"
@@ -95,8 +97,8 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
         return unknown
     if keyword == "service":
         return _parse_service(parts, where, zone)
-    if keyword == "connect":  # tags say nothing here, as in Consul
-        return Lookup(Kind.CONNECT, parts[-1], "", where, zone) if parts else Lookup(Kind.EMPTY, zone=zone)
+    if keyword in ("connect", "ingress", "virtual"):  # tags say nothing here, as in Consul
+        return Lookup(Kind(keyword), parts[-1], "", where, zone) if parts else Lookup(Kind.EMPTY, zone=zone)
     if keyword == "node":
         if not parts:
             return Lookup(Kind.EMPTY, zone=zone)

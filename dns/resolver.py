@@ -386,6 +386,11 @@ class Resolver:
         if kind is Kind.REVERSE:
             return self._plan_reverse(lookup, qtype)
         soa = make_soa(config, lookup.zone, len(name), int(self._clock()))
+        if kind is Kind.VIRTUAL:
+            if not source.is_ready:
+                return SERVFAIL
+            lookup = lookup._replace(name=source.virtual(lookup.name).hex())
+            kind = Kind.ADDRESS if lookup.name else Kind.UNKNOWN
         if kind is Kind.ADDRESS:
             return _Planned(plan_address(lookup, qtype, config, soa))
         if kind is Kind.EMPTY or kind is Kind.UNKNOWN:
@@ -507,6 +512,8 @@ class Resolver:
             return self._source.service(name)
         if kind is Kind.CONNECT:
             return self._source.connect(name)
+        if kind is Kind.INGRESS:
+            return self._source.ingress(name)
         return self._source.queries if kind is Kind.QUERY else self._source.addresses
 
     def _watch(self, key: _WatchKey) -> _Watched | Wait | None:

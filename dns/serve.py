@@ -13,6 +13,7 @@ import errno
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
+from time import perf_counter
 from typing import Any
 
 from rostra.dns.alias import Ask
@@ -23,10 +24,16 @@ from rostra.dns.resolver import Count, Draw, Look, Resolver, Wait
 from rostra.dns.source import LiveRows, Source
 from rostra.runtime import log as logging
 from rostra.runtime import notify
+from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.service import Tasks
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict
 from rostra.wire.turns import Turns, turns
+
+#: Of the answers of one second that wait for nothing. Timing all of a flood would slow it down.
+TIMED_MAX = 500
+#: So ends a question for the name of an address.
+_REVERSE = b"\x04arpa\x00\x00\x0c"
 
 log = logging.get("dns")
 
@@ -63,6 +70,9 @@ class DnsServer:
     ) -> None:
         self.resolver = Resolver(config, source, count=count)
         self.port = port
+        #: Milliseconds until an answer of our own, for names and for addresses. Stored answers are not timed.
+        self.of_names, self.of_addresses = Histogram(), Histogram()
+        self._timed = self._untimed = 0  # in this second
         self.tcp_idle_s = tcp_idle_s
         self.connections: set[_TcpConnection] = set()
         self._hosts = tuple(hosts)
@@ -76,6 +86,12 @@ class DnsServer:
         self._udp: list[asyncio.BaseTransport] = []
         self._tcp: list[asyncio.Server] = []
         self._ticker: asyncio.TimerHandle | None = None
+
+    def measure(self, metrics: Metrics) -> None:
+        metrics.also_as("dns.domain_query", self.of_names)
+        metrics.also_as("dns.ptr_query", self.of_addresses)
+        for name in ("queries", "nxdomain", "stale_queries", "dropped_queries"):
+            metrics.count(f"dns.{name}", 0)  # a number that begins above 0 would hide its first rise
 
     def follow(self, config: DnsConfig) -> None:
         """Answer by this configuration from now on."""
@@ -114,13 +130,21 @@ class DnsServer:
         await self._tasks.stop()
         self.resolver.close()
 
-    def answer(self, packet: bytes, reply: Reply, *, tcp: bool) -> None:
+    def answer(self, packet: bytes, reply: Reply, *, tcp: bool, began: float = 0.0) -> None:
         """Reply now, later or never; never raise. `reply` is called at most once."""
         try:
+            if not began and self._timed < TIMED_MAX:
+                began = perf_counter()
             found = self.resolver.resolve(packet, tcp=tcp)
             if found is None:
                 return
             if isinstance(found, bytes):
+                if began:
+                    self._timed += 1
+                    timer = self.of_names if packet.find(_REVERSE) < 0 else self.of_addresses
+                    timer.add((perf_counter() - began) * 1000)
+                else:
+                    self._untimed += 1
                 reply(found)
             elif isinstance(found, Wait):
                 self._park(found.view, packet, reply, tcp)
@@ -169,6 +193,7 @@ class DnsServer:
 
     async def _answer_when_ready(self, view: LiveRows) -> None:
         waiting: list[tuple[bytes, Reply, bool]] = []
+        began = perf_counter()
         try:
             is_ready = await view.ready(READY_TIMEOUT_S)
         except Exception:
@@ -182,7 +207,7 @@ class DnsServer:
                 await self.turns.turn()
             self._parked_count -= 1
             if is_ready and view.is_ready:
-                self.answer(packet, reply, tcp=tcp)
+                self.answer(packet, reply, tcp=tcp, began=began)
             else:
                 self._fail(packet, reply)
 
@@ -245,6 +270,8 @@ class DnsServer:
             reply(answer)
 
     def _tick(self) -> None:
+        self.of_names.add_instants(self.resolver.hot_hits + self._untimed)
+        self._timed = self._untimed = 0
         loop = asyncio.get_running_loop()
         self._ticker = loop.call_later(1.0, self._tick)
         try:

@@ -145,6 +145,12 @@ class Source(Protocol):
     def connect(self, name: str) -> ServiceView | None:
         """As `service`, of what accepts connections of the mesh for it."""
 
+    def ingress(self, name: str) -> ServiceView | None:
+        """As `service`, of the gateways that lead to it."""
+
+    def virtual(self, name: str) -> bytes:
+        """The packed address by which transparent proxies know the service; none where it is not registered."""
+
     @property
     def nodes(self) -> NodesView: ...
 

@@ -6,6 +6,11 @@ entries.py  all kinds; what somebody wrote → an entry, or all its faults
 chain.py    entries → the discovery chain of a service
 graph.py    whether entries fit together
 merge.py    central defaults and a proxy's registration → its settings
+proxy_config.py  the keys of a proxy's `config`
+gateways.py which routes are bound to which listeners
+virtual.py  a service's address for transparent proxies
+rollout.py  the weights of a canary, and when it has to go
+explain.py  why a call is allowed or denied, in words
 lint.py     what is lawful in entries, and probably not meant
 plan.py     two sets of intentions → what is newly allowed, and newly denied
 """

@@ -145,13 +145,15 @@ class _Compiler:
             return self._splitter(own)
         self._speaks(own.service)
         rest = {"Match": {"HTTP": {"PathPrefix": "/"}}, "Destination": {"Service": own.service, "Namespace": "default"}}
-        routes = [
-            {"Definition": ROUTE.show(route), "NextNode": self._splitter(own.towards(route.get("Destination", {})))}
-            for route in (*router.get("Routes", ()), rest)
-        ]
+        routes = [self._route(own, route) for route in (*router.get("Routes", ()), rest)]
         name = self._node("router", f"{own.service}.default", Routes=routes)
         self._because(name, f"{title(router)} has the routes; the last one is implied")
         return name
+
+    def _route(self, own: _Target, route: Json) -> Json:
+        to = route.get("Destination", {})
+        shown = {"Definition": ROUTE.show(route), "NextNode": self._splitter(own.towards(to))}
+        return shown | ({"MirrorNode": self._resolver(own.towards(to["Mirror"]))} if "Mirror" in to else {})
 
     def _splitter(self, target: _Target) -> str:
         splitter = self._of_requests("service-splitter", target)
@@ -211,6 +213,8 @@ class _Compiler:
                 self._because(name, f"{title(resolver)} has the {field}")
         if "RequestTimeout" in resolver:
             shown["RequestTimeout"] = resolver["RequestTimeout"]
+        if "PrioritizeByLocality" in resolver:
+            shown["PrioritizeByLocality"] = resolver["PrioritizeByLocality"]
         if others := [self._resolved(other)[0].id for other in _failovers(target, resolver) if other != target]:
             shown["Failover"] = {"Targets": others}
             self._because(name, f"{title(resolver)} fails over to {', '.join(others)}")
@@ -316,6 +320,7 @@ def _split(weight: float, next_node: str, outer: Json, inner: Json) -> Json:
         for name, first, later in (("RequestHeaders", outer, inner), ("ResponseHeaders", inner, outer))
         if name in outer or name in inner
     }
+    changes |= {name: value for name, value in (outer | inner).items() if name == "OnEmpty"}
     shown: Json = {"Weight": weight if weight % 1 else int(weight)} if weight else {}
     return shown | {"NextNode": next_node} | ({"Definition": changes} if changes else {})
 

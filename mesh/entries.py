@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.fields import Fault, Findings, Json, Place, nearest
-from rostra.mesh.kinds import defaults, gateways, intentions, routing, traffic
+from rostra.mesh.kinds import defaults, gateways, intentions, routing, telemetry, traffic
 from rostra.mesh.kinds.kind import OF_SERVICE, Kind
 from rostra.wire.errors import BadRequest
 
@@ -43,7 +43,7 @@ KINDS: dict[str, Kind] = {
         gateways.FILE_CERTIFICATE,
         traffic.FAULT_INJECTION,
         traffic.RATE_LIMIT,
-        traffic.TELEMETRY,
+        telemetry.TELEMETRY,
     )
 }
 INTENTIONS = intentions.INTENTIONS.name

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from rostra.mesh.chain import STEPS_MAX, Options, chain_part, compile_chain
 from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey, Find, key_of, services_of, title
 from rostra.mesh.fields import Json
+from rostra.mesh.gateways import GATEWAYS
 from rostra.mesh.kinds.intentions import providers_of
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
 from rostra.wire.errors import BadRequest
@@ -21,7 +22,6 @@ Change = tuple[Json | None, Json | None]
 Users = Callable[[EntryKey], Iterable[EntryKey]]
 
 _ROUTING = ("service-router", "service-splitter", "service-resolver")
-_GATEWAYS = ("ingress-gateway", "terminating-gateway", "api-gateway")
 #: Every server's loop waits for this check. So many steps are 5,000 services that each have a splitter.
 _STEPS_MAX = 30_000
 
@@ -112,7 +112,7 @@ class _Chains:
 
 def _of_entry(old: Json, entry: Json, find: Find) -> Iterator[str]:
     kind, name = key_of(entry)
-    for other in _GATEWAYS if kind in _GATEWAYS else ():
+    for other in GATEWAYS if kind in GATEWAYS else ():
         if other != kind and find((other, name)):
             yield (
                 f'cannot create a "{kind}" config entry with name "{entry["Name"]}", '

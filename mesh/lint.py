@@ -13,11 +13,12 @@ from rostra.acl.permission import plain_path
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import INTENTIONS, EntryKey, Find, services_of
 from rostra.mesh.fields import Json, Path, dotted
-from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, can_be_service
+from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, REQUEST_TIMEOUT_NS, can_be_service
 from rostra.mesh.kinds.routing import HASHING, http_match
-from rostra.wire.durations import MILLISECOND, SECOND, format_duration
+from rostra.mesh.proxy_config import warnings
+from rostra.wire.durations import MILLISECOND, format_duration
 
-ONLY_TCP = "the built-in proxy cannot look into requests, so it denies sources with Permissions or a JWT"
+ONLY_TCP = "only Envoy looks into requests: on a host without it, sources with Permissions or a JWT are denied"
 #: Each rule is compared with so many before it, and a catch-all is found anywhere.
 _COMPARED_MAX = 32
 
@@ -76,14 +77,14 @@ def _router(entry: Json, find: Find) -> Iterator[Remark]:
     yield from _unreachable([http_match(route) for route in routes], ("Routes",))
     for i, route in enumerate(routes):
         to, at = route.get("Destination", {}), ("Routes", i, "Destination")
-        retries, timeout_ns = to.get("NumRetries", 0), to.get("RequestTimeout", 15 * SECOND)
+        retries, timeout_ns = to.get("NumRetries", 0), to.get("RequestTimeout", REQUEST_TIMEOUT_NS)
         # Envoy pauses for up to 25 ms before the first retry, twice as long before the next, and 250 ms at most.
         pauses_ns = (sum(25 << n for n in range(min(retries, 4))) + 250 * max(0, retries - 4)) * MILLISECOND
         if 0 < timeout_ns <= pauses_ns:
             took = f"{format_duration(pauses_ns)}, and the request ends after {format_duration(timeout_ns)}"
             yield Remark("retries", f"the pauses between {retries} retries can take {took}", at)
-        if retries and not any(name.startswith("RetryOn") for name in to):
-            yield Remark("retries", "NumRetries does nothing without a condition, such as RetryOnConnectFailure", at)
+        if retries and not any(name.startswith(("RetryOn", "PerTry")) for name in to):
+            yield Remark("retries", "without RetryOn, NumRetries counts only for requests that no instance got", at)
 
 
 def _resolver(entry: Json, find: Find) -> Iterator[Remark]:
@@ -101,8 +102,29 @@ def _terminating(entry: Json, find: Find) -> Iterator[Remark]:
             yield Remark("widening", "without SNI, any certificate of that CA is accepted", ("Services", i))
 
 
+def _proxy_defaults(entry: Json, find: Find) -> Iterator[Remark]:
+    return (Remark("ignored", text) for text in warnings({"config": entry.get("Config")}))
+
+
+def _service_defaults(entry: Json, find: Find) -> Iterator[Remark]:
+    given = entry.get("UpstreamConfig", {})
+    for settings in (given.get("Defaults", {}), *given.get("Overrides", ())):
+        hatches = {name: value for name, value in settings.items() if name.endswith("JSON")}
+        yield from (Remark("ignored", text) for text in warnings({"upstreams": [{"config": hatches}]}))
+
+
+def _of_requests(entry: Json, find: Find) -> Iterator[Remark]:
+    if protocol_of(entry["Name"], find)[0] not in HTTP_PROTOCOLS:
+        unless = ", unless it is a gateway" * (entry["Kind"] == "rate-limit")
+        yield Remark("not-http", f"it does nothing while {entry['Name']} speaks tcp{unless}")
+
+
 _OF_KIND: dict[str, Callable[[Json, Find], Iterator[Remark]]] = {
     INTENTIONS: _intentions,
+    "proxy-defaults": _proxy_defaults,
+    "service-defaults": _service_defaults,
+    "fault-injection": _of_requests,
+    "rate-limit": _of_requests,
     "service-router": _router,
     "service-resolver": _resolver,
     "terminating-gateway": _terminating,

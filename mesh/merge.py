@@ -20,6 +20,7 @@ _IN_CONFIG = (
     "MaxInboundConnections",
     "LocalConnectTimeoutMs",
     "LocalRequestTimeoutMs",
+    "MaxRequestHeadersKB",
 )
 
 
@@ -27,11 +28,14 @@ def merged(proxy: Json, find: Find) -> Json:
     """The registration `proxy`, with what the entries say where it says nothing."""
     general = find(GLOBAL) or {}
     own = find(("service-defaults", proxy.get("destination_service_name", "").lower())) or {}
-    config = general.get("Config", {}) | _snake({name: own[name] for name in _IN_CONFIG if name in own})
-    central = _snake(own.get("MeshGateway") or general.get("MeshGateway") or {})
-    exposed = _snake(general.get("Expose", {}) | own.get("Expose", {}))
+    config = general.get("Config", {}) | snake({name: own[name] for name in _IN_CONFIG if name in own})
+    central = snake(own.get("MeshGateway") or general.get("MeshGateway") or {})
+    exposed = snake(general.get("Expose", {}) | own.get("Expose", {}))
+    transparent = snake(general.get("TransparentProxy", {}) | own.get("TransparentProxy", {}))
     return proxy | _set(
         config=config | (proxy.get("config") or {}),
+        mode=proxy.get("mode") or own.get("Mode") or general.get("Mode"),
+        transparent_proxy=transparent | _set(**proxy.get("transparent_proxy") or {}),
         mesh_gateway=_gateway(proxy) or central,
         expose=exposed | _set(**proxy.get("expose") or {}),
         upstreams=tuple(_upstream(upstream, proxy, central, own, find) for upstream in proxy.get("upstreams") or ()),
@@ -42,8 +46,8 @@ def _upstream(upstream: Json, proxy: Json, central_gateway: Json, own: Json, fin
     if upstream.get("destination_type", "service") != "service":
         return upstream
     name, settings = upstream["destination_name"], own.get("UpstreamConfig", {})
-    defaults = _snake(settings.get("Defaults", {}))
-    override = _snake(next((one for one in settings.get("Overrides", ()) if one["Name"].lower() == name.lower()), {}))
+    defaults = snake(settings.get("Defaults", {}))
+    override = snake(next((one for one in settings.get("Overrides", ()) if one["Name"].lower() == name.lower()), {}))
     protocol, entry = protocol_of(name, find)
     config = ({"protocol": protocol} if entry else {}) | defaults | override
     config = {key: value for key, value in config.items() if key not in ("name", "mesh_gateway")}
@@ -59,7 +63,8 @@ def _set(**fields: Any) -> Json:
     return {name: value for name, value in fields.items() if value}
 
 
-def _snake(value: Any) -> Any:
+def snake(value: Any) -> Any:
+    """Fields of an entry, with the names that they have in a registration."""
     if isinstance(value, dict):
-        return {re.sub(r"(?<=[a-z])(?=[A-Z0-9])", "_", name).lower(): _snake(one) for name, one in value.items()}
-    return tuple(map(_snake, value)) if isinstance(value, tuple) else value
+        return {re.sub(r"(?<=[a-z])(?=[A-Z0-9])", "_", name).lower(): snake(one) for name, one in value.items()}
+    return tuple(map(snake, value)) if isinstance(value, tuple) else value

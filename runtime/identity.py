@@ -212,7 +212,8 @@ class NodeIdentity:
                 raise BadRequest(f"certificate from the cluster CA: {problem}")
             trust = {"format": 1, "anchors_pem": split_pem(anchors_pem), "enrolment": trust_enrolment}
             write_durably(self._directory / "issued.pem", pem_chain.encode())
-            write_durably(self._directory / "trust.json", json.dumps(trust, indent=1).encode() + b"\n")
+            # Not indented: that encoder leaves cycles behind, which a core never collects.
+            write_durably(self._directory / "trust.json", json.dumps(trust).encode() + b"\n")
             self._refresh(key)
 
     def reload(self) -> None:

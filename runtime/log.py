@@ -59,6 +59,7 @@ def configure(level: str = "info", *, as_json: bool = False, stream: TextIO | No
     root = logging.getLogger()
     root.handlers[:] = [_Foreign()]
     root.setLevel(logging.WARNING)
+    logging.getLogger("grpclib").setLevel(logging.CRITICAL)  # it has a traceback for each odd request of a stranger
 
 
 @contextmanager

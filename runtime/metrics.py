@@ -11,10 +11,10 @@ import math
 import re
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import fields
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, TypeVar
 
 #: Upper bounds in milliseconds. A loop step has its limit at 2, hence the fine grain around it.
 BUCKETS_MS = (0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0, 10000.0)
@@ -26,6 +26,7 @@ QUANTILES, RECENT_S = (0.5, 0.9, 0.99), 10.0
 
 Labels = tuple[tuple[str, str], ...]
 Series = tuple[str, Labels]
+T = TypeVar("T")
 
 
 class Histogram:
@@ -54,12 +55,24 @@ class Histogram:
         if value < self.low:
             self.low = value
 
+    def add_instants(self, n: int) -> None:
+        """So many that were too short to be worth a look at the clock."""
+        self.buckets[0] += n
+        self.count += n
+        self.low = 0.0
+
     def follow(self, told: Mapping[str, Any], *, times: float = 1) -> None:
         """Be as another process has it, from `numbers`. `times`: its unit in that of `bounds`."""
         self.buckets = list(told["buckets"].values())
+        if sum(self.buckets) < self.count:  # that process has begun anew
+            self._looked = self._before = [0] * len(self.buckets)
         self.count = sum(self.buckets)
         self.total = times * told.get("sum_s", told.get("sum_ms", 0.0))
         self.low, self.high = 0.0, times * told.get("max_s", told.get("longest_ms", 0.0))
+
+    @property
+    def unit_ms(self) -> int:
+        return 1000 if self.bounds == BUCKETS_S else 1
 
     @property
     def deviation(self) -> float:
@@ -97,18 +110,21 @@ def durations() -> Histogram:
 
 def numbers(counted: Any) -> dict[str, Any]:
     """The fields of a dataclass of counters, as plain values and maps."""
-    return {field.name: _plain(getattr(counted, field.name)) for field in fields(counted)}
+    return {field.name: plain(getattr(counted, field.name)) for field in fields(counted)}
 
 
-def _plain(value: Any) -> Any:
+def plain(value: Any) -> Any:
     if isinstance(value, Histogram):
         return {"count": value.count, "sum_s": value.total, "max_s": value.high, "buckets": value.by_bound()}
     return dict(value) if isinstance(value, dict) else value
 
 
 class Metrics:
-    def __init__(self, prefix: str = "consul") -> None:
-        self._prefix = prefix
+    def __init__(self, prefix: str = "consul", rules: Iterable[str] = (), shows_others: bool = True) -> None:
+        """`rules` are `+name` and `-name`. The longest with which a dotted name begins says whether it is shown."""
+        self._prefix = f"{prefix}." if prefix else ""
+        self._rules = sorted([*rules, "+" if shows_others else "-"], key=lambda rule: (len(rule), rule), reverse=True)
+        self._totals: dict[Series, Callable[[], float]] = {}
         self._counters: dict[Series, float] = {}
         self._gauges: dict[Series, float | Callable[[], float]] = {}
         self._histograms: dict[Series, Histogram] = {}
@@ -117,6 +133,10 @@ class Metrics:
     def count(self, name: str, n: float = 1, labels: Mapping[str, str] | None = None) -> None:
         series = (name, _labels(labels) if labels else ())
         self._counters[series] = self._counters.get(series, 0) + n
+
+    def total(self, name: str, read: Callable[[], float]) -> None:
+        """A counter that a part keeps by itself."""
+        self._totals[name, ()] = read
 
     def gauge(self, name: str, value: float | Callable[[], float], labels: Mapping[str, str] | None = None) -> None:
         """Set a gauge, or the function that is asked for it when somebody looks."""
@@ -143,6 +163,13 @@ class Metrics:
     def counter(self, name: str, labels: Mapping[str, str] | None = None) -> float:
         return self._counters.get((name, _labels(labels)), 0)
 
+    def include(self, other: Metrics) -> None:
+        """Asks the functions of `other` now, so that a thread may show the result."""
+        self._gauges |= other._read_gauges()
+        self._counters |= other._read_counters()
+        self._histograms |= other._histograms
+        self._summaries |= other._summaries
+
     def take(self, name: str, value: Any, *, counters: Container[str] = (), grows: bool = False) -> None:
         """Numbers of a nested map under dotted names. A map with `buckets` is a histogram. What is called as one of
         `counters` only grows, and all that is in it; all else are gauges."""
@@ -164,19 +191,27 @@ class Metrics:
 
     # -- views ----------------------------------------------------------------------------------------------------
 
+    def gauges(self) -> list[tuple[Series, float]]:
+        return self._shown(self._read_gauges())
+
+    def counters(self) -> list[tuple[Series, float]]:
+        return self._shown(self._read_counters())
+
+    def histograms(self) -> list[tuple[Series, Histogram]]:
+        return self._shown(self._histograms)
+
     def to_json(self, now: datetime | None = None) -> dict[str, Any]:
         """The object of `GET /v1/agent/metrics`. Counters and samples are totals since the start of the agent."""
         at = (now or datetime.now(UTC)).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
         return {
             "Timestamp": at,
             "Gauges": [
-                {"Name": self._dotted(name), "Value": value, "Labels": dict(labels)}
-                for (name, labels), value in sorted(self._read_gauges().items())
+                {"Name": name, "Value": value, "Labels": dict(labels)} for (name, labels), value in self.gauges()
             ],
             "Points": [],
             "Counters": [
                 {
-                    "Name": self._dotted(name),
+                    "Name": name,
                     "Count": int(n),
                     "Rate": 0,
                     "Sum": n,
@@ -186,11 +221,11 @@ class Metrics:
                     "Stddev": 0,
                     "Labels": dict(labels),
                 }
-                for (name, labels), n in sorted(self._counters.items())
+                for (name, labels), n in self.counters()
             ],
             "Samples": [
                 {
-                    "Name": self._dotted(name),
+                    "Name": name,
                     "Count": h.count,
                     "Rate": 0,
                     "Sum": h.total,
@@ -200,41 +235,39 @@ class Metrics:
                     "Stddev": h.deviation,
                     "Labels": dict(labels),
                 }
-                for (name, labels), h in sorted(self._histograms.items())
+                for (name, labels), h in self.histograms()
             ],
         }
 
     def to_prometheus(self) -> str:
-        """The text exposition format, version 0.0.4."""
-        lines: list[str] = []
-        families: dict[str, tuple[str, list[str]]] = {}
-        for (name, labels), value in sorted(self._read_gauges().items()):
-            metric = self._underscored(name)
-            families.setdefault(metric, ("gauge", []))[1].append(f"{metric}{_braces(labels)} {_number(value)}")
-        for (name, labels), n in sorted(self._counters.items()):
-            metric = self._underscored(name)
-            families.setdefault(metric, ("counter", []))[1].append(f"{metric}{_braces(labels)} {_number(n)}")
-        for (name, labels), h in sorted(self._histograms.items()):
-            metric = self._underscored(name)
-            if name in self._summaries:
-                out = families.setdefault(metric, ("summary", []))[1]
-                for quantile, value in h.quantiles().items():
-                    out.append(f"{metric}{_braces((*labels, ('quantile', str(quantile))))} {_number(value)}")
-                out.append(f"{metric}_sum{_braces(labels)} {_number(h.total)}")
-                out.append(f"{metric}_count{_braces(labels)} {h.count}")
-                continue
-            out = families.setdefault(metric, ("histogram", []))[1]
-            seen = 0
-            for bound, n in zip((*map(_number, h.bounds), "+Inf"), h.buckets):
-                seen += n
-                out.append(f"{metric}_bucket{_braces((*labels, ('le', bound)))} {seen}")
-            out.append(f"{metric}_sum{_braces(labels)} {_number(h.total)}")
-            out.append(f"{metric}_count{_braces(labels)} {h.count}")
-        for metric, (kind, samples) in families.items():
-            lines.append(f"# HELP {metric} {metric}")
-            lines.append(f"# TYPE {metric} {kind}")
-            lines.extend(samples)
-        return "\n".join(lines) + "\n"
+        """The text exposition format, version 0.0.4. Summaries cannot be added up, so each is a histogram too."""
+        families: dict[str, list[str]] = {}
+
+        def add(name: str, kind: str, samples: Iterable[tuple[str, Labels, float]]) -> None:
+            metric = re.sub(r"[^a-zA-Z0-9_:]", "_", name)
+            lines = families.setdefault(metric, [f"# HELP {metric} {metric}\n# TYPE {metric} {kind}\n"])
+            lines += [f"{metric}{end}{braces(labels)} {_number(value)}\n" for end, labels, value in samples]
+
+        for kind, values in (("gauge", self.gauges()), ("counter", self.counters())):
+            for (name, labels), value in values:
+                add(name, kind, [("", labels, value)])
+        for (name, labels), h in self.histograms():
+            if (short := name.removeprefix(self._prefix)) in self._summaries:
+                recent = [("", (*labels, ("quantile", str(q))), value) for q, value in h.quantiles().items()]
+                add(name, "summary", [*recent, ("_sum", labels, h.total), ("_count", labels, h.count)])
+                short = re.sub("(?<=[a-z])(?=[A-Z])", "_", short).lower()
+                add(f"rostra_{short}_seconds", "histogram", _buckets(h, labels, 1000))
+            else:
+                add(name, "histogram", _buckets(h, labels, 1))
+        return "".join(line for lines in families.values() for line in lines)
+
+    def _shown(self, values: Mapping[Series, T]) -> list[tuple[Series, T]]:
+        """In order, with their whole names."""
+        named = (((self._prefix + name, labels), values[name, labels]) for name, labels in sorted(values))
+        return [one for one in named if next(r for r in self._rules if one[0][0].startswith(r[1:]))[0] == "+"]
+
+    def _read_counters(self) -> dict[Series, float]:
+        return self._counters | {series: read() for series, read in self._totals.items()}
 
     def _read_gauges(self) -> dict[Series, float]:
         values: dict[Series, float] = {}
@@ -247,18 +280,21 @@ class Metrics:
             values[series] = value
         return values
 
-    def _dotted(self, name: str) -> str:
-        return f"{self._prefix}.{name}"
 
-    def _underscored(self, name: str) -> str:
-        return re.sub(r"[^a-zA-Z0-9_:]", "_", f"{self._prefix}_{name}")
+def _buckets(histogram: Histogram, labels: Labels, per: int) -> Iterator[tuple[str, Labels, float]]:
+    seen = 0
+    for bound, n in zip((*(_number(bound / per) for bound in histogram.bounds), "+Inf"), histogram.buckets):
+        seen += n
+        yield "_bucket", (*labels, ("le", bound)), seen
+    yield "_sum", labels, histogram.total / per
+    yield "_count", labels, seen
 
 
 def _labels(labels: Mapping[str, str] | None) -> Labels:
     return tuple(sorted(labels.items())) if labels else ()
 
 
-def _braces(labels: Labels) -> str:
+def braces(labels: Labels) -> str:
     if not labels:
         return ""
     return "{" + ",".join(f'{re.sub("[^a-zA-Z0-9_]", "_", k)}="{_escape(v)}"' for k, v in labels) + "}"

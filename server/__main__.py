@@ -1,6 +1,9 @@
 """`python -P -m rostra.server -lifeline-fd N`: the core as a child of the agent."""
 
-from rostra.server.run import main_child
+import gc
 
 if __name__ == "__main__":
+    gc.set_threshold(100_000)  # imports and the log's replay make little garbage, and many objects
+    from rostra.server.run import main_child
+
     main_child()

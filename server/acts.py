@@ -13,10 +13,12 @@ import secrets
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime import log as logging
+from rostra.server import figures
 from rostra.server.endpoint import Act
 from rostra.server.leader import LeaderDuties
 from rostra.server.members.autopilot import Autopilot
@@ -72,6 +74,10 @@ def _of_the_node(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
     return can.node_write(text_in(args, "node", 255))
 
 
+def _reads_the_service(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    return can.service_read(text_in(args, "service", 255))
+
+
 def _of_the_lock(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
     """The right to read the key, and the session that holds it."""
     key = text_in(args, "key", NAME_CHARS_MAX)
@@ -104,6 +110,7 @@ class Acts:
         self._roster, self._autopilot = roster, autopilot
         self._learn, self._servers, self._holds, self._metrics = learn_candidates, servers, holds, metrics
         self._signing = 0
+        self._figures = figures.Figures()
         #: what the certificate is for -> (when, the answer)
         self._certificates: OrderedDict[tuple[Any, ...], tuple[float, dict[str, Any]]] = OrderedDict()
         #: What each may be asked by: the only place where that is said.
@@ -117,9 +124,12 @@ class Acts:
             "txn.read": Act(self.read_together, _of_all_parts),
             "member.force-leave": Act(self.force_leave, operator_write),
             "member.leave": Act(self.leave, by_its_key),
+            "member.restart": Act(self.restart, by_its_key),
             "member.revoke": Act(self.revoke, operator_write),
             "node.certificate": Act(self.node_certificate, by_its_key),
             "node.report": Act(self.node_report, by_its_key),
+            "traffic.report": Act(self.report_figures, by_its_key),
+            "traffic.figures": Act(self.show_figures, _reads_the_service),
             "status.leader": Act(self.status_leader, _anybody),
             "status.peers": Act(self.status_peers, _anybody),
             "server.metrics": Act(self.server_metrics, by_its_key),
@@ -218,19 +228,40 @@ class Acts:
 
     async def leave(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{}: the node of the agent that asks leaves the cluster, and stops. Servers pass it on as {name, key_hash}."""
-        if peer.role == "server":
-            whose = {name: text_in(args, name, 128) for name in ("name", "key_hash")}
-        else:
-            member = self._node.store.tables.members.get(self._node.name) if peer.local else self.bound(peer)
-            if member is None:
-                raise NoLeader(self._why_no_leader())
-            whose = {"name": member.name, "key_hash": member.key_hash}
+        whose = self._whose(peer, args)
 
         async def go() -> Any:
             await self._leader.leave(**whose)
             return ()
 
         return await self._at_leader("member.leave", whose, caller, go, answer_s=14.0)
+
+    async def restart(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{}: the agent that asks is restarted, and its node is not to fail meanwhile. Passed on as `leave` is."""
+        whose = self._whose(peer, args)
+        return await self._at_leader(
+            "member.restart", whose, caller, lambda: self._leader.expect_restart(whose["key_hash"]), answer_s=2.0
+        )
+
+    async def report_figures(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{rows}: what the proxies of the node that asks have counted, see figures.py."""
+        whose, rows = self._whose(peer, args), figures.checked(args.get("rows"))
+        take = partial(self._figures.take, whose["name"], rows, time.monotonic())
+        return await self._at_leader("traffic.report", {**whose, "rows": rows}, caller, take, answer_s=2.0)
+
+    async def show_figures(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{service} -> [(node, subset, process, counters)]"""
+        show = partial(self._figures.of, text_in(args, "service", 255), time.monotonic())
+        return await self._at_leader("traffic.figures", args, caller, show, answer_s=2.0)
+
+    def _whose(self, peer: Peer, args: dict[str, Any]) -> dict[str, str]:
+        """An agent speaks for its own node, whatever it says. A server names the node that asked it."""
+        if peer.role == "server":
+            return {name: text_in(args, name, 128) for name in ("name", "key_hash")}
+        member = self._node.store.tables.members.get(self._node.name) if peer.local else self.bound(peer)
+        if member is None:
+            raise NoLeader(self._why_no_leader())
+        return {"name": member.name, "key_hash": member.key_hash}
 
     async def _at_leader(
         self,
@@ -320,8 +351,10 @@ class Acts:
             "trusts_secret": trust.trusts_secret,
         }
         self._certificates[wanted] = (time.time(), answer)
-        while len(self._certificates) > CERTIFICATES_KEPT:
-            self._certificates.popitem(last=False)
+        kept, too_old = self._certificates, time.time() - CERTIFICATE_AGAIN_S
+        kept.move_to_end(wanted)
+        while kept and (len(kept) > CERTIFICATES_KEPT or next(iter(kept.values()))[0] < too_old):
+            kept.popitem(last=False)
         return answer
 
     async def node_report(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:

@@ -52,6 +52,10 @@ class Agents:
         now = self._now()
         return (node for node, served in self.sessions.items() if now - served.connection.heard_at <= FRESH_S)
 
+    def is_heard(self, peer: Peer) -> bool:
+        served = self.sessions.get((peer.name, peer.key_hash))
+        return served is not None and self._now() - served.connection.heard_at <= 2 * FRESH_S
+
     def holds(self, name: str, key_hash: str) -> bool:
         """Whether an agent of that name and key has a connection here that is not known to be lost."""
         return any(peer.key_hash == key_hash for peer in self._of.get(name, {}).values())

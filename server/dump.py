@@ -35,13 +35,15 @@ INDEX_MAX = 1 << 53
 _OF_NODES = {"services": 0, "checks": 0, "sessions": 1}
 #: What a session's row may have behind its fields, see `SessionRow`.
 _TAIL = (tuple, str, int)
+#: Made once: tables hold each other, and a core collects no cycles.
+_EMPTY = Tables().all
 
 
 def sealed(dump: Dump, secrets: Sequence[Secret]) -> Dump:
     """As it may leave the cluster. Without a cluster secret it has nothing of the mesh's CA."""
     rows = dict(dump.rows)
     if not secrets:
-        for table in Tables().all:
+        for table in _EMPTY:
             if table.part == "ca":
                 rows.pop(table.name, None)
     elif keys := rows["secrets"]:
@@ -68,9 +70,8 @@ class DumpReader:
         self.for_the_log: Callable[[str, str], str] = lambda name, key: key  # a server seals it anew
         self._inactive: set[str] = set()  # the next root and former ones
         self.index = 0  # of the dump, once it has begun
-        self._tables = {table.name: table for table in Tables().all if table.stays is not True}  # that may follow
-        for table in self._tables.values():
-            table.width = width_at(table.make, level)
+        self._tables = {table.name: table for table in _EMPTY if table.stays is not True}  # that may follow
+        self._widths = {table.name: width_at(table.make, level) for table in _EMPTY}
         self._nodes: set[str] = set()
         self._roots: list[RootRow] = []
         self._ca: CaRow | None = None
@@ -124,7 +125,7 @@ class DumpReader:
         return pack(chunk)
 
     def _check(self, table: str, row: Any) -> None:
-        make, width = self._tables[table].make, self._tables[table].width
+        make, width = self._tables[table].make, self._widths[table]
         if make is None:
             name, index = row
             fields: dict[str, Any] = {"name": name, "modify_index": index}

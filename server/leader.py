@@ -41,8 +41,10 @@ GRACE_S = 15.0
 #: With more suspects than this share of the fleet, the network is suspected first and all are probed once more.
 SUSPECTS_MAX_SHARE = 0.05
 PROBES_AT_ONCE = 16
-#: How long a node that leaves may take to stop.
+#: How long the agent of a node that leaves, or is restarted, may take to stop.
 PARTING_S = 5.0
+#: How long the restart of an agent may take, where it was announced.
+RESTART_S = 20.0
 #: A write for a node that the state machine refused is tried again after this long.
 REFUSED_S = 10.0
 #: A session is never expired before its TTL; Consul's servers wait twice as long, and clients divide by two.
@@ -130,6 +132,7 @@ class LeaderDuties:
         self._duties = tuple(duties)
         self._heard: dict[str, float] = {}  # by the hash of the key: a name may go to another node
         self._parting: dict[str, float] = {}  # key of a node that says that it leaves -> until when it is not heard
+        self._restarting: dict[str, float] = {}  # key of a node -> when it announced a restart
         self._leading_since = 0.0
         self._leading = False
         self._prepared = False
@@ -255,6 +258,10 @@ class LeaderDuties:
         self._parting[key_hash] = node.clock() + PARTING_S
         await self._take_out(member, prune=False)
         log.info("node has left", node=name)
+
+    def expect_restart(self, key_hash: str) -> None:
+        """The node says that its agent stops and starts again: on a busy host that takes longer than SILENT_S."""
+        self._restarting[key_hash] = self._node.clock()
 
     async def _take_out(self, member: MemberRow, *, prune: bool) -> None:
         """Of the list of servers, of those that are heard, and of the catalog."""
@@ -395,7 +402,13 @@ class LeaderDuties:
                 elif member.status == "failed" and self._passes(member):
                     # leadership was lost between the two writes of `_mark`
                     await self._change(member, self._register, False)
-        silent = plan_silent(members, self._heard, self._leading_since, now)
+        self._restarting = {  # a node that is heard later than its former agent can have lived is back
+            key: since
+            for key, since in self._restarting.items()
+            if now < since + RESTART_S and self._heard.get(key, since) < since + PARTING_S
+        }
+        expected = (member for member in members if member.key_hash not in self._restarting)
+        silent = plan_silent(expected, self._heard, self._leading_since, now)
         if silent:
             await self._judge(silent, len(members))
         await self._forget_unused(members, now)

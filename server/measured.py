@@ -9,7 +9,7 @@ import resource
 import time
 from typing import Any
 
-from rostra.runtime.metrics import Histogram
+from rostra.runtime.metrics import Histogram, plain
 from rostra.server.ca.rotation import lives
 from rostra.server.endpoint import Endpoint
 from rostra.server.members.autopilot import Autopilot
@@ -22,7 +22,7 @@ _COUNTERS = {"raft.apply": "proposals", "raft.state.candidate": "elections", "ra
 
 
 def measured(
-    node: ServerNode, endpoint: Endpoint, autopilot: Autopilot, steps: Histogram, started_s: float
+    node: ServerNode, endpoint: Endpoint, autopilot: Autopilot, steps: Histogram, resolving: Histogram, started_s: float
 ) -> dict[str, Any]:
     raft = node.raft.metrics() if node.raft is not None else {}
     usage = resource.getrusage(resource.RUSAGE_SELF)
@@ -50,7 +50,12 @@ def measured(
         "consul": {
             "gauges": _of_state(node) | {name: raft[name.removeprefix("raft.")] for name in _GAUGES if raft},
             "counters": {name: raft[ours] for name, ours in _COUNTERS.items() if raft}
-            | {"rpc.query": node.counts["reads"], "rpc.request": node.counts["reads"] + node.counts["writes"]},
+            | {"rpc.query": node.counts["reads"], "rpc.request": node.counts["reads"] + node.counts["writes"]}
+            | {"raft.barrier": node.counts["barrier_rounds"]},
+            "timers": {name: plain(one) for name, one in (node.timers | {"acl.ResolveToken": resolving}).items()},
+            "by_kind": {
+                "state.config_entries": {kind: len(keys) for kind, keys in node.tables.entries_of_kind.items()}
+            },
         },
         "autopilot": _of_servers(autopilot),
     }
@@ -59,7 +64,10 @@ def measured(
 def _of_state(node: ServerNode) -> dict[str, float]:
     tables = node.store.tables
     active = next((root for root in tables.roots.rows.values() if root.active), None)
+    roles = [member.role for member in tables.members.rows.values() if member.status == "alive"]
     return {
+        "members.servers": roles.count("server"),
+        "members.clients": roles.count("client"),
         "server.isLeader": int(node.is_leader),
         "rpc.queries_blocking": len(node.watches),
         "state.nodes": len(tables.nodes.rows),

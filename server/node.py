@@ -24,6 +24,7 @@ from rostra.runtime.log import get
 from rostra.server.members.level import ClusterLevel
 from rostra.server.raft.log import Outcome, RaftLog
 from rostra.server.rights import secret_hash
+from rostra.server.spans import Spans
 from rostra.server.state.acl import NO_ACLS
 from rostra.server.state.capture import Dump, Loader, dump
 from rostra.server.state.catalog import Deregister
@@ -32,6 +33,7 @@ from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
+from rostra.server.timers import TIMED, TimedOutcome, timers
 from rostra.server.watches import Watches
 from rostra.server.writes import HOLD_S, AwaitedWrite, Origin, Writes
 from rostra.wire.caller import ANONYMOUS, Caller
@@ -91,6 +93,7 @@ class ServerNode:
         #: Called where this version cannot apply what the log has, once a line has said so: the process has to end.
         self.on_outdated: Callable[[], None] = lambda: None
         self.writes = Writes(spawn)
+        self.spans = Spans()
         self.level = ClusterLevel(self)
         self._client_id = client_id or str(uuid.uuid4())
         self._sequence = 0
@@ -106,6 +109,7 @@ class ServerNode:
         self._lock_delays_room = LOCK_DELAYS_MIN
         #: session id -> monotonic time of its creation or last renewal as this server saw it applied
         self.session_seen: dict[str, float] = {}
+        self.timers = timers()
         self.counts = {
             "writes": 0,
             "writes_forwarded": 0,
@@ -119,6 +123,7 @@ class ServerNode:
 
     def apply(self, entries: Sequence[bytes]) -> list[Any]:
         """Apply one Raft entry's commands in order; called by the log, also for what it replays at the start."""
+        began_ns = time.monotonic_ns() if self.spans.waiting else 0
         try:
             results, touches, effects = self.store.apply_all(entries)
         except UnknownEntry as e:
@@ -131,6 +136,8 @@ class ServerNode:
             )
             self.on_outdated()
             raise
+        if began_ns:
+            self.spans.applied(entries[: len(results)], began_ns)
         self.watches.applied(touches)
         if effects:
             self._note(effects)
@@ -210,6 +217,7 @@ class ServerNode:
         self.writes.leader_changed()
         if not is_leader:
             self.store.expect_nothing()
+            self.spans.waiting.clear()
         else:
             # Never expire early: a session's clock starts again when leadership does.
             now = self.clock()
@@ -281,7 +289,10 @@ class ServerNode:
         """The value that applying the command gave, once for each `origin`. Raises as `Write` in writes.py says."""
         write = AwaitedWrite(self, origin, kind, args, actor, source, caller, hold_s)
         write.submit()
-        return await write.result
+        try:
+            return await write.result
+        finally:
+            del write  # it holds its refusal, whose traceback holds this frame: a core collects no cycles
 
     async def own_write(self, command: Any, *, hold_s: float = HOLD_S) -> Any:
         """A write of this server itself (leader duties, enrolment)."""
@@ -334,8 +345,12 @@ class ServerNode:
             logged = before_log(self)
             if logged is not command:
                 command, args = logged, encode_value(logged)[1]
+        if kind in TIMED:
+            outcome = TimedOutcome(outcome, [self.timers[name] for name in TIMED[kind]])
         cluster_id, at_ms = self.cluster_id, int(self._wall() * 1000)
         entry = pack_entry((ENTRY_FORMAT, cluster_id, origin, at_ms, actor, source, kind, args))
+        if caller is not None and caller.trace:
+            self.spans.proposed(entry, kind, caller.trace)
         raft.propose_for(outcome, entry)
         store.expect(entry, cluster_id, origin, at_ms, actor, kind, command)
 
@@ -448,6 +463,7 @@ class ServerNode:
                     raise NoLeader
         finally:
             call.cancel()
+            del call  # as in `write`
 
     async def leader_index(self, mode: str) -> int:
         """On the leader: the Raft index that a read of `mode` must have seen."""

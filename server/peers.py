@@ -29,7 +29,8 @@ log = get("peers")
 #: An answer may take so long, and twice as long after each that did not come in time: on a busy machine all servers
 #: would else begin their handshakes again and again.
 DIAL_S, DIAL_MOST_S = 2.0, 8.0
-RETRY_S = 0.2
+#: Each refusal has cost both servers a handshake, and one that was removed is refused for good.
+RETRY_S, REFUSED_MOST_S = 0.2, 2.0
 PING_EVERY_S = 0.5
 PING_TIMEOUT_S = 1.5
 
@@ -186,16 +187,17 @@ class Peers:
             raise
 
     async def _keep(self, server_id: str) -> None:
-        told = ""
+        told, pause_s = "", RETRY_S
         while (member := self._members.get(server_id)) is not None:
             try:
                 await self._session(member)
-                told = ""
+                told, pause_s = "", RETRY_S
             except RostraError as e:
+                pause_s = min(1.3 * pause_s, REFUSED_MOST_S) if isinstance(e, Denied) else RETRY_S
                 if told != e.message:
                     log.warn("server is not reachable, trying again", server=member.name, error=e.message)
                     told = e.message
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(pause_s)
 
     async def _session(self, member: Member) -> None:
         connection, answer = await self._dial(member, "peer")

@@ -18,6 +18,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.acl.rights import Rights
 from rostra.acl.rules import BadRule, Grant, read_rules
 from rostra.acl.templates import grants_of
+from rostra.runtime.metrics import durations
 from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, Identity, RoleRow, TokenRow
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
@@ -87,6 +88,7 @@ class TokenRights:
         self._of: tuple[Tables | None, int] = (None, -1)  # the state of which `_known` tells
         self._known: dict[str, tuple[Rights, int, str]] = {}  # secret -> (its rights, when it ends, its accessor)
         self._equal: dict[Rights, Rights] = {}
+        self.resolving = durations()  # of tokens that were not remembered
 
     def __call__(self, caller: Caller) -> Authorizer:
         """Raises Denied for a token that is not known."""
@@ -97,8 +99,10 @@ class TokenRights:
             self._equal.clear()
         known = self._known.get(caller.token)
         if known is None:
+            began = time.perf_counter()
             row = self.token(caller)
             rights = self.rights(tables, row)
+            self.resolving.add(time.perf_counter() - began)
             if len(self._known) >= KNOWN_MAX:
                 self._known.clear()
             known = self._known[caller.token] = (

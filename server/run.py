@@ -43,6 +43,8 @@ from rostra.server.ca.mesh_ca import MeshCa
 from rostra.server.ca.own_certificate import OwnCertificate
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.endpoint import Act, Endpoint
+from rostra.server.flows import Flows
+from rostra.server.glance import Glance
 from rostra.server.joining import Joining
 from rostra.server.leader import LeaderDuties
 from rostra.server.listeners import listen, socket_path
@@ -153,6 +155,7 @@ class Core:
     def _make_parts(self) -> None:
         s = self.settings
         rights = TokenRights(lambda: self.node.store, AclSettings(s.acl_default_allow, s.acl_lists_keys), s.datacenter)
+        self._resolving = rights.resolving
         node = self.node = ServerNode(
             node_id=self._identity.node_id,
             name=s.node_name,
@@ -244,10 +247,12 @@ class Core:
                 **self._acts.table,
                 **joining.table,
                 **self._audit.table,
+                **Glance(node, self._directory, self._peers.clients, self._identity).table,
                 **self._mesh_ca.table,
                 **self._seal_keys.table,
                 **LeafSigner(node, self._seal_keys).table,
                 **Streams(node, self._seal_keys, () if s.secrets_are_local else parse_secrets(s.secrets)).table,
+                **Flows(node, self._peers.clients, lambda peer: self._endpoint.agents.is_heard(peer)).table,
                 **more_acts,
             },
             about=self._about,
@@ -598,7 +603,7 @@ class Core:
         return await answers(member, self._identity.client_context())
 
     def metrics(self) -> dict[str, Any]:
-        return measured(self.node, self._endpoint, self._autopilot, self._steps.seen, self._started)
+        return measured(self.node, self._endpoint, self._autopilot, self._steps.seen, self._resolving, self._started)
 
 
 def remove_stale(where: Path) -> None:
@@ -633,6 +638,7 @@ async def serve(settings: CoreSettings, ready: Callable[[dict[str, Any]], None],
     try:
         ready({"ready": await core.start()})
         await stop.wait()
+        notify.stopping()
     finally:
         with contextlib.suppress(AttributeError):
             await core.stop()

@@ -9,12 +9,13 @@ import asyncio
 import time
 import uuid
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from rostra import __version__
 from rostra.acl.authorizer import Authorizer
-from rostra.runtime.log_lines import follow_log
+from rostra.mesh.kinds.telemetry import OF_ALL
+from rostra.runtime.log_lines import LogLines, follow_log
 from rostra.runtime.secret import Secret
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.dump import DumpReader, sealed
@@ -23,6 +24,7 @@ from rostra.server.node import ServerNode
 from rostra.server.requests import Peer
 from rostra.server.state.authority import SetAuthority, signing_key_name
 from rostra.server.state.capture import Dump
+from rostra.server.state.config_entry import find_entry
 from rostra.server.state.replacement import DropStagedState, ReplaceState, StageState
 from rostra.server.state.rows import RootRow
 from rostra.server.state.tables import Tables
@@ -44,6 +46,12 @@ def _acl_write(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
     return can.acl_write()
 
 
+def _is_exported(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """Whoever wrote the entry has allowed it, so the agent needs no token."""
+    entry = find_entry(tables, OF_ALL) or {}
+    return can.mesh_write() or bool(entry.get("Logs" if args.get("level") else "Tracing", {}).get("Enabled"))
+
+
 class Streams:
     """`table` is as that of `Acts`."""
 
@@ -53,6 +61,7 @@ class Streams:
         self._may_copy = asyncio.Semaphore()
         self.table: dict[str, Act] = {
             "server.log": Act(self.follow_log, self._agent_read, streams=True),
+            "server.telemetry": Act(self.follow_telemetry, _is_exported, streams=True),
             # Whoever reads all reads every key, and whoever replaces all writes them.
             "snapshot.save": Act(self.save, _acl_write, streams=True),
             "snapshot.restore": Act(self.restore, _acl_write, streams=True),
@@ -68,6 +77,20 @@ class Streams:
         with follow_log(str(args["level"]), as_json=args["as_json"] is True) as lines:
             while True:
                 await stream.send_bytes(await lines.take())
+
+    async def follow_telemetry(
+        self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes
+    ) -> Any:
+        """{level}: the lines of `spans.py`, and with a level those of the log, as JSON."""
+        if not peer.local:
+            raise Denied("the telemetry of a server is for the agent of its host")
+        with follow_log(str(args["level"]), as_json=True) if args["level"] else nullcontext(LogLines()) as lines:
+            self._node.spans.listeners.append(lines.add)
+            try:
+                while True:
+                    await stream.send_bytes(await lines.take())
+            finally:
+                self._node.spans.listeners.remove(lines.add)
 
     async def save(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
         """{mode} -> a map about the state, and then all that users have in it, at one index."""

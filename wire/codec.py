@@ -60,8 +60,7 @@ class Vocabulary:
             kind = cls.kind  # type: ignore[attr-defined]
             if kind in self._specs:
                 raise ValueError(f"two types are called {kind!r}")
-            self._specs[kind] = spec = _Spec(cls)
-            self.decoders[kind] = _decoder(kind, spec)
+            self._specs[kind], self.decoders[kind] = _compiled(kind, cls)
 
     def __contains__(self, kind: object) -> bool:
         return kind in self._specs
@@ -143,6 +142,12 @@ class _Spec:
         fields = dataclasses.fields(cls)
         self.shapes: dict[str, Shape] = {f.name: _shape(hints[f.name]) for f in fields}
         self.required = frozenset(f.name for f in fields if _default(f) is dataclasses.MISSING)
+
+
+@functools.cache  # most commands are in several vocabularies
+def _compiled(kind: str, cls: type) -> tuple[_Spec, Callable[[Any], Any]]:
+    spec = _Spec(cls)
+    return spec, _decoder(kind, spec)
 
 
 def _decoder(kind: str, spec: _Spec) -> Callable[[Any], Any]:

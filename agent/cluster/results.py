@@ -21,6 +21,7 @@ from typing import Any
 
 from rostra.agent.cluster.servers_port import Barrier, Delta, Key, Mode, ReadAnswer, Row, Servers
 from rostra.runtime.log import get
+from rostra.runtime.metrics import Metrics
 from rostra.runtime.service import Tasks
 from rostra.wire.errors import RostraError
 
@@ -34,6 +35,8 @@ WAKE_BATCH = 25
 WAKE_BYTES = 512 << 10
 #: Different views (filters) kept per row set. A client that varies `?tag=` at random only loses its own.
 VIEWS_MAX = 64
+#: Of all cached answers. One may take half of it, and the names of 100,000 keys need that.
+BYTES_MAX = 64 << 20
 LIVES_MAX = 4096
 TOUCHED_MAX = 65536
 
@@ -437,7 +440,7 @@ class _Read:
 
 
 class Results:
-    def __init__(self, servers: Servers, *, bytes_max: int = 32 << 20, idle_s: float = 600.0) -> None:
+    def __init__(self, servers: Servers, *, bytes_max: int = BYTES_MAX, idle_s: float = 600.0) -> None:
         self.servers = servers
         self.bytes_max = bytes_max
         self.idle_s = idle_s
@@ -459,6 +462,13 @@ class Results:
         servers.on_touched(self._on_touched)
 
     # -- one answer -----------------------------------------------------------------------------------------------
+
+    def measure(self, metrics: Metrics) -> None:
+        metrics.total("cache.hits", lambda: self.hits)
+        metrics.total("cache.misses", lambda: self.misses)
+        metrics.gauge("cache.bytes", lambda: self.bytes_used)
+        metrics.gauge("cache.entries_count", lambda: len(self._entries))
+        metrics.gauge("cache.watches", lambda: len(self._lives))
 
     async def fetch(self, query: Any, *, mode: Mode = "default", token: str = "") -> Entry:
         """Rows as new as `mode` demands at the time of the call. Raises RostraError."""

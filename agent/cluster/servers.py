@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 from rostra.agent.cluster.servers_port import Barrier, Delta, Mode, ReadAnswer
 from rostra.runtime.log import RateLimited, get
+from rostra.runtime.metrics import Metrics
 from rostra.runtime.tls import explain
 from rostra.server.state.commands import NEEDS
 from rostra.wire.address import host_port
@@ -99,6 +100,8 @@ class ServerLink:
         self._touched: list[Callable[[int, frozenset[int] | None], None]] = []
         self.on_connected: list[Callable[[], None]] = []
         self.on_refused: list[Callable[[str], None]] = []
+        #: Set while writes are traced: see agent/telemetry/control.py.
+        self.trace_write: Callable[[str, Caller], tuple[Caller, Callable[[Exception | None], None]]] | None = None
         self.server_hello: dict[str, Any] = {}
         self._address: ServerAddress | None = None  # of the server of this session
         self._left: ServerAddress | None = None  # the server of the last session: tried last
@@ -113,19 +116,37 @@ class ServerLink:
     def connected(self) -> bool:
         return self._client is not None and self._client.open
 
+    def measure(self, metrics: Metrics) -> None:
+        metrics.gauge("session.connected", lambda: int(self.connected))
+        metrics.total("session.reconnects", lambda: self.reconnects)
+        metrics.total("session.writes", lambda: self._sequence)
+        metrics.gauge("session.writes_waiting", lambda: len(self._outstanding))
+
     def on_touched(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
         self._touched.append(callback)
 
     async def write(self, command: Any, *, caller: Caller = ANONYMOUS, timeout_s: float = WRITE_S) -> Any:
         kind, args = encode_value(command)
         self._sequence += 1
-        return await self._write(self._sequence, kind, args, caller, time.monotonic() + timeout_s)
+        if self.trace_write is None:
+            return await self._write(self._sequence, kind, args, caller, time.monotonic() + timeout_s)
+        caller, end = self.trace_write(kind, caller)
+        try:
+            result = await self._write(self._sequence, kind, args, caller, time.monotonic() + timeout_s)
+        except Exception as error:
+            end(error)
+            raise
+        end(None)
+        return result
 
     def begin_write(self, kind: str, args: dict[str, Any], caller: Caller, outcome: Outcome) -> bool:
         client = self._client
         if client is None or not client.open or kind in NEEDS:
             return False
         self._sequence += 1
+        if self.trace_write is not None:
+            caller, end = self.trace_write(kind, caller)
+            outcome = _Traced(outcome, end)
         begun = _Begun(self, self._sequence, kind, args, caller, outcome, time.monotonic() + WRITE_S)
         self._outstanding[self._sequence] = begun
         first = next(iter(self._outstanding))
@@ -475,6 +496,25 @@ class ServerLink:
             for callback in self._touched:
                 callback(index, touched)
             return Barrier(index, known, contact_ms)
+
+
+@dataclass(slots=True)
+class _Traced:
+    """An outcome that ends a span, too."""
+
+    outcome: Outcome
+    end: Callable[[Exception | None], None]
+
+    def done(self) -> bool:
+        return self.outcome.done()
+
+    def set_result(self, result: Any) -> None:
+        self.outcome.set_result(result)
+        self.end(None)
+
+    def set_exception(self, error: Exception) -> None:
+        self.outcome.set_exception(error)
+        self.end(error)
 
 
 class _Begun:

@@ -13,7 +13,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.config.found import BAD, ConfigErrors, Found, describe
 from rostra.agent.config.rules import settle, settle_definitions
-from rostra.agent.config.settings import DEFAULTS, SETTINGS, UNUSED, UNUSED_FLAGS, UNUSED_SWITCHES, Config, Definition
+from rostra.agent.config.settings import (
+    DEFAULTS,
+    GRPC_PORT,
+    SETTINGS,
+    UNUSED,
+    UNUSED_FLAGS,
+    UNUSED_SWITCHES,
+    Config,
+    Definition,
+)
 from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH, Form, Many, MapOf, Table, Type
 from rostra.agent.definitions.values import DEFINED, SWITCH, TEXT, Kind, update
 from rostra.runtime.flags import take_flags
@@ -283,6 +292,7 @@ class Loading(Found):
             if values["server"]:
                 values.setdefault("bootstrap", True)
             values.setdefault("bind_addr", "127.0.0.1")
+            values.setdefault("grpc_port", GRPC_PORT)
         for name, default in DEFAULTS.items():
             values.setdefault(name, default)
         settle(self)

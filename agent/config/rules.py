@@ -118,8 +118,9 @@ def _settle_addresses(found: Found) -> None:
     v["dns_addrs"] = v["dns_addrs"] or tuple(a for a in v["client_addrs"] if not a.startswith("unix://"))
     if any(a.startswith("unix://") for a in v["dns_addrs"]):
         found.complain("dns_addrs", "DNS is not served on unix sockets")
-    v["https_addrs"] = v["https_addrs"] or tuple(a for a in v["client_addrs"] if not a.startswith("unix://"))
-    if v["https_port"] >= 0:
+    for name in ("https_addrs", "grpc_addrs", "grpc_tls_addrs"):
+        v[name] = v[name] or tuple(a for a in v["client_addrs"] if not a.startswith("unix://"))
+    if v["https_port"] >= 0 or v["grpc_tls_port"] >= 0:
         _check_https(found)
     if v["sidecar_min_port"] > v["sidecar_max_port"]:
         found.complain("sidecar_min_port", f"{v['sidecar_min_port']} is above ports.sidecar_max_port")
@@ -160,6 +161,7 @@ def _refuse_shared_ports(found: Found) -> None:
     taken: list[tuple[str, str, int]] = []
     listeners = [("DNS", "dns_port", v["dns_addrs"]), ("HTTP", "http_port", v["http_addrs"])]
     listeners += [("HTTPS", "https_port", v["https_addrs"])]
+    listeners += [("gRPC", "grpc_port", v["grpc_addrs"]), ("gRPC TLS", "grpc_tls_port", v["grpc_tls_addrs"])]
     listeners += [("join", "join_port", (v["bind_addr"],))]
     listeners += [("server RPC", "server_port", (v["bind_addr"],))] if v["server"] else []
     for label, field_name, addresses in listeners:

@@ -31,7 +31,13 @@ from rostra.agent.definitions.values import (
     Secret,
     between,
     one_of,
+    shaped,
 )
+
+#: Where Envoy looks for its agent.
+GRPC_PORT = 8502
+_TO_65535 = r"(?:[1-5]?\d{1,4}|6[0-4]\d{3}|65[0-4]\d\d|655[0-2]\d|6553[0-5])"
+_SINK = shaped(TEXT, rf"|unix:///.+|(?:[\w.-]*|\[[0-9a-fA-F:]+\]):{_TO_65535}", "HOST:PORT or unix:///PATH")
 
 
 class Definition(NamedTuple):
@@ -97,6 +103,8 @@ class Config:
     data_dir: str = setting("", TEXT, "data_dir", "data-dir", "Directory for the state of this node.")
     disable_coordinates: bool = setting(False, SWITCH, "disable_coordinates", "",
         "Measure no ways to the servers: this node is then far from every other.")
+    access_log_dir: str = reloadable("", TEXT, "access_log_dir", "",
+        "Where access logs of the type file are written; by default access-logs in the data directory.")
     pid_file: str = setting("", TEXT, "pid_file", "pid-file", "File to write the process id to.")
 
     # Addresses and ports
@@ -127,6 +135,13 @@ class Config:
     https_verify: bool = reloadable(False, SWITCH,
         "verify_incoming_https verify_incoming tls.defaults.verify_incoming tls.https.verify_incoming", "",
         "Let only those in over HTTPS who show a certificate of ca_file.")
+    grpc_port: int = setting(-1, PORT, "ports.grpc", "grpc-port",
+        "Port for Envoys that are started by hand; 8502 with -dev. The agent's own need none.")
+    grpc_tls_port: int = setting(-1, PORT, "ports.grpc_tls", "grpc-tls-port",
+        "The same with the certificate of HTTPS; usually 8503.")
+    grpc_addrs: tuple[str, ...] = setting((), ADDRESSES, "addresses.grpc", "",
+        "Addresses for gRPC instead of client_addr; unix:///path for a socket.")
+    grpc_tls_addrs: tuple[str, ...] = setting((), ADDRESSES, "addresses.grpc_tls", "", "The same with TLS.")
     dns_port: int = setting(8600, PORT, "ports.dns", "dns-port", "DNS port; -1 switches DNS off, 0 takes any free one.")
     server_port: int = setting(8300, PORT, "ports.server", "server-port", "Port of the servers' RPC and Raft.")
     join_port: int = setting(8301, PORT, "ports.serf_lan", "serf-lan-port",
@@ -155,6 +170,8 @@ class Config:
     log_json: bool = reloadable(False, SWITCH, "log_json", "log-json", "Write the log as JSON lines.")
 
     # HTTP
+    ui: bool | None = reloadable(None, SWITCH, "ui_config.enabled ui", "ui",
+        "Serve the page at /ui. Default: on servers and with -dev.")
     http_response_headers: dict[str, str] = reloadable({}, TEXT_MAP,
         "http_config.response_headers http_api_response_headers", "",
         "Headers to add to every HTTP response.")
@@ -216,17 +233,43 @@ class Config:
         "Keep no check output at all.")
     disable_remote_exec: bool = reloadable(True, SWITCH, "disable_remote_exec", "",
         "Run nothing that 'rostra exec' asks for.")
-    proxy_shared: bool = setting(False, SWITCH, "proxy.shared", "",
-        "One process serves the sidecars of all services of this host.")
+    proxy_shared: bool | None = setting(None, SWITCH, "proxy.shared", "",
+        "One process serves the sidecars of all services of this host. Default: one Envoy, a built-in proxy each.")
+    proxy_escape_hatches: bool = setting(False, SWITCH, "proxy.escape_hatches", "",
+        "The agent's Envoys obey envoy_*_json and envoy_*_url. Whoever registers a service can then run code in Envoy.")
+    envoy_threads: int = reloadable(2, between(1, 256), "proxy.envoy_threads", "", "Worker threads of each Envoy.")
+    envoy_memory_mb: int = reloadable(2048, between(256, 1 << 20), "proxy.envoy_memory_mb", "",
+        "An Envoy that takes more ends, and is started again.")
+    ledger_mb: int = setting(256, between(0, 1 << 20), "proxy.ledger_mb", "",
+        "So much of the disk the flows of this host may take; 0: none are counted.")
     leave_on_terminate: bool = reloadable(False, SWITCH, "leave_on_terminate", "",
         "Take the node out of the cluster at SIGTERM, and not only stop.")
     leave_drain_s: float = reloadable(0.0, DURATION, "performance.leave_drain_time", "",
         "How long a node that leaves goes on serving, after its services were taken out of all answers.")
     session_ttl_min_s: float = reloadable(10.0, DURATION, "session_ttl_min", "", "Shortest session TTL.")
 
+    # Metrics
+    metrics_prefix: str = setting("consul", shaped(TEXT, r"|[A-Za-z_][\w.-]*", "consul"), "telemetry.metrics_prefix",
+        "", "What the names of metrics begin with.")
+    metrics_filter: tuple[str, ...] = reloadable((), shaped(TEXTS, "[+-].*", "+consul.raft or -consul.api"),
+        "telemetry.prefix_filter", "", "Beginnings of the names of metrics that are shown (+) and left out (-).")
+    metrics_filter_default: bool = reloadable(True, SWITCH, "telemetry.filter_default", "",
+        "Show the metrics that prefix_filter does not name.")
+    metrics_without_host: bool = setting(False, SWITCH, "telemetry.disable_hostname", "",
+        "Leave the host name out of the keys of gauges for statsd and statsite.")
+    statsd_address: str = setting("", _SINK, "telemetry.statsd_address", "", "Send metrics to statsd, by UDP.")
+    statsite_address: str = setting("", _SINK, "telemetry.statsite_address", "", "Send metrics to statsite, by TCP.")
+    dogstatsd_addr: str = setting("", _SINK, "telemetry.dogstatsd_addr", "", "Send metrics to DogStatsD, with tags.")
+    dogstatsd_tags: tuple[str, ...] = setting((), shaped(TEXTS, r"[^|\n]+", "team:shop"), "telemetry.dogstatsd_tags",
+        "", "Tags of all that DogStatsD gets.")
+    certificate_critical_days: int = setting(7, WHOLE, "telemetry.certificate.critical_threshold_days", "",
+        "A certificate that must be replaced by hand is critical from so many days before its end.")
+    certificate_warning_days: int = setting(30, WHOLE, "telemetry.certificate.warning_threshold_days", "",
+        "The same for a warning.")
+
     # Mesh
     ca_provider: str = setting("consul", one_of("consul"), "connect.ca_provider", "",
-        "Only the built-in CA ('consul').")
+        "A cluster begins with the built-in CA ('consul'); `rostra connect ca set-config` chooses another.")
     default_intention_policy: str = setting("", one_of("allow", "deny"), "default_intention_policy", "",
         "What holds where no intention matches.")
     acl_enabled: bool = setting(False, SWITCH, "acl.enabled", "", "Access control by tokens.")
@@ -261,6 +304,10 @@ class Config:
     needs_restart: tuple[str, ...] = ()
 
     @property
+    def has_page(self) -> bool:
+        return (self.server or self.dev) if self.ui is None else self.ui
+
+    @property
     def intentions_default_allow(self) -> bool:
         """Whether a connection that no intention speaks of is allowed."""
         if self.default_intention_policy:
@@ -277,7 +324,7 @@ UNUSED: tuple[str, ...] = tuple(  # one word each, as prose: a list would be 170
     acl.disabled_ttl
     acl.enable_token_replication acl.msp_disable_bootstrap acl.policy_ttl acl.role_ttl acl.token_ttl acl.tokens.*
     acl_agent_master_token acl_datacenter acl_disabled_ttl
-    acl_enforce_version_8 acl_replication_token acl_ttl addresses.grpc addresses.grpc_tls
+    acl_enforce_version_8 acl_replication_token acl_ttl
     advertise_addr_ipv4 advertise_addr_ipv6 advertise_addr_wan advertise_addr_wan_ipv4
     advertise_addr_wan_ipv6 advertise_reconnect_timeout ae_interval audit.* auto_config.* auto_encrypt.*
     auto_reload_config autopilot.cleanup_dead_servers autopilot.disable_upgrade_migration
@@ -297,7 +344,7 @@ UNUSED: tuple[str, ...] = tuple(  # one word each, as prose: a list would be 170
     limits.rpc_max_burst limits.rpc_max_conns_per_client limits.rpc_rate locality.* log_file
     log_rotate_bytes log_rotate_duration log_rotate_max_files log_sublevels.* partition peering.*
     performance.grpc_keepalive_interval performance.grpc_keepalive_timeout
-    performance.rpc_hold_timeout ports.expose_max_port ports.expose_min_port ports.grpc ports.grpc_tls
+    performance.rpc_hold_timeout ports.expose_max_port ports.expose_min_port
     ports.proxy_max_port ports.proxy_min_port ports.serf_wan primary_datacenter primary_gateways
     primary_gateways_interval protocol raft_boltdb.* raft_logstore.* raft_protocol raft_snapshot_interval
     raft_snapshot_threshold raft_trailing_logs reconnect_timeout reconnect_timeout_wan rejoin_after_leave reporting.*
@@ -305,19 +352,19 @@ UNUSED: tuple[str, ...] = tuple(  # one word each, as prose: a list would be 170
     segment_name_limit segments serf_lan serf_lan_allowed_cidrs serf_wan serf_wan_allowed_cidrs server_name
     server_rejoin_age_max skip_leave_on_interrupt snapshot_agent.* start_join_wan sync_coordinate_interval_min
     sync_coordinate_rate_target syslog_facility tagged_addresses.* telemetry.* tls.* tls_cipher_suites tls_min_version
-    tls_prefer_server_cipher_suites translate_wan_addrs ui ui_config.content_path ui_config.dashboard_url_templates.*
-    ui_config.dir ui_config.enabled ui_config.metrics_provider ui_config.metrics_provider_files
+    tls_prefer_server_cipher_suites translate_wan_addrs ui_config.content_path ui_config.dashboard_url_templates.*
+    ui_config.dir ui_config.metrics_provider ui_config.metrics_provider_files
     ui_config.metrics_provider_options_json ui_config.metrics_proxy.* ui_content_path ui_dir
     use_streaming_backend verify_incoming_rpc verify_outgoing
     verify_server_hostname version version_prerelease xds.*
     """.split()  # noqa: SIM905
 )
 UNUSED_FLAGS = """
-    advertise-wan grpc-port grpc-tls-port join-wan log-file log-rotate-bytes log-rotate-duration
+    advertise-wan join-wan log-file log-rotate-bytes log-rotate-duration
     log-rotate-max-files primary-gateway protocol raft-protocol retry-interval-wan retry-join-wan retry-max-wan
     segment serf-lan-allowed-cidrs serf-lan-bind serf-wan-allowed-cidrs serf-wan-bind serf-wan-port ui-content-path
     ui-dir
     """.split()  # noqa: SIM905
 UNUSED_SWITCHES = """
-    disable-host-node-id disable-keyring-file rejoin syslog ui
+    disable-host-node-id disable-keyring-file rejoin syslog
     """.split()  # noqa: SIM905

@@ -199,15 +199,20 @@ PROXY = Table(
         local_service_address="where that listens; default `127.0.0.1`",
     ),
     fields(Type.WHOLE, local_service_port="the same; default of a sidecar: the service's port"),
-    fields(Type.TEXT, mode="without effect"),
+    fields(Type.TEXT, mode="`direct` (default) or `transparent`"),
+    fields(
+        Table(fields(Type.WHOLE, "outbound_listener_port"), fields(Type.SWITCH, "dialed_directly")),
+        transparent_proxy="`outbound_listener_port`: to where connections are redirected; default 15001",
+    ),
     fields(Type.MAP, config="settings of the proxy"),
     fields(Many(UPSTREAM), upstreams="services that the application reaches through it, see below"),
     fields(_GATEWAY, mesh_gateway="without effect"),
     fields(
-        Table(fields(Type.SWITCH, "checks"), fields(Many(_EXPOSED), "paths")), expose="is shown, and without effect"
+        Table(fields(Type.SWITCH, "checks"), fields(Many(_EXPOSED), "paths")),
+        expose="`paths` that Envoy serves without TLS",
     ),
     fields(Type.TEXT, "local_service_socket_path", Known.IN_FILES),
-    fields(Type.MAP, "transparent_proxy access_logs", Known.IN_FILES),
+    fields(Type.MAP, "access_logs", Known.IN_FILES),
     has_snake=True,
 )
 _PORT = Table(fields(Type.TEXT, "name"), fields(Type.WHOLE, "port"), fields(Type.SWITCH, "default"))
@@ -216,7 +221,7 @@ _COMMON = (
     *fields(Type.TEXT, "service", Known.IN_BODIES),  # as the catalog calls a name
     *fields(
         Type.TEXT,
-        kind="`connect-proxy` for a proxy of the mesh",
+        kind="`connect-proxy`, `api-gateway`, `ingress-gateway` or `terminating-gateway`",
         address="default: the node's",
         token="ACL token for the catalog",  # noqa: S106
         partition="without effect",

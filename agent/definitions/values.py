@@ -8,6 +8,7 @@ have one each. Pure, and of the standard library only.
 from __future__ import annotations
 
 import binascii
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
@@ -213,6 +214,19 @@ def one_of(*choices: str) -> Kind:
         return str(value)
 
     return Kind("a string", read, read)
+
+
+def shaped(kind: Kind, pattern: str, example: str) -> Kind:
+    """A text, or each text of a list, must match."""
+
+    def read(value: Any) -> Any:
+        found = kind.read(value)
+        for text in (found,) if isinstance(found, str) else found:
+            if not re.fullmatch(pattern, text, re.ASCII):
+                raise ValueError(f'"{text}" must look like {example}')
+        return found
+
+    return kind._replace(read=read)
 
 
 def between(low: int, high: int) -> Kind:

@@ -98,6 +98,8 @@ class Api(NamedTuple):
     lacks: tuple[str, ...] = ()
     #: Sidecars and other proxies of this host: (id, port).
     proxies: tuple[tuple[str, int], ...] = ()
+    #: What `rostra proxy status` calls problems, each with its proxy.
+    envoy_problems: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

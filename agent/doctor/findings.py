@@ -247,6 +247,10 @@ def _proxies(facts: Facts) -> Verdict:
     ]
 
 
+def _envoy(facts: Facts) -> Verdict:
+    return None if facts.api is None or facts.api.error else [*map(Fault, facts.api.envoy_problems)]
+
+
 # -- certificates and tokens -------------------------------------------------------------------------------------------
 
 
@@ -505,6 +509,12 @@ TESTS = (
         "the proxies of this host's services run",
         "`rostra connect proxy -sidecar-for SERVICE` for one that the agent does not supervise; else see its log",
         _proxies,
+    ),
+    Test(
+        "envoy",
+        "Envoy runs where it is needed, and takes what it is told",
+        "`rostra mesh check SERVICE` finds the broken link",
+        _envoy,
     ),
     Test(
         "node-certificate",

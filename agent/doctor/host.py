@@ -73,8 +73,8 @@ def config_files(paths: Iterable[str], secrets: Iterable[str]) -> tuple[File, ..
 
 
 def data_files(data_dir: str) -> tuple[File, ...]:
-    """The data directory and what is in it."""
-    return tuple(_walk(Path(data_dir)))
+    """The data directory and what is in it, but for the sockets of Envoy, which may have another user."""
+    return tuple(one for one in _walk(Path(data_dir)) if not Path(one.path).is_relative_to(Path(data_dir, "envoy")))
 
 
 def _walk(directory: Path) -> Iterator[File]:
@@ -206,6 +206,8 @@ def ports(config: Config) -> tuple[Port, ...]:
     """All on which agent and server are to listen."""
     wanted = [("HTTP", "ports.http", "tcp", host, config.http_port) for host in config.http_addrs]
     wanted += [("HTTPS", "ports.https", "tcp", host, config.https_port) for host in config.https_addrs]
+    wanted += [("gRPC", "ports.grpc", "tcp", host, config.grpc_port) for host in config.grpc_addrs if not config.dev]
+    wanted += [("gRPC", "ports.grpc_tls", "tcp", host, config.grpc_tls_port) for host in config.grpc_tls_addrs]
     wanted += [("DNS", "ports.dns", each, host, config.dns_port) for host in config.dns_addrs for each in _BOTH]
     if not config.dev:
         wanted += [("joins and probes", "ports.serf_lan", "tcp", config.bind_addr, config.join_port)]

@@ -20,9 +20,10 @@ from rostra.agent.http.coordinate import coordinate_json
 from rostra.agent.http.declared import parameters
 from rostra.agent.http.machine import describe
 from rostra.agent.http.members import member_json
-from rostra.agent.http.metrics import ASK_SERVERS_S, ask_servers, core_numbers
 from rostra.agent.http.permissions import agent_read, anybody, operator_read
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.measured import ASK_SERVERS_S, ask_servers, core_numbers
+from rostra.connect_proxy.xds.program import VERSIONS
 from rostra.server.state.cluster import Members
 from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.rows import MemberRow, read_row
@@ -66,6 +67,7 @@ async def self_(request: Request, agent: Agent) -> Response:
             "Member": member_json(row, agent.datacenter),
             "Stats": _stats(agent, is_server, members.values(), leader, core.get("raft") or {}),
             "Meta": {"consul-network-segment": "", **config.node_meta},
+            **_xds(config),
         }
     )
 
@@ -89,6 +91,13 @@ async def _rows(agent: Agent, query: Any) -> Mapping[Any, Row]:
         if await live.ready(ASK_SERVERS_S):
             return live.rows
     return {}
+
+
+def _xds(config: Config) -> Json:
+    """Nomad chooses its Envoy by this, and `consul connect envoy` its port."""
+    ports = {"Plaintext": config.grpc_port, "TLS": config.grpc_tls_port}
+    port = config.grpc_tls_port if config.grpc_tls_port > 0 else config.grpc_port
+    return {"xDS": {"SupportedProxies": {"envoy": VERSIONS}, "Port": port, "Ports": ports}} if port > 0 else {}
 
 
 def _own_address(config: Config) -> str:
@@ -222,14 +231,16 @@ _SETTINGS: dict[str, Callable[[Config], Any]] = {
     "DiscardCheckOutput": lambda c: c.discard_check_output,
     "EnableLocalScriptChecks": lambda c: c.enable_script_checks or c.enable_local_script_checks,
     "EnableRemoteScriptChecks": lambda c: c.enable_script_checks,
-    "GRPCAddrs": lambda c: [],
-    "GRPCPort": lambda c: -1,
+    "GRPCAddrs": lambda c: _addresses(c.grpc_addrs, c.grpc_port, "tcp"),
+    "GRPCPort": lambda c: c.grpc_port,
+    "GRPCTLSAddrs": lambda c: _addresses(c.grpc_tls_addrs, c.grpc_tls_port, "tcp"),
+    "GRPCTLSPort": lambda c: c.grpc_tls_port,
     "HTTPAddrs": lambda c: _addresses(c.http_addrs, c.http_port, "tcp"),
     "HTTPBlockEndpoints": lambda c: c.http_block_endpoints,
     "HTTPMaxConnsPerClient": lambda c: c.http_max_conns_per_client,
     "HTTPPort": lambda c: c.http_port,
-    "HTTPSAddrs": lambda c: [],
-    "HTTPSPort": lambda c: -1,
+    "HTTPSAddrs": lambda c: _addresses(c.https_addrs, c.https_port, "tcp"),
+    "HTTPSPort": lambda c: c.https_port,
     "KVMaxValueSize": lambda c: c.kv_max_value_bytes,
     "Logging": lambda c: {"LogLevel": c.log_level.upper(), "LogJSON": c.log_json},
     "MaxQueryTime": lambda c: _duration(c.max_query_time_s),

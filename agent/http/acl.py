@@ -235,6 +235,13 @@ def _id(request: Request, given: str, what: str) -> str:
     return wanted
 
 
+def _cas(request: Request) -> int | None:
+    text = request.query.get("cas")
+    if request.query.has("cas") and not (text.isdecimal() and len(text) < 19):
+        raise BadRequest("Bad request: ?cas takes a ModifyIndex")
+    return int(text) if text else None
+
+
 def uuid_in(request: Request, what: str) -> str:
     wanted = request.params["id"]
     if len(wanted) != 36:
@@ -278,7 +285,7 @@ async def set_policy(request: Request, agent: Agent) -> Response:
     given = {name: body[name] for name in ("name", "description", "rules")} | {
         "datacenters": tuple(body["datacenters"])
     }
-    command = SetPolicy(policy_id or str(uuid.uuid4()), given, exists=bool(policy_id))
+    command = SetPolicy(policy_id or str(uuid.uuid4()), given, exists=bool(policy_id), cas=_cas(request))
     await write(agent.servers, command, request.caller)
     return _warning(await _show_policy(request, agent, command.id), remarks)
 
@@ -289,7 +296,7 @@ async def delete_policy(request: Request, agent: Agent) -> Response:
     tokens, roles = await rows_of(request, agent, Tokens()), await rows_of(request, agent, Roles())
     users = [f"role {row[1]}" for row in roles.values() if policy_id in read_row(RoleRow, row).policies]
     users += [f"token {row[0]}" for row in tokens.values() if policy_id in read_row(TokenRow, row).policies]
-    await write(agent.servers, DeletePolicy(policy_id), request.caller)
+    await write(agent.servers, DeletePolicy(policy_id, cas=_cas(request)), request.caller)
     return _deleted(users)
 
 
@@ -344,7 +351,7 @@ async def set_role(request: Request, agent: Agent) -> Response:
         "policies": await _ids(request, agent, body["policies"], Policies(), "policy"),
         "identities": _identities(body),
     }
-    command = SetRole(role_id or str(uuid.uuid4()), given, exists=bool(role_id))
+    command = SetRole(role_id or str(uuid.uuid4()), given, exists=bool(role_id), cas=_cas(request))
     await write(agent.servers, command, request.caller)
     return await _show_role(request, agent, command.id)
 
@@ -353,7 +360,7 @@ async def delete_role(request: Request, agent: Agent) -> Response:
     """Removes a role; who had it is named in a warning."""
     role_id, tokens = uuid_in(request, "role"), await rows_of(request, agent, Tokens())
     users = [f"token {row[0]}" for row in tokens.values() if role_id in read_row(TokenRow, row).roles]
-    await write(agent.servers, DeleteRole(role_id), request.caller)
+    await write(agent.servers, DeleteRole(role_id, cas=_cas(request)), request.caller)
     return _deleted(users)
 
 
@@ -434,6 +441,7 @@ async def set_token(request: Request, agent: Agent) -> Response:
         exists=bool(accessor),
         secret=secret,
         ttl_ms=0 if accessor else ttl_ns // MILLISECOND,
+        cas=_cas(request),
     )
     return await token_shown(request, agent, await write(agent.servers, command, request.caller), secret or HIDDEN)
 
@@ -458,7 +466,7 @@ async def delete_token(request: Request, agent: Agent) -> Response:
     accessor = request.params["id"]
     if len(accessor) != 36:
         raise HttpError(500, "Accessor ID is missing or an invalid UUID")
-    await write(agent.servers, DeleteToken(accessor.lower()), request.caller)
+    await write(agent.servers, DeleteToken(accessor.lower(), cas=_cas(request)), request.caller)
     return json_response(True)
 
 
@@ -551,21 +559,21 @@ ROUTES = routes(
     ("GET", "/v1/acl/policies", policies, at_servers, ""),
     ("PUT", "/v1/acl/policy", set_policy, at_servers, ""),
     ("GET", "/v1/acl/policy/{id}", policy, at_servers, ""),
-    ("PUT", "/v1/acl/policy/{id}", set_policy, at_servers, ""),
-    ("DELETE", "/v1/acl/policy/{id}", delete_policy, at_servers, ""),
+    ("PUT", "/v1/acl/policy/{id}", set_policy, at_servers, "cas"),
+    ("DELETE", "/v1/acl/policy/{id}", delete_policy, at_servers, "cas"),
     ("GET", "/v1/acl/policy/name/{name}", policy_by_name, at_servers, ""),
     ("GET", "/v1/acl/roles", roles, at_servers, "policy"),
     ("PUT", "/v1/acl/role", set_role, at_servers, ""),
     ("GET", "/v1/acl/role/{id}", role, at_servers, ""),
-    ("PUT", "/v1/acl/role/{id}", set_role, at_servers, ""),
-    ("DELETE", "/v1/acl/role/{id}", delete_role, at_servers, ""),
+    ("PUT", "/v1/acl/role/{id}", set_role, at_servers, "cas"),
+    ("DELETE", "/v1/acl/role/{id}", delete_role, at_servers, "cas"),
     ("GET", "/v1/acl/role/name/{name}", role_by_name, at_servers, ""),
     ("GET", "/v1/acl/tokens", tokens, at_servers, "authmethod policy role"),
     ("PUT", "/v1/acl/token", set_token, at_servers, ""),
     ("GET", "/v1/acl/token/self", own_token, at_servers, ""),
     ("GET", "/v1/acl/token/{id}", token, at_servers, ""),
-    ("PUT", "/v1/acl/token/{id}", set_token, at_servers, ""),
-    ("DELETE", "/v1/acl/token/{id}", delete_token, at_servers, ""),
+    ("PUT", "/v1/acl/token/{id}", set_token, at_servers, "cas"),
+    ("DELETE", "/v1/acl/token/{id}", delete_token, at_servers, "cas"),
     ("PUT", "/v1/acl/token/{id}/clone", clone_token, at_servers, ""),
     ("GET", "/v1/acl/templated-policies", templates, anybody, ""),
     ("GET", "/v1/acl/templated-policy/name/{name}", template, anybody, ""),

@@ -22,14 +22,17 @@ from rostra.agent.definitions.definition import SIDECAR_SUFFIX, ScriptsDisabled
 from rostra.agent.definitions.fields import DecodeError
 from rostra.agent.definitions.schema import Table, Type, fields
 from rostra.agent.http import permissions
+from rostra.agent.http.config_entry import as_header
 from rostra.agent.http.declared import parameters, read_body
 from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.reads import how_long, meant, not_all
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.http.shapes import CHECK_FIELDS, SERVICE_FIELDS, check_json, proxy_json, tagged_json
+from rostra.agent.mesh.division import PROXIES, SIDECAR, settings_of
 from rostra.agent.mesh.upstreams import with_defaults
 from rostra.agent.mesh.watched import Watched
 from rostra.agent.registration.local import LocalAgent
+from rostra.mesh.proxy_config import warnings
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.given import STATUSES
 from rostra.server.state.rows import ServiceRow
@@ -41,7 +44,7 @@ Json = dict[str, Any]
 SYNC_ERROR_CHARS_MAX = 300
 #: After so long without an answer of the servers, a proxy is shown as it was registered.
 _DEFAULTS_S = 1.0
-_WITH_PROXY = frozenset(("connect-proxy", "mesh-gateway", "ingress-gateway", "terminating-gateway"))
+_WITH_PROXY = frozenset(("connect-proxy", "mesh-gateway", "ingress-gateway", "terminating-gateway", "api-gateway"))
 _HEALTH_STATUS = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
 
 
@@ -61,7 +64,11 @@ async def register_service(request: Request, agent: Agent) -> Response:
             can=request.can,
         )
     )
-    return await settled(agent, service_id)
+    those = filter(None, map(agent.local.services.get, (service_id, service_id + SIDECAR_SUFFIX)))
+    found = [text for one in those if one.row.proxy for text in warnings(one.row.proxy)]
+    response = await settled(agent, service_id)
+    response.headers = {**response.headers, **as_header(found)}
+    return response
 
 
 async def preview_service(request: Request, agent: Agent) -> Response:
@@ -203,9 +210,11 @@ async def service(request: Request, agent: Agent) -> Response:
         if not request.can.service_read(found.row.name):
             raise Denied(DENIED)
         row, is_whole = found.row, True
-        if row.kind == "connect-proxy":
+        if row.kind in PROXIES:
             with suppress(RostraError):
-                proxy = watched.gather(partial(with_defaults, row.proxy or {}, watched))
+                proxy = watched.gather(partial(with_defaults, settings_of(row), watched))
+                if proxy is not None and row.kind != SIDECAR:
+                    proxy = (row.proxy or {}) | ({"config": proxy["config"]} if proxy["config"] else {})
                 row, is_whole = row._replace(proxy=proxy or row.proxy), proxy is not None
         shown = service_json(row)
         return {**shown, "ContentHash": hashlib.blake2b(dump_json(shown), digest_size=8).hexdigest()}, is_whole

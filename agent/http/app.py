@@ -60,6 +60,7 @@ from rostra.agent.http.routing import (
     from_elsewhere,
     text_response,
 )
+from rostra.agent.ui.serve import Page
 from rostra.runtime import notify
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
@@ -113,6 +114,7 @@ class HttpServer:
         agent.tokens.on_change.append(self._forget_hot)
         self._attention = Attention()
         self._compression = Compression()
+        self._page = Page()
         self._fits = True
         self._server = Connections(self.handle, self._connection, self.gone, keepalive_s=KEEPALIVE_S)
         self._listeners: list[asyncio.Server] = []
@@ -120,9 +122,6 @@ class HttpServer:
         metrics = agent.metrics
         metrics.gauge("http.connections", lambda: float(len(self._server.connections)))
         metrics.gauge("http.hot.bytes", lambda: float(self.hot.bytes_used))
-        metrics.gauge("cache.bytes", lambda: float(agent.results.bytes_used))
-        metrics.gauge("cache.hits", lambda: float(agent.results.hits))
-        metrics.gauge("cache.misses", lambda: float(agent.results.misses))
         self.follow(agent.config)
 
     def follow(self, config: Config) -> None:
@@ -304,6 +303,8 @@ class HttpServer:
         self._gate.check(method, path, remote)
         match = self._router.find(raw_path)
         if match is None:
+            if method == "GET" and path.split("/")[1] in ("", "ui") and self._agent.config.has_page:
+                return await self._page.answer(path, base.headers), "ui"
             return no_endpoint(method, path), "unknown"
         if match.redirect:
             return moved(method, match.redirect, target), "redirect"
@@ -386,7 +387,7 @@ class HttpServer:
         """The body as it comes: each piece within REQUEST_S, and all that is done with it within BODY_S."""
         until, size = time.monotonic() + BODY_S, 0
         _expect_body(base, route)
-        while piece := await self._come(base.content.readany()):
+        while piece := await self._come(_next_piece(base)):
             size += len(piece)
             if size > route.body_bytes_max:
                 raise _too_large(size, route)
@@ -527,11 +528,19 @@ def _expect_body(base: BaseRequest, route: Route) -> None:
         base.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
+async def _next_piece(base: BaseRequest) -> bytes:
+    """Empty at the end of a whole body. aiohttp does not tell a reader that was just woken that the body broke."""
+    piece = await base.content.readany()
+    if (broken := base.content.exception()) is not None:
+        raise broken
+    return piece
+
+
 async def _read_body(base: BaseRequest, route: Route) -> bytes:
     _expect_body(base, route)
     chunks: list[bytes] = []
     size = 0
-    while chunk := await base.content.readany():
+    while chunk := await _next_piece(base):
         size += len(chunk)
         if size > route.body_bytes_max:
             raise _too_large(size, route)

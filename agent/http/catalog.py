@@ -36,6 +36,7 @@ from rostra.agent.http.shapes import (
     service_json,
 )
 from rostra.server.state.catalog import NAME_RESERVED, Deregister, Nodes, NodeServices, Register, ServiceNames
+from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.rows import ServiceRow, read_row
 from rostra.wire.durations import format_duration
@@ -78,7 +79,15 @@ _INSTANCE = Shape(
     fields=CATALOG_SERVICE_FIELDS,
     named=lambda key, row, shown: named_instance(row),
 )
-_NO_ROWS = _INSTANCE.view("none", keep=lambda key, row: False, join=lambda parts: b"null")
+
+
+def _each_once(parts: list[bytes]) -> bytes:
+    """Several routes may lead to one service."""
+    found = sorted({line for part in parts for line in part.splitlines()})
+    return as_array(found) if found else b"null"
+
+
+_BEHIND = Shape(lambda key, row: row, dump=lambda key, shown: b"\n".join(map(dump_json, shown)), join=_each_once).all
 
 
 async def nodes(request: Request, agent: Agent) -> Response:
@@ -148,8 +157,8 @@ async def node_services(request: Request, agent: Agent) -> Response:
 
 
 async def gateway_services(request: Request, agent: Agent) -> Response:
-    """The services behind a gateway. There are no gateways: whoever waits for one waits on."""
-    return await answer(request, agent, ServiceInstances(request.require("gateway", "Missing gateway name")), _NO_ROWS)
+    """The services behind a gateway. A wildcard is shown as `*`."""
+    return await answer(request, agent, GatewayServices(request.require("gateway", "Missing gateway name")), _BEHIND)
 
 
 async def datacenters(request: Request, agent: Agent) -> Response:

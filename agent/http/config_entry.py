@@ -51,8 +51,10 @@ DEFAULT_HEADER = "X-Rostra-Default-Intention"
 _HEADER_CHARS_MAX = 3000
 #: The write is done by then, so its answer waits no longer for what warnings need.
 _WARNINGS_S = 2.0
-#: Fields that the built-in proxy does not obey, in kinds of which it obeys others.
-_OF_ENVOY = {"AccessLogs", "Destination", "EnvoyExtensions", "Expose", "Mode", "MutualTLSMode", "RateLimits"}
+#: Fields that no proxy obeys, in kinds of which others are obeyed.
+_IDLE = """EnvoyExtensions Expose.Checks Failover.*.Policy FailoverPolicy MeshGateway Peering
+    JSONWebKeySet.Remote.JWKSCluster.DiscoveryType Rules.*.Services.*.TLS TransparentProxy.DialedDirectly
+    ValidateClusters"""
 
 # -- entries ----------------------------------------------------------------------------------------------------------
 
@@ -117,6 +119,14 @@ async def apply(request: Request, agent: Agent) -> Response:
 
     Better: one transaction, in any order. Consul takes entries one by one, and only in the order of their needs.
     """
+    command = await changes_in(request)
+    check_arguments(encode_value(command)[1])  # a server ends the session of an agent that sends far too much
+    done = command == ChangeEntries() or await write(agent.servers, command, request.caller)
+    return json_response({"Applied": done, "Warnings": await _warnings(request, agent, command.writes) if done else []})
+
+
+async def changes_in(request: Request) -> ChangeEntries:
+    """What a body for `apply` asks for. Raises BadRequest and HttpError."""
     body = _body(request)
     given = body.pop("Write", None) or []
     rest, writes, faults = _read(_BESIDE_WRITES, body), [], list[Fault]()
@@ -125,10 +135,7 @@ async def apply(request: Request, agent: Agent) -> Response:
         writes.append(entry)
         faults += [fault._replace(path=("Write", i, *fault.path)) for fault in found]
     _refuse(faults[:FAULTS_MAX])
-    command = ChangeEntries(tuple(writes), rest.get("Delete", ()), rest.get("CAS"))
-    check_arguments(encode_value(command)[1])  # a server ends the session of an agent that sends far too much
-    done = command == ChangeEntries() or await write(agent.servers, command, request.caller)
-    return json_response({"Applied": done, "Warnings": await _warnings(request, agent, writes) if done else []})
+    return ChangeEntries(tuple(writes), rest.get("Delete", ()), rest.get("CAS"))
 
 
 async def schema(request: Request, agent: Agent) -> Response:
@@ -171,7 +178,12 @@ def _cas(request: Request, named: str) -> dict[str, int] | None:
 
 async def warnings_header(request: Request, agent: Agent, entry: Json) -> dict[str, str]:
     """For the answer to a write of this entry."""
-    found = [text[:400] for text in await _warnings(request, agent, [entry])]
+    return as_header(await _warnings(request, agent, [entry]))
+
+
+def as_header(warnings: Sequence[str]) -> dict[str, str]:
+    """As many as fit."""
+    found = [text[:400] for text in warnings]
     while len(json.dumps(found)) > _HEADER_CHARS_MAX:
         found.pop()
     return {WARNINGS_HEADER: json.dumps(found)} if found else {}
@@ -179,7 +191,7 @@ async def warnings_header(request: Request, agent: Agent, entry: Json) -> dict[s
 
 async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> list[str]:
     idle = sorted({entry["Kind"] for entry in written if not KINDS[entry["Kind"]].is_obeyed})
-    found = [f"{kind} is kept, but no proxy acts on it yet: the built-in one relays TCP" for kind in idle]
+    found = [f"{kind} is kept, but no proxy acts on it yet" for kind in idle]
     with suppress(TimeoutError, RostraError):
         async with asyncio.timeout(_WARNINGS_S):
             for entry in written:
@@ -188,16 +200,26 @@ async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> 
     return found[:FAULTS_MAX]
 
 
+def _idle(entry: Json) -> list[str]:
+    def has(value: Any, step: str = "", *rest: str) -> bool:
+        if step == "*":
+            return any(has(one, *rest) for one in (value.values() if isinstance(value, dict) else value))
+        return has(value.get(step, {}), *rest) if step else bool(value)
+
+    return [path for path in _IDLE.split() if has(entry, *path.split("."))]
+
+
 async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[str]:
     async def rows(query: Any) -> dict[Key, Row]:
         return (await agent.results.fetch(query, token=request.token)).rows
 
     asks_http = "JWT" in entry or any("Permissions" in source for source in entry.get("Sources", ()))
-    for remark in remarks(entry, entries_in(await rows(ChainEntries(entry["Name"])) if asks_http else {}).get):
+    needs_http = asks_http or entry["Kind"] in ("fault-injection", "rate-limit")
+    for remark in remarks(entry, entries_in(await rows(ChainEntries(entry["Name"])) if needs_http else {}).get):
         yield str(remark)
-    if asks_http:
+    if asks_http and not agent.proxies.has_envoy:
         yield ONLY_TCP
-    if KINDS[entry["Kind"]].is_obeyed and (idle := sorted(entry.keys() & _OF_ENVOY)):
+    if KINDS[entry["Kind"]].is_obeyed and (idle := _idle(entry)):
         yield f"{', '.join(idle)}: kept, but no proxy acts on that yet"
     if foreign := sorted(datacenters_of(entry) - {agent.datacenter}):
         yield f"no connection can be made to {', '.join(foreign)}: there is only the datacenter {agent.datacenter}"

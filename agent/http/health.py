@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from rostra.agent.checks.check import aggregate
@@ -19,6 +19,7 @@ from rostra.agent.http.routing import Request, Response, Route, dump_json
 from rostra.agent.http.rules import Among, InState, NodeWith, pairs, rules_for
 from rostra.agent.http.shapes import CHECK_FIELDS, INSTANCE_FIELDS, Json, Shape, check_json, instance_json
 from rostra.server.state.catalog import Nodes
+from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 
@@ -41,7 +42,6 @@ _CHECK = Shape(lambda key, row: check_json(row), fields=CHECK_FIELDS, named=_nam
 _INSTANCE = Shape(
     lambda key, row: instance_json(row), fields=INSTANCE_FIELDS, named=lambda key, row, shown: named_instance(row)
 )
-_NO_INSTANCES = _INSTANCE.view("none", keep=lambda key, row: False)
 #: Of one instance each; an instance without any is left out.
 _CHECKS = Shape(
     lambda key, row: [check_json(check) for check in row[2] if check[_SERVICE_ID]],
@@ -61,18 +61,15 @@ async def connect(request: Request, agent: Agent) -> Response:
     return await _answer_instances(ConnectInstances, request, agent)
 
 
-async def _answer_instances(
-    of: type[ServiceInstances] | type[ConnectInstances], request: Request, agent: Agent
-) -> Response:
+async def _answer_instances(of: Callable[[str], Any], request: Request, agent: Agent) -> Response:
     name, query = request.require("service", "Missing service name"), request.query
     view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")))
     return await answer(request, agent, of(name), view, cacheable=True)
 
 
 async def ingress(request: Request, agent: Agent) -> Response:
-    """Ingress gateways that lead to a service, of which there are none: whoever waits for one waits on."""
-    name = request.require("service", "Missing service name")
-    return await answer(request, agent, ServiceInstances(name), _NO_INSTANCES, cacheable=True)
+    """The instances of the ingress gateways and API gateways that lead to a service."""
+    return await _answer_instances(partial(GatewayInstances, is_ingress=True), request, agent)
 
 
 async def node(request: Request, agent: Agent) -> Response:

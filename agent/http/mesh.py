@@ -100,7 +100,7 @@ async def proxy(request: Request, agent: Agent) -> Response:
 _CONNECTIONS = Table(
     fields(Type.TEXT, "direction source destination peer"), fields(Type.WHOLE, "open bytes_sent bytes_received")
 )
-_REPORT = Table(fields(Many(_CONNECTIONS), "connections"))
+_REPORT = Table(fields(Many(_CONNECTIONS), "connections"), fields(Type.TEXT, "numbers"))
 
 
 async def report(request: Request, agent: Agent) -> Response:
@@ -111,7 +111,7 @@ async def report(request: Request, agent: Agent) -> Response:
 
 
 async def connections(request: Request, agent: Agent) -> Response:
-    """The open connections of this host's proxies, by who is at their ends. Better: Consul cannot say."""
+    """The open connections of this host's built-in proxies, by who is at their ends. Better: Consul cannot say."""
     return await _ask_proxies(request, agent, request.can.service_read, ends=False)
 
 
@@ -125,6 +125,8 @@ async def end_connections(request: Request, agent: Agent) -> Response:
 async def _ask_proxies(request: Request, agent: Agent, may: Callable[[str], bool], *, ends: bool) -> Response:
     order = {name: request.query.get(name.lower())[:NAME_CHARS_MAX] for name in ("Source", "Destination")}
     proxies = [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind == "connect-proxy"]
+    envoys = agent.envoys
+    proxies = [row for row in proxies if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
     ids = [row.id for row in proxies if may((row.proxy or {})["destination_service_name"])]
     if ends and proxies and not ids:
         raise Denied(f"{DENIED}: it takes service:write on a service that has a proxy on this host")

@@ -13,6 +13,7 @@ from rostra.acl.refusal import refusal
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request
+from rostra.agent.mesh.division import service_of
 
 May = Callable[[Authorizer, Request, Agent], bool]
 
@@ -85,8 +86,7 @@ def holds_key_of_proxy(can: Authorizer, request: Request, agent: Agent) -> bool:
     found = agent.local.services.get(request.params["id"])
     if found is None:
         return can.node_write(agent.node_name)
-    destination = (found.row.proxy or {}).get("destination_service_name") or found.row.name
-    return can.service_write(str(destination))
+    return can.service_write(service_of(found.row))
 
 
 async def check_rights(request: Request, agent: Agent, may: May) -> None:

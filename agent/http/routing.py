@@ -240,14 +240,14 @@ class Request:
             if not token:
                 scheme, _, rest = self.headers.get("Authorization", "").partition(" ")
                 token = rest.strip() if scheme.lower() == "bearer" else ""
-            self._token = token
+            self._token = _as_text(token)
         return self._token
 
     @property
     def caller(self) -> Caller:
         """Who asks, as the servers are told."""
         if self._caller is None:
-            trace = self.headers.get("traceparent", "")[:TRACE_CHARS_MAX]
+            trace = _as_text(self.headers.get("traceparent", "")[:TRACE_CHARS_MAX])
             self._caller = Caller(self.token, trace, from_elsewhere(self.remote))
         return self._caller
 
@@ -266,6 +266,11 @@ class Request:
         if not isinstance(value, dict | None):
             raise BadRequest("Request decode failed: expected a JSON object")
         return value or {}
+
+
+def _as_text(header: str) -> str:
+    """aiohttp keeps bytes that are no UTF-8 as surrogates, and no frame can carry those."""
+    return header if header.isascii() else header.encode(errors="surrogateescape").decode(errors="replace")
 
 
 @dataclass(frozen=True, slots=True)

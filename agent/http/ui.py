@@ -80,7 +80,7 @@ async def services(request: Request, agent: Agent) -> Response:
 
 
 async def gateway_services(request: Request, agent: Agent) -> Response:
-    """There are no gateways, and none of them has services."""
+    """Always empty; `/v1/catalog/gateway-services` has the services of a gateway."""
     request.require("gateway", "Missing gateway name")
     return Response(200, b"[]", (await read_lists(request, agent, Services())).headers)
 

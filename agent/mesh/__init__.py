@@ -6,4 +6,12 @@ leaf.py            leaf certificates of this host's services
 sidecars.py        which proxies this host runs
 proxy_processes.py their processes, of the agent or of a unit of their own
 sidecar_ports.py   their ports
+
+For Envoy:
+
+division.py, envoys.py             which listeners are Envoy's, and which processes that takes
+traffic.py, tiers.py               what it needs beside a snapshot
+ads_ports.py, ads.py, feed.py      how it gets that
+envoy_process.py, envoy_admin.py   its process
+envoy_health.py, figures.py        what it refuses, and what it has counted
 """

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from rostra.agent.context import Agent
-from rostra.agent.mesh.sidecars import wants_supervision
+from rostra.agent.mesh.division import SIDECAR, wants_supervision
 from rostra.runtime import log as _log
 from rostra.server.state.authority import HOLDERS_MAX, Holder, edition_of
 from rostra.server.state.ca import Roots
@@ -48,8 +48,11 @@ def _holders(agent: Agent, roots: dict[str, RootRow]) -> Iterator[Holder]:
     active_id = next((root.id for root in roots.values() if root.active), "")
     yield Holder("", tuple(sorted(roots)), min(agent.leaves.root_ids() - {active_id}, default=active_id))
     for service_id, service in sorted(agent.local.services.items()):
-        if service.row.kind or service.row.native:
-            unheard = Holder("", can_say=wants_supervision(service))
+        feed = agent.envoys.feed_of(service_id)
+        if has_envoy := feed or agent.envoys.name_of(service_id):
+            yield ((feed and feed.proxies[service_id].held) or Holder(""))._replace(name=service_id[:128])
+        if agent.envoys.runs_builtin(service_id) if has_envoy else service.row.kind or service.row.native:
+            unheard = Holder("", can_say=service.row.kind == SIDECAR and wants_supervision(service))
             yield (agent.proxies.held_by(service_id) or unheard)._replace(name=service_id[:128])
 
 

@@ -5,8 +5,11 @@
 
 from __future__ import annotations
 
+import base64
+import json
 from collections.abc import Iterator
 from typing import Any
+from urllib.parse import urlsplit
 
 from rostra.agent.http.shapes import INSTANCE_FIELDS
 from rostra.mesh.entries import Decoded, decode
@@ -16,6 +19,8 @@ from rostra.wire.errors import BadRequest
 from rostra.wire.turns import turns
 
 _RSA_BITS_MIN = 2048
+#: The members that a key of each type needs, one letter each (RFC 7518, 6).
+_OF_KEY = {"RSA": "ne", "EC": "xy", "OKP": "x", "oct": "k"}
 
 
 def read_entry(given: Any) -> Decoded:
@@ -40,6 +45,8 @@ def _judge(entry: Json, findings: Findings) -> Iterator[None]:
     yield
     if entry.get("Kind") == "inline-certificate" and not findings.faults:
         findings.faults += _of_certificate(entry)
+    if entry.get("Kind") == "jwt-provider" and not findings.faults:
+        findings.faults += _of_keys(entry["JSONWebKeySet"])
     yield from findings.compile_patterns()
     for name, subset in entry.get("Subsets", {}).items():
         yield
@@ -49,6 +56,25 @@ def _judge(entry: Json, findings: Findings) -> Iterator[None]:
         except BadRequest as error:
             message = f'Filter for subset "{name}" is not a valid expression: {error.message}'
             findings.faults.append(Fault(message, ("Subsets", name, "Filter")))
+
+
+def _of_keys(keys: Json) -> list[Fault]:
+    """Envoy would refuse the listener of each service that names this provider."""
+    try:
+        if "Remote" in keys:
+            url = urlsplit(keys["Remote"]["URI"])
+            is_usable = bool(url.hostname) and url.port != 0
+        else:
+            found = json.loads(base64.b64decode(keys["Local"]["JWKS"]))["keys"] if "JWKS" in keys["Local"] else None
+            is_usable = found is None or any(all(map(key.get, _OF_KEY.get(key["kty"], "?"))) for key in found)
+    except (ValueError, AttributeError, LookupError, TypeError, RecursionError):
+        is_usable = False
+    why = (
+        "URI has no host, or no valid port"
+        if "Remote" in keys
+        else 'JWKS is no set of keys, {"keys": […]}, with a key in it'
+    )
+    return [] if is_usable else [Fault(why, ("JSONWebKeySet",))]
 
 
 def _of_certificate(entry: Json) -> list[Fault]:

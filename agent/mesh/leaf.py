@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.servers_port import Servers
 from rostra.runtime import log as _log
+from rostra.runtime.metrics import Metrics
 from rostra.runtime.service import Tasks, backoff
 from rostra.runtime.wall import Wall
 from rostra.server.state.ca import Roots
@@ -63,7 +64,9 @@ class _Held:
         self.leaf: Leaf | None = None
         self.error: RostraError | None = None
         self.wanted = True  # asked for since the last renewal
+        self.is_outdated = False
         self.holders = 0
+        self.failures, self.failure = 0, ""
         self.task: asyncio.Task[None] | None = None
         self.changed = asyncio.Event()  # another one after each change
         self.callbacks: list[Callable[[], None]] = []
@@ -138,6 +141,25 @@ class Leaves:
 
         return stop
 
+    def failure(self, service: str, *, token: str = "") -> RostraError | None:
+        """Why a leaf that is followed is not there; None while it is, or is asked for the first time."""
+        held = self._held.get((service, token))
+        return held.error if held is not None else None
+
+    def renew(self, service: str, *, token: str = "") -> None:
+        """At once: the servers would put other host names into it now."""
+        held = self._hold(service, token)
+        held.is_outdated = True
+        held.hurry.set()
+
+    def held(self) -> list[tuple[Leaf, int, str]]:
+        """Each leaf, how often in a row its renewal has failed, and with which kind of error."""
+        return [(one.leaf, one.failures, one.failure) for one in self._held.values() if one.leaf is not None]
+
+    def measure(self, metrics: Metrics) -> None:
+        metrics.gauge("leaf-certs.entries_count", lambda: len(self._held))
+        metrics.gauge("leaf-certs.failing", lambda: sum(one.failures > 0 for one in self._held.values()))
+
     def root_ids(self) -> set[str]:
         """Of the leaves that this agent would hand out now."""
         return {held.leaf.root_id for held in self._held.values() if held.leaf is not None}
@@ -163,9 +185,11 @@ class Leaves:
         while True:
             try:
                 roots = await self._watch_roots()
+                held.is_outdated = False
                 held.leaf = await self._sign(key, held.leaf, roots)
             except Exception as e:  # what fails once must not end the renewals: nobody would ask for them again
                 error = e if isinstance(e, RostraError) else Internal(repr(e))
+                held.failures, held.failure = held.failures + 1, type(error).__name__
                 if held.leaf is None or self._now_ms() >= held.leaf.valid_before_ms:
                     held.leaf, held.error = None, error
                     self._held.pop(key, None) if not held.callbacks else None
@@ -175,7 +199,7 @@ class Leaves:
                 log.warn("cannot renew a leaf certificate, trying again", service=key[0], error=error.message)
                 await asyncio.sleep(next(delays))
                 continue
-            held.error = None
+            held.error, held.failures = None, 0
             held.wanted = False
             held.tell()
             due_ms = renewal_at_ms(held.leaf, self.random())
@@ -195,7 +219,7 @@ class Leaves:
     async def _until_due(self, held: _Held, leaf: Leaf, due_ms: int) -> None:
         """Sleep to the renewal point; a new root makes it sooner, or a clock that is set back to before the leaf."""
         begin_s = leaf.valid_after_ms / 1000 if self._now_ms() >= leaf.valid_after_ms else -math.inf
-        while True:
+        while not held.is_outdated:
             held.hurry.clear()
             if self._root_id and leaf.root_id and leaf.root_id != self._root_id:
                 if self._roots is not None and leaf.root_id in self._roots.rows:

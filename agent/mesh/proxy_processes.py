@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from rostra.agent.config import Config, ConfigErrors, load
+from rostra.agent.mesh.envoy_process import EnvoyProcess
 from rostra.runtime import core_dumps, notify
 from rostra.runtime import log as _log
 from rostra.runtime.data_directory import DataDirectory, is_locked
@@ -46,6 +47,7 @@ class Wanted:
     log_level: str = ""
     tokens: dict[str, str] = field(default_factory=dict, repr=False)  # by proxy id
     is_shared: bool = False
+    envoys: dict[str, dict[str, Any]] = field(default_factory=dict)  # by name, see envoy_process.py
 
     def by_process(self) -> dict[str, str]:
         """What each process reads in its file of secrets."""
@@ -76,6 +78,7 @@ class ProxyProcesses:
         self._secrets: dict[str, str] = {}
         self._running: dict[str, _Running] = {}
         self._retired: dict[_Running, str] = {}  # until their last connection has ended
+        self._envoys: dict[str, EnvoyProcess] = {}
         self._tasks = Tasks("agent.proxies")
 
     def follow(self, wanted: Wanted) -> None:
@@ -90,9 +93,24 @@ class ProxyProcesses:
             del self._running[proxy_id]
         for proxy_id in self._secrets.keys() - self._running.keys():
             self._begin(proxy_id)
+        self._follow_envoys(wanted.envoys)
+
+    def _follow_envoys(self, wanted: dict[str, dict[str, Any]]) -> None:
+        for name in self._envoys.keys() - wanted.keys():
+            if task := self._envoys.pop(name).task:
+                task.cancel()
+        for name, how in wanted.items():
+            if name not in self._envoys:
+                envoy = self._envoys[name] = EnvoyProcess(how, lambda: self.command[0])
+                pauses = {"first_s": self._first_delay_s, "most_s": self._most_delay_s}
+                envoy.task = self._tasks.keep(f"Envoy {name}", envoy.live, **pauses)
+            elif how != self._envoys[name].wanted:
+                self._envoys[name].wanted, self._envoys[name].is_stale = how, True
 
     def renew(self) -> None:
         """Each process is followed by a new one, which takes its ports over; what goes through the old one goes on."""
+        for envoy in self._envoys.values():
+            envoy.is_stale = True
         for proxy_id, running in list(self._running.items()):
             if running.child is not None:  # else it begins anew by itself
                 self._retired[running] = proxy_id
@@ -113,6 +131,7 @@ class ProxyProcesses:
     async def stop(self) -> None:
         """Every process has ended when this returns."""
         ending = [running.task for running, _ in self._all() if running.task is not None]
+        ending += [envoy.task for envoy in self._envoys.values() if envoy.task is not None]
         self.follow(Wanted())
         await asyncio.gather(*ending, return_exceptions=True)
         await self._tasks.stop()
@@ -145,7 +164,7 @@ class ProxyProcesses:
                     status = await child.wait()
                 finally:
                     running.child = None
-                    is_retired = self._retired.pop(running, "") != ""
+                    is_retired = self._retired.pop(running, None) is not None
             if not is_retired:
                 raise Ended(f"exit status {status}")
             assert running.task is not None
@@ -226,8 +245,10 @@ async def _serve(config: Config) -> None:
         loop.add_signal_handler(number, stop.set)
 
     def renew() -> None:
+        notify.reloading()
         processes.command = _command()
         processes.renew()
+        notify.ready()
 
     loop.add_signal_handler(signal.SIGHUP, renew)
     async with Tasks("agent.proxies") as tasks:
@@ -266,7 +287,8 @@ def read_wanted(data: bytes) -> Wanted:
     try:
         found: dict[str, Any] = json.loads(data)
         tokens = {str(proxy_id): str(token) for proxy_id, token in found["tokens"].items()}
-        return Wanted(str(found["http_addr"]), str(found["log_level"]), tokens, found.get("is_shared") is True)
+        is_shared, envoys = found.get("is_shared") is True, dict(found.get("envoys", {}))
+        return Wanted(str(found["http_addr"]), str(found["log_level"]), tokens, is_shared, envoys)
     except (ValueError, KeyError, TypeError, AttributeError) as e:
         raise BadRequest(
             f"{FILE} in the data directory is damaged ({e!r}): restart the agent, which writes it anew"

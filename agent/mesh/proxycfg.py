@@ -18,10 +18,11 @@ import orjson
 
 from rostra.acl.intention import precedence
 from rostra.agent.cluster.servers_port import Key, Row
+from rostra.agent.mesh.division import is_envoys, service_of, wants_supervision
 from rostra.agent.mesh.leaf import Leaf as OwnLeaf
 from rostra.agent.mesh.leaf import Leaves
 from rostra.agent.mesh.orders import Orders
-from rostra.agent.mesh.upstreams import Instance, resolve, upstreams_of, whole_in, with_defaults
+from rostra.agent.mesh.upstreams import Instance, entries_in, resolve, upstreams_of, whole_in, with_defaults
 from rostra.agent.mesh.watched import Watched
 from rostra.agent.registration.local import LocalAgent, listener_address
 from rostra.agent.registration.registered import LocalService
@@ -39,9 +40,12 @@ from rostra.connect_proxy.snapshot import (
     write,
 )
 from rostra.mesh.chain import Options
+from rostra.mesh.kinds.telemetry import Policy, policy_of
+from rostra.mesh.proxy_config import PAGE, PROXY, TAGS, usable
 from rostra.runtime import log as _log
 from rostra.server.state.authority import Holder
 from rostra.server.state.ca import Roots
+from rostra.server.state.config_entry import ConfigEntries
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, RootRow, read_row
 from rostra.wire.errors import BadRequest, Internal, NotFound, RostraError, Timeout
@@ -80,8 +84,19 @@ class Served(NamedTuple):
     holder: Holder  # what a proxy holds that uses it
 
 
-#: The `config` of a proxy with the central defaults, and its upstreams.
-_Resolved = tuple[dict[str, Any], list[tuple[Upstream, tuple[Instance, ...]]]]
+def as_given(leaf: OwnLeaf) -> Leaf:
+    """As a proxy gets it."""
+    return Leaf(leaf.cert_pem, leaf.key_pem, leaf.serial, leaf.valid_after_ms, leaf.valid_before_ms)
+
+
+class Resolved(NamedTuple):
+    """What entries make of a proxy. `config` has the central defaults; `traffic` is Envoy's, see traffic.py."""
+
+    config: dict[str, Any]
+    upstreams: list[tuple[Upstream, tuple[Instance, ...]]]
+    has_public: bool = True
+    traffic: Any = None
+    telemetry: Policy = Policy()
 
 
 class _Answers(NamedTuple):
@@ -89,11 +104,10 @@ class _Answers(NamedTuple):
 
     roots: dict[Key, Row]
     rules: tuple[Rule, ...]
-    config: dict[str, Any]
-    upstreams: list[tuple[Upstream, tuple[Instance, ...]]]
+    resolved: Resolved
 
 
-class _Proxy:
+class FollowedProxy:
     """The snapshot of one proxy, and what it is made from."""
 
     def __init__(self, owner: ProxyConfigs, service: LocalService) -> None:
@@ -104,10 +118,13 @@ class _Proxy:
         self.served: Served | None = None
         self.failure: RostraError | None = None  # why it was closed, if not for a change of the registration
         self.closed = False
-        self._destination = str((self.row.proxy or {}).get("destination_service_name", ""))
+        self.of_page: dict[str, Any] = {}  # the keys of its config about the page for Prometheus
+        self._destination = service_of(self.row)
+        self._is_divided = owner.has_envoy and wants_supervision(service)
         self._watched = Watched(owner.results, self._changed, token=self.token)
         self._of_entries = Watched(owner.results, self._changed, token=self.token)
-        self._resolved: _Resolved | None = None
+        self._resolved: Resolved | None = None
+        self._trust_domain = ""
         self._leave_leaf = owner.leaves.follow(self._destination, self._changed, token=self.token)
         self._woken = asyncio.Event()  # another one after each change
         self.orders = Orders(self._wake)
@@ -119,6 +136,7 @@ class _Proxy:
         self._leave_leaf()
         self._watched.close()
         self._of_entries.close()
+        self._show({})
         self._wake()
 
     async def wait(self, known_hash: str | None, deadline: float, last_order: str | None) -> None:
@@ -134,6 +152,18 @@ class _Proxy:
 
     def leaf(self) -> OwnLeaf | None:
         return self._owner.leaves.current(self._destination, token=self.token)
+
+    @property
+    def telemetry(self) -> Policy:
+        return self._resolved.telemetry if self._resolved else Policy()
+
+    def is_of(self, service: LocalService | None) -> bool:
+        """Whether it is still registered as it was."""
+        now = (service.row, self._owner.token_of(service), self._owner.targets) if service is not None else None
+        return now == (self.row, self.token, self.targets)
+
+    def _fail(self, error: RostraError) -> None:
+        self._owner.failed(self, error)
 
     def _wake(self) -> None:
         self._woken.set()
@@ -152,15 +182,24 @@ class _Proxy:
         try:
             served = self._make()
         except RostraError as error:
-            self._owner.failed(self, error)
+            self._fail(error)
         except ValueError as error:  # SnapshotError is one
-            self._owner.failed(self, BadRequest(f"no snapshot can be made for {self.row.id}: {error}"))
+            self._fail(BadRequest(f"no snapshot can be made for {self.row.id}: {error}"))
         except Exception as error:
-            self._owner.failed(self, Internal(repr(error)))
+            self._fail(Internal(repr(error)))
         else:
             if served is not None and (self.served is None or served.hash != self.served.hash):
                 self.served = served
                 self._wake()
+            config = self._resolved.config if self._resolved else {}
+            given = {key: config[key] for key in (PAGE, TAGS) if key in config}
+            self._show(usable(PROXY, given) if given else {})
+
+    def _show(self, of_page: dict[str, Any]) -> None:
+        if of_page != self.of_page:
+            self.of_page = of_page
+            for tell in self._owner.on_page:
+                tell()
 
     def _ask(self) -> _Answers | None:
         """None while an answer is missing. A deny waits for no upstream: these stay until all are known anew."""
@@ -168,15 +207,24 @@ class _Proxy:
         own = watched.gather(lambda: (watched.rows(Roots()), watched.each(query, rule_of)))
         if own is None or "" not in own[0]:
             return None
-        self._resolved = self._of_entries.gather(lambda: self._resolve(own[0][""][0])) or self._resolved
-        return _Answers(*own, *self._resolved) if self._resolved else None
+        trust_domain = own[0][""][0]
+        if self._of_entries.is_stale or trust_domain != self._trust_domain:
+            self._trust_domain = trust_domain
+            self._resolved = self._of_entries.gather(lambda: self._resolve(trust_domain)) or self._resolved
+        return _Answers(*own, self._resolved) if self._resolved else None
 
-    def _resolve(self, trust_domain: str) -> _Resolved:
+    def _resolve(self, trust_domain: str) -> Resolved:
         """Names in one answer may lead to the next question."""
         proxy = with_defaults(self.row.proxy or {}, self._of_entries)
         here = Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
-        resolved = [resolve(upstream, self._of_entries, here) for upstream in upstreams_of(proxy)]
-        return proxy.get("config") or {}, [one for one in resolved if one is not None]
+        ours = [one for one in upstreams_of(proxy) if not (self._is_divided and is_envoys(proxy, one))]
+        resolved = filter(None, (resolve(upstream, self._of_entries, here) for upstream in ours))
+        has_public = not (self._is_divided and is_envoys(proxy, proxy))
+        return Resolved(proxy.get("config") or {}, list(resolved), has_public, None, self._telemetry())
+
+    def _telemetry(self) -> Policy:
+        rows = self._of_entries.rows_if_any
+        return policy_of(self._destination, lambda key: next(iter(entries_in(rows(ConfigEntries(*key))).values()), {}))
 
     def _make(self) -> Served | None:
         """None while an answer, the CA or the leaf is missing: the next change brings it."""
@@ -185,7 +233,7 @@ class _Proxy:
         if answers is None or leaf is None:
             return None
         snapshot = self._snapshot(answers, leaf)
-        instances = {id(upstream): those for upstream, those in answers.upstreams}
+        instances = {id(upstream): those for upstream, those in answers.resolved.upstreams}
 
         def written(part: Part) -> dict[str, Any]:
             document = write(part)
@@ -194,34 +242,40 @@ class _Proxy:
             return document
 
         encoded = orjson.dumps(snapshot, written, orjson.OPT_PASSTHROUGH_DATACLASS)
-        holder = Holder(self.row.id, tuple(sorted(str(key) for key in answers.roots if key)), leaf.root_id)
-        return Served(snapshot, encoded, hashlib.blake2b(encoded, digest_size=8).hexdigest(), holder)
+        return Served(
+            snapshot, encoded, hashlib.blake2b(encoded, digest_size=8).hexdigest(), self._holder(answers, leaf)
+        )
+
+    def _holder(self, answers: _Answers, leaf: OwnLeaf) -> Holder:
+        return Holder(self.row.id, tuple(sorted(str(key) for key in answers.roots if key)), leaf.root_id)
 
     def _snapshot(self, answers: _Answers, leaf: OwnLeaf) -> ProxySnapshot:
-        owner, row = self._owner, self.row
+        owner, row, merged = self._owner, self.row, answers.resolved.config
         proxy = row.proxy or {}
         config = proxy.get("config") or {}
         trust_domain = answers.roots[""][0]
         roots = [read_row(RootRow, root) for key, root in sorted(answers.roots.items()) if key != ""]
-        address = listener_address(row._replace(proxy={"config": answers.config}), owner.bind_address)
-        local_ms = whole_in(answers.config, "local_connect_timeout_ms", most=CONNECT_TIMEOUT_MS_MAX)
+        address = listener_address(row._replace(proxy={"config": merged}), owner.bind_address)
+        local_ms = whole_in(merged, "local_connect_timeout_ms", most=CONNECT_TIMEOUT_MS_MAX)
         return ProxySnapshot(
             proxy_id=row.id,
             service=self._destination,
             trust_domain=trust_domain,
             datacenter=owner.datacenter,
-            leaf=Leaf(leaf.cert_pem, leaf.key_pem, leaf.serial, leaf.valid_after_ms, leaf.valid_before_ms),
+            leaf=as_given(leaf),
             roots=tuple(root.cert_pem for root in sorted(roots, key=lambda r: not r.active)),
-            public=Address(address, int(config.get("bind_port") or row.port)),
+            public=Address(address, int(config.get("bind_port") or row.port)) if answers.resolved.has_public else None,
             local=Address(proxy.get("local_service_address") or "127.0.0.1", int(proxy.get("local_service_port") or 0)),
             default_allow=owner.default_allow,
             intentions=in_order(answers.rules),
-            upstreams=tuple(upstream for upstream, _ in answers.upstreams),
+            upstreams=tuple(upstream for upstream, _ in answers.resolved.upstreams),
             targets=self.targets.networks,
             node=row.node,
-            inbound_connections_max=whole_in(answers.config, "max_inbound_connections"),
+            inbound_connections_max=whole_in(merged, "max_inbound_connections"),
             local_connect_timeout_ms=local_ms or CONNECT_TIMEOUT_MS,
-            requires_sni=answers.config.get("require_sni") in (True, "true"),
+            requires_sni=merged.get("require_sni") in (True, "true"),
+            counts_flows=owner.counts_flows,
+            records_ppm=max(round(part["Sampling"] * 10_000) if part else -1 for part in answers.resolved.telemetry),
         )
 
 
@@ -236,7 +290,10 @@ class ProxyConfigs:
     bind_address: str
     default_allow: bool = True
     tokens: Tokens = field(default_factory=Tokens)
-    _proxies: dict[str, _Proxy] = field(default_factory=dict)
+    has_envoy: bool = False
+    counts_flows: bool = False
+    on_page: list[Callable[[], None]] = field(default_factory=list)
+    _proxies: dict[str, FollowedProxy] = field(default_factory=dict)
     _sent: dict[str, deque[tuple[str, Holder]]] = field(default_factory=dict)  # by proxy: its last few, with hashes
     _held: dict[str, Holder] = field(default_factory=dict)
     _remover: Callable[[], None] | None = None
@@ -257,6 +314,17 @@ class ProxyConfigs:
     @property
     def targets(self) -> Targets:
         return self._local.targets
+
+    @property
+    def services(self) -> dict[str, LocalService]:
+        return self._local.services
+
+    def divide(self, has_envoy: bool) -> None:
+        """With Envoy, a snapshot lacks the listeners that are Envoy's: see division.py."""
+        if has_envoy != self.has_envoy:
+            self.has_envoy = has_envoy
+            for proxy_id in list(self._proxies):
+                self._end(proxy_id)
 
     def token_of(self, proxy: LocalService) -> str:
         return self.tokens.of_service(proxy.token, from_file=bool(proxy.from_file))
@@ -294,23 +362,34 @@ class ProxyConfigs:
             return Holder(proxy_id)
         return self._held.get(proxy_id, Holder(proxy_id) if proxy_id in self._sent else None)
 
+    def followed(self, proxy_id: str) -> FollowedProxy | None:
+        return self._proxies.get(proxy_id)
+
+    def pages(self) -> dict[str, str]:
+        return {proxy_id: one.of_page.get(PAGE, "") for proxy_id, one in self._proxies.items()}
+
     def orders(self, proxy_id: str) -> Orders | None:
         """None where no process has asked for this proxy's snapshot."""
         proxy = self._proxies.get(proxy_id)
         return proxy.orders if proxy is not None else None
+
+    def telemetry_of(self, proxy_id: str) -> tuple[str, Policy]:
+        """And its service. Raises KeyError where no process has asked for its snapshot."""
+        proxy = self._proxies[proxy_id]
+        return service_of(proxy.row), proxy.telemetry
 
     def leaf_of(self, proxy_id: str) -> Leaf | None:
         """The one that a proxy was given last; None while it has no configuration."""
         proxy = self._proxies.get(proxy_id)
         return proxy.served.snapshot.leaf if proxy is not None and proxy.served is not None else None
 
-    def failed(self, proxy: _Proxy, error: RostraError) -> None:
+    def failed(self, proxy: FollowedProxy, error: RostraError) -> None:
         """There is no snapshot: those who wait are told, and the next question starts anew."""
         log.warn("cannot make what a proxy needs", proxy=proxy.row.id, error=error.message)
         proxy.failure = error
         self._end(proxy.row.id)
 
-    def _of(self, proxy_id: str) -> _Proxy:
+    def _of(self, proxy_id: str) -> FollowedProxy:
         if self._stopped:  # a proxy that waited is told so; it asks again, and goes on with what it has
             raise Timeout("this agent is stopping")
         service = self._local.services.get(proxy_id)
@@ -320,7 +399,7 @@ class ProxyConfigs:
             raise BadRequest(f"{proxy_id} is not a connect-proxy")
         proxy = self._proxies.get(proxy_id)
         if proxy is None:
-            proxy = self._proxies[proxy_id] = _Proxy(self, service)
+            proxy = self._proxies[proxy_id] = FollowedProxy(self, service)
         return proxy
 
     def _compare(self) -> None:
@@ -329,9 +408,7 @@ class ProxyConfigs:
             del self._sent[proxy_id]
             self._held.pop(proxy_id, None)
         for proxy_id, proxy in list(self._proxies.items()):
-            service = self._local.services.get(proxy_id)
-            now = (service.row, self.token_of(service), self.targets) if service is not None else None
-            if now != (proxy.row, proxy.token, proxy.targets):
+            if not proxy.is_of(self._local.services.get(proxy_id)):
                 self._end(proxy_id)
 
     def _end(self, proxy_id: str) -> None:

@@ -1,7 +1,7 @@
 """Which proxies this host runs: one for each sidecar that this agent registered itself, each with its service's token.
 
 A sidecar comes from `connect { sidecar_service }`; `proxy.config.supervise = false` leaves its process to the user.
-`proxy_processes.py` has the processes.
+`envoys.py` says what is Envoy's, and `proxy_processes.py` has the processes.
 """
 
 from __future__ import annotations
@@ -10,18 +10,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from rostra.agent.config import Config
+from rostra.agent.mesh.division import SIDECAR, wants_supervision
+from rostra.agent.mesh.envoys import Envoys
 from rostra.agent.mesh.proxy_processes import ProxiesUnit, ProxyProcesses, Wanted
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.registration.registered import LocalService
 from rostra.agent.tokens import Tokens
-
-
-def wants_supervision(service: LocalService) -> bool:
-    """Whether the agent runs this proxy's process."""
-    if service.row.kind != "connect-proxy" or not service.sidecar_of:
-        return False
-    config = (service.row.proxy or {}).get("config") or {}
-    return config.get("supervise", True) not in (False, "false")
 
 
 @dataclass(eq=False)
@@ -34,12 +27,15 @@ class Sidecars:
     log_level: str = ""
     tokens: Tokens = field(default_factory=Tokens)
     is_shared: bool = False
+    envoys: Envoys | None = None
     _remover: Callable[[], None] | None = None
 
     def start(self) -> None:
         """Call when HTTP answers: the first thing that a proxy does is to ask."""
         self._remover = self.local.on_change(self._compare)
         self.tokens.on_change.append(self._compare)
+        if self.envoys is not None:
+            self.envoys.on_change.append(self._compare)
         self._compare()
 
     def follow(self, config: Config) -> None:
@@ -51,12 +47,18 @@ class Sidecars:
         if self._remover is not None:
             self._remover()
             self.tokens.on_change.remove(self._compare)
+            if self.envoys is not None:
+                self.envoys.on_change.remove(self._compare)
         await self.processes.stop()
 
     def _compare(self) -> None:
+        envoys = self.envoys
+        if envoys is not None and not envoys.is_decided:
+            return
         tokens = {
             proxy_id: self.tokens.of_service(service.token, from_file=bool(service.from_file))
             for proxy_id, service in self.local.services.items()
-            if wants_supervision(service)
+            if service.row.kind == SIDECAR and (envoys.runs_builtin(proxy_id) if envoys else wants_supervision(service))
         }
-        self.processes.follow(Wanted(self.http_addr, self.log_level, tokens, self.is_shared))
+        of_envoy = envoys.processes() if envoys else {}
+        self.processes.follow(Wanted(self.http_addr, self.log_level, tokens, self.is_shared, of_envoy))

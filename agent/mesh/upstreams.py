@@ -37,6 +37,7 @@ from rostra.mesh.merge import merged
 from rostra.runtime import log as _log
 from rostra.runtime.filter import compiled
 from rostra.server.state.config_entry import ChainEntries, ConfigEntries
+from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances
 from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow, read_row
 from rostra.wire.durations import MILLISECOND, parse_duration
@@ -66,6 +67,11 @@ class Subset:
 
     filter: str = ""
     only_passing: bool = True
+
+    @classmethod
+    def of(cls, given: Json) -> Subset:
+        """One of a resolver's `Subsets`."""
+        return cls(given.get("Filter", ""), "OnlyPassing" in given)
 
     def __call__(self, row: Row) -> Instance | None:
         found = endpoint_of(row, self.only_passing)
@@ -151,6 +157,17 @@ def resolve(given: Json, watched: Watched, here: Options) -> tuple[Upstream, tup
     return upstream, instances
 
 
+def instances_of(target: Json, watched: Watched) -> tuple[Any, Subset]:
+    """The query for a target of a chain, and which of its rows count.
+
+    Terminating gateways stand for a service of which the mesh has no instance. They apply its subsets themselves.
+    """
+    own, outside = ConnectInstances(target["Service"]), GatewayInstances(target["Service"])
+    if watched.is_empty(own) and watched.rows_if_any(outside):
+        return outside, Subset()
+    return own, Subset.of(target["Subset"]) if "ServiceSubset" in target else Subset()
+
+
 def whole_in(config: Any, key: str, default: int = 0, most: int = 2**32 - 1) -> int:
     """A number of an opaque configuration, in which anything may stand."""
     value = _value(config, key)
@@ -162,10 +179,7 @@ def _value(config: Any, key: str) -> Any:
 
 
 def _of(target: Json, watched: Watched) -> tuple[Instance, ...]:
-    subset = target["Subset"]
-    only_passing = "ServiceSubset" not in target or "OnlyPassing" in subset
-    instances = watched.each(ConnectInstances(target["Service"]), Subset(subset.get("Filter", ""), only_passing))
-    return instances[:ENDPOINTS_MAX]
+    return watched.each(*instances_of(target, watched))[:ENDPOINTS_MAX]
 
 
 def _balancing(given: Json) -> Balancing:

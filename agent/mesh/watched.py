@@ -17,8 +17,8 @@ from rostra.wire.errors import BadRequest, Denied
 if TYPE_CHECKING:
     from rostra.agent.cluster.results import Live, Results
 
-#: For one value. A proxy needs one for the chain of each of its 256 upstreams, one for each of 17 targets, and a few.
-WATCHES_MAX: Final = 5000
+#: For one value. A proxy needs one for the chain of each of its 256 upstreams, two for each of 17 targets, and a few.
+WATCHES_MAX: Final = 10_000
 #: Of new rows in one turn of the loop: a first answer can have thousands.
 ROWS_MAX: Final = 250
 #: And so much processor time: the filter of a subset is a stranger's.
@@ -32,25 +32,39 @@ class Watched:
 
     def __init__(self, results: Results, changed: Callable[[], None], *, token: str = "") -> None:
         self._results = results
-        self._changed = changed
+        self._tell = changed
+        #: Whether an answer has changed since the last `gather`.
+        self.is_stale = True
         self._token = token
         self._held: dict[Any, _Watch] = {}
         self._asked: set[Any] = set()
-        self._room, self._until = 0, 0.0
+        self._room, self._left_s = 0, 0.0
+        self._is_lacking = False
 
     def __len__(self) -> int:
         return len(self._held)
 
     def gather(self, ask: Callable[[], T]) -> T | None:
         """What `ask` returns; None while something that it asked for has no answer. Raises why there will be none."""
-        self._asked, self._room, self._until = set(), ROWS_MAX, time.thread_time() + ROWS_S
+        self._asked, self._room, self._left_s = set(), ROWS_MAX, ROWS_S
+        self._is_lacking = self.is_stale = False
         found = ask()
         for query in self._held.keys() - self._asked:
             self._held.pop(query).end()
         if not self._room:
             self._changed()  # the rest in another turn
             return None
-        return found if all(watch.live.is_ready or watch.is_refused for watch in self._held.values()) else None
+        is_whole = all(watch.live.is_ready or watch.is_refused for watch in self._held.values())
+        return found if is_whole and not self._is_lacking else None
+
+    def lacks(self) -> None:
+        """Something is missing that is no answer of the servers. For functions that `gather` calls."""
+        self._is_lacking = True
+
+    def is_empty(self, query: Any) -> bool:
+        """Whether its answer has come, and has no rows."""
+        live = self._watch(query).live
+        return live.is_ready and not live.rows
 
     def rows(self, query: Any) -> dict[Key, Row]:
         """The answer to `query`, empty while there is none. For functions that `gather` calls."""
@@ -67,7 +81,9 @@ class Watched:
         holds for an equal `make`.
         """
         watch = self._watch(query, make)
-        self._room = watch.make(make, self._room, self._until)
+        began = time.thread_time()
+        self._room = watch.make(make, self._room, began + self._left_s)
+        self._left_s -= time.thread_time() - began
         return watch.made
 
     def close(self) -> None:
@@ -75,6 +91,10 @@ class Watched:
         for watch in self._held.values():
             watch.end()
         self._held.clear()
+
+    def _changed(self) -> None:
+        self.is_stale = True
+        self._tell()
 
     def _watch(self, query: Any, make: Any = None, *, is_optional: bool = False) -> _Watch:
         self._asked.add((query, make))

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.mesh.division import service_of, wants_supervision
+from rostra.agent.registration.registered import LocalService
 from rostra.server.state.catalog import SERF_HEALTH, Register
 from rostra.server.state.rows import CheckRow, ServiceRow
 from rostra.wire.bounds import INSTANCE_BYTES_MAX, ITEMS_MAX, check_arguments
@@ -94,3 +96,21 @@ def _bytes(command: Register, what: str, bytes_max: int) -> int:
     if size > bytes_max:
         raise BadRequest(f"{what} takes {size} bytes; at most {bytes_max} are possible")
     return size
+
+
+def ports_of(row: ServiceRow) -> list[tuple[str, int]]:
+    """Its own address and port, then those of its upstreams."""
+    upstreams = (row.proxy or {}).get("upstreams", ())
+    bound = [(one.get("local_bind_address", "127.0.0.1"), one.get("local_bind_port")) for one in upstreams]
+    return [(row.address, row.port), *bound]
+
+
+def refuse_taken_ports(sidecar: LocalService, others: Iterable[LocalService]) -> None:
+    """After a restart either could get the port, and what the other's application sends there. Raises BadRequest."""
+    own = sidecar.row
+    wanted = {port for _, port in ports_of(own)[1:] if wants_supervision(sidecar)}
+    for other in (one.row for one in others if wants_supervision(one)) if wanted else ():
+        for host, port in ports_of(other)[1:] if other.id != own.id and service_of(other) != service_of(own) else ():
+            hosts = {its for its, same in ports_of(own)[1:] if same == port} if port in wanted else set()
+            if hosts and (host in hosts or {host, *hosts} & {"0.0.0.0", "::", "localhost"}):
+                raise BadRequest(f"an upstream of {other.id} has the port {port}: take another local_bind_port")

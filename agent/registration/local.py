@@ -48,9 +48,9 @@ from rostra.agent.definitions.definition import (
     with_ip_addresses,
 )
 from rostra.agent.mesh.sidecar_ports import SidecarPorts, port_is_busy_here
-from rostra.agent.registration.bounds import refuse_reserved, refuse_too_large
+from rostra.agent.registration.bounds import refuse_reserved, refuse_taken_ports, refuse_too_large
 from rostra.agent.registration.local_files import STATES, Files, read_kept
-from rostra.agent.registration.registered import LocalCheck, LocalService, maintenance_row
+from rostra.agent.registration.registered import LocalCheck, LocalService, maintenance_row, remark
 from rostra.agent.registration.rights import ask
 from rostra.runtime import log as _log
 from rostra.runtime.service import AGAIN_MAX_S, Tasks
@@ -155,12 +155,7 @@ class LocalAgent:
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
         """`callback()` after each change that the catalog or a listener should hear of. Returns the remover."""
         self._listeners.append(callback)
-
-        def remove() -> None:
-            if callback in self._listeners:
-                self._listeners.remove(callback)
-
-        return remove
+        return lambda: self._listeners.remove(callback) if callback in self._listeners else None
 
     # -- services -------------------------------------------------------------------------------------------------
 
@@ -225,6 +220,8 @@ class LocalAgent:
         ask(can, self.node, (self.services, self.checks), [part.row for part, _ in parts], specs)
         for spec in specs:
             self.scripts.allow(spec, from_file)
+        for sidecar, parent_id in () if from_file else parts[1:]:
+            refuse_taken_ports(LocalService(sidecar.row, sidecar_of=parent_id), self.services.values())
         return parts
 
     @_whole
@@ -261,6 +258,11 @@ class LocalAgent:
     @_whole
     async def node_maintenance(self, enable: bool, reason: str = "", *, token: str = "") -> None:
         await self._maintenance(maintenance_row(self.node, "node", NODE_MAINTENANCE, reason), enable, token)
+
+    def remark_on_proxy(self, proxy_id: str, output: str) -> None:
+        """Shows a problem of a proxy among the checks of its service; "" takes it away."""
+        if remark(self.node, self.services, self.checks, proxy_id, output):
+            self._changed()
 
     def adopt_tags(self, service_id: str, tags: tuple[str, ...]) -> None:
         """Take over tags that somebody else wrote into the catalog, where the service allows it. No announcement."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -48,6 +49,7 @@ class Files:
         self._thread = ThreadPoolExecutor(1, "files") if directory is not None else None
         self._recent = Recent(directory) if directory is not None else None
         self._soon: dict[Path, bytes] = {}
+        self._soon_lock = threading.Lock()
         self._wanted: list[_Wanted] = []
         self._committing: asyncio.Task[None] | None = None
 
@@ -102,8 +104,9 @@ class Files:
         if self._thread is None:
             return
         path = self._path(STATES, name)
-        known = path in self._soon
-        self._soon[path] = orjson.dumps(value)
+        with self._soon_lock:  # if the thread took the former value in between, nobody would come for this one
+            known = path in self._soon
+            self._soon[path] = orjson.dumps(value)
         if not known:
             self._thread.submit(self._write_soon, path)
 
@@ -164,7 +167,8 @@ class Files:
         return failed
 
     def _write_soon(self, path: Path) -> None:
-        data = self._soon.pop(path, None)
+        with self._soon_lock:
+            data = self._soon.pop(path, None)
         if data is None:
             return
         try:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from rostra.agent.checks.check import CRITICAL, Thresholds
+from rostra.agent.checks.check import CRITICAL, PASSING, Thresholds
 from rostra.agent.checks.periodic import Deadline
 from rostra.agent.checks.spec import CheckSpec
 from rostra.server.state.rows import CheckRow, ServiceRow
@@ -25,7 +25,7 @@ class LocalService:
 
 @dataclass(slots=True, eq=False)
 class LocalCheck:
-    """`spec` is None for maintenance, which nothing runs."""
+    """`spec` is None for maintenance and for remarks, which nothing runs."""
 
     row: CheckRow
     spec: CheckSpec | None = None
@@ -45,3 +45,20 @@ def maintenance_row(node: str, what: str, check_id: str, reason: str) -> CheckRo
     """The check that takes a "node" or a "service" out of answers."""
     name, notes = f"{what.capitalize()} Maintenance Mode", reason or _NO_REASON.format(what)
     return CheckRow(node, check_id, name, CRITICAL, notes, type="maintenance")
+
+
+def remark(
+    node: str, services: dict[str, LocalService], checks: dict[str, LocalCheck], proxy_id: str, output: str
+) -> bool:
+    """Puts the check that tells a proxy's problems into `checks`, or takes it out. Whether that changed anything."""
+    check_id, proxy = f"_envoy:{proxy_id}", services.get(proxy_id)
+    before = checks.get(check_id)
+    if before is not None and before.spec is not None:  # somebody has registered one of that name
+        return False
+    if proxy is None or not output:
+        return checks.pop(check_id, None) is not None
+    of = services.get(proxy.sidecar_of, proxy)
+    row = CheckRow(node, check_id, "Envoy has a problem", PASSING, output=output[:1024], service_id=of.row.id)
+    row = row._replace(service_name=of.row.name, service_tags=of.row.tags)
+    checks[check_id] = LocalCheck(row, token=of.token, from_file=of.from_file)
+    return before is None or before.row != row

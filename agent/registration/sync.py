@@ -22,6 +22,7 @@ from rostra.agent.definitions.fields import frozen
 from rostra.agent.registration.bounds import SERVERS_SERVICE, check_fields, in_commands, service_fields
 from rostra.agent.tokens import Tokens
 from rostra.runtime import log as _log
+from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.service import Tasks
 from rostra.server.state.catalog import SERF_HEALTH, Deregister, NodeServices, Register
 from rostra.server.state.health import NodeChecks
@@ -289,12 +290,20 @@ class Sync:
         self._failing_since: float | None = None
         self._failure = ""
         self._written = _Written()
+        self._rounds = Histogram()
         self._tasks = Tasks("agent.sync")
         self._removers: list[Callable[[], None]] = [self.local.on_change(self.trigger)]
         self._unfollow: list[Callable[[], None]] = []
         self._refused: dict[str, str] = {}  # step -> the refusal that was logged
         self._behind = _log.RateLimited(log, BEHIND_TELL_S)
         self.tokens.on_change.append(self.trigger)
+
+    def measure(self, metrics: Metrics) -> None:
+        metrics.also_as("sync.round", self._rounds)
+        metrics.gauge("sync.refused", lambda: len(self._refusals))
+        metrics.gauge(
+            "sync.failing_seconds", lambda: time.monotonic() - self._failing_since if self._failing_since else 0
+        )
 
     async def start(self) -> None:
         self._tasks.keep("sync", self._run)
@@ -356,12 +365,14 @@ class Sync:
                 if await services.ready(60.0) and await checks.ready(60.0):
                     async with self.writing:
                         self._wake.clear()
+                        began = time.monotonic()
                         is_full, self._full_due = self._full_due, False
                         if is_full:
                             catalog = await self._read()
                         else:
                             catalog = self._written.over(Picture.of(services.rows, checks.rows))
                         is_done = await self._compare(catalog, is_full=is_full)
+                        self._rounds.add((time.monotonic() - began) * 1000)
                     if is_done:
                         pause_s, then_full = self._written.due_in_s(), False
                     else:

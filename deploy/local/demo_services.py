@@ -3,7 +3,8 @@
     demo_services.py NAME HOST:PORT [UPSTREAM_HOST:PORT]
 
 `/health` says ok, `/whoami` says NAME, `/stream` says NAME again and again until the client goes away, and `/call` asks
-`/whoami` of the upstream. The sidecar of this program listens there for it. Standard library only.
+`/whoami` of the upstream. The sidecar of this program listens there for it. `/fail/OTHER` is `/whoami`, but
+fails where OTHER is NAME. Standard library only.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if self.path == "/health":
             self._reply(200, "ok\n")
-        elif self.path == "/whoami":
-            self._reply(200, self.server.name + "\n")
+        elif self.path.startswith(("/whoami", "/fail/")):
+            self._reply(500 if self.path == f"/fail/{self.server.name}" else 200, self.server.name + "\n")
         elif self.path == "/call" and self.server.upstream:
             self._call(*self.server.upstream)
         elif self.path == "/stream":

@@ -94,6 +94,8 @@ tests:
       - {series: 'consul_mesh_proxy_leaf_life_left{node="old",proxy="web-sidecar-proxy"}', values: 0.03x60}
       - {series: 'consul_mesh_active_signing_ca_life_left{node="old"}', values: 0.05x60}
       - {series: 'consul_mesh_proxy_configured{node="web-1",proxy="web-sidecar-proxy"}', values: 0x60}
+      - {series: 'consul_mesh_proxy_problems{node="web-1",proxy="edge"}', values: 1x60}
+      - {series: 'consul_mesh_gateway_cert_expiry{node="web-1",proxy="edge"}', values: 86400x60}
       - {series: 'consul_check_changes{node="web-1",check="service:web"}', values: 0+1x60}
     promql_expr_test:
       - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
@@ -106,4 +108,37 @@ tests:
           - {labels: '{alertname="RostraMeshCaAges",node="old"}', value: 1}
           - {labels: '{alertname="RostraMeshCaExpires",node="old"}', value: 1}
           - {labels: '{alertname="RostraProxyWithoutConfiguration",node="web-1"}', value: 1}
+          - {labels: '{alertname="RostraProxyHasProblems",node="web-1"}', value: 1}
+          - {labels: '{alertname="RostraGatewayCertificateEnds",node="web-1"}', value: 1}
           - {labels: '{alertname="RostraCheckFlaps",node="web-1"}', value: 1}
+
+  # lasting trouble in the mesh is told; a rare failure, a single denial and an old loss are not
+  - interval: 1m
+    input_series:
+      - {series: 'rostra_mesh_requests_total{source="web",reporter="source",class="2xx"}', values: 0+90x60}
+      - {series: 'rostra_mesh_requests_total{source="web",reporter="source",class="5xx"}', values: 0+10x60}
+      - {series: 'rostra_mesh_requests_total{source="fine",reporter="source",class="2xx"}', values: 0+99x60}
+      - {series: 'rostra_mesh_requests_total{source="fine",reporter="source",class="5xx"}', values: 0+1x60}
+      - {series: 'rostra_mesh_requests_total{source="cron",reporter="destination",decision="denied"}', values: 0+1x60}
+      - {series: 'rostra_mesh_requests_total{source="fine",reporter="destination",decision="denied"}', values: 0x47 1x12}
+      - {series: 'consul_sync_refused{node="a"}', values: 1x60}
+      - {series: 'consul_sync_refused{node="fine"}', values: 0x60}
+      - {series: 'consul_leaf_certs_failing{node="a"}', values: 1x60}
+      - {series: 'consul_leaf_certs_failing{node="fine"}', values: 0x60}
+      - {series: 'rostra_proxy_up{node="a"}', values: 0x60}
+      - {series: 'rostra_proxy_up{node="fine"}', values: 1x60}
+      - {series: 'rostra_ledger_damaged_total{node="a"}', values: 0x30 1x30}
+      - {series: 'rostra_ledger_damaged_total{node="fine"}', values: 1x60}
+      - {series: 'consul_telemetry_failures{node="a"}', values: 0+6x60}
+      - {series: 'consul_telemetry_failures{node="fine"}', values: 6x60}
+    promql_expr_test:
+      - expr: count by (alertname, node, source) (ALERTS{alertstate="firing"})
+        eval_time: 50m
+        exp_samples:
+          - {labels: '{alertname="RostraCallsFail",source="web"}', value: 1}
+          - {labels: '{alertname="RostraCallsDenied",source="cron"}', value: 1}
+          - {labels: '{alertname="RostraCatalogBehind",node="a"}', value: 1}
+          - {labels: '{alertname="RostraLeafNotRenewed",node="a"}', value: 1}
+          - {labels: '{alertname="RostraProxySilent",node="a"}', value: 1}
+          - {labels: '{alertname="RostraLedgerIncomplete",node="a"}', value: 1}
+          - {labels: '{alertname="RostraTelemetryLost",node="a"}', value: 1}

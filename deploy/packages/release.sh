@@ -12,14 +12,14 @@ PIP_CONSTRAINT=$source/constraints.txt # for setuptools as well, which writes it
 export SOURCE_DATE_EPOCH PIP_CONSTRAINT LC_ALL=C
 git archive --prefix=rostra/ HEAD | tar -x --no-same-permissions -C "$scratch"
 
-make -s -C "$source" -o "$venv/.installed" VENV="$venv" deb sbom >&2
+make -s -C "$source" -o "$venv/.installed" VENV="$venv" deb envoy-deb sbom >&2
 "$venv/bin/python" -m venv "$scratch/tool"
 "$scratch/tool/bin/python" -m pip install --quiet --disable-pip-version-check build
 "$scratch/tool/bin/python" -m build --sdist --outdir "$scratch/sdist" "$source" >"$scratch/log" 2>&1 || { cat "$scratch/log" >&2; exit 1; }
 
 rm -rf build/release
 mkdir -p build/release
-cp "$source"/build/rostra_*.deb "$source"/build/wheels/rostra-*.whl "$source/build/sbom.json" build/release
+cp "$source"/build/rostra*.deb "$source"/build/wheels/rostra-*.whl "$source/build/sbom.json" build/release
 sdist=$(basename "$scratch"/sdist/*)
 for_hosts=$("$venv/bin/python" -c 'import platform, sys; print("py%d.%d-%s" % (*sys.version_info[:2], platform.machine()))')
 cp "$source"/build/rostra-*.tar.gz "build/release/${sdist%.tar.gz}-wheelhouse-$for_hosts.tar.gz"

@@ -6,5 +6,6 @@ defaults.py    service-defaults, proxy-defaults, mesh, exported-services
 routing.py     service-router, service-splitter, service-resolver
 intentions.py  service-intentions, jwt-provider
 gateways.py    the three gateways, their routes and certificates
-traffic.py     those that Consul lacks: fault-injection, rate-limit, telemetry
+traffic.py     those that Consul lacks: fault-injection, rate-limit
+telemetry.py   telemetry, and what of it counts for one proxy
 """

@@ -113,19 +113,18 @@ SERVICE_DEFAULTS = Kind(
     Field("MaxInboundConnections", COUNT, "For each instance; 0: no limit.", "1.12"),
     Field("MaxRequestHeadersKB", Number(0, 8192), "Of one request.", "2.0", 60),
     Field("LocalConnectTimeoutMs", COUNT, "From the proxy to its application.", "1.13", 5000),
-    Field("LocalRequestTimeoutMs", COUNT, "For the application's answer.", "1.13", 15000),
+    Field("LocalRequestTimeoutMs", COUNT, "For the application's answer; by default the caller decides.", "1.13"),
     Field("BalanceInboundConnections", _balance("inbound"), "Among Envoy's threads.", "1.14"),
     Field("RateLimits", Block(parts.INSTANCE_LEVEL), "See also the kind rate-limit.", "1.17"),
     since="1.5",
     rights=OF_SERVICE,
     rule=_service_defaults,
-    is_obeyed=True,
 )
 
 # -- proxy-defaults ---------------------------------------------------------------------------------------------------
 
 
-def _access_logs(logs: Json) -> Iterator[str]:
+def access_log_faults(logs: Json) -> Iterator[str]:
     if logs.get("Type") == "file" and "Path" not in logs:
         yield "path must be specified when using file type access logs"
     if logs.get("Type") != "file" and "Path" in logs:
@@ -152,10 +151,10 @@ ACCESS_LOGS = Block(
     Field("Enabled", SWITCH, "A line for each request or connection."),
     Field("DisableListenerLogs", SWITCH, "None for connections that are refused at once."),
     Field("Type", Text("stdout stderr file", "invalid access log type: {}"), "Where to.", default="stdout"),
-    Field("Path", TEXT, "The file."),
+    Field("Path", TEXT, "The file. Only its name counts: it is in the agent's `access_log_dir`."),
     Field("JSONFormat", TEXT, "An object of Envoy's format strings."),
     Field("TextFormat", TEXT, "A format string of Envoy."),
-    rule=_access_logs,
+    rule=access_log_faults,
     title="Access logs",
 )
 PROXY_DEFAULTS = Kind(
@@ -169,7 +168,6 @@ PROXY_DEFAULTS = Kind(
     since="1.5",
     rights=PUBLIC,
     only_name="global",
-    is_obeyed=True,
 )
 
 # -- mesh, exported-services ------------------------------------------------------------------------------------------
@@ -233,4 +231,5 @@ EXPORTED_SERVICES = Kind(
     since="1.13",
     rights=OF_MESH,
     only_name="default",
+    is_obeyed=False,
 )

@@ -159,6 +159,8 @@ def _api_listener(listener: Json) -> Iterator[str]:
         yield "hostname specification is not supported when using TCP"
     if how_many(listener.get("TLS", {}), "SDS Certificates") > 1:
         yield "TLS.SDS and TLS.Certificates cannot both be set"
+    if (tls := listener.get("TLS")) and "Certificates" not in tls and "CertResource" not in tls.get("SDS", ()):
+        yield "TLS needs Certificates or an SDS.CertResource: without, the listener would speak plain text"
 
 
 def _api_listeners(listeners: tuple[Json, ...]) -> Iterator[str]:
@@ -236,21 +238,25 @@ _PARENTS = Field(
     "The gateways that have this route.",
     rule=lambda parents: ("route parents must be unique" for _ in repeated(tuple(p.items()) for p in parents)),
 )
-_NAMED = Field("Name", TEXT, "Its name.", required="missing required Name field")
-_HEADER = _Test("present exact prefix suffix regex", _NAMED, Field("Invert", SWITCH, "The opposite.", "2.1"))
+_HEADER = _Test("present exact prefix suffix regex", parts.NAMED, Field("Invert", SWITCH, "The opposite.", "2.1"))
 _MATCH = Block(
     Field("Method", Text(parts.METHODS, 'Method contains an invalid method "{}"', str.upper), "By default any."),
     Field("Path", _Test("exact prefix regex"), "By default any."),
     Field("Headers", Many(_HEADER, "Headers[{}], "), "Each has to fit."),
-    Field("Query", Many(_Test("present exact regex", _NAMED), "Query[{}], "), "Each has to fit."),
+    Field("Query", Many(_Test("present exact regex", parts.NAMED), "Query[{}], "), "Each has to fit."),
 )
 _HEADER_FILTERS = Field("Headers", Many(parts.HEADER_CHANGES), "Changes, in this order.")
 _REQUEST_FILTERS = Block(
     _HEADER_FILTERS,
-    Field("URLRewrite", Block(Field("Path", TEXT, "Replaces the prefix that fitted.")), "Another path."),
+    Field(
+        "URLRewrite",
+        Block(Field("Path", TEXT, "Replaces the prefix that fitted.", rule=parts.new_path)),
+        "Another path.",
+    ),
     Field("RetryFilter", Block(*parts.RETRIES), "Retries.", "1.17"),
     Field("TimeoutFilter", Block(*parts.TIMEOUTS), "Timeouts.", "1.17"),
     Field("JWT", JWT, "Requests need such a token.", "1.17"),
+    rule=lambda filters: parts.tries_fit(filters.get("RetryFilter", {}), filters.get("TimeoutFilter", {})),
     title="Request filters",
 )
 _FILTERS = (
@@ -260,15 +266,23 @@ _FILTERS = (
 _BACKEND = (needed("Name", NAME, "A service."), *TENANCY)
 _HTTP_BACKEND = Block(
     *_BACKEND,
-    Field("Weight", COUNT, "Its share, beside the others'.", default=1, always=True),
+    Field("Weight", COUNT, "Its share, beside the others'.", default=1, always=True, keeps_zero=True),
     *_FILTERS,
     Field("Limits", Block(*parts.LIMITS, parts.PASSIVE_HEALTH), "What is above them is refused.", "2.1"),
     _SERVICE_TLS,
 )
+
+
+def _backends(services: tuple[Json, ...]) -> Iterator[str]:
+    own = (how_many(one.get("Filters", {}), "URLRewrite RetryFilter TimeoutFilter") for one in services)
+    if len(services) > 1 and any(own):
+        yield "with several services, URLRewrite, RetryFilter and TimeoutFilter belong into the Filters of the rule"
+
+
 _RULE = Block(
     Field("Matches", Many(_MATCH, "Match[{}], "), "One is enough; none: all requests."),
     *_FILTERS,
-    Field("Services", Many(_HTTP_BACKEND), "Where they go."),
+    Field("Services", Many(_HTTP_BACKEND), "Where they go.", rule=_backends),
 )
 HTTP_ROUTE = Kind(
     "http-route",

@@ -144,7 +144,6 @@ INTENTIONS = Kind(
     rights=(lambda can, name: can.intention_read(name), lambda can, name: can.intention_write(name)),
     rule=_intentions,
     takes_wildcard=True,
-    is_obeyed=True,
 )
 
 
@@ -219,9 +218,11 @@ _KEYS = Block(
     Field("Remote", _REMOTE, "They are fetched."),
     rule=exactly_one("Local Remote"),
 )
-_NAMED = needed("Name", TEXT, "Its name.")
+_NAMED = Field("Name", TEXT, "Its name.", rule=parts.one_line, required="Name is required")
 _IN_HEADER = Block(
-    _NAMED, Field("ValuePrefix", TEXT, "Such as `Bearer `."), Field("Forward", SWITCH, "The application gets it, too.")
+    _NAMED,
+    Field("ValuePrefix", TEXT, "Such as `Bearer `.", rule=parts.one_line),
+    Field("Forward", SWITCH, "The application gets it, too."),
 )
 _LOCATION = Block(
     Field("Header", _IN_HEADER, "In a header."),
@@ -230,7 +231,13 @@ _LOCATION = Block(
     rule=exactly_one("Header QueryParam Cookie", "must set exactly one of: JWT location header, query param or cookie"),
 )
 _FORWARDING = Block(
-    Field("HeaderName", TEXT, "In this header.", required="Header name required for forwarding config"),
+    Field(
+        "HeaderName",
+        TEXT,
+        "In this header.",
+        rule=parts.header_name,
+        required="Header name required for forwarding config",
+    ),
     Field("PadForwardPayloadHeader", SWITCH, "With the padding of base64."),
 )
 JWT_PROVIDER = Kind(

@@ -52,7 +52,7 @@ class Kind:
         only_name: str = "",
         takes_wildcard: bool = False,
         services: Callable[[Json], Iterable[str]] = lambda _: (),
-        is_obeyed: bool = False,
+        is_obeyed: bool = True,
     ) -> None:
         self.name, self.help, self.fields, self.since = name, help, fields, since
         self.may_read, self.may_write = rights

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -21,6 +22,7 @@ from rostra.mesh.fields import (
     Text,
     repeated,
 )
+from rostra.wire.durations import SECOND, format_duration
 
 HTTP_PROTOCOLS = ("http", "http2", "grpc")
 METHODS = "GET HEAD POST PUT PATCH DELETE CONNECT OPTIONS TRACE"
@@ -109,10 +111,52 @@ FAILOVER_POLICY = Block(
 
 # -- HTTP -------------------------------------------------------------------------------------------------------------
 
+REQUEST_TIMEOUT_NS = 15 * SECOND
+#: RFC 9110, 5.6.2.
+_TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
+
+
+def one_line(text: str) -> Iterator[str]:
+    """For what stands in the head of a request."""
+    if re.search(r"[\x00-\x08\x0a-\x1f\x7f]", text):
+        yield f"{text[:64]!r} has a control character"
+
+
+def new_path(path: str) -> Iterator[str]:
+    if not re.fullmatch(r"/[!-~]*", path):
+        yield f"{path[:64]!r} is no path: it begins with /, and blanks and other odd characters are escaped"
+
+
+def header_name(name: str) -> Iterator[str]:
+    if not _TOKEN.fullmatch(name.removeprefix(":")):
+        yield f"{name[:64]!r} is no name of a header"
+
+
+def _changeable(headers: Json | tuple[str, ...]) -> Iterator[str]:
+    for name in headers:
+        yield from header_name(name)
+        if name.startswith(":") or name.lower() == "host":
+            yield f'the header "{name[:64]}" cannot be changed'
+        yield from one_line(headers[name]) if isinstance(headers, dict) else ()
+
+
+def tries_fit(retries: Json, timeouts: Json) -> Iterator[str]:
+    """A try that may take as long as its request leaves no time for the next."""
+    each, whole = retries.get("PerTryTimeout", 0), timeouts.get("RequestTimeout", 0)
+    if each and not whole:  # else that of a resolver would count, which may change
+        yield "PerTryTimeout needs a RequestTimeout beside it, for all tries together"
+    if 0 < whole <= each:
+        tries = retries.get("NumRetries", 1) + 1
+        yield (
+            f"PerTryTimeout must be shorter than the RequestTimeout of {format_duration(whole)}: "
+            f"{tries} tries of {format_duration(each)} take {format_duration(tries * each)}"
+        )
+
+
 HEADER_CHANGES = Block(
-    Field("Add", ByName(TEXT), "Headers to add beside those that are there."),
-    Field("Set", ByName(TEXT), "Headers that replace those that are there."),
-    Field("Remove", Many(TEXT), "Names of headers to drop."),
+    Field("Add", ByName(TEXT), "Headers to add beside those that are there.", rule=_changeable),
+    Field("Set", ByName(TEXT), "Headers that replace those that are there.", rule=_changeable),
+    Field("Remove", Many(TEXT), "Names of headers to drop.", rule=_changeable),
     title="Header changes",
 )
 HEADERS = (
@@ -128,10 +172,11 @@ TIMEOUTS = (
     Field("IdleTimeout", TIMEOUT, "For a request on which nothing moves; negative: none."),
 )
 RETRIES = (
-    Field("NumRetries", COUNT, "How often a request is repeated."),
+    Field("NumRetries", COUNT, "How often a request is repeated; 0: never.", keeps_zero=True),
     Field("RetryOnConnectFailure", SWITCH, "Repeat where no connection could be made."),
     Field("RetryOn", Many(Text(_CONDITIONS, 'contains an invalid retry condition: "{}"')), "Repeat after these."),
     Field("RetryOnStatusCodes", Many(Number(100, 599)), "Repeat after these statuses."),
+    Field("PerTryTimeout", DURATION, "Repeat where no answer has begun by then.", "Rostra"),
 )
 
 
@@ -150,12 +195,13 @@ METHOD_LIST = Field(
     "One of these; none: any.",
     rule=lambda methods: (f'Methods contains "{method}" more than once' for method in repeated(methods)),
 )
-_NAMED = Field("Name", TEXT, "Its name.", required="missing required Name field")
+#: Envoy takes 1,024 bytes.
+NAMED = Field("Name", Text(chars_max=256), "Its name.", rule=one_line, required="missing required Name field")
 _PRESENT = Field("Present", SWITCH, "It is there.")
 _EXACT = Field("Exact", TEXT, "Its whole value.")
 _REGEX = Field("Regex", Pattern(), "Fits its whole value.")
 HEADER_TESTS = (
-    _NAMED,
+    NAMED,
     _PRESENT,
     _EXACT,
     Field("Prefix", TEXT, "The beginning of its value."),
@@ -177,7 +223,7 @@ _HEADER = Block(
     ),
 )
 _PARAMETER = Block(
-    *(_NAMED, _PRESENT, _EXACT, _REGEX),
+    *(NAMED, _PRESENT, _EXACT, _REGEX),
     rule=exactly_one("Present Exact Regex", "should only contain one of Present, Exact, or Regex"),
 )
 _HTTP_MATCH = Block(
@@ -211,6 +257,7 @@ LIMITS = (
     _limit("MaxConnections", "connections", "Open connections of one proxy; 0: no limit."),
     _limit("MaxPendingRequests", "pending requests", "Requests that wait for a connection."),
     _limit("MaxConcurrentRequests", "concurrent requests", "Requests under way."),
+    Field("RetryBudgetPercent", PERCENT, "So many of those may be retries; 32 always may.", "Rostra", 20),
 )
 PASSIVE_HEALTH = Field(
     "PassiveHealthCheck",
@@ -218,7 +265,9 @@ PASSIVE_HEALTH = Field(
         Field("Interval", _time("interval"), "Between two looks at the instances.", default="10s"),
         Field("MaxFailures", COUNT, "Failures in a row that eject an instance.", default=5),
         _percentage("EnforcingConsecutive5xx", "enforcing_consecutive_5xx", "The chance that they do.", 100),
-        _percentage("MaxEjectionPercent", "max_ejection_percent", "So many may be out; one always, all never.", 10),
+        _percentage(
+            "MaxEjectionPercent", "max_ejection_percent", "So many may be out (Envoy: 50); one always, all never.", 10
+        ),
         Field("BaseEjectionTime", _time("base_ejection_time"), "Of the first ejection; grows.", default="30s"),
         Field("Consecutive5xx", COUNT, "Answers of 5xx in a row that eject an instance.", "2.1"),
         Field("ConsecutiveGatewayFailure", COUNT, "The same for 502, 503 and 504.", "2.1"),
@@ -230,6 +279,7 @@ PASSIVE_HEALTH = Field(
 _BURST = Field("RequestsMaxBurst", COUNT, "So many at once; by default those of one second.")
 _RATED_ROUTE = Block(
     *PATHS,
+    Field("Header", Many(_HEADER, "Header[{}] ", 8), "Each has to fit.", "Rostra"),
     needed("RequestsPerSecond", COUNT, "For each instance."),
     _BURST,
     rule=exactly_one("PathExact PathPrefix PathRegex"),
@@ -238,12 +288,25 @@ _RATED_ROUTE = Block(
 RATE = (
     Field("RequestsPerSecond", COUNT, "For each instance."),
     _BURST,
-    Field("Routes", Many(_RATED_ROUTE), "Other rates for some paths; the first that fits counts."),
+    Field("Routes", Many(_RATED_ROUTE, count_max=32), "Other rates for some paths; the first that fits counts."),
 )
 INSTANCE_LEVEL = Field("InstanceLevel", Block(*RATE, title="Rate"), "For all sources together.")
 
 # -- TLS --------------------------------------------------------------------------------------------------------------
 
+#: By their names at IANA, those of BoringSSL.
+CIPHERS = {
+    f"TLS_{exchange}_WITH_{cipher}": prefix + short
+    for exchange, prefix in (("ECDHE_ECDSA", "ECDHE-ECDSA-"), ("ECDHE_RSA", "ECDHE-RSA-"), ("RSA", ""))
+    for cipher, short in (
+        ("AES_128_GCM_SHA256", "AES128-GCM-SHA256"),
+        ("AES_256_GCM_SHA384", "AES256-GCM-SHA384"),
+        ("CHACHA20_POLY1305_SHA256", "CHACHA20-POLY1305"),
+        ("AES_128_CBC_SHA", "AES128-SHA"),
+        ("AES_256_CBC_SHA", "AES256-SHA"),
+    )
+    if prefix or "AES" in cipher
+}
 _TLS_VERSION = Text("TLS_AUTO TLSv1_0 TLSv1_1 TLSv1_2 TLSv1_3")
 
 
@@ -252,7 +315,8 @@ def tls_block(*more: Field, prefix: str = "TLS", title: str = "") -> Block:
 
     def rule(tls: Json) -> Iterator[str]:
         low, high = (tls.get(prefix + end, "TLS_AUTO") for end in ("MinVersion", "MaxVersion"))
-        if "TLS_AUTO" not in (low, high) and high < low:
+        low = low.replace("TLS_AUTO", "TLSv1_2")
+        if high != "TLS_AUTO" and high < low:
             yield f"configuring max version {high} less than the configured min version {low} is invalid"
         if low == "TLSv1_3" and "CipherSuites" in tls:
             yield "configuring CipherSuites is only applicable to connections negotiated with TLS 1.2 or earlier"
@@ -261,7 +325,7 @@ def tls_block(*more: Field, prefix: str = "TLS", title: str = "") -> Block:
         *more,
         Field(prefix + "MinVersion", _TLS_VERSION, "The oldest version."),
         Field(prefix + "MaxVersion", _TLS_VERSION, "The newest version."),
-        Field("CipherSuites", Many(NAME), "For TLS 1.2 and older."),
+        Field("CipherSuites", Many(Text(" ".join(CIPHERS), 'unsupported cipher suite "{}"')), "For TLS 1.2 and older."),
         rule=rule,
         title=title,
     )

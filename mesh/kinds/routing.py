@@ -38,12 +38,20 @@ def http_match(route: Json) -> Json:
 def _route(route: Json) -> Iterator[str]:
     if "PrefixRewrite" in route.get("Destination", ()) and not how_many(http_match(route), "PathExact PathPrefix"):
         yield "cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix"
+    yield from parts.tries_fit(route.get("Destination", {}), route.get("Destination", {}))
 
 
+def _routed_to(router: Json) -> list[Json]:
+    destinations = [route.get("Destination", {}) for route in router.get("Routes", ())]
+    return [*destinations, *(one.get("Mirror", {}) for one in destinations)]
+
+
+_MIRROR = Block(*_WHERE_TO, Field("Percentage", parts.SHARE, "Of so many.", default=100, keeps_zero=True))
 _DESTINATION = Block(
     *_WHERE_TO,
     *parts.TENANCY,
-    Field("PrefixRewrite", TEXT, "Replaces the part of the path that fitted."),
+    Field("PrefixRewrite", TEXT, "Replaces the part of the path that fitted.", rule=parts.new_path),
+    Field("Mirror", _MIRROR, "Gets a copy of each request; its answers are dropped.", "Rostra"),
     *parts.TIMEOUTS,
     *parts.RETRIES,
     *parts.HEADERS,
@@ -65,7 +73,7 @@ ROUTER = Kind(
     Field("Routes", Many(ROUTE, "Route[{}] "), "The first that fits counts; else the service itself.", always=True),
     since="1.6",
     rights=OF_SERVICE,
-    services=lambda entry: _services(route.get("Destination", {}) for route in entry.get("Routes", ())),
+    services=lambda entry: _services(_routed_to(entry)),
 )
 
 # -- service-splitter -------------------------------------------------------------------------------------------------
@@ -83,7 +91,17 @@ def _splitter(entry: Json) -> Iterator[str]:
 
 _WEIGHT = Number(0, 100, "weight must be between 0 and 100, not {}", digits=2)
 _SPLIT = Block(
-    Field("Weight", _WEIGHT, "Percent, in steps of 0.01.", always=True), *_WHERE_TO, *parts.TENANCY, *parts.HEADERS
+    Field("Weight", _WEIGHT, "Percent, in steps of 0.01.", always=True),
+    *_WHERE_TO,
+    *parts.TENANCY,
+    *parts.HEADERS,
+    Field(
+        "OnEmpty",
+        Text("share fail"),
+        "While it has no healthy instance: the others take over, or 503.",
+        "Rostra",
+        "share",
+    ),
 )
 SPLITTER = Kind(
     "service-splitter",
@@ -181,19 +199,31 @@ def _balancer(balancer: Json) -> Iterator[str]:
     for name, its in (("RingHashConfig", "ring_hash"), ("LeastRequestConfig", "least_request")):
         if name in balancer and policy != its:
             yield f'Bad LoadBalancer configuration. {name} specified for incompatible load balancing policy "{policy}"'
+    low, high = ring_sizes(balancer)
+    if not low <= high <= _RING_MAX:
+        yield f"MinimumRingSize is {low} and MaximumRingSize {high}: they must be in order, and at most {_RING_MAX}"
     if "HashPolicies" in balancer and policy not in HASHING:
         yield f'Bad LoadBalancer configuration: HashPolicies specified for non-hash-based Policy: "{policy}"'
 
 
+def ring_sizes(balancer: Json) -> tuple[int, int]:
+    """The least and the most places of a `ring_hash`."""
+    ring = balancer.get("RingHashConfig", {})
+    low = ring.get("MinimumRingSize", min(1024, ring.get("MaximumRingSize", 1024)))
+    return low, ring.get("MaximumRingSize", max(low, 8192))
+
+
+#: Each caller's Envoy builds the ring anew when an instance comes or goes.
+_RING_MAX = 1 << 18
 HASHING = ("ring_hash", "maglev")
 _COOKIE = Block(
     Field("Session", SWITCH, "It ends with the browser's session."),
     Field("TTL", Duration(as_number=True), "It ends after this."),
-    Field("Path", TEXT, "Its path."),
+    Field("Path", TEXT, "Its path.", rule=parts.one_line),
 )
 _HASH_POLICY = Block(
     Field("Field", Text("header cookie query_parameter", '"{}" is not a supported field'), "What is hashed."),
-    Field("FieldValue", TEXT, "The name of that."),
+    Field("FieldValue", TEXT, "The name of that.", rule=parts.one_line),
     Field("CookieConfig", _COOKIE, "The cookie is made where it is missing."),
     Field("SourceIP", SWITCH, "The caller's address is hashed."),
     Field("Terminal", SWITCH, "Later policies are skipped where this one finds something."),
@@ -239,5 +269,4 @@ RESOLVER = Kind(
     rights=OF_SERVICE,
     rule=_resolver,
     services=lambda entry: _services(_resolved_to(entry)),
-    is_obeyed=True,
 )

@@ -1,13 +1,12 @@
-"""The kinds that Consul lacks: faults on purpose, rates for each caller, and what proxies tell of their traffic."""
+"""Kinds that Consul lacks: faults on purpose, and rates for each caller."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
 
-from rostra.mesh.fields import Block, ByName, Field, Json, Many, Number, Text, repeated
+from rostra.mesh.fields import Block, Field, Json, Many, Number, repeated
 from rostra.mesh.kinds import parts
-from rostra.mesh.kinds.defaults import ACCESS_LOGS
 from rostra.mesh.kinds.kind import OF_SERVICE, Kind
 from rostra.mesh.kinds.parts import DURATION, NAME, SHARE, TEXT, how_many, needed
 
@@ -56,22 +55,4 @@ RATE_LIMIT = Kind(
     since="Rostra",
     rights=OF_SERVICE,
     rule=_rate_limit,
-)
-
-_TRACING = Block(
-    Field("Provider", Text("opentelemetry zipkin datadog none"), "The collector's protocol.", default="opentelemetry"),
-    Field("Address", NAME, "Host and port of the collector."),
-    Field("Sampling", SHARE, "So many percent of requests begin a trace.", default=1, keeps_zero=True),
-    Field("Tags", ByName(TEXT, count_max=64), "Added to each span."),
-)
-TELEMETRY = Kind(
-    "telemetry",
-    "Traces and access logs of the service of this name, or with the name `global` of all.",
-    Field("Tracing", _TRACING, "Where spans go, and how many."),
-    Field("AccessLogs", ACCESS_LOGS, "In place of those of proxy-defaults."),
-    since="Rostra",
-    rights=(
-        lambda can, name: name.lower() == "global" or can.service_read(name),
-        lambda can, name: can.mesh_write() if name.lower() == "global" else can.service_write(name),
-    ),
 )

@@ -167,7 +167,15 @@ def signer_of(root: RootRow) -> str:
 
 
 def sign_leaf(
-    root: RootRow, signer_key_pem: str, csr_pem: str, *, uri: str, now_ms: int, serial: int, ttl_s: int = LEAF_TTL_S
+    root: RootRow,
+    signer_key_pem: str,
+    csr_pem: str,
+    *,
+    uri: str,
+    now_ms: int,
+    serial: int,
+    ttl_s: int = LEAF_TTL_S,
+    hosts: Sequence[str] = (),
 ) -> LeafCertificate:
     """A certificate for the key in `csr_pem` and the one identity `uri`, which the request must name too.
 
@@ -193,6 +201,7 @@ def sign_leaf(
         valid=(begin, end),
         usage=("digital_signature", "key_encipherment", "data_encipherment", "key_agreement"),
         uri=uri,
+        names=[x509.DNSName(host) for host in hosts],
     )
     return LeafCertificate(pem(certificate), serial_hex(serial), _ms(begin), _ms(end), uri)
 

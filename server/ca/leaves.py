@@ -10,6 +10,7 @@ from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.identity import ServiceIdentity
+from rostra.mesh.gateways import INGRESS, certificate_names
 from rostra.server.acts import SIGNING_MAX, text_in
 from rostra.server.ca.issue import CSR_BYTES_MAX, sign_leaf
 from rostra.server.ca.rotation import chain_of
@@ -19,7 +20,9 @@ from rostra.server.endpoint import Act
 from rostra.server.node import ServerNode
 from rostra.server.requests import Peer
 from rostra.server.state.authority import Authority, authority_of, signing_key_name
+from rostra.server.state.config_entry import find_entry
 from rostra.server.state.tables import Tables
+from rostra.server.timers import SIGN
 from rostra.wire.caller import Caller
 from rostra.wire.errors import NoLeader, RostraError
 
@@ -58,6 +61,9 @@ class LeafSigner:
         service, csr_pem = text_in(args, "service", 255), text_in(args, "csr_pem", CSR_BYTES_MAX)
         ca = await present_ca(self._node)
         root, settings, name = ca.active, settings_of(ca.config), signing_key_name(ca.active)
+        ingress = find_entry(self._node.tables, (INGRESS, service.lower()))
+        hosts = certificate_names(ingress, self._node.datacenter) if ingress and ingress["Name"] == service else []
+        began = self._node.clock()
         async with self._turn(settings):
             if not (key := await self._keys.opened([(name, ca.secrets[name])])):
                 raise RostraError(KEY_IS_LOST)
@@ -70,7 +76,9 @@ class LeafSigner:
                 now_ms=self._node.wall_ms(),
                 ttl_s=settings.leaf_ttl_s,
                 serial=secrets.randbits(120) | 1,
+                hosts=hosts,
             )
+        self._node.timers[SIGN].add(self._node.clock() - began)
         return {
             "cert_pem": leaf.cert_pem + chain_of(ca),
             "serial": leaf.serial_hex,

@@ -291,6 +291,7 @@ def _is_same_vault(config: dict[str, Any], other: dict[str, Any]) -> bool:
 
 async def _beside(work: Callable[..., _T], *args: Any) -> _T:
     try:
-        return await asyncio.wait_for(asyncio.to_thread(work, *args), PROVIDER_S)
+        async with asyncio.timeout(PROVIDER_S):
+            return await asyncio.to_thread(work, *args)
     except TimeoutError:
         raise BadRequest(f"the CA's provider was not done after {PROVIDER_S:g} seconds") from None

@@ -105,7 +105,8 @@ class SealKeys:
         async def ask(server_id: str) -> None:
             with suppress(RostraError, TimeoutError):
                 if (other := node.peer(server_id)) is not None:
-                    answers[server_id] = await asyncio.wait_for(other.call("act", kind, args), ASK_S)
+                    async with asyncio.timeout(ASK_S):
+                        answers[server_id] = await other.call("act", kind, args)
 
         await asyncio.gather(
             *(ask(one.id) for one in (node.raft.members if node.raft else ()) if one.id != node.node_id)

@@ -158,7 +158,7 @@ class RaftLog:
         if alone:
             self._core.campaign_in(-1.0)
         self._links.start()
-        self._pump()
+        self._pump(True)
         self._on_timer()
         while self._is_running and voters(self.members) == {self._node_id} and not self._core.is_established():
             await asyncio.sleep(self._timing.heartbeat_s / 10)  # for its own disk
@@ -513,8 +513,8 @@ class RaftLog:
             self._loop.call_soon(self._pump)
 
     @or_stop
-    def _pump(self) -> None:
-        self._pump_scheduled = False
+    def _pump(self, is_extra: bool = False) -> None:
+        self._pump_scheduled &= is_extra  # else two would take turns for as long as there is work
         if not self._is_running:
             return
         started = self._perf()
@@ -558,6 +558,8 @@ class RaftLog:
         self._links.release()
         self._links.flush()
         journal.start_sync()  # inline, this calls _on_durable, which schedules another turn
+        if self._storage.disk is None and journal.last_index != last:
+            self._schedule()  # no sync will end and bring the turn that commits
         self._reads.settle()
         self._report_role()
         self._snapshots.take_if_due()

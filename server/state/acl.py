@@ -172,11 +172,13 @@ class SetPolicy:
     id: str
     policy: dict[str, Any]
     exists: bool = False
+    cas: int | None = None
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_write()
 
     def apply(self, tx: Tx) -> None:
+        _check_index(tx.tables.policies.get(self.id), self.cas)
         table = tx.tables.policies
         row, old = _row(tx, table, PolicyRow, self.id, self.policy, self.exists, "policy")
         if not row.name:
@@ -203,12 +205,14 @@ class DeletePolicy:
     kind: ClassVar[str] = "acl.delete-policy"
     since: ClassVar[int] = 3
     id: str
+    cas: int | None = None
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_write()
 
     def apply(self, tx: Tx) -> bool:
         """Whether there was one."""
+        _check_index(tx.tables.policies.get(self.id), self.cas)
         old = tx.tables.policies.get(self.id)
         if self.id in (MANAGEMENT, READ_ONLY):
             name = old.name if old is not None else ""
@@ -228,6 +232,7 @@ class SetRole:
     id: str
     role: dict[str, Any]
     exists: bool = False
+    cas: int | None = None
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_write()
@@ -237,6 +242,7 @@ class SetRole:
         return self
 
     def apply(self, tx: Tx) -> None:
+        _check_index(tx.tables.roles.get(self.id), self.cas)
         table = tx.tables.roles
         row, old = _row(tx, table, RoleRow, self.id, self.role, self.exists, "role")
         if not row.name:
@@ -257,12 +263,14 @@ class DeleteRole:
     kind: ClassVar[str] = "acl.delete-role"
     since: ClassVar[int] = 3
     id: str
+    cas: int | None = None
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_write()
 
     def apply(self, tx: Tx) -> bool:
         """Whether there was one."""
+        _check_index(tx.tables.roles.get(self.id), self.cas)
         was_there = tx.delete(tx.tables.roles, self.id) is not None
         rights_changed(tx, rights=was_there)
         return was_there
@@ -280,6 +288,7 @@ class SetToken:
     exists: bool = False
     secret: str = ""
     ttl_ms: int = 0
+    cas: int | None = None
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_write()
@@ -291,10 +300,11 @@ class SetToken:
             token["hash"] = leader.hash_of(self.secret)
         if self.ttl_ms:
             token["expires_ms"] = leader.wall_ms() + self.ttl_ms
-        return SetToken(self.accessor, token, self.exists)
+        return SetToken(self.accessor, token, self.exists, cas=self.cas)
 
     def apply(self, tx: Tx) -> TokenRow:
         """The token as it is now, without the hash."""
+        _check_index(tx.tables.tokens.get(self.accessor), self.cas)
         tables = tx.tables
         row, old = _row(tx, tables.tokens, TokenRow, self.accessor, self.token, self.exists, "token")
         if old is not None:
@@ -320,12 +330,14 @@ class DeleteToken:
     kind: ClassVar[str] = "acl.delete-token"
     since: ClassVar[int] = 3
     accessor: str
+    cas: int | None = None
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_write()
 
     def apply(self, tx: Tx) -> bool:
         """Whether there was one."""
+        _check_index(tx.tables.tokens.get(self.accessor), self.cas)
         if self.accessor == ANONYMOUS:
             raise BadRequest("Delete operation not permitted on the anonymous token")
         was_there = tx.delete(tx.tables.tokens, self.accessor) is not None
@@ -474,6 +486,12 @@ def begun(tables: Tables) -> AclRow:
     if state is None:
         raise Conflict(NO_ACLS)
     return state
+
+
+def _check_index(old: PolicyRow | RoleRow | TokenRow | None, cas: int | None) -> None:
+    """Raises BadRequest unless the row still has that ModifyIndex."""
+    if cas is not None and cas != (old.modify_index if old is not None else 0):
+        raise BadRequest(f"Somebody has changed it since index {cas}, so nothing was done: read it again")
 
 
 def _row(tx: Tx, table: Table[str, Any], of: Any, row_id: str, given: dict[str, Any], exists: bool, what: str) -> Any:

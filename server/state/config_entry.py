@@ -15,8 +15,9 @@ from typing import Any, ClassVar
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.permission import written_action
 from rostra.mesh.chain import chain_part, entries_read
-from rostra.mesh.entries import INTENTIONS, KINDS, EntryKey, decode, key_of, kind_named, lines, may_write
+from rostra.mesh.entries import GLOBAL, INTENTIONS, KINDS, EntryKey, decode, key_of, kind_named, lines, may_write
 from rostra.mesh.fields import FAULTS_MAX, Json, repeated
+from rostra.mesh.gateways import API, GATEWAYS, OF_GATEWAYS, ROUTES, conditions, parents, references
 from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.kinds.parts import is_name
@@ -24,8 +25,12 @@ from rostra.server.state.given import canonical
 from rostra.server.state.intention import DeleteIntention, SetIntention, touch_entry
 from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
-from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, View, granule_index
+from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View, granule_index
 from rostra.wire.errors import BadRequest
+
+#: The granule of all that gateways are made of. It is touched without a key: one entry binds or unbinds others.
+OF_ALL_GATEWAYS = "table:gateways"
+_WITH_STATUS = (API, *ROUTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +78,7 @@ class ChangeEntries:
             if (before := old.entry if old else None) != entry:
                 changes.append((before, entry))
                 (_set_intentions if key[0] == INTENTIONS else _set)(tx, key, entry)
-        found = contradictions(changes, partial(_find, tables), partial(_users, tables), _datacenter(tables))
+        found = contradictions(changes, partial(find_entry, tables), partial(_users, tables), _datacenter(tables))
         if problems := lines(islice(found, FAULTS_MAX)):
             raise BadRequest(problems)
         return True
@@ -92,6 +97,8 @@ class ConfigEntries:
 
     def keys(self, view: View) -> list[EntryKey]:
         kind, name = self.of_kind, self.name.lower()
+        if kind in _WITH_STATUS:
+            view.reads(OF_ALL_GATEWAYS)
         if name:
             view.reads(f"intention:{name}" if kind == INTENTIONS else f"config:{name}")
             return [(kind, name)]
@@ -103,7 +110,11 @@ class ConfigEntries:
 
     def row(self, view: View, key: EntryKey) -> ConfigEntryRow | None:
         is_meant = key[0] == self.of_kind and self.name.lower() in ("", key[1])
-        return entry_row(view.tables, key) if is_meant else None
+        row = entry_row(view.tables, key) if is_meant else None
+        if row is None or key[0] not in _WITH_STATUS:
+            return row
+        found = conditions(row.entry, partial(find_entry, view.tables), entries_of(view.tables, "tcp-route"))
+        return row._replace(entry=row.entry | {"Status": {"Conditions": found}})
 
     def visible(self, can: Authorizer, key: EntryKey, row: ConfigEntryRow) -> bool:
         return KINDS[self.of_kind].may_read(can, row.entry["Name"])
@@ -120,20 +131,52 @@ class ChainEntries(OpenToAll):
     service: str
 
     def keys(self, view: View) -> list[EntryKey]:
-        keys = entries_read(self.service, partial(_find, view.tables), _datacenter(view.tables))
+        keys = entries_read(self.service, partial(find_entry, view.tables), _datacenter(view.tables))
         for name in sorted({name for _, name in keys}):
             view.reads(f"config:{name}")
         return keys
 
     def row(self, view: View, key: EntryKey) -> ConfigEntryRow | None:
-        entry = _find(view.tables, key)
+        entry = find_entry(view.tables, key)
         return ConfigEntryRow(chain_part(entry)) if entry else None
 
     def visible(self, can: Authorizer, key: EntryKey, row: ConfigEntryRow) -> bool:
         return can.service_read(self.service)
 
 
-class ConfigEntryResource(Resource, commands=(ChangeEntries,), queries=(ConfigEntries, ChainEntries)):
+@dataclass(frozen=True, slots=True)
+class ProxyEntries(Undivided):
+    """{(kind, name in lower case): ConfigEntryRow} of what the proxy of a service or a gateway obeys, beside chains.
+
+    `providers`: the jwt-providers that its intentions name. A gateway gets its routes and its certificates with their
+    keys, so only who may be that service is answered.
+    """
+
+    kind: ClassVar[str] = "config.proxy"
+    service: str
+    providers: tuple[str, ...] = ()
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.service_write(self.service)
+
+    def keys(self, view: View) -> list[EntryKey]:
+        tables, name = view.tables, self.service.lower()
+        keys = {(kind, name) for kind in ("service-defaults", "service-resolver", "fault-injection", "rate-limit")}
+        keys |= {GLOBAL, ("mesh", "mesh"), *(("jwt-provider", one.lower()) for one in self.providers)}
+        for granule in sorted({f"config:{named}" for _, named in keys}):
+            view.reads(granule)
+        gateway = gateway_named(tables, name)
+        if gateway is not None and gateway["Name"] == self.service:  # rights tell spellings apart
+            view.reads(OF_ALL_GATEWAYS)
+            for entry in (gateway, *(route for route in entries_of(tables, *ROUTES) if parents(route, name))):
+                keys |= {key_of(entry), *references(entry)}
+        return sorted(keys)
+
+    def row(self, view: View, key: EntryKey) -> ConfigEntryRow | None:
+        return view.tables.entries.get(key)
+
+
+class ConfigEntryResource(Resource, commands=(ChangeEntries,), queries=(ConfigEntries, ChainEntries, ProxyEntries)):
     """Entries, and which of them a change can break."""
 
     def declare(self) -> None:
@@ -178,6 +221,22 @@ def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
     return ConfigEntryRow(head | {"Sources": tuple(map(source_of, intentions))}, created, modified)
 
 
+def find_entry(tables: Tables, key: EntryKey) -> Json | None:
+    """As it is kept: service-intentions lack their sources."""
+    row = tables.entries.get(key)
+    return row.entry if row else None
+
+
+def entries_of(tables: Tables, *kinds: str) -> Iterable[Json]:
+    """Kind by kind, in the order of their names."""
+    return (tables.entries.rows[key].entry for kind in kinds for key in tables.entries_of_kind.get(kind, ()))
+
+
+def gateway_named(tables: Tables, name: str) -> Json | None:
+    """Gateways of all kinds share their names."""
+    return next(filter(None, (find_entry(tables, (kind, name.lower())) for kind in GATEWAYS)), None)
+
+
 def all_entries(tables: Tables) -> dict[EntryKey, Json]:
     """As users see them."""
     keys = [*tables.entries.rows, *((INTENTIONS, destination) for destination in tables.intentions_for)]
@@ -200,6 +259,8 @@ def _set(tx: Tx, key: EntryKey, entry: Json | None) -> None:
     _put(tx, key, entry)
     tx.touch(f"config:{key[1]}")  # without a key: a chain may read other entries now
     tx.touch(f"table:{key[0]}", key)
+    if key[0] in OF_GATEWAYS:
+        tx.touch(OF_ALL_GATEWAYS)
 
 
 def _put(tx: Tx, key: EntryKey, entry: Json | None) -> None:
@@ -233,11 +294,6 @@ def _set_intentions(tx: Tx, key: EntryKey, entry: Json | None) -> None:
             touch_entry(tx, key[1])
     for pair in [pair for pair in tables.intentions_for.get(key[1], ()) if pair not in kept]:
         DeleteIntention(*pair).apply(tx)
-
-
-def _find(tables: Tables, key: EntryKey) -> Json | None:
-    row = tables.entries.get(key)
-    return row.entry if row else None
 
 
 def _users(tables: Tables, key: EntryKey) -> Iterable[EntryKey]:

@@ -103,11 +103,30 @@ class Checks(OpenToAll):
         return sees_check(can, row)
 
 
-class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, NodeChecks, Checks)):
+@dataclass(frozen=True, slots=True)
+class AilingChecks(OpenToAll):
+    """{(node, check id): CheckRow} of the checks that do not pass."""
+
+    kind: ClassVar[str] = "health.ailing"
+
+    def keys(self, view: View) -> list[Pair]:
+        view.reads("table:checks")
+        return list(view.tables.ailing)
+
+    def row(self, view: View, key: Pair) -> CheckRow | None:
+        row = view.tables.checks.get(key)
+        return row if row is not None and row.status != "passing" else None
+
+    def visible(self, can: Authorizer, key: Pair, row: CheckRow) -> bool:
+        return sees_check(can, row)
+
+
+class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, NodeChecks, Checks, AilingChecks)):
     """Checks, and to what each belongs."""
 
     def declare(self) -> None:
         self.checks_on: dict[str, list[Pair]] = {}  # node -> (node, check id)
+        self.ailing: set[Pair] = set()  # of the checks that do not pass
         self.check_ids: dict[Pair, list[str]] = {}  # (node, service id or "") -> sorted
         self._checks_for: dict[Pair, tuple[CheckRow, ...]] = {}  # of those that somebody has asked for
         self.odd_checks: dict[Pair, list[Pair]] = {}  # (node, folded id) -> keys of ids that have capital letters
@@ -126,6 +145,10 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
 
     def _check_changed(self, key: Pair, old: CheckRow | None, new: CheckRow | None) -> None:
         node, check_id = key
+        if new is None or new.status == "passing":
+            self.ailing.discard(key)
+        else:
+            self.ailing.add(key)
         if old is None:
             add(self.checks_on, node, key)
             note_odd(self.odd_checks, key, add)

@@ -19,6 +19,7 @@ import msgpack
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.server.state import capture as capturing
+from rostra.server.state import recent
 from rostra.server.state.clients import Clients, Result
 from rostra.server.state.cluster import StateHash
 from rostra.server.state.commands import COMMAND_VOCABULARY
@@ -107,6 +108,7 @@ class Store:
         self._ring: deque[Touches] = deque()
         self._ring_touches = 0
         self._ring_after = 1  # the ring knows every touch of later indexes
+        self.recent: deque[recent.Change] = deque(maxlen=recent.KEPT_MAX)
         self._checkpoints: dict[int, int] = {}
         #: A checksum over every change and result from the beginning: servers that differ in it have applied the log
         #: differently. Carried by snapshots, since it does not follow from rows.
@@ -224,7 +226,7 @@ class Store:
         if not goes_on:
             self._done.append(result)
         if tx.changes:
-            self._note_changes(tx.changes)
+            self._note_changes(tx.changes, at_ms)
         if tx.left is not None:
             return None
         if client_id:
@@ -245,9 +247,11 @@ class Store:
         self._ring_touches = 0
         self._ring_after = index
 
-    def _note_changes(self, changes: list[Any]) -> None:
+    def _note_changes(self, changes: list[Any], at_ms: int) -> None:
         done = self._done
-        for table, key, _, row in changes:
+        for table, key, old, row in changes:
+            if table.name in recent.TABLES and (change := recent.change_of(at_ms, table.name, old, row)):
+                self.recent.append(change)
             width = table.width  # equal for all versions, whatever fields each of them knows
             done += (table.name, key, row if width is None or row is None else row[:width])
         if len(done) > _FOLD_ITEMS:

@@ -12,6 +12,7 @@ from rostra.server.state.cluster_ca import ClusterCaResource
 from rostra.server.state.config_entry import ConfigEntryResource
 from rostra.server.state.coordinate import CoordinateResource
 from rostra.server.state.event import EventResource
+from rostra.server.state.gateway import GatewayResource
 from rostra.server.state.health import HealthResource
 from rostra.server.state.intention import IntentionResource
 from rostra.server.state.join_token import JoinTokenResource
@@ -46,6 +47,7 @@ class Tables(
     RevokedResource,
     ClusterCaResource,
     ConfigEntryResource,
+    GatewayResource,
     AuthorityResource,
 ):
     """All that is replicated, and what follows from it."""

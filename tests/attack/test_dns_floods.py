@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.dns_floods import KINDS, framed, query
-from tests.support.floods import Flood, metric, until_no_step_is_long
+from tests.support.floods import MEASURED, Flood, metric, until_no_step_is_long
 from tests.support.processes import Agent, Processes, eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
@@ -23,6 +23,7 @@ INSTANCES = 100
 
 @pytest.fixture(scope="module")
 def agent(module_processes: Processes) -> Agent:
+    module_processes.env |= MEASURED
     agent = module_processes.dev("flooded")
     for n in range(INSTANCES):
         service = {"ID": f"web-{n}", "Service": "web", "Address": f"10.0.{n >> 8}.{n & 255}", "Port": 80}

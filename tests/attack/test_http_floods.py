@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.floods import Flood, metric, until_no_step_is_long
+from tests.support.floods import MEASURED, Flood, metric, until_no_step_is_long
 from tests.support.http_floods import KINDS
 from tests.support.processes import Agent, Processes, eventually
 
@@ -22,6 +22,7 @@ IDLE = 300
 
 @pytest.fixture(scope="module")
 def agent(module_processes: Processes) -> Agent:
+    module_processes.env |= MEASURED
     agent = module_processes.dev("flooded", "-hcl=limits { http_max_conns_per_client = 10000 }")
     agent.api.put("/v1/kv/mine", b"mine")
     return agent

@@ -158,6 +158,16 @@ async def test_however_a_request_is_framed_and_cut_its_body_is_no_request(api: A
     assert (await _told(api, [AFTER])).endswith(b"AFTER")
 
 
+async def test_a_body_that_breaks_right_behind_a_chunk_is_not_taken_for_whole(api: Api) -> None:
+    reader, writer = await asyncio.open_connection(api.host, api.port)
+    writer.write(PUT + b"Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n4\r\nhalf")
+    await reader.readuntil(b"Continue\r\n\r\n")
+    await _told(api, [AFTER])  # meanwhile its handler has read that much, and waits
+    writer.write(b"\r\nno size\r\n")
+    assert (await reader.read()).endswith(b"the body is malformed, nothing was done")
+    writer.close()
+
+
 DEEP = [b"[" * n + b"]" * n for n in (101, 500, 1000, 1024, 20_000)]
 HOSTILE_JSON = [
     *(b'{"Node":"n","Address":"10.0.0.1","Service":{"Service":"a","Meta":' + deep + b"}}" for deep in DEEP),

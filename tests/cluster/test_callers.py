@@ -23,6 +23,8 @@ from tests.unit.server.state.test_commands import sample
 #: What anybody may know: it is in every handshake, or clients need it before they have a token.
 PUBLIC = {Roots.kind, Trust.kind}
 OPEN_ACTS = {"ping", "status.leader", "status.peers"}
+#: Everybody may ask, and the answer has only what the caller may see.
+FILTERED_ACTS = {"flows.gather", "glance.changes", "glance.services"}
 #: What one act or another takes.
 ARGUMENTS: dict[str, Any] = {
     "name": "s1",
@@ -35,6 +37,8 @@ ARGUMENTS: dict[str, Any] = {
 #: The node asks for itself by the key that it shows, and what it is decides.
 ACTS_OF_NODES = {
     *(
+        "flows.answer",
+        "flows.questions",
         "heard",
         "session.held",
         "node.certificate",
@@ -48,6 +52,8 @@ ACTS_OF_NODES = {
         "join.found",
         "log.configure",
         "member.leave",
+        "member.restart",
+        "traffic.report",
         "raft.moved",
     )
 }
@@ -86,7 +92,9 @@ async def test_who_may_do_nothing_gets_nothing_by_any_verb(tmp_path: Path) -> No
                 continue
             with pytest.raises(Denied, match="Permission denied: "):
                 await session.write(command, caller=Caller("t"))
-        acts = core._endpoint._acts
+        assert not await session.act("glance.changes", {}, caller=Caller("t"))
+        assert not [piece async for piece in session.download("glance.services", {}, caller=Caller("t"))]
+        acts = {kind: act for kind, act in core._endpoint._acts.items() if kind not in FILTERED_ACTS | ACTS_OF_NODES}
         for kind in [kind for kind, act in acts.items() if act.streams]:
             with pytest.raises(Denied, match="Permission denied: "):
                 await anext(
@@ -110,7 +118,7 @@ async def test_every_act_says_who_may_ask_for_it(tmp_path: Path) -> None:
         core = await cluster.leading()
         tables = core.node.store.tables
         granted = {kind for kind, act in core._endpoint._acts.items() if act.may(Nothing(), tables, ARGUMENTS)}
-        assert granted == OPEN_ACTS | ACTS_OF_NODES | {"session.renew"}
+        assert granted == OPEN_ACTS | ACTS_OF_NODES | FILTERED_ACTS | {"session.renew"}
 
 
 async def test_callers_reach_the_leader_through_a_follower(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -241,6 +242,33 @@ async def test_a_node_that_leaves_is_not_taken_for_alive_while_it_stops(
         await eventually(lambda: status(core, "c1") == ("alive", "passing"))
 
 
+async def test_a_node_that_does_not_come_back_from_its_restart_fails_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(duties, "RESTART_S", 1.0)
+    monkeypatch.setattr(duties, "GRACE_S", 0.0)
+    async with Cluster(tmp_path, 1) as cluster:
+        core, _, leader = server_of(cluster)
+        announced = time.monotonic()
+        leader.expect_restart("c1")
+        await enrol(core, "c1")
+        await eventually(lambda: status(core, "c1") == ("failed", "critical"))
+        assert time.monotonic() - announced >= 1.0
+
+
+async def test_a_node_that_is_back_from_its_restart_fails_as_soon_as_any_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, seconds in {"RESTART_S": 3600.0, "PARTING_S": 1e-6, "SILENT_S": 1.0}.items():
+        monkeypatch.setattr(duties, name, seconds)
+    async with Cluster(tmp_path, 1) as cluster:
+        core, _, leader = server_of(cluster)
+        leader.expect_restart("c1")
+        await enrol(core, "c1")
+        leader.heard([("c1", "c1")])
+        await eventually(lambda: status(core, "c1") == ("failed", "critical"))
+
+
 async def test_the_last_server_leaves_nothing_and_the_agent_of_its_host_says_how_it_logs(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         core, _, _ = server_of(cluster)
@@ -284,15 +312,19 @@ async def test_a_catalog_entry_of_another_node_stays_when_a_member_of_its_name_i
 
 async def test_a_quiet_cluster_writes_nothing(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
-        core, node, _ = server_of(cluster)
+        core, node, leader = server_of(cluster)
         await node.own_write(Register(node="WEB1", address="10.9.9.9"))
         await enrol(core, "web1")
         await eventually(lambda: status(core, "WEB1")[1] == "passing")
-        await eventually(lambda: node.store.tables.members.rows["s1"].anchors == core._identity.anchor_hashes)
-        await asyncio.sleep(0.3)
-        before = node.store.index
-        await asyncio.sleep(0.5)
-        assert node.store.index == before
+        rounds_at: Counter[int] = Counter()
+
+        async def count_round() -> None:
+            rounds_at[node.store.index] += 1
+
+        # A new cluster has some things to write, in no set order. A duty that writes what stands never lets it rest.
+        leader._duties += (count_round,)
+        await eventually(lambda: rounds_at[node.store.index] >= 1.5 / duties.TICK_S, what="the log's rest")
+        assert status(core, "WEB1")[1] == "passing"
 
 
 async def test_deletions_are_forgotten_once_they_are_old_and_no_index_goes_back(

@@ -20,6 +20,7 @@ from rostra.agent.context import Agent
 from rostra.agent.dns_source import CatalogSource
 from rostra.agent.http.app import HttpServer, all_routes
 from rostra.agent.http.permissions import anybody, at_servers, once_read, row_by_row
+from rostra.agent.mesh.envoys import Envoys
 from rostra.agent.mesh.leaf import Leaves
 from rostra.agent.mesh.proxycfg import ProxyConfigs
 from rostra.agent.registration.local import LocalAgent
@@ -192,6 +193,7 @@ async def refusing(tmp_path: Path) -> AsyncIterator[Refusing]:
             local=local,
             leaves=leaves,
             proxies=proxies,
+            envoys=Envoys(local, proxies),
             authorize=know_nothing,
         )
         server = HttpServer(agent, routes=all_routes())
@@ -301,6 +303,9 @@ def test_every_route_says_what_it_asks_of_its_caller() -> None:
         "/v1/agent/connect/authorize",
     }
     assert {r.path for r in all_routes() if r.may is row_by_row} == {
+        "/v1/connect/flows",
+        "/v1/connect/flows/simulate",
+        "/v1/agent/connect/proxies",
         "/v1/agent/members",
         "/v1/agent/services",
         "/v1/agent/service/{id}",

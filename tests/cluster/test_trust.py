@@ -27,13 +27,16 @@ from rostra.runtime.tls import peer_key_hash
 from rostra.runtime.wall import Wall
 from rostra.server.ca import enrolment
 from rostra.server.ca.own_certificate import OwnCertificate
+from rostra.server.dump import DumpReader, sealed
 from rostra.server.peers import dial
 from rostra.server.requests import Peer
 from rostra.server.run import Core, UnusableData
 from rostra.server.settings import CoreSettings
 from rostra.server.state.catalog import Register
+from rostra.server.state.cluster import SetMemberStatus
 from rostra.server.state.kv import GetKey, SetKey
-from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, TooLarge
+from rostra.server.state.tables import Tables
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError, TooLarge
 from rostra.wire.rpc import RpcClient, hello
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
@@ -550,7 +553,7 @@ async def test_requests_that_make_no_sense_are_answered_and_the_server_lives_on(
         ]
         harmless = {"ping", "status.leader", "status.peers", "servers", "server.metrics", "node.certificate"}
         harmless |= {"cluster-ca.status", "cluster-ca.rotate", "ca.status", "ca.request"}
-        harmless.add("member.leave")  # whatever is said with it: the node that asks leaves
+        harmless |= {"member.leave", "member.restart"}  # whatever is said with them: of the node that asks
         harmless |= {"raft.configuration", "raft.waiting", "raft.transfer-leader", "autopilot.health", "feature.list"}
         async with line(core, enrolled(cluster, "c1")) as caller:
             for request in requests:
@@ -670,3 +673,24 @@ async def test_who_is_refused_again_and_again_leaves_nothing_behind(
                 )
         gc.collect()
         assert not [o for o in gc.get_objects() if type(o) is Peer and o.node_id == "an impostor"]
+
+
+async def test_refused_writes_and_snapshots_leave_nothing_for_the_collector_that_a_core_does_without(
+    tmp_path: Path,
+) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        node = cluster.cores["s1"].node
+
+        async def left() -> int:
+            with contextlib.suppress(NotFound):
+                await node.own_write(SetMemberStatus("nobody", "left"))
+            sealed(await node.dump(), ())
+            DumpReader(node.level.in_force)
+            return sum(type(o) in (SetMemberStatus, Tables) for o in gc.get_objects())
+
+        gc.disable()
+        try:
+            first, *_, last = [await left() for _ in range(4)]
+        finally:
+            gc.enable()
+        assert last <= first

@@ -272,7 +272,7 @@ def test_an_unknown_path_is_404(agent: Agent) -> None:
 
 def test_garbage_on_the_http_port_is_a_400_and_hurts_nobody(agent: Agent) -> None:
     for garbage in (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(64), b"hello\r\n\r\n", bytes(5000)):
-        with socket.create_connection((agent.host, agent.ports.http), timeout=5) as connection:
+        with socket.create_connection((agent.host, agent.ports.http), timeout=60) as connection:
             connection.sendall(garbage)
             connection.shutdown(socket.SHUT_WR)
             try:

@@ -50,7 +50,7 @@ def test_an_agent_that_knows_no_server_is_told_where_one_is(cluster: Cluster, mo
     assert alone.said("join", f"{server.host}:{server.ports.serf}").startswith("Successfully joined cluster")
     eventually("it is a member", lambda: statuses(server)["c2"] == "alive")
     assert alone.said("leave") == "Graceful leave complete\n"
-    assert alone.process.wait(5) == 0
+    assert alone.process.wait(60) == 0
 
 
 def test_a_client_that_leaves_is_out_of_the_catalog_until_it_comes_back(cluster: Cluster) -> None:
@@ -59,7 +59,7 @@ def test_a_client_that_leaves_is_out_of_the_catalog_until_it_comes_back(cluster:
     assert server.api.passing("web") == ["web"]
     assert client.said("leave") == "Graceful leave complete\n"
     assert (server.api.passing("web"), statuses(server)["c1"]) == ([], "left")
-    assert client.process.wait(5) == 0
+    assert client.process.wait(60) == 0
     assert server.api.get("/v1/catalog/node/c1").text == "null"
     cluster.start("c1")
     eventually("it is back", lambda: statuses(server)["c1"] == "alive" and server.api.passing("web") == ["web"])

@@ -91,6 +91,7 @@ def test_output_and_exit_status_are_consuls(consul: str, words: str) -> None:
     if words == "info":  # Consul counts on: numbers are compared that stood still meanwhile
         again = subprocess.run([CONSUL, "info"], capture_output=True, env=environment(consul), timeout=30)
         moved = set(expected.splitlines()) ^ set(again.stdout.decode().splitlines())
+        moved.add("\tgoroutines =")  # it may go up and come back
         expected, found = (_without({line.partition("=")[0] for line in moved}, text) for text in (expected, found))
     assert (found, ours.returncode) == (expected, theirs.returncode)
     passes_lines_on = words.startswith(("join", "keyring"))

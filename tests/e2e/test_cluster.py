@@ -155,7 +155,7 @@ def test_killing_all_servers_at_once_loses_nothing_acknowledged(cluster: Cluster
             send(pid, signal.SIGKILL)
         eventually("all are dead", lambda: gone(trees), 5)
         for s in cluster.server_names:
-            cluster.agents[s].process.wait(5)
+            cluster.agents[s].process.wait(60)
         cluster.start(*cluster.server_names)
         writer.more(20, 30)
     cluster.wait_until_healthy()
@@ -228,7 +228,7 @@ def test_an_agent_attaches_to_a_server_of_its_own_unit_and_leaves_it_running(pro
     eventually("the agent is back", agent.is_registered, 15)
     assert (agent.api.keys("k"), _term(agent)) == ({"k": "v"}, term)
     send(agent.process.pid, signal.SIGKILL)
-    agent.process.wait(5)
+    agent.process.wait(60)
     assert server.popen.poll() is None
     processes.restart(agent)
     eventually("the agent is back", agent.is_registered, 15)

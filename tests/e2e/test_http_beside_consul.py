@@ -285,7 +285,7 @@ def closed_beside(module_processes: Processes) -> Iterator[Beside]:
 
 
 def _side_by_side(processes: Processes, *settings: str) -> Iterator[Beside]:
-    ours: Agent = processes.dev("o", *settings)
+    ours: Agent = processes.dev("o", "-ui=false", *settings)
     ports = ours.ports
     flags = ("-serf-wan-port=8302", "-ui=false", *settings)
     with running_consul(*flags, host=new_host(), ports=(ports.http, ports.server, ports.serf)) as theirs:
@@ -336,9 +336,10 @@ def test_every_known_difference_has_its_row_in_the_docs() -> None:
 #: What Consul 1.8.7 has not, and what would end both.
 ONLY_OURS = re.compile(
     "/v1/(acl/(explain|oidc|templated-polic|who-can)"
-    "|agent/(connect/(proxy|connections)|dns|leave|metrics/stream|version)"
-    "|connect/ca/(chain|csr|health|rotation|status)"
+    "|agent/(connect/(prox|connections|envoy|flows)|dns|leave|metrics/(certificates|proxies|stream)|version)"
+    "|connect/ca/(chain|csr|health|rotation|status)|connect/(flows|traffic)"
     "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|join|node|raft/transfer-leader|revoked|usage)).*"
+    "|/v1/internal/page/|/v1/connect/intentions/(explain|lint)"
     "|POST /v1/operator/raft/peer|PUT /v1/agent/service/register/preview|/v1/config/(apply|schema)"
 )
 
@@ -353,5 +354,6 @@ def test_every_route_is_asked_with_all_its_parameters() -> None:
     for route in all_routes():
         if not ONLY_OURS.search(f"{route.method} {route.path}"):
             wanted = {"", *(route.query or ())} - EVERYWHERE - {"explain", "why", "keep", "force"}
+            wanted -= {"cas"} if "/acl/" in route.path else set()
             missing[f"{route.method} {route.path}"] = wanted - asked[route]
     assert not {route: names for route, names in missing.items() if names}

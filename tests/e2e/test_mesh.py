@@ -274,6 +274,7 @@ def test_proxies_of_a_unit_of_their_own_go_on_while_the_agent_is_exchanged(
     eventually("its proxy has ended", lambda: sum(map(is_alive, before)) == 1 and not mesh.greeted(), 5)
     assert unit.stop(within_s=3.0) == 0
     assert gone(before)
+    assert "exit status" not in unit.log  # nobody missed the old ones, or started them again
     api.close()
 
 

@@ -17,6 +17,7 @@ from uuid import uuid4
 import pytest
 
 from rostra.runtime.secret import generate_secret
+from rostra.server.ca.issue import create_root
 from tests.e2e.test_mesh import Mesh, register
 from tests.support.outside_ca import A_CA, TOKEN, OutsideCa
 from tests.support.processes import (
@@ -94,6 +95,12 @@ def test_lifetimes_change_under_the_same_root_and_another_key_brings_a_new_one(a
     assert new_leaf_is_good_under(agent, second["RootCert"])
 
 
+def test_rotate_tells_its_steps_and_ends_when_nobody_is_waited_for(agent: Agent) -> None:
+    first, done = active(agent), ca(agent, "rotate")
+    assert (done.status, "nobody is waited for" in done.out.splitlines()[-1]) == (0, True), done.out
+    assert active(agent)["ID"] != first["ID"]
+
+
 def test_a_root_of_ones_own_is_taken_once_and_its_key_is_never_shown(agent: Agent, tmp_path: Path) -> None:
     outside = OutsideCa(tmp_path / "ca")
     assert "PrivateKey is no EC or RSA key" in configure(agent, PrivateKey="x").err
@@ -103,6 +110,14 @@ def test_a_root_of_ones_own_is_taken_once_and_its_key_is_never_shown(agent: Agen
     assert "one of your own" in ca(agent, "rotate").err
     assert configure(agent, PrivateKey="x", RootCert=outside.root_pem).status == 1
     assert "PRIVATE" not in ca(agent, "get-config").out + agent.process.log
+
+
+def test_a_root_that_nears_its_end_is_a_warning_and_then_critical(agent: Agent) -> None:
+    for days_old, code in ((600, 429), (950, 503)):
+        root, key_pem = create_root("old.consul", int(time.time() - days_old * 86400) * 1000, 1, ttl_s=1000 * 86400)
+        assert configure(agent, PrivateKey=key_pem, RootCert=root["cert_pem"]).status == 0
+        assert active(agent)["RootCert"] == root["cert_pem"]
+        assert (agent.api.get("/v1/connect/ca/health").status, ca(agent, "status").status) == (code, 2)
 
 
 def test_an_external_root_is_tried_before_the_mesh_gets_it(agent: Agent, tmp_path: Path) -> None:
@@ -216,7 +231,11 @@ def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(
             send(c2.process.pid, signal.SIGCONT)
             eventually("one is left", lambda: behind() == {("c1", "idle-sidecar-proxy")}, 60)
             assert status(c1)["Step"] == "distributing"
+            assert "is paused" in ca(c1, "rotate", "-pause").out
             send(idle, signal.SIGCONT)
+            eventually("all trust it", lambda: not behind(), 30)
+            assert active(c1)["ID"] == first["ID"]
+            assert ca(c1, "rotate", "-resume", "-detach").status == 0
             assert active(c1)["ID"] != first["ID"]
             kill(cluster.others(cluster.leading())[0])
             eventually("all have new leaves", lambda: status(c1)["Step"] == "retiring", 90, 0.5)

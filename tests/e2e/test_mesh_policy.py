@@ -209,6 +209,8 @@ def test_apply_shows_writes_warns_and_prunes_only_its_own(agent: Agent, tmp_path
     assert '+  "Protocol": "http",' in done.out, done
     assert ("Subsets.none: it selects none of the 2" in done.err, "Subsets.new" in done.err) == (True, False)
     assert agent.said("config", "diff", directory) == "No changes\n"
+    reasons = agent.api.get("/v1/discovery-chain/api?explain").json()["Explanation"].values()
+    assert any("service-resolver/api defines the subset new" in of_node for of_node in reasons)
     assert f'belongs to "{tmp_path.name}"' in agent.rostra("config", "apply", "-owner=other", directory).err
 
     (tmp_path / "service-resolver.json").unlink()

@@ -114,7 +114,7 @@ def test_the_units_and_the_configuration_of_the_operators_page_are_whole(process
 def test_the_demo_plays_to_its_end_and_leaves_no_process(processes: Processes) -> None:
     if shutil.which("dig") is None:
         pytest.skip("the demo needs dig")
-    demo = processes.start([sys.executable, "-P", REPO / "deploy/local/demo.py"], env={"ROSTRA_BIN": ROSTRA[0]})
+    demo = processes.start([sys.executable, REPO / "deploy/local/demo.py"], env={"ROSTRA_BIN": ROSTRA[0]})
     try:
         status = demo.wait(100)
     except subprocess.TimeoutExpired:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from dnslib import DNSRecord
 
-from tests.support.processes import ROSTRA, Cluster, Processes, eventually
+from tests.support.processes import ROSTRA, Cluster, Processes, eventually, free_port, new_host
 
 pytestmark = pytest.mark.e2e
 
@@ -69,6 +69,20 @@ def test_an_agent_says_that_it_is_ready_lives_reads_its_files_and_stops(processe
     assert agent.process.stop() == 0
     assert systemd.hear()[-1] == "STOPPING=1"
     assert {pid for pid, _ in systemd.said} == {agent.process.pid}  # and not its core
+
+
+@pytest.mark.parametrize("unit", ["server", "connect proxies"])
+def test_the_other_units_say_so_too(processes: Processes, systemd: Systemd, unit: str) -> None:
+    env, host = {"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": "200000"}, new_host()
+    flags = [f"-data-dir={processes.directory / 'data'}", f"-bind={host}", f"-server-port={free_port(host)}"]
+    process = processes.start([*ROSTRA, *unit.split(), "-server", "-bootstrap-expect=1", *flags], env=env)
+    eventually("it is ready and lives", lambda: {"READY=1", "WATCHDOG=1"} <= set(systemd.hear()), 20)
+    if unit != "server":  # the agent reads a server's files
+        process.send(signal.SIGHUP)
+        eventually("it is ready again", lambda: systemd.hear().count("READY=1") == 2)
+        assert "RELOADING=1" in systemd.hear()
+    assert process.stop() == 0
+    assert "STOPPING=1" in systemd.hear()
 
 
 #: As systemd starts a program that it has sockets for (sd_listen_fds(3)).
@@ -151,3 +165,17 @@ def test_a_node_that_drains_is_in_no_answer_and_still_serves(processes: Processe
     assert list(client.api.get("/v1/agent/services").json()) == ["web"]
     for agent in (client, server):
         agent.process.kill_tree()
+
+
+def test_a_node_that_announces_a_restart_stays_while_one_that_stops_later_fails(processes: Processes) -> None:
+    cluster = Cluster(processes, ["s1"], ["c1", "c2"], "-hcl=leave_on_terminate = true")
+    cluster.start()
+    cluster.wait_until_healthy()
+
+    def health(name: str) -> list[str]:
+        return [check["Status"] for check in cluster.agents["s1"].api.get(f"/v1/health/node/{name}").json()]
+
+    assert cluster.agents["c1"].process.stop(signal.SIGUSR2) == 0
+    assert cluster.agents["c2"].process.stop(signal.SIGINT) == 0
+    eventually("the silence is noticed", lambda: health("c2") == ["critical"], 20)
+    assert health("c1") == ["passing"]

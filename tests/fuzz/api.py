@@ -71,6 +71,7 @@ ODD_BODIES = (
 ODD_HEADERS = (
     *("Accept-Encoding: gzip", "Cache-Control: max-age=x", "X-Consul-Token: ü", "X-Consul-Namespace: x"),
     *("Content-Type: text/plain", "Authorization: Bearer", "Expect: 100-continue", "X: " + "y" * 5000),
+    *(f"{name}: \udcc3" for name in ("X-Consul-Token", "traceparent", "X-Forwarded-For", "X-Consul-Namespace")),
 )
 
 
@@ -173,7 +174,7 @@ class Requests:
         chance = self._chance
         head = f"{method} {target} HTTP/1.1\r\nHost: x\r\n".encode()
         if chance.random() < 0.05:
-            head += chance.choice(ODD_HEADERS).encode() + b"\r\n"
+            head += chance.choice(ODD_HEADERS).encode(errors="surrogateescape") + b"\r\n"
         if chance.random() < 0.003:
             body += chance.randbytes(1) * chance.choice((60_000, 520_000, 600_000))
         if not body:
@@ -284,8 +285,10 @@ def fuzz(agent: Agent, seed: int, count: int, *, clients: int = 8, tell: Any = N
         asyncio.run(_round(agent, chance, size, clients, told))
         sent += size
         tidy(agent)
-        if agent.core_pid() != core or DEFECTS.search(agent.process.log.encode()):
-            raise Wrong(f"a defect, or another core: {agent.process.log[-3000:]}")
+        if defect := DEFECTS.search(log := agent.process.log.encode()):
+            raise Wrong(f"a defect: {log[max(0, defect.start() - 500) : defect.end() + 3000].decode(errors='replace')}")
+        if agent.core_pid() != core:
+            raise Wrong(f"another core: {agent.process.log[-3000:]}")
         each = memory_mib(agent, core)
         sizes.append((sent, sum(each)))
         if tell is not None:
@@ -297,10 +300,13 @@ def fuzz(agent: Agent, seed: int, count: int, *, clients: int = 8, tell: Any = N
 
 
 def memory_mib(agent: Agent, core: int) -> tuple[int, int]:
-    """Of the agent and of the server, without its log: that has a bound of its own."""
+    """Of the agent and of the server, without its log: that has a bound of its own.
+
+    The log counts with its peak, since a process keeps the pages that a compaction frees.
+    """
     gauges = {gauge["Name"]: gauge["Value"] for gauge in agent.api.get("/v1/agent/metrics").json()["Gauges"]}
     ours, servers = (psutil.Process(pid).memory_info().rss for pid in (agent.process.pid, core))
-    return ours >> 20, (servers - int(gauges["consul.server.raft.log_bytes"])) >> 20
+    return ours >> 20, (servers - int(gauges["consul.server.raft.log_bytes_peak"])) >> 20
 
 
 async def _round(agent: Agent, chance: random.Random, count: int, clients: int, told: Counter[str]) -> None:

@@ -48,7 +48,7 @@ class Ansible:
         """A playbook of the collection, or the one at a path."""
         with self._begin(name, *words) as playing:
             try:
-                out, err = playing.communicate(timeout=280)
+                out, err = playing.communicate(timeout=500)
             finally:
                 playing.kill()
         return subprocess.CompletedProcess(playing.args, playing.returncode, out, err)

@@ -97,7 +97,7 @@ def main() -> None:
     work: list[tuple[float, str, Callable[[int], None]]] = []
     work += [(4 / writes, "write", writer(i, token)) for i in range(4) if writes]
     work += [(1 / questions, "question", lambda _: ask(name))] if questions else []
-    work += [(1 / calls, "call", call)] if calls else []
+    work += [(4 / calls, "call", call)] * 4 if calls else []  # one slow call must not lower the rate
     threads = [threading.Thread(target=every, args=each) for each in work]
     for thread in threads:
         thread.start()

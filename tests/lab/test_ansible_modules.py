@@ -136,6 +136,28 @@ def test_what_an_owner_no_longer_names_is_removed_and_nothing_of_others(ansible:
     assert _content(closed) == {name: ["theirs"] for name in ("keys", "policies", "intentions")}
 
 
+def test_entries_are_written_in_any_order_and_go_with_their_owner(ansible: Ansible, closed: Agent) -> None:
+    def entries(owner: str, *wanted: dict[str, Any], **keywords: Any) -> Task:
+        return task(closed, "config_entry", {"owner": owner, "entries": wanted}, diff=True, **keywords)
+
+    router = {"Kind": "service-router", "Name": "api"}
+    defaults = {"kind": "service-defaults", "name": "api", "protocol": "http"}
+    said, made, again, taken, mistyped, others, gone = ansible.play(
+        entries("shop", router, defaults, check_mode=True),
+        *[entries("shop", router, defaults)] * 2,
+        entries("other", defaults),
+        entries("shop", defaults, router | {"Route": []}),
+        entries("other"),
+        entries("shop"),
+    )
+    assert [one["changed"] for one in (said, made, again, others, gone)] == [True, True, False, False, True], said
+    assert said["diff"] == made["diff"]
+    assert '+  "Protocol": "http",' in made["diff"]["prepared"]
+    assert 'belongs to "shop"' in taken["msg"]
+    assert ("entries[1]" in mistyped["msg"], "Routes" in mistyped["msg"]) == (True, True), mistyped
+    assert closed.api.get(f"/v1/config/service-defaults?token={MANAGEMENT}").json() == []
+
+
 def _content(agent: Agent) -> dict[str, list[str]]:
     def get(path: str) -> Any:
         return agent.api.get(f"/v1/{path}{'&' if '?' in path else '?'}token={MANAGEMENT}").json()

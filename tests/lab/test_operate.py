@@ -168,6 +168,9 @@ def test_a_cluster_goes_on_from_one_server_of_three(ansible: Ansible) -> None:
 
 def test_the_first_server_is_replaced_while_it_is_off(ansible: Ansible) -> None:
     host = ansible.lab.hosts
+    in_groups(ansible, "s1 s2 s3", "web-1 s4")
+    assert changes(ansible, "site", "--check", "--limit=s1,s4") > 0
+    assert not (host["s4"].directory / "root/var/lib/rostra").exists()
     host["s1"].cut_power()
     in_groups(ansible, "s2 s3 s4", "web-1")
     list(follow(ansible, "Lose a server"))

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from rostra.wire.level import LEVEL
 from tests.lab import hosts
 from tests.lab.conftest import Ansible, installed
 from tests.support.processes import REPO, eventually
@@ -26,7 +27,7 @@ def package(lab: hosts.Lab) -> Path:
     return REPO / hosts.run("make", "-s", "-C", str(REPO), "deb").split()[-1]
 
 
-def another(lab: hosts.Lab, version: str, *, starts: bool = True) -> Path:
+def another(lab: hosts.Lab, version: str, *, starts: bool = True, level: int = LEVEL) -> Path:
     """A package of the same tree that says it is another version; its servers start or not."""
     wheels = lab.directory / version
     wheels.mkdir()
@@ -42,6 +43,8 @@ def another(lab: hosts.Lab, version: str, *, starts: bool = True) -> Path:
                     content = content.replace(former.encode(), version.encode())
                 if name == "rostra/server/run.py" and not starts:
                     content += b"\nraise SystemExit('I am broken')\n"
+                if name == "rostra/wire/level.py":
+                    content = content.replace(b"\nLEVEL = %d" % LEVEL, b"\nLEVEL = %d" % level)
                 new.writestr(name.replace(former, version), content)
     return Path(
         hosts.run(sys.executable, str(REPO / "deploy/packages/deb.py"), str(wheels), str(lab.directory)).strip()
@@ -61,7 +64,7 @@ def install(host: hosts.Host, package: Path) -> str:
 def there(host: hosts.Host) -> set[str]:
     """All files, accounts and units of the host, and processes of ours. Logs and the caches of apt are not counted."""
     not_counted = ("/proc", "/sys", "/run", "/tmp", "/srv", "/var/log", "/var/cache/apt", "/var/lib/apt", "/var/tmp")
-    without = [word for place in not_counted for word in ("-path", place, "-prune", "-o")]
+    without = [word for place in (*not_counted, "*/.ansible") for word in ("-path", place, "-prune", "-o")]
     files = host.said("find", "/", "-xdev", *without, "-print").splitlines()
     accounts = [line.split(":")[0] for line in host.said("getent", "passwd").splitlines()]
     groups = [f"group {line.split(':')[0]}" for line in host.said("getent", "group").splitlines()]
@@ -104,7 +107,9 @@ def test_the_role_installs_by_the_package_and_goes_back_where_a_newer_one_does_n
     before = there(host)
     installed(lab)
     about = {"ansible_host": host.address, "ansible_user": "root", "ansible_python_interpreter": "/usr/bin/python3"}
-    servers = {"hosts": {host.name: about | {"rostra_package": str(package)}}}
+    check = {"tcp": "127.0.0.1:22", "interval": "1s"}
+    given = {"rostra_package": str(package), "rostra_services": [{"name": "ssh", "check": check}]}
+    servers = {"hosts": {host.name: about | given}}
     ansible = Ansible(lab, {"all": {"children": {"rostra_servers": servers}}})
 
     def version() -> str:
@@ -130,6 +135,13 @@ def test_the_role_installs_by_the_package_and_goes_back_where_a_newer_one_does_n
     assert "p1 goes on with rostra_9.9.10+py" in failed.stdout, failed.stdout
     assert (version(), is_running(host)) == ("9.9.10", True)
     assert first != "9.9.10"
+
+    # The former version could not read the log of a cluster whose level has risen.
+    check["tcp"] = "127.0.0.1:1"
+    newer = another(lab, "9.9.12", level=LEVEL + 1)
+    failed = ansible.play("upgrade", "-e", f"rostra_package={newer}", "-e", "rostra_upgrade_timeout=10")
+    assert "It cannot go back" in failed.stdout, failed.stdout
+    assert (version(), is_running(host)) == ("9.9.12", True)
 
     host.said("apt-get", "purge", "--yes", "rostra")
     assert there(host) == before

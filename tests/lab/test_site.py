@@ -17,7 +17,9 @@ import pytest
 
 from tests.lab import hosts
 from tests.lab.conftest import Ansible, installed
-from tests.support.processes import eventually
+from tests.lab.page import follow
+from tests.support.processes import REPO, eventually
+from tests.support.traffic import example
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 
@@ -52,6 +54,7 @@ def ansible(lab: hosts.Lab, wheelhouse: Path) -> Ansible:
         "ansible_python_interpreter": "/usr/bin/python3",
         "rostra_intentions": [{"source": "web", "destination": "api"}],
         "rostra_policies": {"web-keys": {"key_prefix": {"web/": {"policy": "write"}}}},
+        "rostra_config_entries": [{"Kind": "service-resolver", "Name": "api", "ConnectTimeout": "7s"}],
         "rostra_kv": {"web/colour": "blue"},
     }
     groups = {"rostra_servers": SERVERS, "rostra_agents": AGENTS}
@@ -62,6 +65,7 @@ def ansible(lab: hosts.Lab, wheelhouse: Path) -> Ansible:
 def test_what_cannot_work_is_named_all_at_once_before_anything_is_changed(ansible: Ansible) -> None:
     wrong = {"rostra_wheelhouse": "gone-1.2.3-py3.9.tar.gz", "rostra_least_free_mb": 10**9, "rostra_node_name": "same"}
     wrong |= {"rostra_bind_address": "10.0.0.1", "rostra_token_file": "/etc/token"}
+    wrong |= {"rostra_config_entries": [{"Kind": "service-intentions", "Name": "API"}]}
     even = copy.deepcopy(ansible.inventory)
     even["all"]["children"]["rostra_servers"]["hosts"]["job-1"] = {}
     done = Ansible(ansible.lab, even).play("site", "-e", json.dumps(wrong))
@@ -71,6 +75,7 @@ def test_what_cannot_work_is_named_all_at_once_before_anything_is_changed(ansibl
         (said,) = re.findall(f'"msg": "{name}: (.*)"', done.stdout)
         assert "gone-1.2.3-py3.9.tar.gz is not on the controller; " in said
         assert "1000000000 are the least (rostra_least_free_mb)" in said
+        assert "both have intentions for API" in said
         for problem in ("has same, too", "has 10.0.0.1, too", "has 4 hosts", "for another Python", "close /etc to"):
             assert problem in said
     mistyped = ansible.play("site", "-e", '{"rostra_services": "web"}')
@@ -93,6 +98,9 @@ def test_bare_hosts_become_a_closed_cluster_with_a_mesh(ansible: Ansible) -> Non
     assert sorted(line.split()[0] for line in members.splitlines()[1:]) == sorted(host)
     assert host["web-1"].call("rostra", "kv", "put", "a", "b").returncode != 0  # nobody may do anything without a token
     assert host["s3"].said("rostra", "kv", "get", "-token-file=/etc/rostra/management-token", "web/colour") == "blue\n"
+    assert "service-resolver/api" in host["s3"].said(
+        "rostra", "config", "list", "-token-file=/etc/rostra/management-token"
+    )
     eventually("web reaches api through the mesh", lambda: host["web-1"].said(*REACH) == "200\n", 30)
     for unit in ("rostra.service", "rostra-server.service", "rostra-proxies.service"):
         overall = host["s1"].said("systemd-analyze", "security", "--no-pager", unit).splitlines()[-1]
@@ -148,6 +156,10 @@ def under_load(
         for name in load:
             host[name].said("systemctl", "stop", "load")
             found[name] = json.loads((host[name].directory / "root/srv/load.json").read_text())
+        if failed := [why for one in found.values() for whys in one["failed"].values() for why in whys[:40]]:
+            print(*failed, sep="\n")
+            for each in host.values():
+                print(each.said("journalctl", "--output=short-unix", "--lines=80", "--identifier=rostra"))
 
 
 def _is_whole(host: dict[str, hosts.Host]) -> bool:
@@ -155,15 +167,16 @@ def _is_whole(host: dict[str, hosts.Host]) -> bool:
     token = "-token-file=/etc/rostra/management-token"
     assert host["s2"].said("rostra", "members", token).count(" alive ") == len(host)
     assert json.loads(host["s2"].said("rostra", "operator", "autopilot", "state", "-format=json", token))["Healthy"]
-    assert all(host[name].said("rostra", "kv", "get", token, "kept") == "through it all\n" for name in SERVERS)
+    assert all(host[name].said("rostra", "kv", "get", token, "web/colour") == "blue\n" for name in SERVERS)
     return host["web-1"].said(*REACH) == "200\n"
 
 
 @pytest.mark.long
 def test_all_is_back_by_itself_after_a_power_cut(ansible: Ansible) -> None:
     host = ansible.lab.hosts
-    host["s1"].said("rostra", "kv", "put", "-token-file=/etc/rostra/management-token", "kept", "through it all")
+    token = "-token-file=/etc/rostra/management-token"
     for names in ([*SERVERS], *([name] for name in host), [*host]):
+        host["s1"].said("rostra", "kv", "put", token, "last", f"before {names}")
         for name in names:
             host[name].cut_power()
         began = time.monotonic()
@@ -173,6 +186,7 @@ def test_all_is_back_by_itself_after_a_power_cut(ansible: Ansible) -> None:
             host["api-1"].said(*APPLICATION)
         eventually(f"all is back after {names}", lambda: _is_whole(host), 20 - time.monotonic() + began)
         print(f"\n{', '.join(names)} cut off from power: all is back after {time.monotonic() - began:.0f} s")
+        assert host["s3"].said("rostra", "kv", "get", token, "last") == f"before {names}\n"
 
 
 def _half_a_minute_passes() -> None:
@@ -193,13 +207,47 @@ def test_a_host_that_stood_still_for_half_a_minute_goes_on(ansible: Ansible) -> 
 def test_a_service_stays_while_its_agent_is_restarted(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     dig_s1 = ("dig", "+short", "@127.0.0.1", "-p", "8600", "s1.node.consul")
+    slow = host["api-1"].directory / "root/etc/systemd/system/rostra.service.d/slow.conf"
+    slow.parent.mkdir(exist_ok=True)
+    slow.write_text("[Service]\nExecStartPre=sleep 4\n")  # as on a busy host: longer than a node may be silent
+    host["api-1"].said("systemctl", "daemon-reload")
     with under_load(host, {"s1": (0, 200, 0), "web-1": (0, 200, 100)}, "api.service.consul") as loads:
-        for _ in range(3):
+        for _ in range(2):
             host["api-1"].said("systemctl", "restart", "rostra")
+            slow.unlink(missing_ok=True)
+            host["api-1"].said("systemctl", "daemon-reload")
             eventually("its agent answers", lambda: host["api-1"].said(*dig_s1) != "", 20)
     assert {name: load["failed"] for name, load in loads.items()} == {
         name: {"write": [], "question": [], "call": []} for name in loads
     }
+
+
+@pytest.mark.long
+def test_calls_of_a_host_that_is_cut_off_from_the_servers_go_on_through_a_rotation(ansible: Ansible) -> None:
+    host, token = ansible.lab.hosts, "-token-file=/etc/rostra/management-token"
+
+    def status() -> Any:
+        return json.loads(host["s1"].said("rostra", "connect", "ca", "status", "-format=json", token))
+
+    def waits_for_web_alone() -> bool:
+        return [(one["Node"], "cannot be reached" in one["Why"]) for one in status()["Stragglers"]] == [("web-1", True)]
+
+    servers = ", ".join(host[name].address for name in SERVERS)
+    cut = f"chain input {{ type filter hook input priority 0; ip saddr {{ {servers} }} drop; }}"
+    with under_load(host, {"web-1": (0, 0, 50)}, "-") as loads:
+        host["web-1"].said("nft", f"table ip cut {{ {cut}; }}")
+        try:
+            host["s1"].said("rostra", "connect", "ca", "rotate", "-detach", token)
+            eventually("it is named", waits_for_web_alone, 60, 1)
+            host["web-1"].said("systemctl", "kill", "--signal=KILL", "rostra")
+            assert status()["Step"] == "distributing"
+        finally:
+            host["web-1"].said("nft", "delete table ip cut")
+        eventually("all have new leaves", lambda: status()["Step"] == "retiring", 120, 1)
+        host["s1"].said("rostra", "connect", "ca", "rotate", "-finish", token)
+        eventually("all is as before", lambda: _is_whole(host), 20)
+    assert loads["web-1"]["failed"]["call"] == []
+    assert loads["web-1"]["done"]["call"] > 0
 
 
 @pytest.mark.long
@@ -251,3 +299,49 @@ def test_a_version_with_which_a_check_fails_goes_back_with_its_configuration(ans
     assert "these checks of api-1 do not pass: service:api" in failed.stdout
     assert api.said("cat", "/etc/rostra.d/rostra.json") == before
     eventually("all is as before", lambda: _is_whole(ansible.lab.hosts), 20)
+
+
+#: The statuses of 200 requests for a file that only v2 has.
+ASK_OFTEN = """
+import http.client
+connection = http.client.HTTPConnection("127.0.0.1", 9191)
+def ask():
+    connection.request("GET", "/passwd")
+    answer = connection.getresponse()
+    return answer.read() and answer.status
+print(*sorted({ask() for _ in range(200)}))
+"""
+
+
+@pytest.mark.long
+def test_a_canary_is_shifted_and_rolled_back(ansible: Ansible) -> None:
+    host, every = ansible.lab.hosts, ansible.inventory["all"]
+    package = REPO / hosts.run("make", "-s", "-C", str(REPO), "envoy-deb").split()[-1]
+    about = every["children"]["rostra_agents"]["hosts"]
+    for name, version in (("api-1", "v1"), ("job-1", "v2")):
+        about[name]["rostra_services"] = [SERVICES["api-1"] | {"meta": {"version": version}}]
+    about["job-1"]["rostra_services"] += [{"name": "exit", "kind": "terminating-gateway", "port": 8443}]
+    for name in AGENTS:
+        about[name]["rostra_envoy_package"] = str(package)
+    outside = {"Kind": "terminating-gateway", "Name": "exit", "Services": [{"Name": "billing"}]}
+    every["vars"]["rostra_config_entries"] = [*example("Begin"), outside]
+    host["job-1"].said(*APPLICATION, "--directory=/etc")
+
+    def answers(wanted: str) -> None:
+        eventually(wanted, lambda: host["web-1"].said("python3", "-c", ASK_OFTEN).strip() == wanted, 30, 1)
+
+    said = follow(ansible, "The first canary")
+    next(said)
+    answers("404")
+    assert next(said) == "api: 90% v1, 10% v2\n"
+    answers("200 404")
+    assert "the callers of 1 hosts" in next(said)
+    host["web-1"].said("systemctl", "reload", "rostra-proxies")
+    eventually("Envoy has a successor", lambda: "epoch=1" in host["web-1"].said("journalctl", "-u", "rostra-proxies"))
+    next(said)
+    answers("404")
+    assert "current" in host["job-1"].said(
+        "rostra", "proxy", "status", "exit", f"-token={host['s1'].said('cat', '/etc/rostra/management-token').strip()}"
+    )
+    assert host["web-1"].said("journalctl", "-u", "rostra-proxies").rpartition("epoch=")[2][0] == "1"
+    assert set(ansible.changed(ansible.play("site", "--limit=s1,job-1")).values()) == {(0, 0)}

@@ -38,6 +38,7 @@ class Ansible:
             "ANSIBLE_NOCOLOR": "1",
             "ANSIBLE_PIPELINING": "True",
             "LC_ALL": "C.UTF-8",
+            "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
         }
         return subprocess.run(
             [str(PROGRAMS / program), *map(str, words)],

@@ -52,7 +52,7 @@ class NotYet(AssertionError):
 
 def eventually(what: str, look: Callable[[], T], within_s: float = 10.0, every_s: float = POLL_S) -> T:
     """The first true value of `look`. What it raises (also by `assert`) counts as not yet; see `waiting.py`."""
-    deadline = time.monotonic() + within_s * PATIENCE
+    began = time.monotonic()
     while True:
         last: object
         try:
@@ -62,9 +62,9 @@ def eventually(what: str, look: Callable[[], T], within_s: float = 10.0, every_s
             last = found
         except (AssertionError, OSError, http.client.HTTPException, ValueError, KeyError, IndexError) as e:
             last = e
-        if time.monotonic() > deadline:
+        if (waited_s := time.monotonic() - began) > within_s * PATIENCE:
             raise NotYet(f"{what}: not within {within_s:g} s, last seen: {last!r}")
-        time.sleep(every_s)
+        time.sleep(max(every_s, min(waited_s / 20, 10 * every_s, 0.2)))  # each look slows what it awaits
 
 
 class Timed:
@@ -89,8 +89,11 @@ def new_host() -> str:
     return f"127.{64 + pid // 256 % 128}.{pid % 256}.{1 + n % 250}"
 
 
+_given: set[tuple[str, int]] = set()
+
+
 def free_port(host: str) -> int:
-    """A port of `host` that is free for TCP and UDP."""
+    """A port of `host` that is free for TCP and UDP, and was not given out before: that one may not be bound yet."""
     while True:
         with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
             tcp.bind((host, 0))
@@ -99,7 +102,9 @@ def free_port(host: str) -> int:
                 udp.bind((host, port))
             except OSError:
                 continue
-            return port
+            if (host, port) not in _given:
+                _given.add((host, port))
+                return port
 
 
 @dataclass(frozen=True)
@@ -288,6 +293,16 @@ def send(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
+def freeze(pid: int) -> None:
+    """SIGSTOP reaches one thread, and the others go on until that one has had its turn."""
+
+    def stands() -> bool:
+        return all("\tT (stopped)" in one.read_text() for one in Path(f"/proc/{pid}/task").glob("*/status"))
+
+    os.kill(pid, signal.SIGSTOP)
+    eventually("all its threads stand", stands)
+
+
 class Process:
     """One process that a test started; what it prints goes to a file."""
 
@@ -390,7 +405,6 @@ class Processes:
         self.env = {
             **{k: v for k, v in os.environ.items() if not k.startswith(("CONSUL_", "ROSTRA_"))},
             "XDG_STATE_HOME": str(self.directory / "state"),
-            "ROSTRA_LOOP_TICK_MS": "5",
             "TMPDIR": str(self.directory / "tmp"),
             "PYTHONUNBUFFERED": "1",
         }

@@ -131,6 +131,8 @@ class Run:
         done = sum(n for outcome, n in Counter(self.load.ledger.values()).items() if outcome == DONE)
         if done < LEAST_WRITES * minutes:
             self.violations.append(f"only {done} once-written keys were acknowledged: that shows nothing")
+        if not self.sums["leaderships"]:
+            self.violations.append("no leadership was counted: the servers' counters are not read")
 
     async def _watch(self) -> None:
         """Add up counters that begin anew whenever a core does."""

@@ -136,7 +136,8 @@ class Host:
 
     def gauges(self) -> dict[str, float]:
         """The core's numbers about Raft, by their last names."""
-        rows = self.get("/v1/agent/metrics", timeout_s=3.0)["Gauges"]
+        found = self.get("/v1/agent/metrics", timeout_s=3.0)
+        rows = [*found["Gauges"], *(row | {"Value": row["Sum"]} for row in found["Counters"])]
         return {row["Name"].rpartition(".")[2]: row["Value"] for row in rows if ".server.raft." in row["Name"]}
 
     # -- its disk

@@ -26,7 +26,7 @@ ALLOWED = {
     "server.state": ("acl", "mesh", "wire.errors", "wire.frames", "wire.codec", "wire.level"),
     "server": ("acl", "mesh", "runtime", "wire"),
     "agent": ("acl", "mesh", "connect_proxy", "dns", "runtime", "server.state", "wire"),
-    "connect_proxy": ("acl", "runtime", "wire"),
+    "connect_proxy": ("acl", "mesh", "runtime", "wire"),
     "connect": ("acl", "connect_proxy"),
     "dns": ("acl", "runtime", "wire"),
     "cli": (
@@ -47,6 +47,8 @@ COMPOSITION = {"agent.run": ("server.run", "server.settings"), "cli": ("agent", 
 LIBRARIES = {
     "aiohttp": ("agent",),
     "dnslib": ("dns",),
+    "google": ("connect_proxy.xds.protos",),
+    "grpclib": ("agent.mesh.ads",),
     "lark": ("runtime.filter",),
     "logging": ("runtime.log",),
     "pysyncobj": ("server.raft",),
@@ -69,7 +71,9 @@ PURE = {
             "itertools",
             "json",
             "math",
+            "operator",
             "re",
+            "shlex",
             "typing",
         ]
     ),

@@ -6,6 +6,7 @@ action_groups:
     - rostra_acl_policy
     - rostra_acl_role
     - rostra_acl_token
+    - rostra_config_entry
     - rostra_intention
     - rostra_kv
     - rostra_service

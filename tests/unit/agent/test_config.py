@@ -314,7 +314,7 @@ def test_a_key_given_twice_is_warned_about() -> None:
 
 def test_consuls_unused_keys_give_one_warning_that_names_them_all() -> None:
     c = from_hcl(
-        'raft_protocol = 3 disable_update_check = true segments = [{ name = "x" }] telemetry { statsd_address = "x" } '
+        'raft_protocol = 3 disable_update_check = true segments = [{ name = "x" }] telemetry { circonus_x = "x" } '
         'gossip_lan { gossip_nodes = 3 } acl { tokens { replication = "s3cr3t" } } rejoin_after_leave = true',
         "-raft-protocol=3",
         "-disable-host-node-id",
@@ -322,7 +322,7 @@ def test_consuls_unused_keys_give_one_warning_that_names_them_all() -> None:
     assert c.warnings == (
         "accepted because Consul knows them, without effect here: -disable-host-node-id, -raft-protocol, "
         "acl.tokens.replication, disable_update_check, gossip_lan, raft_protocol, rejoin_after_leave, segments, "
-        "telemetry",
+        "telemetry.circonus_x",
     )
 
 
@@ -766,3 +766,12 @@ def test_the_page_on_configuration_has_every_field_of_a_definition_with_its_mean
         rows = re.findall(r"^\| `(\w+)` \| (.+) \|$", part, re.MULTILINE)
         assert dict(rows) == {name: table.in_bodies[name].help for name in table.in_files if name in table.in_bodies}
         assert all(help for _, help in rows)
+
+
+@pytest.mark.parametrize(
+    "wrong", ['statsd_address = "host"', 'dogstatsd_addr = "h:65536"', 'prefix_filter = ["a"]', 'metrics_prefix = "1"']
+)
+def test_a_wrong_setting_of_telemetry_is_refused_with_an_example(wrong: str) -> None:
+    assert from_hcl('telemetry { statsd_address = "[::1]:8125" prefix_filter = ["-a"] }').metrics_filter == ("-a",)
+    with pytest.raises(ConfigErrors, match="must look like"):
+        from_hcl(f"telemetry {{ {wrong} }}")

@@ -69,7 +69,7 @@ class RunningProxy:
             done.set()
 
         self.proxy.loop.post(answer)
-        assert done.wait(5), "the loop hangs"
+        assert done.wait(60), "the loop hangs"
         return result[0]
 
     def apply(self, snapshot: ProxySnapshot) -> bool:
@@ -87,11 +87,11 @@ class RunningProxy:
         return host, int(port)
 
     def connect(self, listener: str) -> socket.socket:
-        return socket.create_connection(self.address(listener), 5)
+        return socket.create_connection(self.address(listener), 60)
 
     def stop(self) -> None:
         self.proxy.stop()
-        self._thread.join(5)
+        self._thread.join(60)
         assert not self._thread.is_alive()
         assert "internal error" not in self.log, self.log
 

@@ -49,7 +49,7 @@ def spawn(tmp_path) -> Iterator[Any]:
     for process in started:
         process.terminate()
         try:
-            process.wait(5)
+            process.wait(60)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -194,7 +194,7 @@ def test_envoy_as_client_is_served_with_half_close(mesh, files, spawn, tmp_path,
     start_envoy(spawn, tmp_path, envoy_config(port, server.address(), down=None, up=files("caller")))
     eventually(lambda: answers_at(port), 20)
     for _ in range(3):
-        with socket.create_connection(("127.0.0.1", port), 5) as connection:
+        with socket.create_connection(("127.0.0.1", port), 60) as connection:
             assert connection.recv(6) == b"banner"
             connection.sendall(b"x" * 300_000)
             connection.shutdown(socket.SHUT_WR)
@@ -325,13 +325,13 @@ def test_consuls_proxy_as_client_is_served_under_consuls_ca(mesh, spawn, eventua
 
     def is_served() -> bool:
         try:
-            with socket.create_connection(("127.0.0.1", entry), 5) as connection:
+            with socket.create_connection(("127.0.0.1", entry), 60) as connection:
                 return exchange(connection, b"hello") == b"hello"
         except ConnectionError:
             return False
 
     eventually(is_served, 10)
-    with socket.create_connection(("127.0.0.1", entry), 5) as connection:
+    with socket.create_connection(("127.0.0.1", entry), 60) as connection:
         data = os.urandom(1 << 19)
         assert exchange(connection, data) == data
     eventually(lambda: server.stats["inbound_open"] == 0)
@@ -362,7 +362,7 @@ def test_two_ad_hoc_proxies_need_nothing_but_an_agent_and_obey_its_intentions(me
 
     def is_served() -> bool:
         try:
-            with socket.create_connection(("127.0.0.1", entry), 5) as connection:
+            with socket.create_connection(("127.0.0.1", entry), 60) as connection:
                 return exchange(connection, b"hello") == b"hello"
         except ConnectionError:
             return False

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
+import socket
+from functools import partial
 from typing import Any
 
 from rostra.connect_proxy.loop import Loop
@@ -26,3 +29,25 @@ def test_a_signal_that_comes_just_before_the_loop_waits_ends_its_waiting() -> No
         signal.signal(signal.SIGUSR1, before)
         loop.close()
     assert signal.set_wakeup_fd(-1) == -1
+
+
+def test_a_new_socket_hears_nothing_of_the_one_that_had_its_number_in_the_same_turn() -> None:
+    loop, heard = Loop(_fault), []
+    (one, ones_peer), (other, others_peer), (new, news_peer) = (socket.socketpair() for _ in range(3))
+
+    def hear(mask: int) -> None:
+        heard.append(mask)
+        loop.stop()
+
+    def replace(old: socket.socket, _mask: int) -> None:
+        loop.forget(old.fileno())
+        loop.add(os.dup2(new.fileno(), old.fileno()), hear)
+
+    with one, other, new, news_peer:
+        ones_peer.close()
+        others_peer.close()
+        loop.add(one.fileno(), partial(replace, other))
+        loop.add(other.fileno(), partial(replace, one))
+        loop.run()
+        loop.close()
+    assert heard == [select.EPOLLOUT]

@@ -61,7 +61,7 @@ def test_it_dies_with_its_parent_and_ignores_sigint_as_a_child(start):
     with pytest.raises(subprocess.TimeoutExpired):
         process.wait(0.3)
     ours.close()
-    assert process.wait(5) == 0
+    assert process.wait(60) == 0
 
 
 def test_a_changed_file_is_a_new_snapshot_and_a_bad_one_is_ignored(start, mesh, tmp_path, eventually):

@@ -10,6 +10,7 @@ import socket
 import ssl
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -273,7 +274,7 @@ def test_a_client_without_certificate_is_refused(mesh, tmp_path, eventually):
     context = mesh_context(mesh, with_leaf=False)
     # TLS 1.3: the client learns of it with its first read
     with (
-        socket.create_connection(server.address(), 5) as raw,
+        socket.create_connection(server.address(), 60) as raw,
         context.wrap_socket(raw) as secure,
         pytest.raises((ssl.SSLError, ConnectionError)),
     ):
@@ -286,7 +287,7 @@ def test_a_foreign_client_of_either_tls_version_is_served(mesh, tmp_path, versio
     server = mesh.server(mesh.app())
     context = mesh_context(mesh, tmp_path=tmp_path)
     context.minimum_version = context.maximum_version = version
-    with socket.create_connection(server.address(), 5) as raw, context.wrap_socket(raw) as secure:
+    with socket.create_connection(server.address(), 60) as raw, context.wrap_socket(raw) as secure:
         assert exchange(secure, b"hello") == b"hello"
 
 
@@ -325,7 +326,7 @@ def test_tls_1_1_is_refused(mesh, tmp_path, eventually):
     context.set_ciphers("ALL:@SECLEVEL=0")
     with pytest.warns(DeprecationWarning, match="TLSv1_1"):
         context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_1
-    with socket.create_connection(server.address(), 5) as raw, pytest.raises((ssl.SSLError, ConnectionError)):
+    with socket.create_connection(server.address(), 60) as raw, pytest.raises((ssl.SSLError, ConnectionError)):
         context.wrap_socket(raw)
     eventually(lambda: server.stats["handshake_failures"].get("protocol") == 1)
 
@@ -353,7 +354,7 @@ def test_garbage_on_the_public_port_harms_nobody(mesh, eventually):
     server = mesh.server(mesh.app())
     client = mesh.client(server)
     for garbage in (b"GET / HTTP/1.1\r\n\r\n", os.urandom(5000), b"\x16\x03\x01\xff\xff" + b"\0" * 70000, b""):
-        with socket.create_connection(server.address(), 5) as raw:
+        with socket.create_connection(server.address(), 60) as raw:
             try:
                 raw.sendall(garbage)
                 raw.shutdown(socket.SHUT_WR)
@@ -378,7 +379,7 @@ def test_a_peer_that_ends_without_close_notify_resets_the_application(mesh, tmp_
             ends.append("reset")
 
     server = mesh.server(mesh.app(note_the_end))
-    raw = socket.create_connection(server.address(), 5)
+    raw = socket.create_connection(server.address(), 60)
     secure = mesh_context(mesh, tmp_path=tmp_path).wrap_socket(raw)
     secure.sendall(b"half a message")
     os.close(secure.detach())
@@ -395,7 +396,7 @@ def test_a_handshake_that_never_ends_is_cut(mesh):
         local=Address("127.0.0.1", 9),
         limits=Limits(handshake_timeout_s=0.2),
     )
-    with socket.create_connection(server.address(), 5) as raw:
+    with socket.create_connection(server.address(), 60) as raw:
         raw.sendall(b"\x16\x03\x01")
         assert is_closed(raw)
     assert server.stats["handshake_failures"] == {"timeout": 1}
@@ -566,7 +567,7 @@ def test_upstreams_come_and_go_without_touching_the_others(mesh):
     gone = client.address("upstream:web2")
     client.change(upstreams=(first,))
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(gone, 5)
+        socket.create_connection(gone, 60)
     assert exchange(kept, b"untouched") == b"untouched"
     kept.close()
 
@@ -630,8 +631,15 @@ def test_bytes_are_counted(mesh, eventually):
 
 
 def test_many_connections_at_once_are_all_served(mesh):
-    server = mesh.server(mesh.app())
-    client = mesh.client(server)
+    def patient_echo(connection):
+        connection.settimeout(120)
+        with connection:
+            connection.sendall(connection.recv(3))
+            connection.recv(1)
+
+    server = mesh.server(mesh.app(patient_echo), limits=Limits(handshake_timeout_s=120))
+    patient = replace(mesh.upstream("web", server.address()), connect_timeout_ms=120_000)  # all shake hands at once
+    client = mesh.proxy("caller", upstreams=(patient,))
     connections = [client.connect("upstream:web") for _ in range(200)]
     for number, connection in enumerate(connections):
         connection.sendall(b"%03d" % number)

@@ -4,7 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.connect_proxy.session import Close, Dial, Finish, Identify, ProxiedConnection, Refusal, Relay, Side, State
+from rostra.connect_proxy.session import (
+    Close,
+    Dial,
+    Edge,
+    Finish,
+    Identify,
+    ProxiedConnection,
+    Refusal,
+    Relay,
+    Side,
+    State,
+)
 from rostra.connect_proxy.tls import PeerCertificate
 
 PEER = PeerCertificate("spiffe://a.consul/ns/default/dc/dc1/svc/web", 1e12, "01")
@@ -15,6 +26,8 @@ class Scripted:
     """A policy that dials the given targets and admits or not."""
 
     peer_service = ""
+
+    edge, tries = Edge(), 1
 
     def __init__(self, *targets: Dial, dials_first: bool, refusal: str = "") -> None:
         self.dials_first = dials_first

@@ -98,6 +98,12 @@ class FakeCatalog:
     def connect(self, name: str) -> FakeView | None:
         return self.meshed.get(name)
 
+    def ingress(self, name: str) -> FakeView | None:
+        return None
+
+    def virtual(self, name: str) -> bytes:
+        return b""
+
     def add(self, service: str, node: str, node_address: str, **fields: Any) -> Instance:
         view = self.services.setdefault(service.lower(), FakeView())
         instance = Instance(node, "dc1", node_address, **fields)

@@ -287,10 +287,10 @@ class Shares:
         monkeypatch.setattr(serve, "turns", lambda: shared)
         answer = DnsServer.answer
 
-        def counted(server: DnsServer, packet: bytes, reply: Any, *, tcp: bool) -> None:
+        def counted(server: DnsServer, packet: bytes, reply: Any, **how: Any) -> None:
             self.now += UNIT_S
             self.answered.append((self.turn, packet))
-            answer(server, packet, reply, tcp=tcp)
+            answer(server, packet, reply, **how)
 
         monkeypatch.setattr(DnsServer, "answer", counted)
         self.counter = asyncio.create_task(self._count())

@@ -118,3 +118,21 @@ def test_counters_in_fields_are_plain_maps_and_histograms_have_their_buckets() -
     buckets = shown["sync"].pop("buckets")
     assert shown["sync"] == {"count": 2, "sum_s": 2.0002, "max_s": 2.0}
     assert {bound: n for bound, n in buckets.items() if n} == {"0.0002": 1, "inf": 1}
+
+
+def test_the_longest_rule_says_whether_a_number_is_shown():
+    metrics = Metrics("shop", ["+shop.raft", "-shop.raft.state", "+shop.raft.state"], shows_others=False)
+    for name in ("raft.apply", "raft.state.leader", "dns.queries"):
+        metrics.count(name)
+    assert [one["Name"] for one in metrics.to_json()["Counters"]] == ["shop.raft.apply"]
+
+
+def test_a_summary_is_also_a_histogram_in_seconds():
+    metrics = Metrics()
+    metrics.summary("raft.commitTime").add(1.5)
+    assert {
+        "# TYPE rostra_raft_commit_time_seconds histogram",
+        'rostra_raft_commit_time_seconds_bucket{le="0.001"} 0',
+        'rostra_raft_commit_time_seconds_bucket{le="0.002"} 1',
+        "rostra_raft_commit_time_seconds_sum 0.0015",
+    } <= set(metrics.to_prometheus().splitlines())

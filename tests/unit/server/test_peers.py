@@ -10,7 +10,7 @@ import pytest
 from rostra.server import peers as module
 from rostra.server.peers import Peers
 from rostra.server.raft.members import VOTER, Member
-from rostra.wire.errors import NoLeader
+from rostra.wire.errors import Denied, NoLeader
 
 S2 = Member("id-s2", "10.0.0.2", 8300, "2" * 64, "s2", VOTER)
 
@@ -72,3 +72,20 @@ async def test_hearsay_is_told_to_nobody_and_what_did_not_answer_is_not_tried_ag
     await _dial(peers)
     await _dial(peers)
     assert dialled == ["10.0.0.23", "10.0.0.2", "10.0.0.2"]
+
+
+async def test_a_server_that_is_refused_asks_less_and_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    peers, pauses = _peers(), list[float]()
+
+    async def dial(*_: Any, **__: Any) -> Any:
+        raise Denied("s1 was removed from this cluster")
+
+    async def pause(seconds: float) -> None:
+        pauses.append(seconds)
+        peers.follow([S2] * (len(pauses) < 20))
+
+    monkeypatch.setattr(module, "dial", dial)
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "sleep", pause)
+        await peers._keep(S2.id)
+    assert pauses[0] < pauses[5] < pauses[-1] == module.REFUSED_MOST_S

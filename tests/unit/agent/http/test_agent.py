@@ -17,6 +17,7 @@ from rostra.agent.http import mesh
 from rostra.agent.http.agent import ROUTES
 from rostra.agent.http.errors import error_response
 from rostra.agent.http.routing import Request, Response, Router
+from rostra.agent.mesh.envoys import Envoys
 from rostra.agent.mesh.leaf import Leaves
 from rostra.agent.mesh.proxycfg import ProxyConfigs
 from rostra.agent.registration.local import LocalAgent
@@ -39,6 +40,7 @@ class Api:
             local=self.local,
             leaves=self.leaves,
             proxies=self.proxies,
+            envoys=Envoys(self.local, self.proxies),
         )
         self.router = Router(ROUTES + mesh.ROUTES)
 

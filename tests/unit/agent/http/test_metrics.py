@@ -56,7 +56,7 @@ async def test_dashboards_made_for_consul_find_its_names(serve):
         "consul_autopilot_healthy 0",
         'consul_autopilot_server_healthy{server="s2"} 0',
         'consul_autopilot_server_lag{server="s2"} 7',
-        "consul_raft_leader_lastContact 90",
+        "consul_raft_leader_lastContact_sum 90",
         "# TYPE consul_raft_commitTime summary",
         "consul_raft_commitTime_sum 3",
         "consul_raft_commitTime_count 2",

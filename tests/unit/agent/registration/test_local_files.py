@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import threading
+from concurrent.futures import wait
 from pathlib import Path
 
 import pytest
@@ -89,3 +90,24 @@ async def test_a_disk_that_hangs_keeps_no_agent_from_its_end(tmp_path: Path, mon
         assert not goes_on.is_set()
     finally:
         goes_on.set()
+
+
+async def test_a_state_that_comes_just_as_the_one_before_is_written_is_kept(tmp_path: Path) -> None:
+    files, goes_on = Files(tmp_path), threading.Event()
+    assert files._thread is not None
+    thread = files._thread
+    thread.submit(goes_on.wait, 30)
+    files.save_soon("c", {"status": "critical"})
+
+    class Overtaken(dict[Path, bytes]):
+        """The thread gets its turn at the worst moment."""
+
+        def __setitem__(self, path: Path, data: bytes) -> None:
+            goes_on.set()
+            wait([thread.submit(int)], 0.2)
+            super().__setitem__(path, data)
+
+    files._soon = Overtaken(files._soon)
+    files.save_soon("c", {"status": "passing"})
+    assert await files.load(STATES) == [{"status": "passing"}]
+    await files.close()

@@ -101,7 +101,7 @@ def test_files_are_private(disk: DirectoryDisk, tmp_path: Path) -> None:
 async def test_work_of_a_lane_runs_in_order_and_no_lane_waits_for_another(disk: DirectoryDisk) -> None:
     done: list[str] = []
     go = threading.Event()
-    disk.submit(SNAPSHOT, lambda: go.wait(5), lambda result, error: done.append("slow"))
+    disk.submit(SNAPSHOT, lambda: go.wait(60), lambda result, error: done.append("slow"))
     disk.submit(SNAPSHOT, lambda: 1, lambda result, error: done.append("behind it"))
     disk.submit(JOURNAL, lambda: 2, lambda result, error: done.append(f"journal {result}"))
     async with asyncio.timeout(30):

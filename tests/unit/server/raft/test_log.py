@@ -63,6 +63,16 @@ async def test_without_a_directory_it_works_and_forgets(machine: Machine) -> Non
     assert (await Machine().start(None)).applied_index <= 2
 
 
+async def test_without_a_directory_a_write_waits_for_no_timer(machine: Machine) -> None:
+    raft = await machine.start(None)
+    await raft.read_index()
+    for _ in range(5):
+        write = asyncio.ensure_future(raft.propose(b"x"))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert write.done()
+
+
 async def test_a_result_is_given_only_when_the_disk_has_the_entry(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path)
     writer: Any = raft._journal._writer
@@ -114,7 +124,8 @@ async def test_what_is_half_done_is_handed_over_again_before_anything_else(machi
 
     raft = await machine.start(None, state=Applying(apply))
     entries = [b"%d" % number for number in range(40)]
-    assert await asyncio.gather(*map(raft.propose, entries)) == list(range(1, 41))
+    async with asyncio.timeout(10):
+        assert await asyncio.gather(*map(raft.propose, entries)) == list(range(1, 41))
     assert machine.applied == entries
     assert set(parts.values()) == {3}
 
@@ -125,8 +136,7 @@ async def test_an_exception_in_apply_stops_the_process(machine: Machine) -> None
 
     raft = await machine.start(None, state=Applying(apply))
     future = raft.propose(b"x")
-    await asyncio.sleep(0.05)
-    assert machine.stops == ["MemoryError: no room"]
+    assert await eventually(lambda: machine.stops) == ["MemoryError: no room"]
     assert not future.done()
     with pytest.raises(NoLeader):
         await raft.propose(b"y")
@@ -203,7 +213,7 @@ async def test_a_read_is_answered_by_a_round_that_began_after_it(machine: Machin
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
-    await asyncio.sleep(0.02)
+    await eventually(lambda: raft.applied_index == 2)
     peer.heard.clear()
     old = await peer.hears("append_entries")
     read = asyncio.ensure_future(raft.read_index())
@@ -218,7 +228,7 @@ async def test_a_read_is_answered_by_a_round_that_began_after_it(machine: Machin
 async def test_a_vote_is_asked_and_given_only_when_the_disk_knows(machine: Machine, tmp_path: Path) -> None:
     raft = await machine.start(tmp_path, ["b", "c"])
     peer = Peer(raft, "b")
-    await asyncio.sleep(0.12)
+    await peer.hears("pre_vote")  # until then it would vote for nobody
     release = asyncio.Event()
     hang(raft, release)
     peer.say(type="request_vote", transfer=False, term=7, last_log_index=1, last_log_term=0)
@@ -303,9 +313,9 @@ async def test_writes_on_their_way_are_unknown_when_another_leader_appears(machi
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
-    await asyncio.sleep(0.02)
+    await eventually(lambda: raft.applied_index == 2)
     on_its_way = raft.propose(b"first")
-    await asyncio.sleep(0.01)
+    await eventually(lambda: raft._journal.last_index == 3)
     not_yet, read = raft.propose(b"second"), asyncio.ensure_future(raft.read_index())
     await asyncio.sleep(0)
     other = Peer(raft, "c")
@@ -333,7 +343,7 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stalls, "HUNG_DISK_S", 0.3)
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
     following = asyncio.ensure_future(peer.follows())
@@ -341,14 +351,13 @@ async def test_a_leader_whose_disk_hangs_lets_another_one_lead(
     release = asyncio.Event()
     hang(raft, release)
     try:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(10):
             with pytest.raises(Timeout, match="may or may not"):
                 await raft.propose(b"held by the disk")
         assert (raft.is_leader, raft.term) == (False, 1)
-        await eventually(lambda: raft._elections.disk_hangs)  # a pause of this process may have deposed it before
         following.cancel()
         peer.heard.clear()
-        await asyncio.sleep(3 * TIMING.election_max_s)
+        await eventually(lambda: raft._core.campaigns_in() < -STEADY.election_min_s / 2)  # its turn is long past
         assert not [message for message in peer.heard if message["type"] in ("pre_vote", "request_vote")]
     finally:
         release.set()
@@ -501,7 +510,7 @@ async def test_stopping_answers_everyone_who_waits(machine: Machine, tmp_path: P
     peer = Peer(raft, "b")
     await peer.votes()
     peer.answers(await peer.hears("append_entries"))
-    await asyncio.sleep(0.02)
+    await eventually(lambda: raft.applied_index == 2)
     futures = [raft.propose(b"x"), asyncio.ensure_future(raft.read_index())]
     futures.append(asyncio.ensure_future(raft.wait_applied(99, 30)))
     await asyncio.sleep(0.01)

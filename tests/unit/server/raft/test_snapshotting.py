@@ -61,6 +61,7 @@ class Leader:
     """b leads term 3, and sends a snapshot that ends with entry (index, snap_term)."""
 
     def __init__(self, raft: RaftLog, directory: Path, applied: list[bytes], index: int = 900, term: int = 2) -> None:
+        raft._links._silent_after_s = 600  # this leader sends no heartbeats while a snapshot is installed
         self.peer = Peer(raft, "b")
         self.snapshot = written(directory, index, term, applied)
         self.data = (directory / self.snapshot.name).read_bytes()

@@ -5,6 +5,8 @@ rostra_package: ""
 rostra_version: >-
   {{ rostra_package | basename if rostra_package
   else rostra_wheelhouse | basename | regex_search('[0-9]+[.][0-9]+[.][0-9]+(?:[.]?[a-z]+[0-9]+)?') }}
+# What `make envoy-deb` builds: for hosts with services that speak HTTP, with their callers, and with gateways.
+rostra_envoy_package: ""
 
 rostra_datacenter: dc1
 rostra_node_name: "{{ inventory_hostname_short }}"
@@ -20,6 +22,8 @@ rostra_services: []
 rostra_checks: []
 # Which services may connect: [{source, destination, action, description, state}]. Of the cluster.
 rostra_intentions: []
+# Configuration entries, [{Kind, Name, ...}] as in docs/config-entries.md. Of the cluster.
+rostra_config_entries: []
 # ACL policies, {name: rules}, and keys, {key: value}. Of the cluster.
 rostra_policies: {}
 rostra_kv: {}

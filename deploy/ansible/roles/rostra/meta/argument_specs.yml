@@ -11,6 +11,9 @@ argument_specs:
       rostra_package:
         type: str
         description: The Debian package that C(make deb) builds, on the controller; instead of the archive.
+      rostra_envoy_package:
+        type: str
+        description: The Debian package that C(make envoy-deb) builds, on the controller.
       rostra_version:
         type: str
         description: What it is called below C(rostra_install_dir); read from the name of the archive or package.
@@ -101,6 +104,10 @@ argument_specs:
         type: list
         elements: str
         description: Servers that cannot be reached, and that C(recover.yml) may give up.
+      rostra_config_entries:
+        type: list
+        elements: dict
+        description: The configuration entries of the mesh.
       rostra_intentions:
         type: list
         elements: dict

@@ -15,6 +15,11 @@
         policies: "{{ rostra_policies }}"
         owner: "{{ rostra_owner }}"
 
+    - name: Write the configuration entries # first: an entry that goes takes the intentions of its service along
+      rostra.rostra.rostra_config_entry:
+        entries: "{{ rostra_config_entries }}"
+        owner: "{{ rostra_owner }}"
+
     - name: Write the intentions
       rostra.rostra.rostra_intention:
         intentions: "{{ rostra_intentions }}"

@@ -49,6 +49,11 @@
     argv: [apt-get, purge, --yes, rostra]
     removes: /var/lib/dpkg/info/rostra.list
 
+- name: Remove Envoy
+  ansible.builtin.command:
+    argv: [dpkg, --purge, rostra-envoy]
+    removes: /var/lib/dpkg/info/rostra-envoy.list
+
 - name: See whether other hosts have their backups in the same place
   ansible.builtin.command:
     argv: [stat, --file-system, --format=%T, "{{ rostra_backup_dir }}"]

@@ -63,12 +63,22 @@
     - name: Write its configuration and units
       ansible.builtin.include_tasks: configure.yml
 
-    - name: Restart what runs
+    - name: Restart the server
       ansible.builtin.systemd_service:
-        name: "{{ item }}"
+        name: rostra-server.service
         state: restarted
         daemon_reload: true
-      loop: "{{ rostra_units }}"
+      when: rostra_is_server
+
+    - name: Wait until it is back # its agent holds requests for it, which a restart would cut off
+      ansible.builtin.include_tasks: healthy.yml
+      when: rostra_is_server
+
+    - name: Restart the agent
+      ansible.builtin.systemd_service:
+        name: rostra.service
+        state: restarted
+        daemon_reload: true
 
     - name: Wait until all servers are healthy again
       ansible.builtin.include_tasks: healthy.yml

@@ -44,6 +44,10 @@
     force: false
   when: rostra_is_packaged
 
+- name: Install Envoy
+  ansible.builtin.include_tasks: envoy.yml
+  when: rostra_envoy_package | length > 0
+
 - name: See which version is the current one
   ansible.builtin.stat:
     path: "{{ rostra_install_dir }}/current"

@@ -1,4 +1,8 @@
 ---
+- name: Install Envoy
+  ansible.builtin.include_tasks: envoy.yml
+  when: rostra_envoy_package | length > 0
+
 # New ones take over the ports. What goes through the old ones goes on.
 - name: Exchange the proxies for those of the installed version
   ansible.builtin.command:

@@ -18,7 +18,14 @@
     address: "{{ rostra_api }}"
     token_file: "{{ rostra_token_file }}"
     node: "{{ rostra_node_name }}"
-    service_identities: "{{ rostra_all_services | map(attribute='name') | list + rostra_taken_names.stdout | from_json }}"
+    service_identities: "{{ rostra_own_names + rostra_linked_names + rostra_taken_names.stdout | from_json }}"
+  vars:
+    rostra_own_names: "{{ rostra_all_services | map(attribute='name') | list }}"
+    # A terminating gateway shows the leaf of each service for which it stands.
+    rostra_linked_names: >-
+      {{ rostra_config_entries | selectattr('Services', 'defined') | selectattr('Kind', 'eq', 'terminating-gateway')
+      | selectattr('Name', 'in', rostra_own_names) | map(attribute='Services') | flatten | map(attribute='Name')
+      | reject('eq', '*') | list }}
   delegate_to: "{{ rostra_operator_host }}"
   register: rostra_rights
 

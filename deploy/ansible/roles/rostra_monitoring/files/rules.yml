@@ -1,4 +1,4 @@
-# Alerts of Rostra for Prometheus, for the job `rostra` of scrape.yml. `action` says what to do.
+# Alerts of Rostra for Prometheus, for the jobs of scrape.yml. `action` says what to do.
 groups:
   - name: rostra-cluster
     rules:
@@ -139,3 +139,87 @@ groups:
           summary: "{{ $labels.proxy }} of {{ $labels.node }} has no configuration"
           description: It lets nobody in and out, for it has no certificate, or nobody runs it.
           action: "`journalctl -u rostra` says what is missing. Often the token of its service may not write that service."
+
+      - alert: RostraProxyHasProblems
+        expr: consul_mesh_proxy_problems > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.proxy }} of {{ $labels.node }} is not as it was asked for"
+          description: Its Envoy is missing, or refuses a part of its configuration and goes on with the former one.
+          action: "`rostra proxy status` on that host says why."
+
+      - alert: RostraGatewayCertificateEnds
+        expr: consul_mesh_gateway_cert_expiry < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.certificate }} of the gateway {{ $labels.proxy }} ends within 14 days"
+          description: From then on no caller trusts the gateway.
+          action: Write the entry anew, or move new files into the place of its files.
+
+      - alert: RostraCatalogBehind
+        expr: consul_sync_failing_seconds > 0 or consul_sync_refused > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the catalog lacks what {{ $labels.node }} has registered"
+          description: "Others do not find its new services, or still find those that are gone."
+          action: "`journalctl -u rostra` has the servers' reason. Often a token may not write a service."
+
+      - alert: RostraLeafNotRenewed
+        expr: consul_leaf_certs_failing > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} cannot get {{ $value }} leaf certificates"
+          description: "A service is cut off from the mesh once its leaf has ended."
+          action: "/v1/agent/metrics/certificates there says how long they last, and `journalctl -u rostra` why."
+
+      - alert: RostraProxySilent
+        expr: rostra_proxy_up == 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "the proxy {{ $labels.rostra_process }} of {{ $labels.node }} does not answer"
+          description: "It has stopped, hangs, or is of an older version than its agent."
+          action: "On that host: `rostra proxy status`, and `systemctl status rostra-proxies`."
+
+      - alert: RostraLedgerIncomplete
+        expr: increase(rostra_ledger_dropped_total[1h]) > 0 or increase(rostra_ledger_damaged_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "the ledger of {{ $labels.node }} lacks flows"
+          description: "Traffic is unharmed, but `rostra intention simulate` and `suggest` may miss a caller."
+          action: "`journalctl -u rostra` names a damaged file or a full disk. docs/observe.md has the limits."
+
+      - alert: RostraTelemetryLost
+        expr: rate(consul_telemetry_failures[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} cannot deliver its telemetry"
+          description: "A collector is away or too slow. Requests do not wait for it."
+          action: "`journalctl -u rostra` has the address and the error, once a minute."
+
+  - name: rostra-traffic
+    rules:
+      - alert: RostraCallsFail
+        expr: >-
+          sum by (dc, source, destination) (rate(rostra_mesh_requests_total{reporter="source",class=~"5xx|failed"}[5m]))
+          / (sum by (dc, source, destination) (rate(rostra_mesh_requests_total{reporter="source"}[5m])) > 0.1) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the calls from {{ $labels.source }} to {{ $labels.destination }} fail"
+          description: "They get 5xx or no answer, after all retries."
+          action: "`rostra mesh routes -src {{ $labels.source }} -dst {{ $labels.destination }}` says which ones."
+
+      - alert: RostraCallsDenied
+        expr: sum by (dc, source, destination) (rate(rostra_mesh_requests_total{reporter="destination",decision="denied"}[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.destination }} keeps denying {{ $labels.source }}"
+          description: "An intention is missing, or the caller has no business there."
+          action: "`rostra mesh edges -denied -dst {{ $labels.destination }}` names the rule."

@@ -7,13 +7,32 @@ scrape_configs:
     params: {format: [prometheus]}
     authorization: {credentials_file: token}
     tls_config: {ca_file: ca.pem}
-    consul_sd_configs:
+    consul_sd_configs: &agents
       - server: 127.0.0.1:8500
         services: [rostra-agent]
         authorization: {credentials_file: token}
-    relabel_configs:
+    relabel_configs: &named
       - {source_labels: [__meta_consul_node], target_label: node}
       - {source_labels: [__meta_consul_dc], target_label: dc}
+
+  # All proxies of each host, under Envoy's names.
+  - job_name: rostra-proxies
+    scheme: https
+    metrics_path: /v1/agent/metrics/proxies
+    authorization: {credentials_file: token}
+    tls_config: {ca_file: ca.pem}
+    consul_sd_configs: *agents
+    relabel_configs: *named
+    metric_relabel_configs:
+      # Envoy puts the names of routes and upstreams into the names of these.
+      - {source_labels: [__name__], regex: "envoy_(http_rds|sds|listener_http_.+_default_default)_.+", action: drop}
+      # Published dashboards ask for labels that Kubernetes would add.
+      - {source_labels: [consul_source_service], target_label: app}
+      - {source_labels: [consul_source_service], target_label: service}
+      - {source_labels: [consul_upstream_service], target_label: destination_service}
+      - {source_labels: [consul_source_namespace], target_label: namespace}
+      - {source_labels: [consul_source_namespace], target_label: kubernetes_namespace}
+      - {source_labels: [node, rostra_process], separator: /, target_label: pod}
 
   # Your services, where their definition says on which port their own metrics are: `"meta": {"metrics_port": "9102"}`.
   - job_name: services

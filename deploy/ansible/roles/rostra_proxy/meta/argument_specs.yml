@@ -5,3 +5,4 @@ argument_specs:
     description:
       - C(site.yml) runs them and C(upgrade.yml) exchanges them. This is for a host whose proxies alone shall begin anew.
       - New ones take over the ports; connections through the old ones go on.
+      - It installs C(rostra_envoy_package) first, where that is set.

@@ -1,0 +1,179 @@
+"""The ledger of one host: the present minute in memory, all earlier ones on the shelf.
+
+Callers choose paths, and a proxy names its peers. So each pair of services has a bounded number of classes in a day,
+and each service of flows. Time is given; one thread calls all of it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rostra.agent.flows.shelf import Shelf
+from rostra.mesh import flows, paths
+from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, OTHERS, SOURCE, Counts, Flow, Question, Tallies, count, joined
+from rostra.runtime.metrics import Metrics
+
+#: Of one pair in a day: so many classes as they come, then only wider ones.
+ROUTES_MAX, WIDER_MAX = 64, 32
+#: A flow with long names counts as several.
+OF_SERVICE_MAX, _FLOW_BYTES = 20_000, 128
+#: With more flows in memory, a minute is stored in parts.
+PRESENT_MAX = 8192
+LIVE_MAX = 2048
+#: Of `rostra_mesh_requests_total`.
+SERIES_MAX = 2000
+_BOUNDS_S = tuple(bound / 1e6 for bound in flows.BOUNDS_US[:-1])
+
+
+class Answer(NamedTuple):
+    """`is_partial`: some flows of that time are not among them."""
+
+    tallies: Tallies
+    is_partial: bool = False
+
+
+class Ledger:
+    """`warn(event, **fields)` says what went wrong with files; the ledger goes on without them."""
+
+    def __init__(self, directory: Path | None, bytes_max: int, warn: Callable[..., object]) -> None:
+        self._shelf, self._warn = Shelf(directory, bytes_max, self._damaged), warn
+        self._minute = 0
+        self._present: Tallies = {}
+        self._live: deque[tuple[int, Flow, Counts]] = deque(maxlen=LIVE_MAX)
+        self._routes: dict[tuple[str, ...], set[str]] = {}
+        self._seen: dict[str, set[int]] = {}  # by service, the hashes of today's flows
+        self._totals: Tallies = {}
+        self.mishaps = Counter(dropped=0, damaged=0)
+
+    def open(self) -> None:
+        try:
+            self._shelf.open()
+        except OSError as error:
+            self._warn("the files of flows cannot be read", error=str(error))
+
+    def take(self, calls: Iterable[tuple[Flow, Counts]], now_s: float) -> None:
+        """Without any calls it stores a minute that is over."""
+        minute, now_ms, present = int(now_s) // MINUTE * MINUTE, int(now_s * 1000), self._present
+        if minute != self._minute:
+            self.store(now_s)
+            if minute // DAY != self._minute // DAY:
+                self._routes, self._seen = {}, {}
+            self._minute = minute
+        for flow, counts in calls:
+            if flow not in present:
+                flow = self._within_bounds(flow)
+                if len(present) >= PRESENT_MAX:
+                    self.store(now_s)
+            count(present, flow, counts, now_ms)
+            self._live.append((now_ms, flow, counts))
+
+    def drop(self, calls: int) -> None:
+        """So many of this minute could not be counted."""
+        if calls:
+            self.mishaps["dropped"] += calls
+            self._shelf.lose(self._minute)
+
+    def store(self, now_s: float) -> None:
+        try:
+            if self._present:
+                self._shelf.add(self._minute, self._present)
+        except OSError as error:
+            self.drop(sum(tally[flows.COUNT] for tally in self._present.values()))
+            self._warn("flows cannot be stored", error=str(error), change="make room in the data directory")
+        self._totals = self._with_present(self._totals)
+        self._present.clear()
+        try:
+            self._shelf.tidy(now_s)
+        except OSError as error:
+            self._warn("old flows cannot be removed", error=str(error))
+
+    def answer(self, question: Question, now_s: float, is_late: Callable[[], bool] = lambda: False) -> Answer:
+        """It reads the newest slots first, and no more once it `is_late`."""
+        self.take((), now_s)
+        if question.is_live:
+            return self._last_calls(question, now_s)
+        found: Tallies = {}
+        span_s, is_partial, by_time = question.span_s, False, "time" in question.by
+        reduced = lru_cache(PRESENT_MAX)(lambda fields: question.reduced(Flow(*fields[: len(Flow._fields)])))
+
+        def take(begin_s: int, rows: Iterable[Any]) -> None:
+            for fields, tally in rows:
+                if flow := reduced(fields):
+                    flow = Flow(*flow[:-1], begin_s * 1000) if by_time else flow
+                    found[flow] = joined(tally, found.get(flow))
+
+        begins = range(question.begins(now_s), int(now_s) + 1, span_s)
+        take(begins[-1], self._present.items())
+        for begin_s in reversed(begins):
+            if len(found) > FLOWS_MAX or is_late():
+                return Answer(found, True)
+            try:
+                take(begin_s, self._shelf.rows((span_s, begin_s)))
+            except OSError as error:
+                is_partial = True
+                self._warn("the files of flows cannot be read", error=str(error))
+            is_partial |= (span_s, begin_s) in self._shelf.lost
+        return Answer(found, is_partial)
+
+    def metrics(self) -> Metrics:
+        """Of each pair of services, since the agent's start."""
+        found, pairs = Metrics("rostra"), dict[tuple[str, ...], flows.Tally]()
+        for flow, tally in self._with_present(dict(self._totals)).items():
+            labels = dict(zip(("reporter", "source", "destination", "protocol", "class", "decision"), flow[:6]))
+            found.count("mesh.requests_total", tally[flows.COUNT], labels)
+            pairs[flow[:3]] = joined(tally, pairs.get(flow[:3]))
+        for pair, tally in pairs.items():
+            labels = dict(zip(Flow._fields, pair))
+            found.count("mesh.bytes_total", tally[flows.SENT], labels | {"direction": "sent"})
+            found.count("mesh.bytes_total", tally[flows.RECEIVED], labels | {"direction": "received"})
+            times, buckets = found.histogram("mesh.request_seconds", labels), tally[flows.BUCKETS :]
+            buckets += [0] * (len(flows.BOUNDS_US) - len(buckets))
+            times.bounds = _BOUNDS_S
+            times.follow({"buckets": dict(enumerate(buckets)), "sum_s": tally[flows.TOOK_US] / 1e6})
+        found.gauge("ledger.bytes", sum(self._shelf.sizes.values()))
+        for name, n in self.mishaps.items():
+            found.count(f"ledger.{name}_total", n)
+        return found
+
+    def _last_calls(self, question: Question, now_s: float) -> Answer:
+        found: Tallies = {}
+        begin_ms = (now_s - question.since_s) * 1000
+        for at_ms, flow, counts in self._live:
+            if at_ms >= begin_ms and counts[0] and (meant := question.reduced(flow)):
+                count(found, meant._replace(time_ms=at_ms), counts, at_ms)
+        found = {flow: joined(tally, None) for flow, tally in found.items()}
+        return Answer(found, len(self._live) == LIVE_MAX and self._live[0][0] >= begin_ms)
+
+    def _within_bounds(self, flow: Flow) -> Flow:
+        seen = self._seen.setdefault(flow.own, set())
+        routes = self._routes.get(flow[:3], set())
+        if flow.route.startswith("/") and flow.route not in routes and len(routes) >= ROUTES_MAX:
+            route = paths.wider(flow.route)
+            has_room = route in routes or len(routes) < ROUTES_MAX + WIDER_MAX
+            flow = flow._replace(route=route if has_room else paths.ANY_PATH)
+        if hash(flow) not in seen and len(seen) >= OF_SERVICE_MAX:
+            return _without_peer(flow)
+        seen.update(range(hash(flow), hash(flow) + 1 + flow.text_bytes // _FLOW_BYTES))
+        if flow.route:
+            self._routes.setdefault(flow[:3], routes).add(flow.route)
+        return flow
+
+    def _with_present(self, totals: Tallies) -> Tallies:
+        for flow, tally in self._present.items():
+            series = Flow(*flow[:6])
+            series = series if series in totals or len(totals) < SERIES_MAX else _without_peer(series)
+            totals[series] = joined(tally, totals.get(series))
+        return totals
+
+    def _damaged(self, file: str, why: str) -> None:
+        self.mishaps["damaged"] += 1
+        self._warn("a file of flows is damaged, and was set aside; the others are read", file=file, error=why)
+
+
+def _without_peer(flow: Flow) -> Flow:
+    ends = (flow.source, OTHERS) if flow.reporter == SOURCE else (OTHERS, flow.destination)
+    return Flow(flow.reporter, *ends, *flow[3:6], tls=flow.tls)

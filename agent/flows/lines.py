@@ -1,0 +1,113 @@
+"""Lines of Envoy's access log (`connect_proxy/xds/flows.py`) → flows and their counts.
+
+Envoy names only the rule that denies a request. For all else the intentions that it was last told are asked here.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import NamedTuple
+from urllib.parse import unquote
+
+from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
+from rostra.acl.intention import Intention, decide, spelled
+from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, NAME_CHARS_MAX, SOURCE, UNKNOWN, Counts, Flow
+from rostra.mesh.kinds.parts import METHODS
+from rostra.mesh.paths import CHARS_MAX, class_of
+
+_KEPT_MAX = 4096
+_METHODS = {method.encode(): method for method in METHODS.split()} | {b"": ""}
+#: The statuses of gRPC that blame the server, and the flags of a connection that was never made.
+_GRPC_FAILURES, _UNREACHED = ("2", "4", "13", "14", "15"), re.compile("UF|UH|UO|URX|NC|NR")
+#: Numbers and UUIDs, which would make each line a new one.
+_VALUE = re.compile(rb"/(?:[0-9]|[0-9a-f]{8}-[0-9a-f]{4}-[0-9])[\w-]*")
+_REFUSED = re.compile(r"SAN.matcher,.certificate.SANs.are.\[[^\]]*?(spiffe://[^\],]+)")
+
+
+class Served(NamedTuple):
+    """A service for which an Envoy takes calls."""
+
+    protocol: str = "tcp"
+    intentions: tuple[Intention, ...] = ()
+
+
+class Lines:
+    """`services`: by name in lower case. It remembers what lines mean, so other services need a new one."""
+
+    def __init__(self, services: Mapping[str, Served]) -> None:
+        self.services, self.unreadable = services, 0
+        self._of_line, self._of_head = lru_cache(_KEPT_MAX)(self._flow), lru_cache(_KEPT_MAX)(self._head)
+
+    def calls(self, lines: bytes) -> Iterator[tuple[Flow, Counts]]:
+        for line in lines.split(b"\n")[:-1]:
+            try:
+                when, took, tries, sent, received, rest = line.split(b"\t", 5)
+                head, _, path = rest.rpartition(b"\t")
+                flow = self._of_line(head, _VALUE.sub(b"/0", path) if len(path) < CHARS_MAX else b"")
+                counts = 1, int(tries) or 1, int(sent), int(received), int(took) if took != b"-" else 0
+            except ValueError:
+                self.unreadable += 1
+                continue
+            if flow and min(counts) >= 0:
+                yield flow, (0, 0, 0, 0, 0) if when.endswith(b"Periodic") else counts
+
+    def _flow(self, before: bytes, path: bytes) -> Flow | None:
+        *head, method, path = (before + b"\t" + path).split(b"\t", 7)
+        if len(head) != 6:
+            raise ValueError("too few fields")
+        flow = self._of_head(*head)
+        if flow is None or not method:
+            return flow
+        return Flow(*flow[:10], _METHODS.get(method, "OTHER"), class_of(path.decode("latin-1")))
+
+    def _head(self, *fields: bytes) -> Flow | None:
+        kind, service, uri, port, status, detail = (field.decode("latin-1") for field in fields)
+        service, peer = unquote(service), _service_of(uri)
+        protocol = "http" if kind in ("request", "call") else "tcp"
+        outcome = _class_of(status) if protocol == "http" else "failed" if _UNREACHED.search(status) else "ok"
+        if kind in ("call", "dial"):
+            meant, slash, subset = map(unquote, detail.partition("/"))
+            reached = (peer or meant * bool(slash)).lower()  # after a failover it is another one
+            subset *= reached == meant.lower()
+            return Flow(SOURCE, service, reached, protocol, outcome, subset=subset) if reached else None
+        service, is_denied = service.lower(), detail != "-" if kind == "request" else detail.startswith("rbac")
+        if kind == "plain":
+            return Flow(DESTINATION, UNKNOWN, service, protocol, outcome, ALLOWED, "permissive", False, port=int(port))
+        if kind == "handshake":
+            refused = _REFUSED.search(detail)
+            peer, service, is_denied = _service_of(refused[1]) if refused else "", self._named_by(service), True
+            protocol = self.services.get(service, Served()).protocol
+            if service and not refused and re.search("SAN.match", detail):  # Envoy 1.36 does not say whom it refuses
+                return Flow(DESTINATION, UNKNOWN, service, protocol, "failed", DENIED, "the handshake", port=int(port))
+        if not (peer and service):
+            return None
+        rule = spelled(decide(peer, service, self.services.get(service, Served()).intentions, False).winner)
+        if is_denied and kind != "request":
+            outcome = "failed"
+        elif is_denied:
+            rule = "default" if detail.startswith("no intention") else unquote(detail)[: 3 * NAME_CHARS_MAX]
+        return Flow(
+            DESTINATION, peer, service, protocol, outcome, DENIED if is_denied else ALLOWED, rule, port=int(port)
+        )
+
+    def _named_by(self, name: str) -> str:
+        """A terminating gateway knows the service only by SNI, which may begin with a subset."""
+        if not name.startswith("?"):
+            return name
+        whole = name[1:].rpartition(".default.")[0]
+        return next((one for one in (whole, whole.partition(".")[2]) if one in self.services), "")
+
+
+def _service_of(uri: str) -> str:
+    with suppress(BadIdentity):
+        if isinstance(identity := parse(uri), ServiceIdentity):
+            return identity.service[:NAME_CHARS_MAX]
+    return ""
+
+
+def _class_of(status: str) -> str:
+    http, _, grpc = status.partition(" ")
+    return "failed" if not 100 <= int(http) < 600 else "5xx" if grpc in _GRPC_FAILURES else f"{http[0]}xx"

@@ -1,0 +1,53 @@
+"""FIFOs into which this host's Envoys write an access log, one for each Envoy.
+
+Envoy writes from a thread of its own, so no request waits for the agent. While the agent is down, lines are lost.
+While it hangs, they gather in Envoy. A FIFO outlives the agent, for Envoy holds it open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from rostra.connect_proxy.xds.program import user_ids
+
+_READ_BYTES = 64 << 10
+
+
+class Pipes:
+    """Call on the loop. `heard` gets whole lines, each with its line break."""
+
+    def __init__(self, heard: Callable[[bytes], None]) -> None:
+        self._heard = heard
+        self._open: dict[Path, int] = {}
+        self._begun: dict[int, bytes] = {}
+
+    def follow(self, wanted: set[Path]) -> None:
+        """Call it before Envoy is told of a path. Raises OSError."""
+        for path in self._open.keys() - wanted:
+            self._close(path)
+        for path in wanted - self._open.keys():
+            if not path.is_fifo():
+                path.unlink(missing_ok=True)
+                os.mkfifo(path, 0o600)
+            os.chown(path, *user_ids())
+            fd = self._open[path] = os.open(path, os.O_RDWR | os.O_NONBLOCK)  # as a writer, too, it never sees an end
+            asyncio.get_running_loop().add_reader(fd, self._read, fd)
+
+    def _close(self, path: Path) -> None:
+        fd = self._open.pop(path)
+        asyncio.get_running_loop().remove_reader(fd)
+        self._begun.pop(fd, None)
+        os.close(fd)
+
+    def _read(self, fd: int) -> None:
+        try:
+            data = self._begun.get(fd, b"") + os.read(fd, _READ_BYTES)
+        except BlockingIOError:
+            return
+        end = data.rfind(b"\n") + 1
+        self._begun[fd] = data[end : end + _READ_BYTES]
+        if end:
+            self._heard(data[:end])

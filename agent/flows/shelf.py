@@ -1,0 +1,117 @@
+"""The files of the ledger: one for each minute, hour and day that had flows.
+
+A file is called `SECONDS-BEGIN`, and is a msgpack array of blocks (`wire/blocks.py`) of flows with their tallies. It is
+replaced whole. An empty one says that its flows are lost: they were damaged, or had to make room. An empty block says
+that some are.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from rostra.mesh.flows import KEPT_S, Tallies, joined
+from rostra.runtime.files import write_durably
+from rostra.wire.blocks import blocks_of, rows_in
+from rostra.wire.frames import pack, unpack
+
+#: Its seconds, and the Unix second at which it begins.
+Slot = tuple[int, int]
+_NAME = re.compile(r"(60|3600|86400)-([0-9]+)")
+#: So many files that were set aside stay, for whoever wants to look.
+_DAMAGED_MAX = 4
+
+
+class Shelf:
+    """For one thread. Without a directory it is in memory. `damaged(file, why)` is told of each that is set aside."""
+
+    def __init__(self, directory: Path | None, bytes_max: int, damaged: Callable[[str, str], None]) -> None:
+        self._directory, self._bytes_max, self._damaged = directory, bytes_max, damaged
+        self._memory: dict[Slot, bytes] = {}
+        self.sizes: dict[Slot, int] = {}
+        #: Slots that lack some of their flows.
+        self.lost: set[Slot] = set()
+
+    def open(self) -> None:
+        """Raises OSError."""
+        for file in self._directory.glob("*") if self._directory else ():
+            if named := _NAME.fullmatch(file.name):
+                self.sizes[int(named[1]), int(named[2])] = file.stat().st_size
+            elif file.name.startswith("."):  # a crash has left it
+                file.unlink()
+        self.lost = {slot for slot, size in self.sizes.items() if not size}
+
+    def rows(self, slot: Slot) -> Iterator[Any]:
+        """The fields of each flow, and its tally. Raises OSError."""
+        try:
+            if self.sizes.get(slot):
+                for block in unpack(self._path(slot).read_bytes() if self._directory else self._memory[slot]):
+                    if block == b"":
+                        self.lost.add(slot)
+                    else:
+                        yield from rows_in(block)
+        except (ValueError, TypeError, FileNotFoundError) as error:
+            self._set_aside(slot, str(error))
+
+    def add(self, at_s: int, tallies: Tallies) -> None:
+        """To the minute, the hour and the day. Raises OSError."""
+
+        def merged(slot: Slot, new: Tallies) -> Iterator[Any]:
+            for flow, tally in self.rows(slot):
+                yield flow, joined(tally, new.pop(flow, None))
+            yield from ((flow, joined(tally, None)) for flow, tally in new.items())
+
+        for slot in _slots_at(at_s):
+            blocks = [*blocks_of(merged(slot, dict(tallies)))]
+            self._write(slot, pack(blocks + [b""] * (slot in self.lost)))
+
+    def lose(self, at_s: int) -> None:
+        """Some flows of that time could not be kept."""
+        for slot in _slots_at(at_s):
+            self.lost.add(slot)
+            self.sizes.setdefault(slot, 0)
+
+    def tidy(self, now_s: float) -> None:
+        """Drops what is too old. Where room lacks, minutes go first, then hours, then days. Raises OSError."""
+        for slot in [slot for slot in self.sizes if now_s - sum(slot) > KEPT_S[slot[0]]]:
+            if self._directory:
+                self._path(slot).unlink(missing_ok=True)
+            del self.sizes[slot]
+            self._memory.pop(slot, None)
+            self.lost.discard(slot)
+        excess = sum(self.sizes.values()) - self._bytes_max
+        for slot in sorted(self.sizes) if excess > 0 else ():
+            if excess > 0 and self.sizes[slot]:
+                excess -= self.sizes[slot]
+                self._write(slot, b"")
+                self.lost.add(slot)
+
+    def _write(self, slot: Slot, data: bytes) -> None:
+        if self._directory:
+            self._directory.mkdir(0o700, exist_ok=True)
+            write_durably(self._path(slot), data)
+        else:
+            self._memory[slot] = data
+        self.sizes[slot] = len(data)
+
+    def _set_aside(self, slot: Slot, why: str) -> None:
+        path = self._path(slot)
+        self.sizes[slot] = 0
+        self.lost.add(slot)
+        self._damaged(f"{path}.damaged", why)
+        with suppress(OSError):
+            for old in sorted(path.parent.glob("*.damaged"))[_DAMAGED_MAX - 1 :]:
+                old.unlink()
+            path.rename(f"{path}.damaged")
+            self._write(slot, b"")
+
+    def _path(self, slot: Slot) -> Path:
+        assert self._directory is not None
+        return self._directory / f"{slot[0]}-{slot[1]}"
+
+
+def _slots_at(at_s: int) -> list[Slot]:
+    return [(span_s, at_s // span_s * span_s) for span_s in KEPT_S]

@@ -1,0 +1,116 @@
+"""How this host's proxies fare, what Envoy is told, and what it has counted."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+
+from rostra.agent.context import Agent
+from rostra.agent.http.declared import parameters
+from rostra.agent.http.permissions import agent_write, at_servers, holds_key_of_proxy, row_by_row
+from rostra.agent.http.reads import not_all
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.mesh.ads_ports import load_ads
+from rostra.agent.mesh.division import PROXIES, service_of
+from rostra.agent.mesh.envoy_admin import ask_admin
+from rostra.agent.mesh.envoy_health import status_of
+from rostra.mesh.fields import Json
+from rostra.mesh.rollout import BOUNDS_MS
+from rostra.wire.errors import BadRequest, NotFound
+
+_LEVELS = ("info", "warning", "error", "critical", "off", "debug", "trace")
+
+
+async def proxies(request: Request, agent: Agent) -> Response:
+    """The sidecars and gateways of this host: who serves them, and what Envoy refuses. Better: Consul cannot say."""
+    rows = [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind in PROXIES]
+    shown = [status_of(agent.envoys, row) for row in rows if request.can.service_read(service_of(row))]
+    for one in shown:
+        one |= {"Traces": seen} if (seen := agent.telemetry.propagation(one["ID"])) else {}
+    return json_response(shown, headers=not_all(request, len(shown) < len(rows)))
+
+
+async def resources(request: Request, agent: Agent) -> Response:
+    """The listeners, routes, clusters and endpoints of a proxy as Envoy gets them, without keys."""
+    proxy_id = _proxy_id(request, agent)
+    return json_response(await (await load_ads()).resources_of(agent.envoys, proxy_id))
+
+
+async def clusters(request: Request, agent: Agent) -> Response:
+    """Each endpoint of a proxy as its Envoy sees it now: ejected or not, and with its counters."""
+    proxy_id = _proxy_id(request, agent)
+    directory, feed = _directory(agent, proxy_id), agent.envoys.feed_of(proxy_id)
+    fed = feed.proxies[proxy_id] if feed else None
+    names = {name: name.removeprefix(fed.scope) for _, name in fed.made.resources} if fed and fed.made else {}
+    page = await ask_admin(directory, "clusters", format="json")
+    return json_response(await asyncio.to_thread(_clusters_in, page, names))
+
+
+async def log_level(request: Request, agent: Agent) -> Response:
+    """Sets the level of the log of a proxy's Envoy, until that restarts. It counts for all that share this Envoy."""
+    directory, level = _directory(agent, _proxy_id(request, agent)), request.query.get("loglevel")
+    if level not in _LEVELS:
+        raise BadRequest(f"Envoy has no level {level[:32]!r}; it has {', '.join(_LEVELS)}")
+    await ask_admin(directory, "logging", "POST", level=level)
+    return Response()
+
+
+async def traffic(request: Request, agent: Agent) -> Response:
+    """Requests to each subset of a service that has a splitter, as each calling Envoy has counted them since its start.
+
+    Better: Consul has no such figures.
+    """
+    service = request.require("service", "Missing service name")
+    shown = [
+        {
+            "Node": node,
+            "Envoy": envoy,
+            "Subset": subset,
+            "Requests": counts[0],
+            "Failures": counts[1],
+            "Within": counts[2:],
+        }
+        for node, subset, envoy, counts in await agent.servers.act(
+            "traffic.figures", {"service": service}, caller=request.caller
+        )
+        if len(counts) == 2 + len(BOUNDS_MS)
+    ]
+    return json_response({"BoundsMs": BOUNDS_MS, "Counts": shown})
+
+
+def _proxy_id(request: Request, agent: Agent) -> str:
+    proxy_id = request.require("id", "Missing proxy ID")
+    if proxy_id not in agent.local.services or agent.local.services[proxy_id].row.kind not in PROXIES:
+        raise NotFound(f"no sidecar or gateway {proxy_id} is registered with this agent")
+    return proxy_id
+
+
+def _directory(agent: Agent, proxy_id: str) -> Path:
+    if not (name := agent.envoys.name_of(proxy_id)):
+        raise NotFound(f"this agent runs no Envoy for {proxy_id}; `rostra proxy status` says who serves it")
+    return agent.envoys.directory / name
+
+
+def _clusters_in(page: bytes, names: dict[str, str]) -> list[Json]:
+    def shown(host: Json) -> Json:
+        at, counts = (
+            host["address"].get("socket_address", {}),
+            {one["name"]: one.get("value", 0) for one in host["stats"]},
+        )
+        found = {"Address": at.get("address", ""), "Port": at.get("port_value", 0), "Priority": host.get("priority", 0)}
+        found["Ejected"] = host["health_status"].get("failed_outlier_check", False)
+        return found | {"Requests": int(counts["rq_total"]), "Failures": int(counts["rq_error"])}
+
+    those = {names[one["name"]]: one for one in json.loads(page)["cluster_statuses"] if one["name"] in names}
+    return [{"Name": name, "Endpoints": [*map(shown, those[name].get("host_statuses", ()))]} for name in sorted(those)]
+
+
+_ENVOY = "/v1/agent/connect/envoy"
+ROUTES = (
+    Route("GET", "/v1/agent/connect/proxies", proxies, row_by_row, query=parameters(), datacenter=False),
+    Route("GET", _ENVOY + "/config/{id}", resources, holds_key_of_proxy, query=parameters(), datacenter=False),
+    Route("GET", _ENVOY + "/clusters/{id}", clusters, holds_key_of_proxy, query=parameters(), datacenter=False),
+    Route("PUT", _ENVOY + "/log-level/{id}", log_level, agent_write, query=parameters("loglevel"), datacenter=False),
+    Route("GET", "/v1/connect/traffic/{service}", traffic, at_servers, query=parameters()),
+)

@@ -1,0 +1,101 @@
+"""`/v1/internal/page/`: what Rostra's own page asks. These answers are lean, and may change with the page.
+
+The page waits at the short list of problems, and asks for the services anew when that changes.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from typing import Any
+
+import msgpack
+
+from rostra.agent.cluster.servers_port import Key, Row
+from rostra.agent.context import Agent
+from rostra.agent.http.declared import parameters, read_parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.reads import answer
+from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, json_response
+from rostra.agent.http.shapes import Shape, api_names, as_array
+from rostra.server.state.cluster import Members
+from rostra.server.state.health import AilingChecks
+from rostra.server.state.recent import Change
+from rostra.server.state.rows import CheckRow, MemberRow, read_row
+from rostra.wire.turns import turns
+
+_OUTPUT_CHARS_MAX = 200
+
+
+def _problem(key: Key, row: Row) -> dict[str, Any]:
+    check = read_row(CheckRow, row)
+    shown = {"Node": check.node, "ServiceID": check.service_id, "ServiceName": check.service_name}
+    return shown | {"Name": check.name or check.id, "Status": check.status, "Output": check.output[:_OUTPUT_CHARS_MAX]}
+
+
+def _member(key: Key, row: Row) -> dict[str, Any]:
+    member = read_row(MemberRow, row)
+    shown = {"Node": member.name, "Role": member.role, "Status": member.status, "Version": member.version}
+    return shown | {"Key": member.key_hash, "Issuer": member.issuer}
+
+
+_PROBLEM, _MEMBER = Shape(_problem), Shape(_member)
+
+
+async def services(request: Request, agent: Agent) -> Response:
+    """Each service that the caller may read: name, health (0 to 2), instances, passing ones, mesh, up to 32 tags."""
+    return await _summed(request, agent, {})
+
+
+async def totals(request: Request, agent: Agent) -> Response:
+    """Four sums of that list: services, those with a problem, instances, passing ones."""
+    return await _summed(request, agent, {"totals": True})
+
+
+async def _summed(request: Request, agent: Agent, asked: dict[str, Any]) -> Response:
+    lists, parts = msgpack.Unpacker(), []
+    async with agent.summing, aclosing(agent.servers.download("glance.services", asked, caller=request.caller)) as sent:
+        async for piece in sent:
+            lists.feed(piece)
+            for some in lists:
+                parts.append(dump_json(some)[1:-1])
+                await turns().turn()
+    return Response(200, as_array(parts), {"Content-Type": JSON_TYPE})
+
+
+async def problems(request: Request, agent: Agent) -> Response:
+    """The checks that do not pass, with the beginning of their output."""
+    return await answer(request, agent, AilingChecks(), _PROBLEM.all)
+
+
+async def members(request: Request, agent: Agent) -> Response:
+    """The nodes that have an agent: its version, its key, and the CA of its certificate."""
+    return await answer(request, agent, Members(), _MEMBER.all)
+
+
+async def changes(request: Request, agent: Agent) -> Response:
+    """The last 200 changes of the last hour to nodes, instances, health and entries that the caller may read."""
+    found = await agent.servers.act("glance.changes", {}, caller=request.caller)
+    return json_response([api_names(dict(zip(Change._fields, row))) for row in found])
+
+
+async def disks(request: Request, agent: Agent) -> Response:
+    """By the ID of each server that answers, the bytes of the disk that has its data. It takes `operator:read`."""
+    found = await agent.servers.act("glance.disks", {}, caller=request.caller)
+    return json_response({server: {"Size": disk[0], "Free": disk[1]} for server, disk in found.items()})
+
+
+async def certificate(request: Request, agent: Agent) -> Response:
+    """When the certificate ends that a node shows to a server now. It takes `operator:read` and `node:read`."""
+    asked = {"node": request.require("node", "Missing node name")}
+    return json_response({"EndsMs": await agent.servers.act("glance.certificate", asked, caller=request.caller)})
+
+
+ROUTES = (
+    Route("GET", "/v1/internal/page/certificate/{node}", certificate, at_servers, query=parameters()),
+    Route("GET", "/v1/internal/page/services", services, at_servers, query=parameters()),
+    Route("GET", "/v1/internal/page/totals", totals, at_servers, query=parameters()),
+    Route("GET", "/v1/internal/page/problems", problems, at_servers, query=read_parameters()),
+    Route("GET", "/v1/internal/page/members", members, at_servers, query=read_parameters()),
+    Route("GET", "/v1/internal/page/changes", changes, at_servers, query=parameters()),
+    Route("GET", "/v1/internal/page/disks", disks, at_servers, query=parameters()),
+)

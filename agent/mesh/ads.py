@@ -1,0 +1,283 @@
+"""Envoy's aggregated discovery service over gRPC, incremental and state-of-the-world.
+
+An Envoy that was started by hand names one proxy, and its token has to allow it to be that service for as long as the
+stream lasts. The agent's own Envoys come by a socket that nobody else can reach. `ads_ports.py` imports this when the
+first one calls, so an agent without Envoy has neither gRPC nor protobuf in its memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from grpclib import GRPCError, Status
+from grpclib.const import Cardinality, Handler
+from grpclib.exceptions import StreamTerminatedError
+from grpclib.server import Server, Stream
+
+from rostra.acl.authorizer import DENIED
+from rostra.agent.mesh.division import service_of
+from rostra.agent.mesh.envoys import Envoys
+from rostra.agent.mesh.feed import Feed
+from rostra.agent.mesh.traffic import Setting, View
+from rostra.connect_proxy.xds import protos
+from rostra.connect_proxy.xds.resources import dump
+from rostra.connect_proxy.xds.session import Session, Update
+from rostra.mesh.fields import Json
+from rostra.runtime import log as _log
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, NoLeader, NotFound, RostraError, Timeout
+
+#: Connections that have shown no token yet; streams of one connection; Envoys of one proxy, with their successors.
+STRANGERS_MAX, STREAMS_MAX, OF_PROXY_MAX = 128, 4, 4
+HELLO_S, RIGHTS_EVERY_S, DUMP_S = 10.0, 5.0, 10.0
+#: HTTP/2 is parsed in Python: so much of one connection in a turn of the loop, and then a pause for each that waits.
+PIECE_BYTES, PAUSE_S = 512, 0.001
+#: grpclib holds a message of any size. So much may a connection send at once, and then each second.
+BURST_BYTES, BYTES_PER_S = 1 << 20, 64 << 10
+_SERVICE = "/envoy.service.discovery.v3.AggregatedDiscoveryService"
+_STATUSES = {Denied: Status.PERMISSION_DENIED, NotFound: Status.NOT_FOUND, BadRequest: Status.INVALID_ARGUMENT}
+
+#: Of the stream that is served.
+_connection: ContextVar[_Paced] = ContextVar("connection")
+_limited = _log.RateLimited(_log.get("agent.ads"), 60.0)
+
+
+class Ads(Server):
+    """For the connections of one kind of callers. `is_own`: they are Envoys that this agent has had started."""
+
+    def __init__(self, envoys: Envoys, is_own: bool) -> None:
+        self._envoys, self._is_own = envoys, is_own
+        self._connections: dict[_Paced, None] = {}
+        super().__init__([self])
+
+    def __mapping__(self) -> dict[str, Handler]:
+        return {
+            f"{_SERVICE}/{name}AggregatedResources": Handler(
+                partial(self._serve, is_delta),
+                Cardinality.STREAM_STREAM,
+                protos.REQUEST[is_delta],
+                protos.RESPONSE[is_delta],
+            )
+            for name, is_delta in (("Delta", True), ("Stream", False))
+        }
+
+    def protocol(self) -> asyncio.Protocol:
+        return _Paced(self._protocol_factory(), self._connections, BURST_BYTES * (64 if self._is_own else 1))
+
+    def hang_up(self) -> None:
+        for connection in list(self._connections):
+            connection.transport.abort()
+
+    async def _serve(self, is_delta: bool, stream: Stream[Any, Any]) -> None:
+        try:
+            async with asyncio.timeout(HELLO_S):
+                first = await stream.recv_message()
+            if first is not None:
+                await self._feed(is_delta, stream, first)
+        except Exception as raised:
+            error = raised.exceptions[0] if isinstance(raised, ExceptionGroup) else raised
+            if isinstance(error, StreamTerminatedError):  # Envoy has gone
+                raise asyncio.CancelledError from None
+            why = error.message if isinstance(error, RostraError) else repr(error)
+            _limited.warn("an Envoy is not served", key=type(error).__name__, reason=why)
+            raise GRPCError(_STATUSES.get(type(error), Status.UNAVAILABLE), why) from None  # type: ignore[arg-type]
+
+    async def _feed(self, is_delta: bool, stream: Stream[Any, Any], request: Any) -> None:
+        envoys, name, clock = self._envoys, request.node.id, asyncio.get_running_loop().time
+        if self._is_own:
+            feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name)
+        else:
+            token = str(stream.metadata.get("x-consul-token", "")) if stream.metadata else ""
+            rights = _Rights(envoys, name, token)
+            service = await rights.ask()
+            if [*envoys.feeds.values()].count(name) >= OF_PROXY_MAX:
+                raise Timeout(f"{OF_PROXY_MAX} Envoys are connected for {name}, which is the limit")
+            feed = _feed_of(envoys, partial(_still, envoys, name, service), is_delta, by_hand=True)
+            feed.admit = rights.admit
+        built = request.node.user_agent_build_version.version
+        feed.version = f"{built.major_number}.{built.minor_number}.{built.patch}"
+
+        async def send(update: Update) -> None:
+            await stream.send_message(protos.response(update, is_delta))
+
+        with _connected(envoys, feed, "" if self._is_own else name):
+            async with asyncio.TaskGroup() as group:
+                works = [feed.run(send)] if self._is_own else [feed.run(send), rights.keep_asking()]
+                tasks = [group.create_task(work) for work in works]
+                while request is not None:
+                    asked = protos.asked(request, is_delta)
+                    if envoys.trace_push and (sent := feed.session.sent_as(asked.nonce)):
+                        envoys.trace_push(name, sent.kind, len(sent.names), clock() - sent.at, bool(asked.error))
+                    feed.session.hear(asked, clock())
+                    feed.wake()
+                    request = await stream.recv_message()
+                for task in tasks:
+                    task.cancel()
+
+
+@dataclass
+class _Rights:
+    """Of an Envoy that was started by hand. The agent gets leaves with the token of the registration, not with this."""
+
+    envoys: Envoys
+    proxy_id: str
+    token: str = field(repr=False)
+    _view: View | None = field(default=None, repr=False)
+
+    async def ask(self) -> str:
+        """The service that it stands for. Raises Denied, also for a proxy that the token could not know of."""
+        envoys, shown = self.envoys, repr(self.proxy_id[:128])
+        can = self._can = await envoys.rights_of(Caller(self.token or envoys.configs.tokens.default))
+        row = envoys.proxy(self.proxy_id)
+        if not (can.service_write(service_of(row)) if row else can.node_write(envoys.local.node)):
+            raise Denied(f"{DENIED}: the token is not that of a proxy {shown} of this agent")
+        if row is None:
+            raise NotFound(f"no sidecar or gateway {shown} is registered with this agent")
+        return service_of(row)
+
+    def admit(self, view: View) -> None:
+        """A terminating gateway gets the key of each service behind it. Raises Denied."""
+        self._view = view
+        for linked in view.traffic.linked:
+            if not self._can.service_write(name := linked.inbound.service):
+                raise Denied(f"{DENIED}: the token lacks service:write on {name}, which is behind {self.proxy_id}")
+
+    async def keep_asking(self) -> None:
+        while True:
+            await asyncio.sleep(RIGHTS_EVERY_S)
+            with suppress(NoLeader, Timeout):  # without servers nothing new reaches it either
+                await self.ask()
+            if self._view is not None:
+                self.admit(self._view)
+
+
+async def resources_of(envoys: Envoys, proxy_id: str) -> Json:
+    """What its Envoy is told, or what one would be told that was started by hand now. Raises Timeout, NotFound."""
+    feed = envoys.feed_of(proxy_id)
+    if feed is None and (row := envoys.proxy(proxy_id)):
+        feed = _feed_of(envoys, partial(_still, envoys, proxy_id, service_of(row)), True, by_hand=True)
+        await feed.once(DUMP_S)
+    if feed is None:
+        raise NotFound(f"no sidecar or gateway {proxy_id} is registered with this agent")
+    if (made := feed.proxies[proxy_id].made) is None:
+        raise Timeout("; ".join(feed.refusals(proxy_id)))
+    return await asyncio.to_thread(dump, made)
+
+
+def _feed_of(
+    envoys: Envoys,
+    proxy_ids: Callable[[], list[str] | None],
+    is_delta: bool,
+    *,
+    by_hand: bool = False,
+    name: str = "",
+) -> Feed:
+    is_shared = envoys.is_shared(name)
+
+    def setting() -> Setting:
+        config = envoys.config()
+        takes_hatches = by_hand or (config.proxy_escape_hatches and not is_shared)
+        # Envoy refuses a listener whose log it cannot open.
+        ledger = f"../{name}.flows" if name in envoys.counted else ""
+        records = f"../{name}.records" if name in envoys.recorded else ""
+        return Setting(by_hand, takes_hatches, config.node_meta, envoys.loopbacks, ledger, records)
+
+    return Feed(envoys.configs, Session(is_delta, envoys.updates.add), proxy_ids, setting, envoys.compiling, is_shared)
+
+
+def _still(envoys: Envoys, proxy_id: str, service: str) -> list[str]:
+    """Rights were asked for that service. An id that has gone to another one must not bring its key."""
+    if (row := envoys.proxy(proxy_id)) is None or service_of(row) != service:
+        raise NotFound(f"{proxy_id} is no proxy of {service} any more")
+    return [proxy_id]
+
+
+@contextmanager
+def _connected(envoys: Envoys, feed: Feed, by_hand: str) -> Iterator[None]:
+    connection = _connection.get()
+    connection.feeds += 1
+    envoys.feeds[feed] = by_hand
+    envoys.changed()
+    try:
+        yield
+    finally:
+        connection.feeds -= 1
+        del envoys.feeds[feed]
+        envoys.changed()
+
+
+class _Paced(asyncio.Protocol):
+    """Stands before grpclib's protocol, which bounds neither time nor memory."""
+
+    def __init__(self, inner: Any, open_ones: dict[_Paced, None], burst_bytes: int) -> None:
+        self._inner, self._open_ones, self._burst_bytes = inner, open_ones, burst_bytes
+        self._loop = asyncio.get_running_loop()
+        self._waiting = memoryview(b"")
+        self.feeds = 0
+        self._paid_until = 0.0
+        self._is_stuck = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+        self._open_ones[self] = None
+        self._inner.connection_made(transport)
+        self._looking = self._loop.call_later(HELLO_S, self._look)
+        for oldest in [one for one in self._open_ones if not one.feeds][:-STRANGERS_MAX]:
+            oldest.transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        del self._open_ones[self]
+        self._looking.cancel()
+        self._inner.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        self._is_stuck = True
+        self._inner.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._is_stuck = False
+        self._inner.resume_writing()
+
+    def data_received(self, data: bytes) -> None:
+        now = self._loop.time()
+        self._paid_until = max(self._paid_until, now) + len(data) / BYTES_PER_S
+        if (self._paid_until - now) * BYTES_PER_S > self._burst_bytes:
+            self.transport.abort()
+        self._waiting = memoryview(bytes(self._waiting) + data)
+        if self._timer is None:
+            self._go_on()
+
+    def _go_on(self) -> None:
+        self._timer = None
+        if self.transport.is_closing():
+            return
+        if not self._is_stuck:  # else each ping would add to what it does not read
+            piece, self._waiting = bytes(self._waiting[:PIECE_BYTES]), self._waiting[PIECE_BYTES:]
+            _connection.set(self)
+            try:
+                self._inner.data_received(piece)
+                if len(self._inner.processor.streams) > STREAMS_MAX:
+                    self.transport.abort()
+            except Exception:  # grpclib and h2 raise many kinds for what is no HTTP/2
+                self.transport.abort()
+        if self.transport.is_closing():
+            return
+        if self._waiting:
+            self.transport.pause_reading()
+            busy = 50 if self._is_stuck else sum(bool(one._waiting) for one in self._open_ones)
+            self._timer = self._loop.call_later(PAUSE_S * busy, self._go_on)
+        else:
+            self.transport.resume_reading()
+
+    def _look(self) -> None:
+        """Only a stream that is served entitles it to its place."""
+        self._looking = self._loop.call_later(HELLO_S, self._look)
+        if not self.feeds:
+            self.transport.abort()

@@ -1,0 +1,266 @@
+"""The Envoys of this host: which proxies need one, which processes that takes, and who is connected.
+
+Entries say what a service speaks, so a sidecar's division (`division.py`) is watched like its snapshot. Without a
+usable Envoy the built-in proxy has all listeners. While an Envoy that was started by hand serves a proxy, the agent
+runs nothing for that one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import socket
+import tempfile
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from hashlib import blake2b
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.agent.config.settings import Config
+from rostra.agent.mesh.division import PROXIES, SIDECAR, Division, divide, service_of, settings_of, wants_supervision
+from rostra.agent.mesh.envoy_admin import ADMIN_SOCKET, ADS_SOCKET
+from rostra.agent.mesh.proxycfg import ProxyConfigs
+from rostra.agent.mesh.upstreams import with_defaults
+from rostra.agent.mesh.watched import Watched
+from rostra.agent.registration.local import LocalAgent
+from rostra.agent.rights import Known
+from rostra.connect_proxy.xds.program import find_envoy, unusable
+from rostra.mesh.fields import Json
+from rostra.mesh.proxy_config import PAGE
+from rostra.runtime.metrics import Histogram, Metrics
+from rostra.server.state.ca import Roots
+from rostra.server.state.rows import ServiceRow
+from rostra.wire.caller import Caller
+from rostra.wire.errors import RostraError
+
+if TYPE_CHECKING:
+    from rostra.agent.mesh.feed import Feed
+    from rostra.agent.mesh.traffic import View
+
+#: The name of the Envoy that sidecars share, and the beginning of it where they have keys for the bootstrap.
+SHARED = "shared"
+LOOK_AGAIN_S = 5.0
+
+
+class _Divided:
+    """The division of one proxy, kept current. It stays as it is while the servers refuse."""
+
+    def __init__(self, owner: Envoys, row: ServiceRow, token: str, former: Division | None) -> None:
+        self._owner, self.row, self.token, self.division = owner, row, token, former
+        self._watched = Watched(owner.configs.results, self._changed, token=token)
+        self._due: asyncio.Handle | None = None
+        self._changed()
+
+    def close(self) -> None:
+        self._watched.close()
+        if self._due is not None:
+            self._due.cancel()
+
+    def _changed(self) -> None:
+        self._due = self._due or asyncio.get_running_loop().call_soon(self._decide)
+
+    def _decide(self) -> None:
+        self._due, watched, given = None, self._watched, settings_of(self.row)
+        try:
+            proxy = (watched.gather(lambda: (watched.rows(Roots()), with_defaults(given, watched))) or (None, None))[1]
+        except RostraError:
+            proxy = None if self.division else given
+        if proxy is not None:
+            division = divide(self.row.kind, proxy, self._owner.config().proxy_escape_hatches)
+            if division != self.division:
+                self.division = division
+                self._owner.changed()
+
+
+@dataclass(eq=False)
+class Envoys:
+    """Constructed without IO. `feeds`: each with the id of its proxy where it was started by hand, else ""."""
+
+    local: LocalAgent
+    configs: ProxyConfigs
+    config: Callable[[], Config] = Config
+    authorize: Callable[[Caller], Awaitable[Known]] | None = None
+    feeds: dict[Feed, str] = field(default_factory=dict)
+    on_change: list[Callable[[], None]] = field(default_factory=list)
+    compiling: asyncio.Lock = field(default_factory=asyncio.Lock)
+    #: Set once a proxy needs Envoy or has one, and once this host is to run one.
+    is_needed: asyncio.Event = field(default_factory=asyncio.Event)
+    is_in_use: asyncio.Event = field(default_factory=asyncio.Event)
+    #: Why this host cannot run Envoy.
+    lack: str = ""
+    #: By proxy id: why the agent cannot listen for Prometheus.
+    page_problems: dict[str, str] = field(default_factory=dict)
+    #: Milliseconds until an Envoy has answered an update.
+    updates: Histogram = field(default_factory=Histogram)
+    #: The names of those whose flows the agent reads.
+    counted: set[str] = field(default_factory=set)
+    #: And of those whose spans and access logs it reads.
+    recorded: set[str] = field(default_factory=set)
+    #: Set while pushes are traced: see agent/telemetry/control.py.
+    trace_push: Callable[[str, str, int, float, bool], None] | None = None
+    _is_tried: bool = False
+    _has_known_all: bool = False
+    _divided: dict[str, _Divided] = field(default_factory=dict)
+    _names: dict[str, str] = field(default_factory=dict)  # by proxy id: of the Envoy that this host runs for it
+    _remover: Callable[[], None] | None = None
+
+    def start(self) -> None:
+        self._found(unusable("") if not find_envoy() else "")
+        self._remover = self.local.on_change(self._compare)
+        self.configs.tokens.on_change.append(self._compare)
+        self._compare()
+
+    async def stop(self) -> None:
+        if self._remover is not None:
+            self._remover()
+            self.configs.tokens.on_change.remove(self._compare)
+        for divided in self._divided.values():
+            divided.close()
+        if self.config().dev and self.is_in_use.is_set():
+            shutil.rmtree(self.directory.parent, ignore_errors=True)
+
+    def measure(self, metrics: Metrics) -> None:
+        metrics.also_as("xds.server.update", self.updates)
+        metrics.gauge("xds.server.streams", lambda: len(self.feeds))
+        metrics.gauge("xds.server.refused", lambda: sum(len(feed.session.refused) for feed in self.feeds))
+
+    async def try_program(self) -> None:
+        """Returns once a proxy has needed Envoy, and there is one that will do."""
+        await self.is_needed.wait()
+        while True:
+            lack = await asyncio.to_thread(lambda: unusable(find_envoy()))
+            self._is_tried = True
+            self._found(lack)
+            self.changed()
+            if not lack:
+                return
+            await asyncio.sleep(LOOK_AGAIN_S)
+
+    def changed(self) -> None:
+        """Tells all who depend on divisions and feeds."""
+        needing = {i: one.division for i, one in self._divided.items() if one.division and one.division.has_envoy}
+        if needing or self.feeds:
+            self.is_needed.set()
+        by_hand, can_run = {*self.feeds.values()}, self._is_tried and not self.lack
+        self._names = {i: self._name(i, division) for i, division in needing.items() if can_run and i not in by_hand}
+        is_divided = all(one.division for one in self._divided.values()) and (self._is_tried or not needing)
+        self._has_known_all |= is_divided or bool(self.lack)
+        for tell in (*self.on_change, *(feed.wake for feed in self.feeds)):
+            tell()
+
+    # -- what runs ------------------------------------------------------------------------------------------------
+
+    @property
+    def is_decided(self) -> bool:
+        """Until then, proxies that have outlived the agent's last run must stay as they are."""
+        return self._has_known_all
+
+    def needs_envoy(self, proxy_id: str) -> bool:
+        one = self._divided.get(proxy_id)
+        return bool(one and one.division and one.division.has_envoy)
+
+    def runs_builtin(self, proxy_id: str) -> bool:
+        one = self._divided.get(proxy_id)
+        if one is None or one.row.kind != SIDECAR or proxy_id in self.feeds.values():
+            return False
+        return bool(self.lack or (one.division and one.division.has_builtin))
+
+    def name_of(self, proxy_id: str) -> str:
+        """Of the Envoy that this host runs for it; "" where there is none."""
+        return self._names.get(proxy_id, "")
+
+    @property
+    def names(self) -> set[str]:
+        return set(self._names.values())
+
+    def served_by(self, name: str) -> list[str] | None:
+        return [i for i, its in self._names.items() if its == name and self.proxy(i)] if self.is_decided else None
+
+    def is_shared(self, name: str) -> bool:
+        return name.startswith(SHARED)
+
+    def processes(self) -> dict[str, Json]:
+        """By name, what `envoy_process.py` needs."""
+        return {name: self._process(name, i) for name, i in {name: i for i, name in self._names.items()}.items()}
+
+    def pages(self) -> dict[str, str]:
+        """By proxy id: where the agent is to listen for Prometheus."""
+        supervised = {i: one.division.at_start.get(PAGE, "") for i, one in self._divided.items() if one.division}
+        return {i: at for i, at in (self.configs.pages() | supervised).items() if at and i not in self.feeds.values()}
+
+    def feed_of(self, proxy_id: str) -> Feed | None:
+        """The newest."""
+        return next((feed for feed in reversed(self.feeds) if proxy_id in feed.proxies), None)
+
+    def view_of(self, proxy_id: str) -> View | None:
+        feed = self.feed_of(proxy_id)
+        return feed.proxies[proxy_id].view if feed else None
+
+    def proxy(self, proxy_id: str) -> ServiceRow | None:
+        found = self.local.services.get(proxy_id)
+        return found.row if found is not None and found.row.kind in PROXIES else None
+
+    async def rights_of(self, caller: Caller) -> Authorizer:
+        return (await self.authorize(caller)).can if self.authorize else EVERYTHING
+
+    @cached_property
+    def directory(self) -> Path:
+        """Envoy's user passes it on the way to the agent's socket. The directory above keeps all others out."""
+        config = self.config()
+        found = Path(tempfile.mkdtemp(prefix="rostra-envoy-") if config.dev else config.data_dir).absolute() / "envoy"
+        found.mkdir(exist_ok=True)
+        found.chmod(0o711)
+        self.is_in_use.set()
+        return found
+
+    @cached_property
+    def loopbacks(self) -> tuple[str, ...]:
+        with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+            return "127.0.0.1", "::1"
+        return ("127.0.0.1",)
+
+    def _name(self, proxy_id: str, division: Division) -> str:
+        """Sidecars share an Envoy with those that have the same keys for its bootstrap."""
+        is_apart = division.is_apart or self.config().proxy_shared is False
+        mark = blake2b((proxy_id if is_apart else json.dumps(division.at_start)).encode(), digest_size=10).hexdigest()
+        return f"own-{mark}" if is_apart else f"{SHARED}-{mark}" if division.at_start else SHARED
+
+    def _process(self, name: str, proxy_id: str) -> Json:
+        config, one = self.config(), self._divided[proxy_id]
+        service = "" if self.is_shared(name) else service_of(one.row)
+        given = one.division.at_start if one.division else {}
+        at_start = {key: value for key, value in given.items() if not key.endswith("_bind_addr")}  # those are resources
+        sockets = f"unix://../{ADS_SOCKET}", f"unix://{ADMIN_SOCKET}"
+        return {
+            "directory": str(self.directory / name),
+            "start": [name, service, config.datacenter, *sockets, at_start],
+            "threads": config.envoy_threads,
+            "memory_mb": config.envoy_memory_mb,
+        }
+
+    def _found(self, lack: str) -> None:
+        self.lack = lack
+        self.configs.divide(not lack)
+
+    def _compare(self) -> None:
+        before, self._divided = self._divided, {}
+        is_other = False
+        for proxy_id, service in self.local.services.items():
+            if service.row.kind and wants_supervision(service):
+                one, token = before.get(proxy_id), self.configs.token_of(service)
+                if one is not None and (one.row, one.token) == (service.row, token):
+                    self._divided[proxy_id] = before.pop(proxy_id)
+                else:
+                    self._divided[proxy_id] = _Divided(self, service.row, token, one.division if one else None)
+                    is_other = True
+        for one in before.values():
+            one.close()
+        if is_other or before or not self._has_known_all:
+            self.changed()
+        for feed in self.feeds:
+            feed.look_at_registrations()

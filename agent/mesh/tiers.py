@@ -1,0 +1,51 @@
+"""Near instances first: those of the caller's zone, of its region, then all others. Both are keys of node metadata.
+
+A tier gets all requests while at least half of its instances are healthy. With fewer it shares them with the next.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from rostra.agent.cluster.servers_port import Row
+from rostra.agent.mesh.upstreams import Subset, endpoint_of
+from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, Endpoint
+from rostra.connect_proxy.xds.traffic import Tiers
+from rostra.server.state.rows import NodeRow
+
+_META = NodeRow._fields.index("meta")
+_PLACES = ("region", "zone")
+
+#: How far an instance is, and its endpoint while it is healthy.
+Placed = tuple[int, Endpoint | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Located:
+    """Places each row of a subset. `here`: the caller's region and zone, as far as it has them."""
+
+    subset: Subset
+    here: tuple[tuple[str, str], ...] = ()
+
+    @classmethod
+    def near(cls, subset: Subset, node_meta: Mapping[str, str]) -> Located:
+        return cls(subset, tuple((key, node_meta[key]) for key in _PLACES if key in node_meta))
+
+    def __call__(self, row: Row) -> Placed | None:
+        differing = (len(self.here) - i for i, (key, value) in enumerate(self.here) if row[0][_META].get(key) != value)
+        return (next(differing, 0), endpoint_of(row, self.subset.only_passing)) if self.subset.selects(row) else None
+
+
+def in_tiers(instances: Iterable[Placed]) -> Tiers:
+    """Those of weight 0 come last."""
+    at: dict[int, list[Endpoint | None]] = {}
+    for distance, endpoint in instances:
+        at.setdefault(len(_PLACES) + 1 if endpoint and not endpoint.weight else distance, []).append(endpoint)
+    tiers: list[list[Endpoint]] = []
+    spills = False
+    for distance, those in sorted(at.items()):
+        healthy = [one for one in those if one is not None]
+        tiers.append(tiers.pop() + healthy if spills and distance <= len(_PLACES) else healthy)
+        spills = 2 * len(healthy) < len(those)
+    return tuple(tuple(tier[:ENDPOINTS_MAX]) for tier in tiers if tier)

@@ -1,0 +1,149 @@
+"""One text for Prometheus of what several proxies have counted, all under Envoy's names and Consul's labels. Pure.
+
+A built-in proxy says only numbers. The agent gives them names and labels, so no proxy can speak for another one.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from rostra.connect_proxy.snapshot import Address, ProxySnapshot, Upstream
+from rostra.runtime.metrics import braces
+
+#: Tells the series of two processes apart: the name of an Envoy, or the id of a built-in proxy.
+PROCESS = "rostra_process"
+PUBLIC = "public"
+#: Envoy's names, and those in connect_proxy/tally.py. `asked` is the direction in which the connection was made.
+_NAMES = {
+    "tcp": {
+        "downstream_cx_total": "accepted",
+        "downstream_cx_rx_bytes_total": "{asked}",
+        "downstream_cx_tx_bytes_total": "{answered}",
+        "downstream_cx_rx_bytes_buffered": "{asked}_buffered",
+        "downstream_cx_tx_bytes_buffered": "{answered}_buffered",
+    },
+    "cluster": {
+        "upstream_cx_total": "dialled",
+        "upstream_cx_active": "relaying",
+        "upstream_cx_connect_fail": "dials_failed",
+        "upstream_cx_none_healthy": "no_endpoint",
+        "upstream_cx_overflow": "over_limit",
+        "upstream_cx_tx_bytes_total": "{asked}",
+        "upstream_cx_rx_bytes_total": "{answered}",
+        "membership_total": "endpoints",
+        "membership_healthy": "healthy",
+        "outlier_detection_ejections_active": "ejected",
+    },
+    "listener": {
+        "downstream_cx_total": "accepted",
+        "downstream_cx_active": "open",
+        "downstream_global_cx_overflow": "no_room",
+    },
+    "rbac": {"denied": "denied"},
+    "server": {"uptime": "uptime", "memory_allocated": "memory", "memory_heap_size": "memory"},
+}
+_GAUGE = re.compile("_active$|_buffered$|_membership_|^envoy_server_")
+#: Dashboards find services by these, so an Envoy that is shared shows them once for each.
+_FOR_EACH = tuple(b"envoy_server_%s{" % name for name in (b"live", b"uptime", b"memory_allocated", b"memory_heap_size"))
+
+
+class Page:
+    """The format wants all samples of a name together."""
+
+    def __init__(self) -> None:
+        self._families: dict[bytes, list[bytes]] = {}
+
+    def text(self) -> bytes:
+        return b"".join([b"".join(lines) for lines in self._families.values()])
+
+    def add_envoy(self, process: str, text: bytes, shared_by: Sequence[str]) -> None:
+        """`text` is empty where it did not answer."""
+        self._add("rostra_proxy_up", "gauge", {PROCESS: process, "engine": "envoy"}, bool(text))
+        own, lines = _opening({PROCESS: process}), list[bytes]()
+        for line in io.BytesIO(text):
+            if line.startswith(b"# TYPE "):
+                lines = self._families.setdefault(line.split()[2], [line])
+            elif shared_by and line.startswith(_FOR_EACH):
+                series, _, value = line.rpartition(b" ")
+                share = int(value) // (len(shared_by) if line.startswith(b"envoy_server_memory") else 1)
+                sources = [_source(one, series) | {PROCESS: process} for one in shared_by]
+                lines += {b"%s %d\n" % (series.replace(b"{", _opening(one), 1), share): None for one in sources}
+            elif line.startswith(b"envoy_"):
+                lines.append(line.replace(b"{", own, 1))
+
+    def add_builtin(self, snapshot: ProxySnapshot, tags: Iterable[str], reports: Iterable[str]) -> None:
+        """During an upgrade two processes report, and the younger one counts."""
+        told = min(filter(None, map(_read, reports)), key=lambda one: one[""].get("uptime", 0), default={})
+        self._add("rostra_proxy_up", "gauge", {PROCESS: snapshot.proxy_id, "engine": "builtin"}, bool(told))
+        own = {PROCESS: snapshot.proxy_id, "consul_source_namespace": "default"} | _source(snapshot.service)
+        own["consul_source_datacenter"] = snapshot.datacenter
+        own |= {re.sub(r"\W", "_", name.lower()): value or "1" for name, _, value in (t.partition("=") for t in tags)}
+        self._add("envoy_server_live", "gauge", own, bool(told))
+        sums: dict[tuple[str, tuple[tuple[str, str], ...]], int] = {}  # two upstreams may lead to one cluster
+        for key, part, labels in _parts(snapshot):
+            asked, answered = ("down", "up") if key == PUBLIC else ("up", "down")
+            for name, ours in _NAMES[part].items():
+                if (value := told.get(key, {}).get(ours.format(asked=asked, answered=answered))) is not None:
+                    series = f"envoy_{part}_{name}", tuple(labels.items())
+                    sums[series] = value + (0 if name.startswith(("membership", "outlier")) else sums.get(series, 0))
+        for (name, pairs), value in sums.items():
+            self._add(name, "gauge" if _GAUGE.search(name) else "counter", own | dict(pairs), value)
+
+    def _add(self, name: str, kind: str, labels: Mapping[str, str], value: int) -> None:
+        lines = self._families.setdefault(name.encode(), [f"# TYPE {name} {kind}\n".encode()])
+        lines.append(f"{name}{braces(tuple(labels.items()))} {value:d}\n".encode())
+
+
+def _opening(labels: Mapping[str, str]) -> bytes:
+    return braces(tuple(labels.items()))[:-1].encode() + b","
+
+
+def _source(service: str, series: bytes = b"") -> dict[str, str]:
+    """Spelled as in a shared Envoy, and without those that `series` has by envoy_stats_tags."""
+    names = [name for name in ("local_cluster", "consul_source_service") if f'{name}="'.encode() not in series]
+    return dict.fromkeys(names, re.sub(r"[^\w-]", "_", service))
+
+
+def _read(report: str) -> dict[str, dict[str, int]]:
+    try:
+        told: Any = json.loads(report)
+        is_fit = all(type(n) is int and 0 <= n < 1 << 64 for row in told.values() for n in row.values())
+    except (ValueError, AttributeError, RecursionError):
+        return {}
+    return told if is_fit and "" in told else {}
+
+
+def _parts(snapshot: ProxySnapshot) -> Iterator[tuple[str, str, dict[str, str]]]:
+    """A key of the report, a part of Envoy, and its labels."""
+    yield "", "server", {}
+    yield "", "listener", {}
+    if snapshot.public:
+        yield "", "rbac", {"envoy_rbac_prefix": "connect_authz"}
+        yield PUBLIC, "listener", _listener(snapshot.public)
+        yield PUBLIC, "tcp", {"envoy_tcp_prefix": "public_listener"}
+        yield PUBLIC, "cluster", {"envoy_cluster_name": "local_app"}
+    for upstream in snapshot.upstreams:
+        key, datacenter = str(upstream.bind), upstream.datacenter or snapshot.datacenter
+        to = {"service": upstream.name, "namespace": "default", "partition": "default", "datacenter": datacenter}
+        yield key, "listener", _listener(upstream.bind)
+        yield key, "tcp", {f"consul_upstream_{name}": to[name] for name in to} | {"envoy_tcp_prefix": "upstream"}
+        yield key, "cluster", _cluster(upstream, datacenter, snapshot.trust_domain)
+
+
+def _listener(at: Address) -> dict[str, str]:
+    return {"envoy_listener_address": str(at).replace(":", "_")}
+
+
+def _cluster(upstream: Upstream, datacenter: str, trust_domain: str) -> dict[str, str]:
+    target = upstream.server_name.rpartition(".internal.")[0] or f"{upstream.name}.default.{datacenter}"
+    named, _, datacenter = target.rpartition(".default.")
+    subset, _, service = named.rpartition(".")
+    domain = trust_domain.removesuffix(".consul")
+    to = {"service_subset": subset, "service": service, "namespace": "default", "datacenter": datacenter}
+    to |= {"routing_type": "internal", "trust_domain": domain, "target": target}
+    to["full_target"] = f"{target}.internal.{domain}"
+    return {f"consul_destination_{name}": to[name] for name in to} | {"envoy_cluster_name": target.partition(".")[0]}

@@ -1,0 +1,69 @@
+"""Spans of the control plane: a write at its agent, its commit and apply at the leader, a push to Envoy.
+
+They name the kind of a command and never its fields: keys and values are not for whoever reads traces.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from random import getrandbits, random
+
+from rostra.agent.telemetry.formats import ROSTRA, Span
+from rostra.mesh.fields import Json
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Internal, NoLeader, Timeout
+
+_TRACEPARENT = re.compile(r"[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})")
+
+
+def new_id(digits: int = 16) -> str:
+    return f"{getrandbits(4 * digits) or 1:0{digits}x}"
+
+
+@dataclass(frozen=True)
+class ControlPlane:
+    """`tracing`: of the entry `global`, with its defaults."""
+
+    tracing: Json
+    send: Callable[[Span], None]
+
+    def write(self, kind: str, caller: Caller) -> tuple[Caller, Callable[[Exception | None], None]]:
+        """The caller as the servers are to see it, and what has to be called at the end."""
+        began_ns, came = time.monotonic_ns(), _TRACEPARENT.match(caller.trace)
+        is_sampled = bool(int(came[3], 16) & 1) if came else self._draw()
+        trace, parent, own = came[1] if came else new_id(32), came[2] if came else "", new_id()
+
+        def end(error: Exception | None) -> None:
+            took_ns = time.monotonic_ns() - began_ns
+            if is_sampled or isinstance(error, NoLeader | Timeout | Internal) or self._is_slow(took_ns):
+                times, why = (time.time_ns() - took_ns, took_ns), type(error).__name__ if error else ""
+                self.send(Span(ROSTRA, f"write {kind}", "server", trace, own, parent, *times, self._tags, why))
+
+        return replace(caller, trace=f"00-{trace}-{own}-01") if is_sampled else caller, end
+
+    def applied(self, traceparent: str, kind: str, start_ns: int, commit_ns: int, apply_ns: int) -> None:
+        """What the core of this host tells while it leads: see server/spans.py."""
+        if came := _TRACEPARENT.match(traceparent):
+            for name, times in (("commit", (start_ns, commit_ns)), ("apply", (start_ns + commit_ns, apply_ns))):
+                self.send(Span(ROSTRA, f"{name} {kind}", "internal", came[1], new_id(), came[2], *times, self._tags))
+
+    def pushed(self, envoy: str, kind: str, count: int, took_s: float, is_refused: bool) -> None:
+        """Envoy has answered an update."""
+        took_ns = int(took_s * 1e9)
+        if is_refused or self._draw() or self._is_slow(took_ns):
+            tags = self._tags | {"rostra.envoy": envoy, "rostra.resources": count}
+            ids, times = (new_id(32), new_id(), ""), (time.time_ns() - took_ns, took_ns)
+            self.send(Span(ROSTRA, f"xds push {kind}", "client", *ids, *times, tags, "refused" * is_refused))
+
+    @property
+    def _tags(self) -> Json:
+        return self.tracing["Tags"]
+
+    def _draw(self) -> bool:
+        return random() * 100 < self.tracing["ControlPlane" if "ControlPlane" in self.tracing else "Sampling"]  # noqa: S311
+
+    def _is_slow(self, took_ns: int) -> bool:
+        return 0 < self.tracing["Slow"] <= took_ns

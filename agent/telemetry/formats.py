@@ -1,0 +1,187 @@
+"""Spans, lines and metrics as the JSON of OTLP, Zipkin and Datadog. Pure.
+
+Each item is encoded when it arises. So a queue knows its size in bytes, and a request's body only joins them.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import orjson
+
+from rostra import __version__
+from rostra.mesh.fields import Json
+
+#: Encoded items, each with the name of its service.
+Batch = list[tuple[str, bytes]]
+#: The service of agents and servers.
+ROSTRA = "rostra"
+_KINDS = {"internal": 1, "server": 2, "client": 3}
+_SEVERITIES = {"info": 9, "warn": 13, "error": 17}
+_CUMULATIVE = {"aggregationTemporality": 2}
+_SAMPLE, _LABEL = re.compile(r"([\w:]+)(?:\{(.*)\})? (\S+)"), re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
+
+
+class Span(NamedTuple):
+    """Ids are hexadecimal. A root has the `parent` "", and a success the `error` ""."""
+
+    service: str
+    name: str
+    kind: str
+    trace: str
+    id: str
+    parent: str
+    start_ns: int
+    duration_ns: int
+    tags: Json
+    error: str = ""
+
+
+class Dialect(NamedTuple):
+    """`body(batch, host)` goes to `path`; `host` has the attributes of this node."""
+
+    path: str
+    body: Callable[[Batch, Json], bytes]
+
+
+def otlp_span(span: Span, host: Json) -> Json:
+    return {
+        "traceId": span.trace,
+        "spanId": span.id,
+        "parentSpanId": span.parent,
+        "name": span.name,
+        "kind": _KINDS[span.kind],
+        "startTimeUnixNano": str(span.start_ns),
+        "endTimeUnixNano": str(span.start_ns + span.duration_ns),
+        "attributes": _attributes(span.tags),
+        "status": {"code": 2, "message": span.error} if span.error else {},
+    }
+
+
+def zipkin_span(span: Span, host: Json) -> Json:
+    found = {
+        "traceId": span.trace,
+        "id": span.id,
+        "parentId": span.parent,
+        "name": span.name,
+        "kind": span.kind != "internal" and span.kind.upper(),
+        "timestamp": span.start_ns // 1000,
+        "duration": max(1, span.duration_ns // 1000),
+        "localEndpoint": {"serviceName": span.service},
+        "tags": _texts(span.tags | host | {"error": span.error or None}),
+    }
+    return {key: value for key, value in found.items() if value}
+
+
+def datadog_span(span: Span, host: Json) -> list[Json]:
+    """As a part of a trace by itself. Its priority tells Datadog's agent not to sample again."""
+    more = {"span.kind": span.kind, "_dd.p.tid": span.trace[:16], "error.message": span.error or None}
+    found = {
+        "trace_id": int(span.trace[16:], 16),
+        "span_id": int(span.id, 16),
+        "parent_id": int(span.parent or "0", 16),
+        "name": f"rostra.{span.kind}",
+        "resource": span.name,
+        "service": span.service,
+        "start": span.start_ns,
+        "duration": span.duration_ns,
+        "error": int(bool(span.error)),
+        "meta": _texts(span.tags | host | more),
+        "metrics": {"_sampling_priority_v1": 2},
+    }
+    return [found]
+
+
+def otlp_line(at_ns: int, level: str, text: str, fields: Json, trace: str = "", span: str = "") -> Json:
+    return {
+        "timeUnixNano": str(at_ns),
+        "severityNumber": _SEVERITIES.get(level, 0),
+        "severityText": level.upper(),
+        "body": {"stringValue": text},
+        "attributes": _attributes(fields),
+        "traceId": trace,
+        "spanId": span,
+    }
+
+
+def otlp_metrics(page: str, since_ns: int, now_ns: int) -> Iterator[Json]:
+    """One for each series of a page for Prometheus. Names stay, so that a query is the same on both ways."""
+    for (name, kind, labels), values in _series(page).items():
+        point: Json = {"attributes": _attributes(dict(labels)), "timeUnixNano": str(now_ns)}
+        point |= {"startTimeUnixNano": str(since_ns)} if kind != "gauge" else {}
+        if kind in ("histogram", "summary"):
+            count = int(values.pop("_count", 0))
+            point |= {"count": str(count), "sum": values.pop("_sum", 0)}
+            steps = sorted((float(step), value) for step, value in values.items() if step != "+Inf")
+        if kind == "histogram":
+            within = [str(int(high - low)) for low, high in pairwise([0, *(n for _, n in steps), count])]
+            point |= {"explicitBounds": [bound for bound, _ in steps], "bucketCounts": within}
+        elif kind == "summary":
+            point["quantileValues"] = [{"quantile": quantile, "value": value} for quantile, value in steps]
+        else:
+            point["asDouble"] = values[""]
+        more = {"counter": _CUMULATIVE | {"isMonotonic": True}, "histogram": _CUMULATIVE}.get(kind, {})
+        yield {"name": name, kind.replace("counter", "sum"): {"dataPoints": [point], **more}}
+
+
+def _series(page: str) -> dict[Any, dict[str, float]]:
+    """By name, kind and labels: the values at each bound or quantile, at `_sum` and `_count`, or at ""."""
+    kinds = dict(re.findall(r"^# TYPE (\S+) (counter|gauge|histogram|summary)$", page, re.MULTILINE))
+    found: dict[Any, dict[str, float]] = {}
+    for sample in filter(None, map(_SAMPLE.match, page.split("\n"))):
+        name, step, value = sample[1], "", float(sample[3])
+        labels = {
+            key: re.sub(r"\\(.)", lambda escape: escape[1].replace("n", "\n"), text)
+            for key, text in _LABEL.findall(sample[2] or "")
+        }
+        family = name if name in kinds else re.sub(r"_(bucket|sum|count)$", "", name)
+        if kinds.get(family) in ("histogram", "summary"):
+            name, step = family, labels.pop("le", "") or labels.pop("quantile", "") or name.removeprefix(family)
+        if math.isfinite(value):
+            found.setdefault((name, kinds.get(name, "gauge"), tuple(labels.items())), {})[step] = value
+    return found
+
+
+def _attributes(fields: Json) -> list[Json]:
+    return [
+        {"key": key, "value": {"intValue" if type(value) is int and abs(value) < 2**63 else "stringValue": str(value)}}
+        for key, value in fields.items()
+        if value is not None
+    ]
+
+
+def _texts(fields: Json) -> dict[str, str]:
+    return {key: str(value) for key, value in fields.items() if value is not None}
+
+
+def _listed(batch: Batch, host: Json) -> bytes:
+    return b"[%b]" % b",".join(item for _, item in batch)
+
+
+def _by_resource(signal: str, items: str, batch: Batch, host: Json) -> bytes:
+    found: dict[str, list[orjson.Fragment]] = {}
+    for service, item in batch:
+        found.setdefault(service, []).append(orjson.Fragment(item))
+    resources = [
+        {
+            "resource": {"attributes": _attributes(host | {"service.name": service})},
+            f"scope{signal}": [{"scope": {"name": ROSTRA, "version": __version__}, items: its}],
+        }
+        for service, its in found.items()
+    ]
+    return orjson.dumps({f"resource{signal}": resources})
+
+
+#: By the field of `Backend`. The first that an entry names gets the spans.
+TRACES: dict[str, tuple[Dialect, Callable[[Span, Json], Any]]] = {
+    "Zipkin": (Dialect("/api/v2/spans", _listed), zipkin_span),
+    "Datadog": (Dialect("/v0.3/traces", _listed), datadog_span),
+    "OTLP": (Dialect("/v1/traces", partial(_by_resource, "Spans", "spans")), otlp_span),
+}
+LOGS = Dialect("/v1/logs", partial(_by_resource, "Logs", "logRecords"))
+METRICS = Dialect("/v1/metrics", partial(_by_resource, "Metrics", "metrics"))

@@ -1,0 +1,70 @@
+"""Takes the records of this host's proxies, and passes them on as the entries of each one's service say."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import orjson
+
+from rostra.agent.context import Agent
+from rostra.agent.telemetry import records
+from rostra.agent.telemetry.formats import Batch, otlp_line
+from rostra.agent.telemetry.log_files import write_lines
+from rostra.agent.telemetry.outbox import Outbox
+from rostra.agent.telemetry.sending import Sending
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.telemetry import Policy
+from rostra.runtime import log as _log
+
+
+class Proxies:
+    """Whoever makes it runs `lines`."""
+
+    def __init__(self, agent: Agent, sending: Sending) -> None:
+        self._agent, self._sending = agent, sending
+        self._sink: Json = {}  # all services have the same
+        self.lines = Outbox("access", self._write, agent.metrics, _log.RateLimited(_log.get("agent.telemetry"), 60.0))
+
+    def take(self, line: bytes) -> bool:
+        """An object of Envoy, or the id of a built-in proxy with its row. False where it is of no use."""
+        try:
+            told = orjson.loads(line.decode(errors="replace"))
+            record, policy = self._of_envoy(told) if isinstance(told, dict) else self._of_builtin(*told)
+            if "span" in record["for"] and policy.tracing:
+                self._sending.span(records.as_span(record, policy.tracing["Tags"]))
+            if "log" in record["for"] and policy.logs:
+                self._log(record, policy.logs)
+        except (ValueError, TypeError, LookupError, AttributeError):  # torn, or its proxy is gone
+            return False
+        return True
+
+    def _of_envoy(self, told: Json) -> tuple[Json, Policy]:
+        proxy_id = bytes.fromhex(told["proxy"]).decode()
+        views = [fed.view for feed in self._agent.envoys.feeds if (fed := feed.proxies.get(proxy_id)) and fed.view]
+        record = records.of_envoy(told, views[-1].traffic)
+        if told["for"] == "span" and record["is_sampled"] and told["user_agent"] != "rostra-mesh-check":
+            what = "Received" if told["direction"] == "inbound" else "Continued" if record["parent"] else "Begun"
+            self._agent.telemetry.note(proxy_id, what, self._agent.local.services)
+        return record, views[-1].traffic.telemetry
+
+    def _of_builtin(self, proxy_id: str, row: object) -> tuple[Json, Policy]:
+        service, policy = self._agent.proxies.telemetry_of(proxy_id)
+        return records.of_builtin(row, service, policy), policy
+
+    def _log(self, record: Json, logs: Json) -> None:
+        line = records.as_line(record, logs)
+        if logs.get("Type") == "otlp":
+            level, ids = "warn" if record["error"] else "info", (record["trace_id"] or "", record["span_id"] or "")
+            fields = {} if "JSONFormat" in logs or "TextFormat" in logs else records.fields_of(record)
+            told = otlp_line(1000 * record["start_us"], level, line.decode(), fields, *ids)
+            self._sending.line(record["service"], told)
+        else:
+            self._sink = logs
+            self.lines.add("", line + b"\n")
+
+    async def _write(self, batch: Batch) -> None:
+        config = self._agent.config
+        directory = config.access_log_dir or (config.data_dir and f"{config.data_dir}/access-logs")
+        lines = [line for _, line in batch]
+        await asyncio.to_thread(write_lines, self._sink, Path(directory) if directory else None, lines)

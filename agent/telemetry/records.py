@@ -1,0 +1,167 @@
+"""What a proxy tells of one request or connection → a line of the access log, and a span. No IO.
+
+A record has the keys of `mesh/log_format.py`, and a few more for spans. Both kinds of proxies meet in it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import Any
+from urllib.parse import unquote
+
+import orjson
+
+from rostra.acl.intention import decide, spelled
+from rostra.agent.telemetry.control import new_id
+from rostra.agent.telemetry.formats import Span
+from rostra.connect_proxy.xds.telemetry import GRPC_FAILURES
+from rostra.connect_proxy.xds.traffic import Traffic
+from rostra.mesh import log_format
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.parts import METHODS
+from rostra.mesh.kinds.telemetry import Policy
+from rostra.wire.durations import MILLISECOND
+
+_KEYS = sorted([*log_format.KEYS, *log_format.OWN_KEYS])
+_METHODS = frozenset(METHODS.split())
+_SERVICE = re.compile(r"spiffe://[\w.-]+/ns/default/dc/[\w-]+/svc/([^\s,\]]+)")
+#: Envoy's flags for why the built-in proxy could not connect. Other failures are UF.
+_FLAGS = {"no_endpoint": "UH", "no_local_application": "UH", "denied": "-"}
+#: Attributes of a span, by OpenTelemetry's conventions where there is one.
+_TAGS = {
+    "http.request.method": "method",
+    "http.response.status_code": "response_code",
+    "http.request.resend_count": "retries",
+    "rpc.grpc.status_code": "grpc",
+    "user_agent.original": "user_agent",
+} | {
+    f"rostra.{key}": key
+    for key in re.findall(
+        r"\w+", "engine source destination subset denied_by request_id upstream_host bytes_received bytes_sent"
+    )
+}
+
+
+def of_envoy(told: Json, traffic: Traffic) -> Json:
+    """See `connect_proxy/xds/telemetry.py`."""
+    service, status = traffic.own.service, told["response_code"]
+    trace, span, parent, flag = (told["span"] or "---").split("-")
+    source, (destination, subset) = service, map(unquote, (told["target"] or "/").split("/"))
+    if told["direction"] == "inbound":
+        source, destination = _service(told["peer"] or told["handshake"]), _service(told["own"]) or service
+    if source and (told["handshake"] or "rbac_access_denied" in (told["connection_termination_details"] or "")):
+        judges = (traffic.own, *(linked.inbound for linked in traffic.linked))
+        rules = next((one.intentions for one in judges if one.service.lower() == destination.lower()), ())
+        winner = decide(source, destination, rules, False).winner
+        is_denied = told["direction"] == "inbound" and "SAN" in (told["handshake"] or "SAN")
+        told["denied_by"] = spelled(winner) if is_denied else None
+    grpc = None if told["grpc"] is None else int(told["grpc"])
+    if told["protocol"]:
+        error = (not 0 < status < 500 and f"{status} {told['response_code_details']}") or ""
+        error = error or f"gRPC {grpc}" * (grpc in GRPC_FAILURES)
+    else:
+        error, told["response_code"] = told["handshake"] or told["response_flags"].strip("-"), None
+    return told | {
+        "service": service,
+        "engine": "envoy",
+        "source": source or None,
+        "destination": destination or None,
+        "subset": subset or None,
+        "trace_id": trace or None,
+        "span_id": span or None,
+        "parent": parent,
+        "is_sampled": flag == "1",
+        "start_us": int(told["start_us"]),
+        "duration_us": int(told["duration_us"] or 1000 * (told["duration"] or 0)),
+        "retries": max(0, told["tries"] - 1) or None,
+        "grpc": grpc,
+        "error": "denied" if told["denied_by"] else error,
+    }
+
+
+def of_builtin(row: Any, service: str, policy: Policy) -> Json:
+    """See `connect_proxy/records.py`. Raises ValueError. Whatever a proxy says, it speaks for its own end only."""
+    match row:
+        case [[str(peer), str(decision), str(rule), str(subset), *_], bool(is_outbound), bool(has_relayed), *rest]:
+            reason, client, dialled = (str(text)[:300] or None for text in rest[0][:3])
+            dice, start_us, took_us, received, sent = (int(number) % 2**53 for number in rest[1][:5])
+        case _:
+            raise ValueError("no record")
+    (tracing, logs), ends = policy, (service, peer[:255] or None)
+    is_sampled = dice < tracing.get("Sampling", 0) * 10_000
+    least_ns = logs.get("MinDuration", 0)
+    is_wanted = 1000 * took_us >= least_ns if least_ns else not logs.get("MinStatus")
+    has_span = bool(tracing) and (is_sampled or not has_relayed)
+    has_line = not has_relayed or (is_wanted and dice < logs.get("Sampling", 0) * 10_000)
+    return {
+        "for": ["span"] * has_span + ["log"] * has_line,
+        "service": service,
+        "engine": "builtin",
+        "direction": "outbound" if is_outbound else "inbound",
+        "source": ends[not is_outbound],
+        "destination": ends[is_outbound],
+        "subset": subset[:255] or None,
+        "denied_by": rule[:600] if decision == "denied" else None,
+        "trace_id": new_id(32) if has_span else None,
+        "span_id": new_id() if has_span else None,
+        "parent": "",
+        "is_sampled": is_sampled,
+        "start_time": datetime.fromtimestamp(start_us / 1e6, UTC).isoformat(timespec="milliseconds")[:-6] + "Z",
+        "start_us": start_us,
+        "duration": 1000 * took_us // MILLISECOND,
+        "duration_us": took_us,
+        "bytes_received": received,
+        "bytes_sent": sent,
+        "response_flags": "-" if has_relayed else _FLAGS.get(reason or "", "UF"),
+        "connection_termination_details": None if reason == "done" else reason,
+        "downstream_remote_address": client,
+        "upstream_host": dialled,
+        "error": "" if has_relayed else reason or "failed",
+    }
+
+
+def as_span(record: Json, tags: Json) -> Span:
+    """Its name has nothing that a caller chooses. Its path lacks the query, where secrets may stand."""
+    method = record.get("method")
+    verb = method if method in _METHODS else "HTTP" if record.get("protocol") else "TCP"
+    own = {tag: record.get(key) for tag, key in _TAGS.items()} | {
+        "url.path": (record.get("path") or "").partition("?")[0] or None,
+        "rostra.response_flags": record["response_flags"].strip("-") or None,
+        "rostra.kept": "sampled" if record["is_sampled"] else "error" if record["error"] else "slow",
+    }
+    return Span(
+        record["service"],
+        f"{verb} {record['destination'] or ''}".rstrip(),
+        "server" if record["direction"] == "inbound" else "client",
+        record["trace_id"] or new_id(32),
+        record["span_id"] or new_id(),
+        record["parent"],
+        1000 * record["start_us"],
+        1000 * record["duration_us"],
+        tags | own,
+        record["error"],
+    )
+
+
+def fields_of(record: Json) -> Json:
+    return {key: record.get(key) for key in _KEYS}
+
+
+def as_line(record: Json, logs: Json) -> bytes:
+    if "JSONFormat" in logs:
+        return json.dumps(log_format.filled(_decoded(logs["JSONFormat"]), record)).encode()
+    if "TextFormat" in logs or logs.get("Format") == "text":
+        return log_format.as_text(logs.get("TextFormat", log_format.TEXT_LINE), record).encode()
+    return orjson.dumps(fields_of(record))
+
+
+_decoded = lru_cache(4)(json.loads)
+
+
+def _service(text: str | None) -> str:
+    """Of the identity in it."""
+    found = _SERVICE.search(text or "")
+    return unquote(found[1]) if found else ""

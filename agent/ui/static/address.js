@@ -1,0 +1,27 @@
+// The address holds all that says what is shown, so that it can be shared: /ui/VIEW?name=value.
+
+/** Parameters that are empty are left out. */
+export function withQuery(path, parameters = {}) {
+  const query = String(new URLSearchParams(Object.entries(parameters).filter(([, value]) => value || value === 0)));
+  return query ? `${path}${path.includes("?") ? "&" : "?"}${query}` : path;
+}
+
+export const asked = () => Object.fromEntries(new URLSearchParams(location.search));
+export const to = (view, parameters) => withQuery(`/ui/${view}`, parameters);
+export const here = (changed) => withQuery(location.pathname, { ...asked(), ...changed });
+
+export function go(address, { replace = false } = {}) {
+  history[replace ? "replaceState" : "pushState"](null, "", address);
+  dispatchEvent(new Event("popstate"));
+}
+
+/** Changes parameters without a step in the history: for filters. */
+export const amend = (changed) => go(here(changed), { replace: true });
+
+addEventListener("click", (event) => {
+  const address = event.target.closest("a")?.getAttribute("href");
+  if (!address?.startsWith("/ui/") || event.defaultPrevented) return;
+  if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+  event.preventDefault();
+  go(address);
+});

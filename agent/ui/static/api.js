@@ -1,0 +1,151 @@
+// Requests to the agent, and answers that stay current.
+//
+// A browser has six connections to a host for all its tabs, and a blocking query holds one. So only the window that
+// was used last blocks, with three at most. Other windows ask every few seconds, and hidden tabs ask nothing.
+
+import { useEffect, useLayoutEffect, useState } from "./vendor/hooks.js";
+import { withQuery } from "./address.js";
+
+const BLOCKING_MAX = 3;
+const RETRY_MS = 2000;
+export const CONFLICT = "Somebody has changed this since you opened it. Nothing was saved.";
+export const part = encodeURIComponent;
+
+/** The token stays in this tab, and is in no address and no cookie. */
+export const token = () => sessionStorage.getItem("token") ?? "";
+export const keepToken = (secret) => sessionStorage.setItem("token", secret);
+
+async function send(method, path, { body, signal, secret = token() } = {}) {
+  const response = await fetch(`/v1/${path}`, {
+    method,
+    signal,
+    body: body instanceof Uint8Array ? body : JSON.stringify(body),
+    headers: secret ? { "X-Consul-Token": secret } : {},
+    cache: "no-store",
+    redirect: "error", // a name with dots and slashes must not lead to another route
+  }).catch(() => Promise.reject(new Error("The agent does not answer.")));
+  const { status, headers } = response;
+  const text = await response.text();
+  if (response.ok) return { text, headers };
+  if (status === 404 && method === "GET") return { text: "", headers };
+  throw Object.assign(new Error(text || `The agent answers with status ${status}.`), { status });
+}
+
+/** The decoded answer; null where there is no such thing. */
+export async function call(method, path, body, options) {
+  const { text, headers } = await send(method, path, { body, ...options });
+  const warning = headers.get("X-Rostra-Warning");
+  if (warning) announce(warning);
+  return text ? JSON.parse(text) : null;
+}
+
+export const announce = (detail) => dispatchEvent(new CustomEvent("announce", { detail }));
+
+/** Has all that is shown asked for again. */
+export const refresh = () => dispatchEvent(new Event("refresh"));
+
+let [blocking, mayBlock] = [0, true];
+const windows = new BroadcastChannel("blocking");
+
+function allowBlocking(may) {
+  if (may) windows.postMessage("mine");
+  if (may === mayBlock) return;
+  mayBlock = may;
+  refresh();
+}
+
+windows.onmessage = () => allowBlocking(false);
+addEventListener("focus", () => allowBlocking(true));
+document.addEventListener("visibilitychange", refresh);
+allowBlocking(!document.hidden);
+
+async function follow(path, { everyMs = 0, parse = JSON.parse, isDue }, signal, show) {
+  let [index, shown] = [0, undefined];
+  while (!signal.aborted) {
+    const blocks = index > 0 && !everyMs && mayBlock && blocking < BLOCKING_MAX;
+    let restMs = everyMs || (blocks || !index ? 0 : RETRY_MS);
+    blocking += blocks;
+    try {
+      const { text, headers } = await send("GET", blocks ? withQuery(path, { index, wait: "1m" }) : path, { signal });
+      if (text !== shown && !signal.aborted) show({ path, headers, data: text ? parse(text) : null });
+      [index, shown] = [Number(headers.get("X-Consul-Index")), text];
+      // A long list that changes all the time would keep agent and browser busy.
+      restMs ||= index ? 100 + text.length / 1000 : RETRY_MS;
+    } catch (error) {
+      if (signal.aborted) return;
+      if ([400, 401, 403].includes(error.status)) return show({ path, error });
+      show((last) => ({ ...(last.path === path && last), path, error }));
+      [index, shown, restMs] = [0, undefined, Math.min(everyMs || RETRY_MS, 10_000)];
+    } finally {
+      blocking -= blocks;
+    }
+    if (restMs === Infinity) return;
+    const until = performance.now() + restMs;
+    do await new Promise((resolve) => setTimeout(resolve, isDue ? 150 : restMs));
+    while (isDue && !signal.aborted && !isDue() && performance.now() < until);
+  }
+}
+
+/** {data, headers, error} of a GET: by blocking queries, or anew after `everyMs`. `isDue()` ends that rest. */
+export function useLive(path, options = {}) {
+  const [found, show] = useState({});
+  useLayoutEffect(() => {
+    let following;
+    const begin = () => {
+      following?.abort();
+      following = new AbortController();
+      if (path && !document.hidden) follow(path, options, following.signal, show);
+    };
+    begin();
+    addEventListener("refresh", begin);
+    return () => {
+      following.abort();
+      removeEventListener("refresh", begin);
+    };
+  }, [path]);
+  return path && found.path === path ? found : {};
+}
+
+export const usePolled = (path, everyMs = 3000) => useLive(path, { everyMs });
+
+/** {data, error} of a question that has a body, once the typing rests. */
+export function useAsked(path, body) {
+  const [found, show] = useState({});
+  const question = JSON.stringify([path, body]);
+  useEffect(() => {
+    if (!path) return;
+    const asking = new AbortController();
+    const answered = (what) => asking.signal.aborted || show({ question, ...what });
+    const ask = () => call("POST", path, body, { signal: asking.signal });
+    const timer = setTimeout(() => ask().then((data) => answered({ data }), (error) => answered({ error })), 250);
+    return () => {
+      clearTimeout(timer);
+      asking.abort();
+    };
+  }, [question]);
+  return found.question === question ? found : {};
+}
+
+const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
+
+/** A command for a shell. `verb` is ours; the words may hold anything. */
+export const cli = (verb, ...words) => ["rostra", verb, ...words.filter(Boolean).map(quoted)].join(" ");
+export const piped = (input, command) => `printf %s ${quoted(input)} | ${command}`;
+
+/** For an `Action`: writes or deletes a configuration entry, if it still has the index with which it was read. */
+export function entryChange({ CreateIndex, ModifyIndex = 0, ...entry }, { deletes = false } = {}) {
+  const title = `${entry.Kind}/${entry.Name}`;
+  const body = deletes ? { Delete: [title] } : { Write: [entry] };
+  const cas = ["-cas", `-modify-index=${ModifyIndex}`];
+  return {
+    body,
+    command: deletes
+      ? cli("config delete", ...cas, `-kind=${entry.Kind}`, `-name=${entry.Name}`)
+      : piped(JSON.stringify(entry), cli("config write", ...cas, "-")),
+    async run() {
+      const { Applied, Warnings } = await call("PUT", "config/apply", { ...body, CAS: { [title]: ModifyIndex } });
+      if (!Applied) throw new Error(CONFLICT);
+      Warnings.forEach(announce);
+    },
+  };
+}

@@ -1,0 +1,43 @@
+// The health of all services. A server sums it up, and is asked anew as soon as a check changes.
+
+import { useRef } from "./vendor/hooks.js";
+import { useLive } from "./api.js";
+import { badge, code, nodeLink, serviceLink } from "./parts.js";
+
+const RANKS = { passing: 0, warning: 1, critical: 2 };
+const worse = (a = "passing", b = "passing") => (RANKS[a] >= RANKS[b] ? a : b);
+export const worst = (checks = []) => checks.map((check) => check.Status).reduce(worse, "passing");
+export const worstFirst = (rows) => rows?.toSorted((a, b) => RANKS[b.Status] - RANKS[a.Status]);
+
+export const CHECKS = [
+  ["Status", "Status", badge],
+  ["Service", "ServiceName", serviceLink],
+  ["Node", "Node", nodeLink],
+  ["Check", "Name"],
+  ["Output", (check) => check.Output || check.Notes, code],
+];
+
+/** The answer at `path`, and the checks that do not pass. */
+export function useHealth(path, parse) {
+  const seen = useRef({}).current;
+  function isDue() {
+    const hasChanged = seen.before !== seen.now;
+    seen.before = seen.now;
+    return hasChanged;
+  }
+  const summary = useLive(path, { everyMs: 5000, parse, isDue });
+  const problems = useLive("internal/page/problems");
+  seen.now = problems.data;
+  seen.before ??= problems.data;
+  return [summary, problems];
+}
+
+const STATUSES = Object.keys(RANKS);
+const parse = (answer) => JSON.parse(answer)
+  .sort((a, b) => b[1] - a[1] || (a[0] < b[0] ? -1 : 1))
+  .map(([Name, rank, Instances, Passing, Mesh, Tags]) => (
+    { Name, Status: STATUSES[rank], Instances, Passing, Mesh, Tags }
+  ));
+
+/** The worst first. */
+export const useServices = () => useHealth("internal/page/services", parse)[0];

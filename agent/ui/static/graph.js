@@ -1,0 +1,131 @@
+// Boxes and arrows, as SVG whose parts are links. A move shifts the finished picture, and draws nothing anew.
+
+import { useLayoutEffect, useMemo, useRef, useState } from "./vendor/hooks.js";
+import { HEIGHT, WIDTH, arrange, course, isCrowded, keyOf, line } from "./layout.js";
+import { cut, html } from "./parts.js";
+
+const KEYS = { ArrowLeft: [60, 0], ArrowRight: [-60, 0], ArrowUp: [0, 60], ArrowDown: [0, -60] };
+
+/** Moves and scales the only child of `frame`, by pointer, wheel and keys. */
+function camera(frame) {
+  const sheet = frame.firstElementChild;
+  let [x, y, scale, drawnAt, dragged, timer] = [0, 0, 1, 1, 0, undefined];
+  function move(right, down) {
+    [x, y] = [x + right, y + down];
+    sheet.style.transform = `translate(${Math.round(x)}px, ${Math.round(y)}px) scale(${scale / drawnAt})`;
+  }
+  function sharpen() {
+    drawnAt = scale;
+    sheet.firstElementChild.style.transform = `scale(${scale})`;
+    move(0, 0);
+  }
+  function zoom(by, atX = frame.clientWidth / 2, atY = frame.clientHeight / 2) {
+    const factor = Math.min(2.5, Math.max(0.03, scale * by)) / scale;
+    scale *= factor;
+    move((atX - x) * (1 - factor), (atY - y) * (1 - factor));
+    clearTimeout(timer);
+    timer = setTimeout(sharpen, 200);
+  }
+  function fit() {
+    const box = sheet.firstElementChild.getBBox();
+    scale = Math.min(1.1, (frame.clientWidth - 48) / box.width, (frame.clientHeight - 48) / box.height);
+    x = frame.clientWidth / 2 - (box.x + box.width / 2) * scale;
+    y = frame.clientHeight / 2 - (box.y + box.height / 2) * scale;
+    sharpen();
+  }
+  frame.onpointerdown = () => (dragged = 0);
+  frame.ondragstart = () => false;
+  frame.onpointermove = (event) => {
+    if (!event.buttons) return;
+    dragged += Math.hypot(event.movementX, event.movementY);
+    if (dragged > 4) frame.setPointerCapture(event.pointerId); // then its end is no click on a link
+    move(event.movementX, event.movementY);
+  };
+  frame.onwheel = (event) => {
+    if (!event.ctrlKey && !frame.contains(document.activeElement)) return; // the reader scrolls the page
+    event.preventDefault();
+    const { left, top } = frame.getBoundingClientRect();
+    zoom(Math.exp(-event.deltaY / 400), event.clientX - left, event.clientY - top);
+  };
+  frame.onkeydown = (event) => {
+    if (event.key in KEYS) move(...KEYS[event.key]);
+    else if ("+-".includes(event.key) && !event.ctrlKey) zoom(event.key === "+" ? 1.3 : 1 / 1.3);
+    else return;
+    event.preventDefault();
+  };
+  return { fit, zoom };
+}
+
+function arrow(edge, layout, isOneOfMany) {
+  const { d, x, y } = course(edge, layout);
+  const { tone = "plain", label = "", note, href, said } = edge;
+  const [width, height] = [10 + 6 * Math.min(20, Math.max(label.length, note?.length ?? 0)), note ? 33 : 20];
+  return html`
+    <${href ? "a" : "g"} key=${keyOf(edge)} class="edge ${tone}" href=${href} aria-label=${said}>
+      <path class="grip" d=${d} />
+      <path d=${d} stroke-width=${isOneOfMany ? 6 : (edge.width ?? 1.5)} marker-end="url(#tip-${tone})" />
+      <rect x=${x - width / 2} y=${y - height / 2} width=${width} height=${height} rx="7" />
+      <text x=${x} y=${y - height / 2 + 14}>${`${cut(label, 20)} `}</text>
+      ${note && html`<text class="small" x=${x} y=${y + 11}>${note}</text>`}
+    <//>`;
+}
+
+function box({ id, title = id, note = "", tone = "plain", href, isChosen }, { x, y }, isOneOfMany) {
+  return html`
+    <${href ? "a" : "g"} key=${id} class="box ${tone} ${isChosen ? "chosen" : ""}" href=${href}
+      tabindex=${isOneOfMany ? -1 : null} transform="translate(${x - WIDTH / 2} ${y - HEIGHT / 2})">
+      <title>${`${title}: ${note}`}</title>
+      <rect width=${WIDTH} height=${HEIGHT} rx="9" /><circle cx="16" cy="24" r="5" />
+      <text x="29" y="21">${cut(title, 16)}</text><text class="small" x="29" y="37">${cut(note, 22)}</text>
+    <//>`;
+}
+
+function picture(nodes, edges, layout) {
+  const crowded = isCrowded(nodes, edges);
+  // In a crowd only the edges with a problem have a label and a link. The table below has them all.
+  const marked = (tone) => edges.filter((edge) => edge.tone === tone);
+  const told = new Set(crowded ? [...marked("bad"), ...marked("warn")].slice(0, 100) : edges);
+  const rest = Map.groupBy(edges.filter((edge) => !told.has(edge)), (edge) => edge.tone);
+  return html`
+    <g>${[...rest].map(([tone, some]) => html`
+      <path key=${tone} class="crowd ${tone}" d=${some.map((edge) => line(edge, layout)).join("")} />`)}
+    </g>
+    <g>${[...told].map((edge) => arrow(edge, layout, crowded))}</g>
+    <g>${nodes.map((node) => box(node, layout.places.get(node.id), crowded))}</g>`;
+}
+
+/** A node is {id, title, note, tone, href}; an edge is {from, to, label, note, tone, width, href, said}. */
+export function Graph({ label, nodes, edges, isLow, children }) {
+  const [frame, view, kept] = [useRef(), useRef(), useRef()];
+  const [round, setRound] = useState(0);
+  const [held, hold] = useState(); // the picture that a pointer moves; new figures wait until it lets go
+  const drawn = useMemo(() => {
+    if (held) return held;
+    kept.current = arrange(nodes, edges, kept.current);
+    return html`<g>${picture(nodes, edges, kept.current)}</g>`;
+  }, [nodes, edges, round, held]);
+  useLayoutEffect(() => (view.current ??= camera(frame.current)).fit(), [kept.current]);
+  function rearrange() {
+    kept.current = null;
+    setRound(round + 1);
+  }
+  return html`
+    <div class="graph ${isLow ? "low" : ""}" ref=${frame} tabindex="0" role="group"
+      onGotPointerCapture=${() => hold(drawn)} onLostPointerCapture=${() => hold()}
+      aria-label="${label}. Arrow keys move it, plus and minus zoom.">
+      <div><svg>
+        <defs>${["plain", "warn", "bad"].map((tone) => html`
+          <marker id="tip-${tone}" class=${tone} markerUnits="userSpaceOnUse" markerWidth="10" markerHeight="10"
+            refX="9" refY="5" orient="auto"><path d="M0 0l10 5-10 5z" /></marker>`)}
+        </defs>
+        ${drawn}
+      </svg></div>
+    </div>
+    <div class="row pages">
+      <span class="row">${children}</span>
+      <button aria-label="Zoom in" onClick=${() => view.current.zoom(1.4)}>+</button>
+      <button aria-label="Zoom out" onClick=${() => view.current.zoom(1 / 1.4)}>−</button>
+      <button onClick=${() => view.current.fit()}>Fit</button>
+      <button onClick=${rearrange}>Arrange anew</button>
+    </div>`;
+}

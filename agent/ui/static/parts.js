@@ -1,0 +1,167 @@
+// What all views are made of. Whatever the cluster says becomes a text node, never markup.
+
+import { h } from "./vendor/preact.js";
+import { useId, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
+import htm from "./vendor/htm.js";
+import { here, to } from "./address.js";
+import { announce, refresh } from "./api.js";
+
+export const html = htm.bind(h);
+
+export const number = (value) => String(Math.round(10 * value) / 10).replace(/\B(?=(\d{3})+\b)/g, ",");
+export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+export const cut = (text, most) => (text.length > most ? `${[...text].slice(0, most - 1).join("")}…` : text);
+export const pairs = (map) => Object.entries(map ?? {}).map(([key, value]) => `${key}=${value}`);
+export const sum = (rows, field) => rows.reduce((total, row) => total + row[field], 0);
+
+export function bytes(count) {
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, count)) / 3));
+  return `${number(count / 1000 ** power)} ${["B", "kB", "MB", "GB", "TB"][power]}`;
+}
+
+/** In the reader's zone, and without the date where that is today's. */
+export function time(at) {
+  if (!at) return "–";
+  const date = new Date(at);
+  const day = date.toDateString() === new Date().toDateString() ? "" : `${date.toLocaleDateString("sv")} `;
+  const exact = date.toISOString();
+  return html`<time datetime=${exact} title=${exact}>${day}${date.toTimeString().slice(0, 8)}</time>`;
+}
+
+/** A long one is folded, and one that runs from right to left turns nothing around it. */
+export function text(value) {
+  if (typeof value === "number") return number(value);
+  if (!value) return html`<span class="faint">–</span>`;
+  if (value.length <= 200) return html`<bdi>${value}</bdi>`;
+  return html`<details><summary><bdi>${cut(value, 80)}</bdi></summary><bdi>${value}</bdi></details>`;
+}
+
+const TONES = {
+  good: ["passing", "allow", "allowed", "alive", "active", "healthy", "in", "mTLS", "whole"],
+  warn: ["warning", "unknown", "plain", "former", "paused"],
+  bad: ["critical", "deny", "denied", "failed", "unhealthy", "out"],
+};
+export const toneOf = (word) => Object.keys(TONES).find((tone) => TONES[tone].includes(word)) ?? "plain";
+export const toned = (tone, word) => html`<span class="badge ${tone}">${word}</span>`;
+export const badge = (word) => (word ? toned(toneOf(word), word) : text(""));
+export const code = (value) => html`<div class="mono">${text(value)}</div>`;
+export const hash = (value) => html`<span class="mono" title=${value}>${cut(value || "–", 18)}</span>`;
+export const link = (address, name) => html`<a href=${address}><bdi>${cut(name, 80)}</bdi></a>`;
+export const nodeLink = (name) => (name ? link(to("nodes", { name }), name) : text(""));
+export const serviceLink = (name) =>
+  name && !["*", "(unknown)"].includes(name) ? link(to("services", { name }), name) : text(name);
+export const tags = (all) => all?.map((one) => html`<bdi class="tag" title=${one}>${cut(one, 48)}</bdi>`);
+export const lines = (all) => all.map((one) => html`<div>${text(one)}</div>`);
+
+export const Heading = ({ title, above, children }) => html`
+  <div class="heading">
+    <div>${above}<h1><bdi>${cut(title, 120)}</bdi></h1></div>
+    <div class="row">${children}</div>
+  </div>`;
+
+export const Card = ({ title, tools, children }) => html`
+  <section class="card" aria-label=${title}>
+    <div class="head"><h2><bdi>${cut(title, 120)}</bdi></h2><div class="row">${tools}</div></div>
+    ${children}
+  </section>`;
+
+export const Tile = ({ label, value = "…", note, tone = "", href }) => html`
+  <${href ? "a" : "div"} class="tile" href=${href}>
+    <span>${label}</span><strong>${text(value)}</strong><small class=${tone}>${note}</small>
+  <//>`;
+
+export const Facts = ({ of }) => html`
+  <dl>${Object.entries(of).map(([name, value]) => value && html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
+
+export const Tabs = ({ names, chosen }) => html`
+  <nav class="tabs" aria-label="Parts of this view">${names.map((tab) => html`
+    <a href=${here({ tab })} aria-current=${tab === chosen ? "page" : null}>${tab}</a>`)}
+  </nav>`;
+
+export const Problem = ({ error }) => error && html`
+  <p class="note ${error.status === 403 ? "warn" : "bad"}" role="alert">${cut(error.message, 2000)}</p>`;
+
+/** Calls its child with the data of each answer in `of`, once all are there. */
+export function Loaded({ of, children }) {
+  const all = [of].flat();
+  const error = all.find((one) => one.error)?.error;
+  const isThere = all.every((one) => one.data !== undefined);
+  const said = error && isThere ? { message: `${error.message} This is what was known before.` } : error;
+  const waiting = !error && html`<p class="empty" aria-busy="true">Loading…</p>`;
+  return html`<${Problem} error=${said} />${isThere ? children(...all.map((one) => one.data)) : waiting}`;
+}
+
+/** A line; with `rows` a text; with `options` a choice among words or [value, label]. */
+export function Field({ label, set, options, value = "", ...rest }) {
+  const id = useId();
+  const given = { id, value, onInput: (event) => set(event.target.value), autocomplete: "off", ...rest };
+  const choices = options?.map((one) => [one].flat()).map((one) => html`<option value=${one[0]}>${one.at(-1)}<//>`);
+  return html`
+    <div class="field">
+      <label for=${id}>${label}</label>
+      ${options ? h("select", given, choices) : h(rest.rows ? "textarea" : "input", { spellcheck: false, ...given })}
+    </div>`;
+}
+
+export const Switch = ({ label, on, set }) => html`
+  <label class="switch">
+    <input type="checkbox" checked=${Boolean(on)} onChange=${(event) => set(event.target.checked)} />${label}
+  </label>`;
+
+/** A panel at the side. The browser keeps the focus in it, and Escape closes it. */
+export function Drawer({ title, close, children }) {
+  const dialog = useRef();
+  useLayoutEffect(() => {
+    const opener = document.activeElement;
+    dialog.current.showModal();
+    return () => setTimeout(() => opener?.focus({ preventScroll: true }));
+  }, []);
+  return html`
+    <dialog ref=${dialog} aria-label=${title} onClose=${close}>
+      <div class="head"><h2>${title}</h2><button onClick=${close}>Close</button></div>
+      <div class="stack">${children}</div>
+    </dialog>`;
+}
+
+/** It also shows the command, so that nobody pastes what they have not seen. */
+export function CopyAsCli({ command, disabled }) {
+  const [clicks, setClicks] = useState(0);
+  const shown = useRef();
+  useLayoutEffect(() => {
+    if (!clicks) return;
+    getSelection().selectAllChildren(shown.current);
+    if (document.execCommand("copy")) announce("Copied."); // over plain HTTP a page has no navigator.clipboard
+  }, [clicks]);
+  return html`
+    <button class="quiet" disabled=${disabled} onClick=${() => setClicks(clicks + 1)}>Copy as CLI</button>
+    ${clicks > 0 && html`<pre class="command" ref=${shown}>${command}</pre>`}`;
+}
+
+/** Every change is one of these. `sure`: a question that comes first. `done` gets what `run` gave. */
+export function Action({ label, run, command, sure, done, disabled, kind = sure ? "" : "primary" }) {
+  const [{ isBusy, error }, setState] = useState({});
+  async function act() {
+    if (sure && !confirm(sure)) return;
+    setState({ isBusy: true });
+    try {
+      const result = await run();
+      setState({});
+      announce(`${label}: done.`);
+      done?.(result);
+    } catch (error) {
+      setState({ error });
+    }
+    refresh();
+  }
+  return html`
+    <div class="row action" role="group" aria-label=${label}>
+      <button class=${kind} disabled=${disabled || isBusy} onClick=${act}>${label}</button>
+      <${CopyAsCli} command=${command} disabled=${disabled} /><${Problem} error=${error} />
+    </div>`;
+}
+
+/** Beside a draft whose original has changed. */
+export const Overtaken = ({ reload }) => html`
+  <p class="note warn" role="status">
+    This has changed since you opened it. <button onClick=${reload}>Start again from what is stored</button>
+  </p>`;

@@ -1,0 +1,149 @@
+// Tokens, policies and roles, and why a token may do something.
+
+import { useState } from "../vendor/hooks.js";
+import { amend, go, here, withQuery } from "../address.js";
+import { call, cli, part, piped, usePolled } from "../api.js";
+import {
+  Action, CopyAsCli, Drawer, Field, Heading, Loaded, Overtaken, Switch, Tabs, badge, code, html, link, tags, time,
+} from "../parts.js";
+import { Table } from "../table.js";
+
+const RESOURCES = "service node key intention agent session event query operator mesh acl keyring".split(" ");
+const idOf = (row) => row.AccessorID ?? row.ID;
+const opens = (name, row) => link(here({ id: idOf(row) }), name);
+const close = () => go(here({ id: "" }));
+const rightsOf = ({
+  Policies = [], Roles = [], ServiceIdentities = [], NodeIdentities = [], TemplatedPolicies = [],
+}) => [
+  ...Policies.map((one) => one.Name),
+  ...Roles.map((one) => `role ${one.Name}`),
+  ...ServiceIdentities.map((one) => `service ${one.ServiceName}`),
+  ...NodeIdentities.map((one) => `node ${one.NodeName}`),
+  ...TemplatedPolicies.map((one) => `${one.TemplateName} ${one.TemplateVariables?.Name ?? ""}`),
+];
+const [NAME, RIGHTS] = [["Name", "Name", opens], ["Rights", rightsOf, tags]];
+const KINDS = new Map([
+  ["tokens", ["token", [["Accessor", idOf, opens], ["Description"], RIGHTS, ["Ends", "ExpirationTime", time]]]],
+  ["policies", ["policy", [NAME, ["Description"]]]],
+  ["roles", ["role", [NAME, ["Description"], RIGHTS]]],
+]);
+
+function Links({ title, chosen = [], set }) {
+  const all = usePolled(`acl/${title.toLowerCase()}`, Infinity).data ?? [];
+  return all.length > 0 && html`
+    <fieldset><legend>${title}</legend>${all.map(({ ID, Name }) => html`
+      <${Switch} label=${Name} on=${chosen.some((one) => one.ID === ID)}
+        set=${(on) => set(on ? [...chosen, { ID }] : chosen.filter((one) => one.ID !== ID))} />`)}
+    </fieldset>`;
+}
+
+function commandOf(kind, row) {
+  const flags = (name, all, spelled) => (all ?? []).map((one) => `-${name}=${spelled(one)}`);
+  const joined = (...words) => words.filter(Boolean).join(":");
+  const command = cli(
+    `acl ${kind} ${idOf(row) ? "update" : "create"}`,
+    ...(idOf(row) ? [`-id=${idOf(row)}`, "-no-merge"] : []),
+    row.Name && `-name=${row.Name}`,
+    `-description=${row.Description ?? ""}`,
+    row.ExpirationTTL && `-expires-ttl=${row.ExpirationTTL}`,
+    ...flags("valid-datacenter", row.Datacenters, String),
+    ...flags("policy-id", row.Policies, idOf),
+    ...flags("role-id", row.Roles, idOf),
+    ...flags("service-identity", row.ServiceIdentities, (one) => joined(one.ServiceName, one.Datacenters?.join())),
+    ...flags("node-identity", row.NodeIdentities, (one) => joined(one.NodeName, one.Datacenter)),
+  );
+  return kind === "policy" ? piped(row.Rules ?? "", `${command} -rules=-`) : command;
+}
+
+function Editor({ kind, stored, mayWrite }) {
+  const [draft, setDraft] = useState();
+  const [secret, setSecret] = useState();
+  const { services, SecretID, ...row } = draft ?? stored;
+  const set = (field) => (value) => setDraft((was) => ({ ...(was ?? stored), [field]: value }));
+  const field = (name, more) => html`<${Field} label=${name} value=${row[name]} set=${set(name)} ...${more} />`;
+  const identities = row.ServiceIdentities ?? [];
+  if (services !== undefined) {
+    const named = (ServiceName) => identities.find((one) => one.ServiceName === ServiceName) ?? { ServiceName };
+    row.ServiceIdentities = services.split(/[\s,]+/).filter(Boolean).map(named);
+  }
+  row.ExpirationTTL ||= undefined;
+  const id = idOf(row);
+  const path = id ? `acl/${kind}/${part(id)}?cas=${row.ModifyIndex}` : `acl/${kind}`;
+  if (secret) return html`<p class="note warn">Copy the secret now. It is never shown again.</p><pre>${secret}</pre>`;
+  return html`
+    ${kind !== "token" && field("Name")}
+    ${field("Description")}
+    ${kind === "policy" ? field("Rules", { rows: 18 }) : html`
+      <${Links} title="Policies" chosen=${row.Policies} set=${set("Policies")} />
+      ${kind === "token" && html`<${Links} title="Roles" chosen=${row.Roles} set=${set("Roles")} />`}
+      <${Field} label="Service identities" placeholder="web, api" set=${set("services")}
+        value=${services ?? identities.map((one) => one.ServiceName).join(", ")} />`}
+    ${kind === "token" && !id && field("ExpirationTTL", { label: "Ends after", placeholder: "never, or such as 8h" })}
+    ${row.ModifyIndex !== stored.ModifyIndex && html`<${Overtaken} reload=${() => setDraft()} />`}
+    ${mayWrite && html`
+      <${Action} label="Save ${kind}" run=${() => call("PUT", path, row)} command=${commandOf(kind, row)}
+        done=${(made) => (kind === "token" && !id ? setSecret(made.SecretID) : close())} />`}
+    ${mayWrite && id && html`
+      <${Action} label="Delete" sure="Delete this ${kind}? Whoever has it loses its rights at once." done=${close}
+        run=${() => call("DELETE", path)} command=${cli(`acl ${kind} delete`, `-id=${id}`)} />`}`;
+}
+
+function List({ tab, id, mayWrite }) {
+  const [kind, columns] = KINDS.get(tab);
+  const all = usePolled(`acl/${tab}`, 5000);
+  const one = usePolled(id && id !== "new" && `acl/${kind}/${part(id)}`);
+  const explains = (row) => link(here({ tab: "explain", accessor: idOf(row) }), "Explain");
+  return html`
+    <${Table} title="All ${tab}" of=${all} rows=${all.data} columns=${columns}
+      actions=${kind === "token" && explains} />
+    ${id && html`
+      <${Drawer} key=${id} title="${id === "new" ? "New" : "The"} ${kind}" close=${close}>
+        <${Loaded} of=${id === "new" ? [] : one}>${(stored) => html`
+          <${Editor} kind=${kind} stored=${stored ?? {}} mayWrite=${mayWrite} />`}
+        <//>
+      <//>`}`;
+}
+
+function Explain({ query: { accessor, resource = "service", verb = "read", on = "" }, mayRead }) {
+  const question = { resource, verb, name: on };
+  const told = usePolled(withQuery("acl/explain", { accessor, ...question }), Infinity);
+  const who = usePolled(mayRead && withQuery("acl/who-can", question), Infinity);
+  return html`
+    <div class="fields">
+      <${Field} label="Accessor" placeholder="your token" value=${accessor} set=${(accessor) => amend({ accessor })} />
+      <${Field} label="Verb" options=${["read", "write", "list"]} value=${verb} set=${(verb) => amend({ verb })} />
+      <${Field} label="Resource" options=${RESOURCES} value=${resource} set=${(resource) => amend({ resource })} />
+      <${Field} label="Name" value=${on} set=${(on) => amend({ on })} />
+    </div>
+    <div class="row">
+      <span role="status">${told.data && html`This is ${badge(told.data.allowed ? "allowed" : "denied")}`}</span>
+      <${CopyAsCli} command=${cli("acl explain", accessor && `-id=${accessor}`, `${resource}:${verb}:${on}`)} />
+    </div>
+    <${Table} title="Rules that speak of it" of=${told} rows=${told.data?.rules}
+      columns=${[["Rule", "rule", code], ["From", "source"], ["Decides", (rule) => (rule.decides ? "yes" : "no")]]}
+      empty=${told.data ? "None, so the default policy decides." : "There is no such token."} />
+    ${mayRead && html`
+      <${Table} title="Who may" of=${who} rows=${who.data && [...who.data.Tokens, ...who.data.Roles]} columns=${[
+        ["Who", (one) => (one.Name ? `role ${one.Name}` : one.Description)], ["ID", idOf, code], ["By", "Source"],
+      ]} />`}`;
+}
+
+export default function Acl({ query, me }) {
+  if (me.isUnknown) return html`<${Loaded} of=${{}} />`;
+  const [mayRead, mayWrite] = [me.may("read", "acl"), me.may("write", "acl")];
+  const names = [...(mayRead ? KINDS.keys() : []), "explain"];
+  const tab = names.includes(query.tab) ? query.tab : names[0];
+  if (!me.hasAcls) {
+    return html`
+      <${Heading} title="ACL" />
+      <p class="note"><code>acl.enabled</code> is off: whoever reaches an agent may do everything.</p>`;
+  }
+  return html`
+    <${Heading} title="ACL">${mayWrite && KINDS.has(tab) && html`
+      <a class="button primary" href=${here({ id: "new" })}>New ${KINDS.get(tab)[0]}</a>`}
+    <//>
+    <${Tabs} names=${names} chosen=${tab} />
+    ${KINDS.has(tab)
+      ? html`<${List} key=${tab} tab=${tab} id=${query.id} mayWrite=${mayWrite} />`
+      : html`<${Explain} query=${query} mayRead=${mayRead} />`}`;
+}

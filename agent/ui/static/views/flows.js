@@ -1,0 +1,39 @@
+// The ledger as a table.
+
+import { amend } from "../address.js";
+import { cli } from "../api.js";
+import { CopyAsCli, Field, Heading, Switch, badge, html, link, nodeLink, time } from "../parts.js";
+import { Table } from "../table.js";
+import { ENDS, Gaps, Period, SIGNALS, edgeAddress, useFlows } from "../traffic.js";
+
+/** What tells the rows of one pair apart. Each title is also a word of `?by`. */
+const DETAILS = new Map([
+  ["pairs", [["Protocol"]]],
+  ["routes", [["Method"], ["Route"]]],
+  ["decisions", [["Decision", "Decision", badge], ["Rule"]]],
+  ["answers", [["Class"]]],
+  ["subsets", [["Subset"], ["Port", "Port", String]]],
+  ["nodes", [["Node", "Node", nodeLink]]],
+]);
+
+export default function Flows({ query: { since = "5m", by = "pairs", source, destination, denied } }) {
+  const keys = [...ENDS, ...(DETAILS.get(by) ?? [])];
+  const flows = useFlows({ since, source, destination, denied, by: keys.map(([key]) => key.toLowerCase()).join() });
+  const flags = [`-since=${since}`, source && `-src=${source}`, destination && `-dst=${destination}`];
+  return html`
+    <${Heading} title="Flows">
+      <${Switch} label="Only denied" on=${denied} set=${(denied) => amend({ denied })} />
+      <${CopyAsCli} command=${cli(by === "routes" ? "mesh routes" : "mesh edges", ...flags, denied && "-denied")} />
+    <//>
+    <div class="fields">
+      <${Field} label="Source" placeholder="any" value=${source} set=${(source) => amend({ source })} />
+      <${Field} label="Destination" placeholder="any" value=${destination}
+        set=${(destination) => amend({ destination })} />
+      <${Field} label="By" options=${[...DETAILS.keys()]} value=${by} set=${(by) => amend({ by })} />
+      <${Period} since=${since} />
+    </div>
+    <${Gaps} of=${flows.data} />
+    <${Table} title="Flows" of=${flows} rows=${flows.rows} empty="No such traffic in this time."
+      columns=${[...keys, ["Requests"], ...SIGNALS, ["Last", "Last", time]]}
+      actions=${(flow) => link(edgeAddress(flow, since), "Why?")} />`;
+}

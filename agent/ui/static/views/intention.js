@@ -1,0 +1,116 @@
+// The editor of one intention. Before it saves, it shows the lint, the decision, and the real flows that change.
+//
+// It writes the whole entry of the destination, with the index at which it was read.
+
+import { useState } from "../vendor/hooks.js";
+import { withQuery } from "../address.js";
+import { entryChange, part, useAsked, usePolled } from "../api.js";
+import {
+  Action, Facts, Field, Loaded, Overtaken, Problem, badge, counted, html, lines, text, time,
+} from "../parts.js";
+import { Table } from "../table.js";
+import { Gaps } from "../traffic.js";
+
+const EXAMPLE = [{ Action: "allow", HTTP: { PathPrefix: "/", Methods: ["GET"] } }];
+const CHANGES = [
+  ["Call", (one) => [one.Source, "→", one.Destination, one.Method, one.Route].filter(Boolean).join(" ")],
+  ["Was", "Was", badge],
+  ["Becomes", "Becomes", badge],
+  ["Requests"],
+  ["Last", "Last", time],
+];
+
+export const Explanation = ({ of }) => html`
+  <${Facts} of=${{
+    Decision: badge(of.Allowed ? "allowed" : "denied"),
+    Intention: text(of.Winner),
+    Because: lines(of.Because),
+    Overruled: of.Overruled.length > 0 && lines(of.Overruled),
+    Default: of.Default,
+  }} />`;
+
+/** `allows`: it begins with a draft that lets `request` through. */
+export function IntentionEditor(props) {
+  const found = usePolled(`config/service-intentions/${part(props.destination)}`);
+  const [round, setRound] = useState(0);
+  const none = { Kind: "service-intentions", Name: props.destination, Sources: [] };
+  return html`
+    <${Loaded} of=${found}>${(stored) => html`
+      <${Draft} key=${round} ...${props} stored=${stored ?? none} reload=${() => setRound(round + 1)} />`}
+    <//>`;
+}
+
+/** In a path of the ledger `*` is one segment, and `**` any rest. */
+function permissionFor({ method = "GET", path = "/" }) {
+  const pattern = path.replace(/\*\*|[^\w/-]/g, (sign) => ({ "**": ".*", "*": "[^/]+" })[sign] ?? `\\${sign}`);
+  const place = path.includes("*") ? { PathRegex: pattern } : { PathExact: path };
+  return { Action: "allow", HTTP: { ...place, Methods: [method] } };
+}
+
+function firstForm(base, old, allows, request) {
+  // An intention about requests gets one more permission. A plain allow would open all that it keeps closed.
+  const given = (old ?? base.Sources.find((one) => one.Name === "*"))?.Permissions;
+  const permissions = given && allows ? [permissionFor(request), ...given] : given;
+  return {
+    action: permissions ? "by request" : allows ? "allow" : (old?.Action ?? "allow"),
+    permissions: JSON.stringify(permissions ?? EXAMPLE, null, 2),
+    description: old?.Description ?? "",
+  };
+}
+
+/** {entry} as the form would make it, or {error}. */
+function drafted(base, source, form) {
+  const at = base.Sources.findIndex((one) => one.Name === source);
+  const { Action, Permissions, ...kept } = base.Sources[at] ?? { Name: source };
+  try {
+    const rule = form.action === "by request" ? { Permissions: JSON.parse(form.permissions) } : { Action: form.action };
+    const own = { ...kept, ...rule, Description: form.description };
+    if (form.action === "remove") return { entry: { ...base, Sources: base.Sources.toSpliced(at, 1) } };
+    return { entry: { ...base, Sources: at < 0 ? [...base.Sources, own] : base.Sources.with(at, own) } };
+  } catch (error) {
+    return { error };
+  }
+}
+
+function Draft({ source, destination, request = {}, allows, stored, reload, done }) {
+  const [base] = useState(stored);
+  const old = base.Sources.find((one) => one.Name === source);
+  const [form, setForm] = useState({ method: "GET", path: "/", ...request, ...firstForm(base, old, allows, request) });
+  const bound = (name) => ({ value: form[name], set: (value) => setForm((was) => ({ ...was, [name]: value })) });
+  const { entry, error } = drafted(base, source, form);
+  const change = entry && entryChange(entry, { deletes: !entry.Sources.length });
+  const written = change?.body.Write?.[0];
+  const call = { source, destination, method: form.method, path: form.path };
+  const lint = useAsked(written && "connect/intentions/lint", written);
+  const why = useAsked(written && withQuery("connect/intentions/explain", call), written);
+  // Every host reads its ledger for this, so a description that is being typed is left out.
+  const rules = written ? entryChange(drafted(base, source, { ...form, description: "" }).entry) : change;
+  const simulated = useAsked(rules && "connect/flows/simulate?since=14d", rules?.body);
+  const isByRequest = form.action === "by request";
+  const fault = error ?? lint.error;
+  return html`
+    <div class="fields">
+      <${Field} label="Action" options=${["allow", "deny", "by request", ...(old ? ["remove"] : [])]}
+        ...${bound("action")} />
+      <${Field} label="Description" ...${bound("description")} />
+    </div>
+    ${isByRequest && html`
+      <${Field} label="Permissions, as JSON: the first that fits counts" rows="12" ...${bound("permissions")} />
+      <div class="fields">
+        <${Field} label="Try the method" ...${bound("method")} /><${Field} label="Try the path" ...${bound("path")} />
+      </div>`}
+    <h3>Before you save</h3>
+    <${Problem} error=${fault} />
+    ${!fault && written && html`
+      <${Loaded} of=${[lint, why]}>${(remarks, told) => html`
+        ${remarks.map((remark) => html`<p class="note warn">${remark.Text}</p>`)}
+        ${!remarks.length && html`<p class="note good">The lint finds nothing.</p>`}
+        <${Explanation} of=${told} />`}
+      <//>`}
+    ${!fault && html`
+      <${Gaps} of=${simulated.data} />
+      <${Table} title="Real flows that change" of=${simulated} rows=${simulated.data?.Changes} columns=${CHANGES}
+        size=${8} empty="None, of ${counted(simulated.data?.Flows ?? 0, "flow")} in the last 14 days." />`}
+    ${stored.ModifyIndex !== base.ModifyIndex && html`<${Overtaken} reload=${reload} />`}
+    <${Action} label="Save intention" ...${change} disabled=${!change || fault?.status === 400} done=${done} />`;
+}

@@ -1,0 +1,98 @@
+// All nodes, and one with its checks, services, certificates and distances.
+
+import { h } from "../vendor/preact.js";
+import { to } from "../address.js";
+import { part, useLive, usePolled } from "../api.js";
+import { CHECKS, worst, worstFirst } from "../catalog.js";
+import {
+  Card, Facts, Heading, Loaded, badge, code, html, link, nodeLink, pairs, serviceLink, tags, text, time,
+} from "../parts.js";
+import { Table } from "../table.js";
+import { latency } from "../traffic.js";
+
+export default ({ query: { name }, me }) => h(name ? Node : Nodes, { name, me });
+
+const byNode = (found) => new Map(found.data?.map((one) => [one.Node, one]));
+
+/** As `rostra rtt` estimates it. */
+function roundTripMs(one, other) {
+  if (!one || !other) return null;
+  const [a, b] = [one.Coord, other.Coord];
+  const plain = Math.hypot(...a.Vec.map((x, i) => x - b.Vec[i])) + a.Height + b.Height;
+  const adjusted = plain + a.Adjustment + b.Adjustment;
+  return one === other ? 0 : 1000 * (adjusted > 0 ? adjusted : plain);
+}
+
+function Nodes() {
+  const [nodes, problems] = [useLive("catalog/nodes"), useLive("internal/page/problems")];
+  const members = byNode(useLive("internal/page/members"));
+  const places = byNode(usePolled("coordinate/nodes", 10_000));
+  const servers = [...members.values()].filter((member) => member.Role === "server");
+  const ailing = Map.groupBy(problems.data ?? [], (check) => check.Node);
+  const rows = nodes.data?.map((node) => {
+    const member = members.get(node.Node);
+    return { ...node, ...member, Agent: member?.Status, Status: worst(ailing.get(node.Node)) };
+  });
+  function toServers({ Node }) {
+    const known = servers.map((one) => roundTripMs(places.get(Node), places.get(one.Node))).filter(Boolean);
+    return known.length ? Math.min(...known) : null;
+  }
+  const columns = [
+    ["Node", "Node", nodeLink],
+    ["Checks", "Status", badge],
+    ["Agent", "Agent", badge],
+    ["Role"],
+    ["Address"],
+    ["Version"],
+    ["To the nearest server", toServers, latency],
+    ["Meta", (node) => pairs(node.Meta).filter((pair) => !pair.endsWith("=")), tags],
+  ];
+  return html`
+    <${Heading} title="Nodes" />
+    <${Table} title="Nodes" of=${[nodes, problems]} rows=${worstFirst(rows)} columns=${columns}
+      empty="There is no node that you may see." />`;
+}
+
+function Certificates({ member, me }) {
+  const isOperator = me.may("read", "operator");
+  const mesh = usePolled(isOperator && "connect/ca/status", 10_000).data;
+  const own = usePolled(isOperator && `internal/page/certificate/${part(member.Node)}`, 60_000);
+  return html`
+    <${Card} title="Certificates"><${Facts} of=${{
+      "Valid until": own.error ? text(own.error.message) : own.data && time(own.data.EndsMs),
+      Key: code(member.Key),
+      "Cluster CA": member.Issuer && code(member.Issuer),
+      "Mesh roots": mesh?.Bundles.find((one) => mesh.Bundles.length === 1 || one.Nodes.includes(member.Node))
+        ?.Roots.map(code),
+    }} /><//>`;
+}
+
+const SERVICES = [
+  ["Service", "Service", serviceLink], ["Instance", "ID"], ["Port", "Port", String], ["Tags", "Tags", tags],
+];
+
+function Node({ name, me }) {
+  const [node, checks] = [useLive(`catalog/node/${part(name)}`), useLive(`health/node/${part(name)}`)];
+  const member = byNode(useLive("internal/page/members")).get(name);
+  const places = byNode(usePolled("coordinate/nodes", 10_000));
+  const others = [...places.keys()].filter((other) => other !== name && places.has(name));
+  const trips = others.map((other) => [other, roundTripMs(places.get(name), places.get(other))]);
+  const shown = ({ Node, Services }) => html`
+    <div class="beside">
+      <${Card} title="Node"><${Facts} of=${{
+        Address: text(Node.Address),
+        Agent: member ? html`${badge(member.Status)} ${member.Role}` : "none: it was registered from outside",
+        Version: member?.Version,
+        Meta: tags(pairs(Node.Meta)),
+      }} /><//>
+      ${member && html`<${Certificates} member=${member} me=${me} />`}
+    </div>
+    <${Table} title="Checks" of=${checks} rows=${worstFirst(checks.data)} columns=${CHECKS.toSpliced(2, 1)} />
+    <${Table} title="Services" rows=${Object.values(Services ?? {})} columns=${SERVICES} />
+    <${Table} title="Round-trip times" rows=${trips.sort((a, b) => a[1] - b[1])} size=${10}
+      columns=${[["To", 0, nodeLink], ["Estimate", 1, latency]]} empty="None is known." />`;
+  const nothing = html`<p class="empty">There is no such node that you may see.</p>`;
+  return html`
+    <${Heading} title=${name} above=${link(to("nodes"), "Nodes")} />
+    <${Loaded} of=${node}>${(found) => (found ? shown(found) : nothing)}<//>`;
+}

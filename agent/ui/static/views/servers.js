@@ -1,0 +1,62 @@
+// The members of Raft, how they are, and who waits to be let in.
+
+import { call, cli, part, usePolled } from "../api.js";
+import { Action, Heading, Problem, Tile, badge, bytes, code, html, nodeLink } from "../parts.js";
+import { Table } from "../table.js";
+
+const WAITING = [["Node"], ["ID", "ID", code], ["Address"], ["Waiting for", "WaitingFor"], ["Problem"]];
+const room = (free, { Size }) =>
+  Size ? html`<span class=${free < Size / 10 ? "bad" : ""}>${bytes(free)} of ${bytes(Size)}</span>` : "–";
+const SERVERS = [
+  ["Server", "Node", nodeLink],
+  ["Role", (server) => (server.Leader ? "leader" : server.Suffrage), badge],
+  ["Health", ({ Healthy }) => (Healthy === undefined ? "unknown" : Healthy ? "healthy" : "unhealthy"), badge],
+  ["Address"],
+  ["Version"],
+  ["Last contact", "LastContact"],
+  ["Index", "LastIndex"],
+  ["Disk free", "Free", room],
+];
+
+const raft = (method, route, verb, { ID }) => ({
+  key: `${verb} ${ID}`,
+  run: () => call(method, `operator/raft/${route}?id=${part(ID)}`),
+  command: cli(`operator raft ${verb}`, `-id=${ID}`),
+});
+
+const changes = (server) => html`
+  ${server.Voter && server.Healthy && !server.Leader && html`
+    <${Action} label="Make leader" sure="Hand the leadership to ${server.Node}?"
+      ...${raft("POST", "transfer-leader", "transfer-leader", server)} />`}
+  ${server.Healthy === false && html`
+    <${Action} label="Remove" sure="Take ${server.Node} out of the cluster?"
+      ...${raft("DELETE", "peer", "remove-peer", server)} />`}`;
+
+const admits = (server) => html`
+  <${Action} label="Let in" sure="Let ${server.Node} in? A server gets every secret of the cluster."
+    ...${raft("POST", "peer", "add-peer", server)} />`;
+
+export default function Servers({ me }) {
+  // Without a leader only the first of these answers, and that is when this view is needed most.
+  const known = usePolled("operator/raft/configuration?stale", 2000);
+  const led = usePolled("operator/raft/configuration", 2000);
+  const state = usePolled("operator/autopilot/state", 2000);
+  const disks = usePolled("internal/page/disks", 15_000).data;
+  const health = state.error ? undefined : state.data;
+  const rows = known.data?.Servers.map((one) => ({ ...health?.Servers[one.ID], ...disks?.[one.ID], ...one }));
+  const leader = rows?.find((server) => server.Leader);
+  const mayWrite = me.may("write", "operator");
+  return html`
+    <${Heading} title="Servers" />
+    <${Problem} error=${!known.error && state.error} />
+    ${rows && html`
+      <div class="tiles">
+        <${Tile} label="Leader" value=${leader?.Node ?? "none"} />
+        <${Tile} label="Term" value=${leader?.LastTerm} />
+        <${Tile} label="Voters" value=${rows.filter((server) => server.Voter).length} />
+        <${Tile} label="Can lose" value=${health?.FailureTolerance} />
+      </div>`}
+    <${Table} title="Members of Raft" of=${known} rows=${rows} columns=${SERVERS} actions=${mayWrite && changes} />
+    <${Table} title="Waiting to be let in" of=${led} rows=${led.data?.Waiting} columns=${WAITING}
+      actions=${mayWrite && admits} empty="No server waits." />`;
+}

@@ -1,0 +1,79 @@
+"""What spans and access logs cost, also while the collector is away. Needs Envoy and wrk; takes about 80 s.
+
+    .venv/bin/python -m bench.telemetry
+
+A request passes two listeners of Envoy, and an injected fault answers it with 200: no application hides the cost. For
+each setting it prints requests a second, p99, Envoy's processor time a request, the agent's share of a core and its
+memory, and the items a second that it has delivered and dropped.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import time
+from typing import Any
+
+import psutil
+
+from tests.support.mesh_entries import all_http, entry
+from tests.support.processes import Agent, Processes, eventually, free_port
+from tests.support.traffic import App, At, ask, caller, envoys_below, serve, write
+
+SECONDS = 6
+
+
+def main() -> None:
+    processes = Processes()
+    try:
+        agent = processes.dev("bench", f'-hcl=access_log_dir="{processes.directory}/access"')
+        answers = entry("fault-injection", "api", Faults=[{"Abort": 200}], Until="2100-01-01T00:00:00Z")
+        write(agent, all_http(), answers)
+        there, hangs = App(agent.host, "there"), App(agent.host, "hangs")
+        hangs.status = lambda: None
+        serve(agent, "api", there)
+        (at,) = caller(agent, "web", "api")
+        eventually("Envoy answers", lambda: ask(at).status == 200, 20)
+
+        def tracing(port: int, percent: int) -> dict[str, Any]:
+            backend = {"OTLP": f"http://{agent.host}:{port}"}
+            return {"Backend": backend, "Tracing": {"Enabled": True, "Sampling": percent}}
+
+        for title, fields in (
+            ("nothing", {}),
+            ("1 %", tracing(there.port, 1)),
+            ("1 %, collector hangs", tracing(hangs.port, 1)),
+            ("nothing", {}),
+            ("100 %", tracing(there.port, 100)),
+            ("100 %, collector refuses", tracing(free_port(agent.host), 100)),
+            ("access log of all", {"AccessLogs": {"Enabled": True, "Type": "file", "Path": "all"}}),
+        ):
+            write(agent, entry("telemetry", "global", **fields))
+            time.sleep(3)
+            print(f"{title:<26}{measured(agent, at)}", flush=True)
+        print("lines of the log about the collector:", agent.process.log.count("cannot be delivered"))
+        agent.process.stop()
+    finally:
+        processes.close()
+
+
+def measured(agent: Agent, at: At) -> str:
+    own, envoy = map(psutil.Process, (agent.process.pid, *envoys_below(agent.process.pid)))
+
+    def totals() -> list[float]:
+        page = agent.api.get("/v1/agent/metrics?format=prometheus").text
+        counts = (re.findall(rf"telemetry_{name}{{.*}} (\S+)", page) for name in ("sent", "dropped"))
+        return [*(sum(one.cpu_times()[:2]) for one in (own, envoy)), *(sum(map(float, its)) for its in counts)]
+
+    before, url = totals(), f"http://{at[0]}:{at[1]}/"
+    said = subprocess.check_output(["wrk", "-t1", "-c16", f"-d{SECONDS}", "--latency", url], text=True)
+    own_s, envoy_s, sent, dropped = ((now - then) / SECONDS for now, then in zip(totals(), before))
+    rate, p99 = float(re.findall(r"Requests/sec: +(\S+)", said)[0]), re.findall(r" 99% +(\S+)", said)[0]
+    return (
+        f"{rate:6.0f}/s  p99 {p99:>8}  Envoy {1e6 * envoy_s / rate:4.0f} µs  agent {own_s:4.0%} "
+        f"{own.memory_info().rss >> 20} MiB  sent {sent:5.0f}/s  dropped {dropped:5.0f}/s"
+    )
+
+
+if __name__ == "__main__":
+    main()

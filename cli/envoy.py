@@ -1,0 +1,175 @@
+"""`rostra connect envoy`: becomes an Envoy for one proxy, or prints its bootstrap. The flags are Consul's."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from rostra.cli.api import path
+from rostra.cli.command import Call, Command, Flag, say
+from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import tabbed_json
+from rostra.cli.proxy import Json, of_envoy
+
+
+def _run(call: Call) -> None:
+    from rostra.connect_proxy.xds.program import find_envoy, unusable
+
+    proxy = call.client.get(path("agent", "service", _proxy_id(call)))
+    if call["dump"]:
+        return say(tabbed_json(call.client.get(of_envoy("config", proxy["ID"]))))
+    try:
+        start = _bootstrap(call, proxy)
+        if call["bootstrap"]:
+            return say(json.dumps(start, indent=2))
+        program = call["envoy-binary"] or find_envoy()
+        if not (program and call["ignore-envoy-compatibility"]) and (why := unusable(program)):
+            raise Failed(why)
+        file = os.memfd_create("bootstrap", 0)  # it has the token
+        os.write(file, json.dumps(start).encode())
+        restarts = any(word.startswith("--restart-epoch") or word == "--disable-hot-restart" for word in call.args)
+        os.execvp(program, [program, "-c", f"/dev/fd/{file}", *["--disable-hot-restart"] * (not restarts), *call.args])  # noqa: S606
+    except (OSError, ValueError) as error:
+        raise Failed(f"cannot start Envoy: {error}") from None
+
+
+def _proxy_id(call: Call) -> str:
+    proxy_id = call["proxy-id"] or os.environ.get("CONNECT_PROXY_ID", "")
+    beside = call["sidecar-for"] or os.environ.get("CONNECT_SIDECAR_FOR", "")
+    if call["gateway"] == "mesh" or call["mesh-gateway"]:
+        raise Failed("mesh gateways are not yet available in this version: there is one datacenter")
+    kind = call["gateway"] and f"{call['gateway']}-gateway"
+    if call["register"] and not kind:
+        raise UsageError("-register is for gateways: give -gateway")
+    if call["register"]:
+        return _register(call, kind, proxy_id or call["service"] or kind)
+    if not (proxy_id or beside or kind):
+        raise UsageError("give one of -sidecar-for, -proxy-id and -gateway")
+
+    def is_meant(one: Json) -> bool:
+        if kind:
+            return one.get("Kind") == kind and call["service"] in (None, one["Service"])
+        return one.get("Kind") == "connect-proxy" and one["Proxy"].get("DestinationServiceID") == beside
+
+    ids = (
+        [proxy_id]
+        if proxy_id
+        else [i for i, one in call.client.get(path("agent", "services")).items() if is_meant(one)]
+    )
+    if len(ids) != 1:
+        what = kind or f"sidecar proxy for {beside}"
+        raise Failed(f"more than one {what} is registered: give -proxy-id" if ids else f"no {what} is registered here")
+    return str(ids[0])
+
+
+def _register(call: Call, kind: str, proxy_id: str) -> str:
+    at = _host_port(call["address"] or ":8443")
+    binds = {name: _host_port(text) for name, text in call["bind-address"].items()}
+    config = {"supervise": False, "envoy_gateway_bind_addresses": binds, "envoy_gateway_no_default_bind": bool(binds)}
+    check = {"Name": f"{kind} listening", "TCP": _checked_address(call), "Interval": "10s"}
+    check["DeregisterCriticalServiceAfter"] = call["deregister-after-critical"]
+    service = {
+        "Kind": kind,
+        "ID": proxy_id,
+        "Name": call["service"] or kind,
+        "Proxy": {"Config": config},
+        "Check": check,
+    }
+    call.client.put(path("agent", "service", "register"), service | at)
+    return proxy_id
+
+
+def _checked_address(call: Call) -> str:
+    """Where a gateway shows that it runs."""
+    text = next(iter(call["bind-address"].values()), call["address"] or ":8443")
+    host = call.client.get(path("agent", "self"))["Member"]["Addr"] if text.startswith(":") else ""
+    return str((f"[{host}]" if ":" in host else host) + text)
+
+
+def _host_port(text: str) -> Json:
+    found = re.fullmatch(r"\[?([^\[\]{]*?)\]?:([0-9]{1,5})", text)
+    if found is None:
+        raise UsageError(f'"{text}" is no host:port')
+    return {"Address": found[1], "Port": int(found[2])}
+
+
+def _bootstrap(call: Call, proxy: Json) -> Any:
+    from rostra.connect_proxy.xds.bootstrap import Start, bootstrap
+    from rostra.mesh.proxy_config import PROXY, usable
+
+    if not proxy.get("Kind"):
+        raise Failed(f"{proxy['ID']} is neither a sidecar nor a gateway; did you mean -sidecar-for?")
+    settings = proxy.get("Proxy", {})
+    config = {} if call["no-central-config"] else usable(PROXY, settings.get("Config"))
+    config |= {key: os.path.expandvars(value) for key, value in config.items() if key.endswith("statsd_url")}
+    service = settings.get("DestinationServiceName") or proxy["Service"]
+    datacenter, agent = call.client.get(path("catalog", "datacenters"))[0], _grpc_address(call)
+    start = Start(proxy["ID"], service, datacenter, agent, call["admin-bind"], config, call.client.secret)
+    if roots := _roots(call, is_needed=agent.startswith("https://")):
+        name = call["tls-server-name"] or os.environ.get("CONSUL_TLS_SERVER_NAME")
+        start = start._replace(
+            agent_roots=roots, agent_name=name or urlsplit("//" + agent.split("//")[-1]).hostname or ""
+        )
+    if call["envoy-ready-bind-port"]:
+        start = start._replace(ready=f"{call['envoy-ready-bind-address']}:{call['envoy-ready-bind-port']}")
+    elif call["gateway"] in ("ingress", "api") and (call["register"] or call["address"]):
+        start = start._replace(ready=_checked_address(call))
+    return bootstrap(start._replace(scrape_path=call["prometheus-scrape-path"]))
+
+
+def _grpc_address(call: Call) -> str:
+    if given := call["grpc-addr"] or os.environ.get("CONSUL_GRPC_ADDR"):
+        return str(given)
+    answer = call.client.request("GET", path("agent", "self"))
+    if answer.status == 403:  # the token of a service need not read its agent
+        return "127.0.0.1:8502"
+    about = call.client.decoded(answer)["DebugConfig"]
+    for key, scheme in (("GRPCAddrs", "http"), ("GRPCTLSAddrs", "https")):
+        for address in about.get(key) or ():
+            return str(address).replace("tcp", scheme, 1).replace("//0.0.0.0", "//127.0.0.1").replace("[::]", "[::1]")
+    raise Failed("the agent has no port for an Envoy that is started by hand: set ports { grpc = 8502 } there")
+
+
+def _roots(call: Call, *, is_needed: bool) -> str:
+    file = call["grpc-ca-file"] or os.environ.get("CONSUL_GRPC_CACERT")
+    directory = call["grpc-ca-path"] or os.environ.get("CONSUL_GRPC_CAPATH")
+    if is_needed and not (file or directory) and not (file := call["ca-file"] or os.environ.get("CONSUL_CACERT")):
+        raise Failed("who signs the agent's certificate? Give -grpc-ca-file")
+    files = [Path(file)] if file else sorted(Path(directory).iterdir()) if directory else []
+    return "\n".join(one.read_text() for one in files)
+
+
+_IDLE = "Accepted, without effect."
+_FLAGS = (
+    Flag("sidecar-for", "ID of the service whose sidecar it is. Also CONNECT_SIDECAR_FOR."),
+    Flag("proxy-id", "ID of the proxy itself. Also CONNECT_PROXY_ID."),
+    Flag("gateway", "It is a gateway: api, ingress or terminating.", values=("api", "ingress", "terminating", "mesh")),
+    Flag("service", "Name of that gateway."),
+    Flag("register", "Register that gateway first.", "switch"),
+    Flag("address", "host:port with which it is registered. Default: the node's, and 8443."),
+    Flag("bind-address", "name=host:port at which it listens instead. Repeatable.", "pairs"),
+    Flag("deregister-after-critical", "It leaves the catalog after so long. Default: 6h.", default="6h"),
+    Flag("bootstrap", "Print the bootstrap, which has the token, and end.", "switch"),
+    Flag("dump", "Print the resources that Envoy gets, without keys, and end.", "switch"),
+    Flag(
+        "admin-bind", "host:port or unix://PATH of Envoy's admin. Default: localhost:19000.", default="localhost:19000"
+    ),
+    Flag("grpc-addr", "The agent's gRPC: host:port, https://… or unix://PATH. Also CONSUL_GRPC_ADDR."),
+    Flag("grpc-ca-file", "CA certificates to trust there. Also CONSUL_GRPC_CACERT."),
+    Flag("grpc-ca-path", "Directory of such. Also CONSUL_GRPC_CAPATH."),
+    Flag("envoy-binary", "The program. Default: that of the wheel, or on the path."),
+    Flag("ignore-envoy-compatibility", "Take any version of it.", "switch"),
+    Flag("no-central-config", "Leave the keys of proxy.config out of the bootstrap.", "switch"),
+    Flag("envoy-ready-bind-address", "Where /ready is answered. Default: 127.0.0.1.", default="127.0.0.1"),
+    Flag("envoy-ready-bind-port", "Its port.", "whole"),
+    Flag("prometheus-scrape-path", "At envoy_prometheus_bind_addr. Default: /metrics.", default="/metrics"),
+    Flag("mesh-gateway", "Not yet available.", "switch"),
+    *(Flag(name, _IDLE) for name in ("admin-access-log-path", "envoy-version", "partition", "wan-address")),
+    *(Flag(name, _IDLE, "switch") for name in ("enable-config-gen-logging", "omit-deprecated-tags")),
+)
+_TEXT = "The agent runs Envoy by itself where it is needed. While this one is connected, it runs none for that proxy."
+COMMAND = Command("connect envoy [options] [-- ENVOY'S OPTIONS]", "Runs Envoy by hand", _run, _FLAGS, "server", _TEXT)

@@ -1,0 +1,145 @@
+"""`rostra proxy status|config|clusters|routes|log-level`: what a host's proxies are told, and how they fare."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from rostra.cli.api import Client, path
+from rostra.cli.command import FORMAT, Call, Command, did_you_mean, plain, say
+from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import columns, tabbed_json
+
+Json = dict[str, Any]
+
+
+def proxies_of(client: Client, name: str = "") -> list[Json]:
+    """Those of this host with that id, or of the service with that name or id; all without one. Raises Failed."""
+    there = client.get(path("agent", "connect", "proxies"))
+    found = [one for one in there if name in ("", one["ID"], one["Service"], one["ID"].removesuffix("-sidecar-proxy"))]
+    if name and not found:
+        hint = did_you_mean(name, {one["Service"]: 0 for one in there}) or "; -http-addr names another host"
+        raise Failed(f"this agent has no sidecar or gateway for {name} that the token may see{hint}")
+    return found
+
+
+def of_envoy(what: str, proxy_id: str) -> str:
+    return path("agent", "connect", "envoy", what, proxy_id)
+
+
+def _status(call: Call) -> int:
+    found = proxies_of(call.client, *call.args)
+    if not call.said_as_json(found):
+        rows = [
+            (one["ID"], one["Service"], " + ".join(one["Engines"]) or "-", _state(one), one["LeafValidBefore"] or "-")
+            for one in found
+        ]
+        say(plain(columns([("Proxy", "Service", "Served by", "Envoy", "Leaf ends"), *rows])) if rows else "No proxies")
+        for one in found:
+            for word in ("Problem", "Note"):
+                for text in one[word + "s"]:
+                    say(plain(f"{word} of {one['ID']}: {text}"))
+    return 2 if any(one["Problems"] for one in found) else 0
+
+
+def _state(proxy: Json) -> str:
+    if not (envoy := proxy["Envoy"]):
+        return "-"
+    return f"{envoy['Version']}, {'see below' if proxy['Problems'] else 'current' if envoy['Current'] else 'updating'}"
+
+
+def _the_one(call: Call) -> str:
+    if not call.args or not call.args[0]:
+        raise UsageError("name a service of this host, or the ID of its proxy")
+    ids = [one["ID"] for one in proxies_of(call.client, call.args[0])]
+    if len(ids) > 1 and call.args[0] not in ids:
+        raise Failed(f"{call.args[0]} has several proxies here; name one of {', '.join(ids)}")
+    return str(call.args[0] if len(ids) > 1 else ids[0])
+
+
+def _config(call: Call) -> None:
+    say(tabbed_json(call.client.get(of_envoy("config", _the_one(call)))))
+
+
+def _clusters(call: Call) -> None:
+    found = call.client.get(of_envoy("clusters", _the_one(call)))
+    if not call.said_as_json(found):
+        rows = [["Cluster", "Endpoint", "State", "Priority", "Requests", "Failures"]]
+        for cluster in found:
+            name = _short(cluster["Name"])
+            for one in cluster["Endpoints"]:
+                state = "ejected" if one["Ejected"] else "healthy"
+                rows.append([name, f"{one['Address']}:{one['Port']}", state, *(str(one[key]) for key in rows[0][3:])])
+            rows += [] if cluster["Endpoints"] else [[name, "none", *"----"]]
+        say(plain(columns(rows)))
+
+
+def _routes(call: Call) -> None:
+    tables = call.client.get(of_envoy("config", _the_one(call)))["routes"]
+    if not call.said_as_json(tables):
+        rows = [
+            (_short(table["name"]), ",".join(host["domains"]), " ".join(_match(route["match"])), *_action(route))
+            for table in tables
+            for host in table.get("virtual_hosts", ())
+            for route in host["routes"]
+        ]
+        say(plain(columns([("Listener", "Hosts", "Match", "To", "Timeout", "Retries"), *rows])))
+
+
+def _match(match: Json) -> Iterator[str]:
+    def value(test: Json) -> str:
+        forms = {"exact": "{}", "path": "{}", "prefix": "{}*", "suffix": "*{}", "safe_regex": "~{0[regex]}"}
+        return next((form.format(test[way]) for way, form in forms.items() if way in test), "*")
+
+    yield value(match)
+    for mark, tests in (("", match.get("headers", ())), ("?", match.get("query_parameters", ()))):
+        for test in (test for test in tests if "range_match" not in test):
+            yield f"{mark}{test['name']}{'!' * ('invert_match' in test)}={value(test.get('string_match', {}))}"
+
+
+def _action(route: Json) -> tuple[str, str, str]:
+    if "route" not in route:
+        return f"status {route['direct_response']['status']}", "-", "-"
+    action = route["route"]
+    legs = action.get("weighted_clusters", {}).get("clusters", ())
+    shares = [f"{100 * one['weight'] / sum(leg['weight'] for leg in legs):.4g}% {_short(one['name'])}" for one in legs]
+    fault = " with a fault" * ("envoy.filters.http.fault" in route.get("typed_per_filter_config", ()))
+    timeout, retries = action.get("timeout", "15s"), action.get("retry_policy", {}).get("num_retries", "-")
+    return (", ".join(shares) or _short(action["cluster"])) + fault, "-" if timeout == "0s" else timeout, str(retries)
+
+
+def _short(name: str) -> str:
+    return re.sub(r"^(?:[0-9a-f]{8,}~)+|\.default\.[^.]+\.internal\..*", "", name)
+
+
+def _log_level(call: Call) -> None:
+    if len(call.args) != 2:
+        raise UsageError("name a service and a level, such as debug")
+    call.client.put(of_envoy("log-level", _the_one(call)), query={"loglevel": call.args[1]})
+    say(f"The Envoy of {call.args[0]} logs at the level {call.args[1]}, until it restarts")
+
+
+_STATUS = "It asks the agent of one host; -http-addr names another. Exit status 2: a proxy has a problem."
+_LEVEL = (
+    "It counts for all services that share this Envoy. At debug and trace Envoy logs headers, and so their secrets."
+)
+
+_COMMANDS = {
+    "status": Command(
+        "proxy status [options] [SERVICE]", "Who serves it, and what is wrong", _status, (FORMAT,), "agent", _STATUS, 1
+    ),
+    "config": Command(
+        "proxy config [options] SERVICE", "All that its Envoy is told, as JSON", _config, (), "agent", "", 1
+    ),
+    "clusters": Command(
+        "proxy clusters [options] SERVICE", "Its endpoints as Envoy sees them", _clusters, (FORMAT,), "agent", "", 1
+    ),
+    "routes": Command(
+        "proxy routes [options] SERVICE", "Which requests go where, in order", _routes, (FORMAT,), "agent", "", 1
+    ),
+    "log-level": Command(
+        "proxy log-level [options] SERVICE LEVEL", "Sets how much Envoy logs", _log_level, (), "agent", _LEVEL, 2
+    ),
+}
+COMMANDS = {name: command._replace(mixes=True) for name, command in _COMMANDS.items()}

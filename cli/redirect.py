@@ -1,0 +1,240 @@
+"""`rostra connect redirect-traffic`: the rules of nftables that bring connections to a transparent proxy.
+
+Each proxy has a table of its own, for IPv4 and IPv6. Its rules count only while the set `active` has its element, and
+the kernel drops that after a minute unless it is confirmed. So no process has to survive for a lock-out to end.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from ipaddress import ip_network
+from pathlib import Path
+from typing import NamedTuple
+
+from rostra.cli.api import path
+from rostra.cli.command import Call, Command, Flag, note, say
+from rostra.cli.errors import Failed, UsageError
+from rostra.mesh.virtual import OUTBOUND_PORT
+
+#: ssh, DNS, and the ports of Rostra and its sidecars.
+LEFT_ALONE = ("22", "53", "8300-8301", "8500-8503", "8600", "21000-21255")
+_UNIT = """[Unit]
+Description=Rostra: redirects connections to a transparent proxy
+After=nftables.service
+PartOf=nftables.service
+Before=network-pre.target
+Wants=network-pre.target
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart={nft} -f {rules}
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+class Redirect(NamedTuple):
+    """All texts are checked. `users`: only these are redirected; `service_port`: only this one. None: all."""
+
+    outbound_port: int
+    inbound_port: int
+    service_port: int
+    users: list[str]
+    other_users: list[str]
+    other_inbound: list[str]
+    other_outbound: list[str]
+    other_networks: list[str]
+
+
+def ruleset(how: Redirect, trial_s: int) -> str:
+    """It replaces its table in one transaction. `trial_s` 0: for good."""
+    table, element = _table(how.outbound_port), f"tcp timeout {trial_s}s" if trial_s else "tcp"
+    lines = [f"set active {{ type inet_proto; flags timeout; elements = {{ {element} }}; }}"]
+    lines += [f"set plain{v} {{ type ipv{v}_addr; flags dynamic, timeout; timeout 1d; size 4096; }}" for v in (4, 6)]
+    for hook, rules in (("output", _outbound(how)), ("prerouting", _inbound(how))):
+        body = (f"type nat hook {hook} priority -100;", "meta l4proto != @active return", *rules)
+        lines += [f"chain {hook} {{", *(f"  {rule}" for rule in body), "}"]
+    return "\n".join([_removal(table), f"table inet {table} {{", *(f"  {line}" for line in lines), "}\n"])
+
+
+def _outbound(how: Redirect) -> Iterator[str]:
+    yield "fib daddr type local return"
+    yield from (f"meta skuid {user} return" for user in how.other_users)
+    yield from (f"tcp dport {ports} return" for ports in how.other_outbound)
+    yield from (f"ip{'6' * (':' in network)} daddr {network} return" for network in how.other_networks)
+    # A virtual address means nothing but its service, whatever the port.
+    whose = f"meta skuid {{ {', '.join(how.users)} }} " * bool(how.users)
+    yield f"{whose}ip daddr 240.0.0.0/4 meta l4proto tcp redirect to :{how.outbound_port}"
+    yield f"{whose}tcp dport != {{ {', '.join(LEFT_ALONE)} }} redirect to :{how.outbound_port}"
+
+
+def _inbound(how: Redirect) -> Iterator[str]:
+    yield "fib daddr type != local return"
+    yield from (f"tcp dport {ports} return" for ports in (how.inbound_port, *how.other_inbound))
+    yield (
+        f"tcp dport != {how.service_port} return"
+        if how.service_port
+        else f"tcp dport {{ {', '.join(LEFT_ALONE)} }} return"
+    )
+    yield from ("update @plain4 { ip saddr }", "update @plain6 { ip6 saddr }")
+    yield f"meta l4proto tcp redirect to :{how.inbound_port}"
+
+
+def _table(outbound_port: int) -> str:
+    return f"rostra_redirect_{outbound_port}"
+
+
+def _removal(table: str) -> str:
+    return f"add table inet {table}\ndelete table inet {table}"
+
+
+def _run(call: Call) -> None:
+    proxy = call.client.get(path("agent", "service", call["proxy-id"])) if call["proxy-id"] else {}
+    settings = proxy.get("Proxy", {})
+    port = (
+        call["proxy-outbound-port"] or settings.get("TransparentProxy", {}).get("OutboundListenerPort") or OUTBOUND_PORT
+    )
+    table = _table(port)
+    if call["status"]:
+        return _status(call, table)
+    if call["undo"]:
+        return say(_removal(table)) if call["dry-run"] else _undo(call, table)
+    if proxy and settings.get("Mode") != "transparent":
+        raise Failed(
+            f'{proxy["ID"]} would not listen: set mode = "transparent" in its proxy, or in its service-defaults'
+        )
+    inbound = call["proxy-inbound-port"] or (settings.get("Config") or {}).get("bind_port") or proxy.get("Port")
+    if not inbound or not call["proxy-uid"]:
+        raise UsageError("give -proxy-uid, and -proxy-id or -proxy-inbound-port")
+    trial_s = 0 if call["confirm"] else max(1, round(call["undo-after"]))
+    rules = ruleset(_checked(call, port, inbound, settings.get("LocalServicePort", 0)), trial_s)
+    if call["dry-run"]:
+        return say(rules.rstrip())
+    _nft(call, "-f", "-", given=rules)
+    if trial_s:
+        return say(
+            f"Traffic is redirected for {trial_s}s. Try a new connection; the same command with -confirm keeps it."
+        )
+    _keep(call, table, rules)
+    return say("Successfully applied traffic redirection rules")
+
+
+def _checked(call: Call, outbound: int, inbound: int, service: int) -> Redirect:
+    def matching(pattern: str, what: str, texts: list[str]) -> list[str]:
+        for text in texts:
+            if not re.fullmatch(pattern, text):
+                raise UsageError(f'"{text}" is no {what}')
+        return [text.replace(":", "-") if text[0].isdigit() else f'"{text}"' for text in texts]
+
+    users = (
+        matching(r"[0-9]+|[a-z_][\w.-]*", "user", one)
+        for one in (call["uid"], [call["proxy-uid"], *call["exclude-uid"]])
+    )
+    ports = (matching(r"[0-9]+([:-][0-9]+)?", "port", call[f"exclude-{way}-port"]) for way in ("inbound", "outbound"))
+    for text in (str(outbound), str(inbound), *call["exclude-inbound-port"], *call["exclude-outbound-port"]):
+        if (ends := [1, *map(int, re.findall("[0-9]{1,9}", text)), 65535]) != sorted(ends):
+            raise UsageError(f'"{text}" is no port from 1 to 65535, and no range of them')
+    try:
+        networks = [str(ip_network(text.partition("%")[0], strict=False)) for text in call["exclude-outbound-cidr"]]
+        return Redirect._make((int(outbound), int(inbound), int(service), *users, *ports, networks))
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+
+
+def _status(call: Call, table: str) -> None:
+    if f"table inet {table}\n" not in _nft(call, "list", "tables"):
+        return say("Nothing is redirected")
+    listed = json.loads(_nft(call, "-j", "list", "table", "inet", table))["nftables"]
+    sets = {one["set"]["name"]: one["set"].get("elem", []) for one in listed if "set" in one}
+    if not sets["active"]:
+        return say("Nothing is redirected: it was not confirmed. -undo removes its table")
+    (active,) = sets["active"]
+    say(f"Redirected for {active['elem']['expires']}s more" if isinstance(active, dict) else "Redirected")
+    plain = sorted((86400 - one["elem"]["expires"], one["elem"]["val"]) for one in sets["plain4"] + sets["plain6"])
+    lines = [f"{address} connected without the mesh {ago}s ago" for ago, address in plain]
+    return say("\n".join(lines) or "Nobody has connected without the mesh since the rules were set, or for a day")
+
+
+def _files(call: Call, table: str) -> tuple[Path, Path, Path]:
+    """The rules, the unit that loads them at boot, and the link that enables it."""
+    units, name = Path(call["unit-dir"]).absolute(), table.replace("_", "-")
+    return units / f"{name}.nft", units / f"{name}.service", units / "multi-user.target.wants" / f"{name}.service"
+
+
+def _keep(call: Call, table: str, rules: str) -> None:
+    file, unit, link = _files(call, table)
+    if call["netns"] or not unit.parent.is_dir():
+        return note("The rules end with their network namespace, or at the next boot: -dry-run -confirm prints them")
+    try:
+        file.write_text(rules)
+        unit.write_text(_UNIT.format(nft=_program(), rules=file))
+        link.parent.mkdir(exist_ok=True)
+        link.unlink(missing_ok=True)
+        link.symlink_to(unit)
+    except OSError as error:
+        raise Failed(f"the rules are in force, but only until the next boot: {error}") from None
+
+
+def _undo(call: Call, table: str) -> None:
+    _nft(call, "-f", "-", given=_removal(table) + "\n")
+    for file in () if call["netns"] else _files(call, table):
+        file.unlink(missing_ok=True)
+    say("Nothing is redirected")
+
+
+def _program() -> str:
+    if not (found := shutil.which("nft", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))):
+        raise Failed("there is no nft: install the package nftables")
+    return found
+
+
+def _nft(call: Call, *words: str, given: str = "") -> str:
+    inside = ["nsenter", f"--net={call['netns']}"] if call["netns"] else []
+    done = subprocess.run([*inside, _program(), *words], input=given, capture_output=True, text=True, timeout=60)
+    if done.returncode:
+        first = done.stderr.partition("\n")[0]
+        raise Failed(f"nft refuses, and nothing has changed: {first}" + "; it takes root" * bool(os.geteuid()))
+    return done.stdout
+
+
+_FLAGS = (
+    Flag(
+        "proxy-id", "The sidecar. The agent is asked for its ports, and only its service's port is redirected inwards."
+    ),
+    Flag("proxy-uid", "The user of Envoy, whose connections are left alone. Required."),
+    Flag("proxy-inbound-port", "Its public listener. Without -proxy-id all ports are redirected there.", "whole"),
+    Flag("proxy-outbound-port", "Its listener for applications. Default: 15001.", "whole"),
+    Flag("uid", "Only the connections of this user speak as the service. Repeatable. Default: of all users.", "texts"),
+    Flag("exclude-uid", "Leave the connections of this user alone. Repeatable.", "texts"),
+    Flag("exclude-inbound-port", "Leave this port, or FROM-TO, alone. Repeatable.", "texts"),
+    Flag("exclude-outbound-port", "Leave connections to this port alone. Repeatable.", "texts"),
+    Flag("exclude-outbound-cidr", "Leave connections to this network alone. Repeatable.", "texts"),
+    Flag("netns", "Path of the network namespace that is meant."),
+    Flag("undo-after", "So long it lasts without -confirm. Default: 60s.", "duration", 60.0),
+    Flag("confirm", "Keep it, also after a boot.", "switch"),
+    Flag(
+        "unit-dir", "Where the unit for that is written. Default: /etc/systemd/system.", default="/etc/systemd/system"
+    ),
+    Flag("undo", "Remove rules and unit.", "switch"),
+    Flag("status", "Say whether it is in force, and who still connects without the mesh.", "switch"),
+    Flag("dry-run", "Print the rules, and change nothing.", "switch"),
+)
+_TEXT = (
+    f"These ports are left alone: {', '.join(LEFT_ALONE)}. So are connections that are open, and those within the host."
+)
+COMMAND = Command(
+    "connect redirect-traffic [options]",
+    "Sends connections through a transparent proxy",
+    _run,
+    _FLAGS,
+    "agent",
+    _TEXT,
+    0,
+)

@@ -1,0 +1,130 @@
+"""`rostra trace list|show`: traces from a collector's file export, which has one request of OTLP as JSON a line."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from rostra.cli.command import Call, Command, Flag, note, plain, say
+from rostra.cli.errors import Failed, UsageError
+
+_BAR_CHARS, _LABEL_CHARS_MAX, _DEPTH_MAX = 30, 70, 20
+
+
+class _Span(NamedTuple):
+    start_ns: int
+    end_ns: int
+    id: str
+    parent: str
+    label: str
+    error: str
+    tags: tuple[tuple[str, str], ...]
+
+
+def _list(call: Call) -> None:
+    for trace, spans in _traces(call, ""):
+        say(plain(f"{_title(trace, spans)}  {spans[0].label}"))
+
+
+def _show(call: Call) -> None:
+    wanted = "".join(call.args[1:]).lower()
+    traces = _traces(call, wanted)
+    if wanted and len(traces) > 1:
+        raise Failed(f"{len(traces)} traces begin with {wanted}: give more of its id")
+    trace, spans = traces[-1]
+    start_ns, by_id = spans[0].start_ns, {span.id: span for span in spans}
+    scale = _BAR_CHARS / max(1, max(span.end_ns for span in spans) - start_ns)
+    rows = [(("  " * min(depth, _DEPTH_MAX) + span.label)[:_LABEL_CHARS_MAX], span) for depth, span in _tree(spans)]
+    width = max(len(label) for label, _ in rows)
+    say(plain(f"trace {_title(trace, spans)}"))
+    for label, span in rows:
+        before = min(_BAR_CHARS - 1, int((span.start_ns - start_ns) * scale))
+        bar = (" " * before + "█" * max(1, round((span.end_ns - span.start_ns) * scale)))[:_BAR_CHARS]
+        remarks = [f"ERROR {span.error}"] if span.error else []
+        if span.parent and span.parent not in by_id:
+            remarks.append("(its parent is not in the file)")
+        elif span.parent and (early_ns := by_id[span.parent].start_ns - span.start_ns) > 0:
+            remarks.append(f"(skew of clocks: {_ms(early_ns)} or more)")
+        took = _ms(span.end_ns - span.start_ns)
+        say(plain(" ".join([f"{label:<{width}} {took:>11} |{bar:<{_BAR_CHARS}}|", *remarks])))
+        for key, value in span.tags if call["tags"] else ():
+            say(plain(f"{'':<{len(label) - len(label.lstrip()) + 4}}{key}={value}"))
+
+
+def _tree(spans: list[_Span]) -> Iterator[tuple[int, _Span]]:
+    """Each once, below its parent, also where parents form a circle."""
+    ids, seen, children = {span.id for span in spans}, set(), dict[str, list[_Span]]()
+    for span in spans:
+        children.setdefault(span.parent, []).append(span)
+    left = [(0, span) for span in sorted(spans, key=lambda span: span.parent in ids)][::-1]
+    while left:
+        depth, span = left.pop()
+        if span not in seen:
+            seen.add(span)
+            yield depth, span
+            left += [(depth + 1, child) for child in reversed(children.pop(span.id, []))]
+
+
+def _traces(call: Call, prefix: str) -> list[tuple[str, list[_Span]]]:
+    """The oldest first, and so are their spans."""
+    if not call.args:
+        raise UsageError("name the file that the collector's exporter `file` writes, or - for stdin")
+    name, found, unread = call.args[0], dict[str, set[_Span]](), 0
+    try:
+        with open(0 if name == "-" else name, "rb") as file:
+            for line in filter(bytes.strip, file):
+                try:
+                    for trace, span in _spans(json.loads(line)):
+                        if trace.startswith(prefix):
+                            found.setdefault(trace, set()).add(span)
+                except (ValueError, TypeError, LookupError, AttributeError, RecursionError, OverflowError):
+                    unread += 1
+    except OSError as error:
+        raise Failed(f"cannot read {name}: {error.strerror}") from None
+    if unread:
+        note(f"lines of {name} that are not OTLP as JSON, and are left out: {unread}")
+    if not found:
+        raise Failed(f"{name} has no trace {prefix}".rstrip())
+    return sorted(((trace, sorted(spans)) for trace, spans in found.items()), key=lambda pair: pair[1][0])
+
+
+def _spans(request: Any) -> Iterator[tuple[str, _Span]]:
+    for resource in request.get("resourceSpans", ()):
+        service = dict(_tags(resource.get("resource", {}))).get("service.name", "unknown")
+        for span in (span for scope in resource.get("scopeSpans", ()) for span in scope.get("spans", ())):
+            start_ns, end_ns = (int(span[f"{which}TimeUnixNano"]) % 2**64 for which in ("start", "end"))
+            status, ids = span.get("status", {}), (span["spanId"].lower(), span.get("parentSpanId", "").lower())
+            error = str(status.get("message") or "failed") if status.get("code") in (2, "STATUS_CODE_ERROR") else ""
+            label = f"{service}: {span.get('name', '')}"
+            yield span["traceId"].lower(), _Span(start_ns, max(start_ns, end_ns), *ids, label, error, _tags(span))
+
+
+def _tags(holder: Any) -> tuple[tuple[str, str], ...]:
+    pairs = holder.get("attributes", ())
+    return tuple((str(pair["key"]), str(value)) for pair in pairs for value in pair.get("value", {}).values())
+
+
+def _title(trace: str, spans: list[_Span]) -> str:
+    took_ns, failed = max(span.end_ns for span in spans) - spans[0].start_ns, sum(bool(span.error) for span in spans)
+    return f"{trace}  {_ms(took_ns)}  {len(spans)} spans, {failed} failed"
+
+
+def _ms(ns: int) -> str:
+    return f"{ns / 1e6:.2f} ms"
+
+
+_TEXT = "FILE is what the exporter `file` of an OpenTelemetry collector writes, or - for stdin."
+
+COMMANDS = {
+    "list": Command("trace list FILE", "Lists the traces of a file", _list, text=_TEXT, takes=1),
+    "show": Command(
+        "trace show FILE [ID] [options]",
+        "Draws one trace as a tree",
+        _show,
+        (Flag("tags", "With the attributes of each span.", "switch"),),
+        text=f"{_TEXT} The beginning of an ID will do; without one it is the newest trace.",
+        takes=2,
+        mixes=True,
+    ),
+}

@@ -1,0 +1,126 @@
+"""What the built-in proxy tells the flow ledger of its host: connections and bytes, by who is at the other end.
+
+A connection counts when it begins to relay or has failed, and its latency is the time until then. The loop only adds
+numbers. A thread takes them to the agent once a second; while the agent is away they add up, within a bound.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from rostra.connect_proxy.loop import Loop
+from rostra.connect_proxy.records import Records
+from rostra.connect_proxy.relay import Link
+from rostra.connect_proxy.session import Edge
+from rostra.connect_proxy.source import AgentError, Unreachable
+
+EVERY_S: Final = 1.0
+#: So often open connections tell their bytes, and that they live.
+OPEN_EVERY_S: Final = 10.0
+KEPT_MAX: Final = 32_768
+REPORT_ROWS_MAX: Final = 200
+_LINKS_PER_TURN: Final = 256
+
+#: By edge, outcome and bucket: connections, tries, bytes that the source sent and received, microseconds.
+_Counted = dict[tuple[Edge, str, int], list[int]]
+
+
+class Flows:
+    """Call on the loop. `tell(body)` is set by whoever knows the agent; it is called in a thread."""
+
+    def __init__(self, loop: Loop, links: dict[Any, Link]) -> None:
+        self._loop, self._links = loop, links
+        self.tell: Callable[[dict[str, Any]], None] | None = None
+        self.is_on = False
+        self.records = Records()
+        self._counted: _Counted = {}
+        self._unsent: list[Any] = []
+        self._sender: threading.Thread | None = None
+        self._is_due = self._is_looking = False
+
+    def began(self, link: Link) -> None:
+        """It relays from now on."""
+        if self.is_on:
+            took_us = int((time.monotonic() - link.accepted_at) * 1e6)
+            counts = self.counts_of(link.policy.edge, "ok", took_us.bit_length())
+            counts[0] += 1
+            counts[1] += link.policy.tries
+            counts[4] += took_us
+            if not self._is_looking:
+                self._look_later()
+
+    def ended(self, link: Link, reason: str) -> None:
+        if self.records.ppm >= 0:
+            self.records.ended(link, reason)
+            self._report_later()
+        if self.is_on and link.has_relayed:
+            self._moved(link)
+        elif link.policy.edge.peer:  # a stranger has no flow
+            self.failed(link.policy.edge, link.policy.tries)
+
+    def failed(self, edge: Edge, tries: int = 1) -> None:
+        if self.is_on:
+            counts = self.counts_of(edge, "failed", 0)
+            counts[0] += 1
+            counts[1] += tries
+
+    def counts_of(self, edge: Edge, outcome: str, bucket: int) -> list[int]:
+        found = self._counted.get((edge, outcome, bucket))
+        if found is None:
+            edge = edge if len(self._counted) < KEPT_MAX else Edge("(others)", edge.decision)
+            found = self._counted.setdefault((edge, outcome, bucket), [0] * 5)
+            self._report_later()
+        return found
+
+    def _moved(self, link: Link) -> None:
+        counts = self.counts_of(link.policy.edge, "ok", 0)
+        up, down = (2, 3) if link.policy.dials_first else (3, 2)
+        counts[up] += link.bytes_up - link.told_up
+        counts[down] += link.bytes_down - link.told_down
+        link.told_up, link.told_down = link.bytes_up, link.bytes_down
+
+    def _look_later(self) -> None:
+        self._is_looking = self.is_on and bool(self._links)
+        if self._is_looking:
+            self._loop.call_later(OPEN_EVERY_S, lambda: self._look(list(self._links.values())))
+
+    def _look(self, left: list[Link]) -> None:
+        for _ in range(min(len(left), _LINKS_PER_TURN)):
+            if (link := left.pop()).is_relaying:
+                self._moved(link)
+        if left:
+            self._loop.call_later(0.001, lambda: self._look(left))
+        else:
+            self._look_later()
+
+    def _report_later(self) -> None:
+        if not self._is_due:
+            self._is_due = True
+            self._loop.call_later(EVERY_S, self._report)
+
+    def _report(self) -> None:
+        self._is_due = False
+        if not (self.is_on or self.records.ppm >= 0) or not (self._counted or self._unsent or self.records.waiting):
+            return
+        self._report_later()
+        if self._sender is None or not self._sender.is_alive():
+            counted, self._counted = ({}, self._counted) if self._unsent else (self._counted, {})
+            self._sender = threading.Thread(target=self._send, args=(counted,), name="flows", daemon=True)
+            self._sender.start()
+
+    def _send(self, counted: _Counted) -> None:
+        self._unsent += [(edge, outcome, counts) for (edge, outcome, _), counts in counted.items()]
+        for _ in range(0, max(len(self._unsent), len(self.records.waiting)), REPORT_ROWS_MAX):
+            records = self.records.report(REPORT_ROWS_MAX)
+            try:
+                if self.tell is not None:
+                    self.tell({"Flows": self._unsent[-REPORT_ROWS_MAX:]} | records)
+            except Unreachable:
+                return
+            except AgentError:
+                pass  # it would refuse them again; the source of snapshots says what is wrong
+            del self._unsent[-REPORT_ROWS_MAX:]
+            self.records.told(records)

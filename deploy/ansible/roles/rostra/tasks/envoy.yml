@@ -1,0 +1,30 @@
+---
+# The agent finds it by itself. An Envoy that runs is exchanged with the proxies, by upgrade.yml or the role rostra_proxy.
+- name: See which Envoy is installed
+  ansible.builtin.command:
+    argv: [dpkg-query, --show, "--showformat=${db:Status-Status} ${Package}_${Version}_${Architecture}.deb", rostra-envoy]
+  register: rostra_envoy_installed
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
+- name: Bring Envoy to this host
+  when: rostra_envoy_installed.stdout != 'installed ' ~ rostra_envoy_package | basename
+  block:
+    - name: Copy the package of Envoy
+      ansible.builtin.copy:
+        src: "{{ [rostra_here, rostra_envoy_package] | path_join }}"
+        dest: /var/cache/rostra-envoy.deb
+        owner: root
+        group: root
+        mode: "0644"
+
+    - name: Install the package of Envoy
+      ansible.builtin.command:
+        argv: [dpkg, --install, /var/cache/rostra-envoy.deb]
+      changed_when: true
+
+    - name: Remove the copy
+      ansible.builtin.file:
+        path: /var/cache/rostra-envoy.deb
+        state: absent

@@ -1,0 +1,141 @@
+"""The hosts of the demo, how a step asks them, and how it tells what they answered."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+ROSTRA = Path(os.environ.get("ROSTRA_BIN") or Path(sys.executable).with_name("rostra"))
+SERVERS = {"s1": "127.0.10.1", "s2": "127.0.10.2", "s3": "127.0.10.3"}
+CLIENTS = {"c1": "127.0.10.4", "c2": "127.0.10.5"}
+HOSTS = {**SERVERS, **CLIENTS}
+UPSTREAM = ("127.0.10.4", 9191)  # where web's sidecar listens for what web sends to api
+T = TypeVar("T")
+
+
+class Failure(Exception):
+    """A step did not do what it should."""
+
+
+# -- telling ------------------------------------------------------------------------------------------------------
+
+_IS_TERMINAL = sys.stdout.isatty()
+_step = "start"
+
+
+def paint(code: str, text: str) -> str:
+    return f"\033[{code}m{text}\033[0m" if _IS_TERMINAL else text
+
+
+def step(title: str) -> None:
+    global _step
+    _step = title
+    print(f"\n{paint('1', title)}", flush=True)
+
+
+def present_step() -> str:
+    return _step
+
+
+def show(command: str) -> None:
+    print(f"  {paint('36', '$ ' + command)}", flush=True)
+
+
+def answer(text: str) -> None:
+    for line in text.rstrip().splitlines():
+        print(f"    {line}", flush=True)
+
+
+def ok(text: str) -> None:
+    print(f"  {paint('32', 'ok')} {text}", flush=True)
+
+
+def check(condition: object, message: str) -> None:
+    if not condition:
+        raise Failure(message)
+
+
+# -- asking -------------------------------------------------------------------------------------------------------
+
+
+def run(command: Sequence[str | Path], shown: str, *, expect: int | None = 0, quiet: bool = False) -> str:
+    if not quiet:
+        show(shown)
+    done = subprocess.run(
+        [str(word) for word in command], capture_output=True, text=True, timeout=30, stdin=subprocess.DEVNULL
+    )
+    output = (done.stdout + done.stderr).strip()
+    if not quiet:
+        answer(output)
+    if expect is not None and done.returncode != expect:
+        raise Failure(f"`{shown}` ended with status {done.returncode}, expected {expect}: {output}")
+    return output
+
+
+def rostra(*arguments: str, at: str, expect: int | None = 0, quiet: bool = False) -> str:
+    """The CLI, speaking to the agent of host `at`; flags stand behind the command's words, as with Consul."""
+    words = list(arguments)
+    flags_at = next((i for i, word in enumerate(words) if word.startswith("-")), min(2, len(words)))
+    words.insert(flags_at, f"-http-addr={HOSTS[at]}:8500")
+    return run([ROSTRA, *words], shlex.join(["rostra", *words]), expect=expect, quiet=quiet)
+
+
+def dig(*arguments: str, at: str, quiet: bool = False) -> list[str]:
+    words = ["dig", f"@{HOSTS[at]}", "-p", "8600", "+short", "+time=2", "+tries=1", *arguments]
+    output = run(words, shlex.join(words), expect=None, quiet=quiet)
+    return sorted(line for line in output.splitlines() if not line.startswith(";"))
+
+
+def http_request(
+    method: str, host: str, port: int, path: str, body: bytes | None = None, timeout_s: float = 5.0
+) -> tuple[int, bytes]:
+    connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
+    try:
+        connection.request(method, path, body)
+        response = connection.getresponse()
+        return response.status, response.read()
+    finally:
+        connection.close()
+
+
+def get(url: str) -> tuple[int, str]:
+    """What a web address answers; (0, the reason) where nothing does."""
+    host, _, rest = url.removeprefix("http://").partition(":")
+    port, _, path = rest.partition("/")
+    try:
+        status, body = http_request("GET", host, int(port), "/" + path)
+        return status, body.decode().strip()
+    except (OSError, http.client.HTTPException) as e:
+        return 0, f"{type(e).__name__}: {e}"
+
+
+def api(at: str, path: str) -> Any:
+    status, body = http_request("GET", HOSTS[at], 8500, "/v1" + path)
+    if status != 200:
+        raise Failure(f"GET /v1{path} at {at}: {status} {body.decode(errors='replace').strip()}")
+    return json.loads(body)
+
+
+def eventually(what: str, within_s: float, look: Callable[[], T]) -> tuple[T, float]:
+    """The first true value of `look` and the seconds that it took. What it raises counts as not yet."""
+    began = time.monotonic()
+    last: object = None
+    while True:
+        try:
+            found = look()
+            if found:
+                return found, time.monotonic() - began
+            last = found
+        except (OSError, http.client.HTTPException, ValueError, Failure) as e:
+            last = e
+        if time.monotonic() - began > within_s:
+            raise Failure(f"{what}: not within {within_s:g} s (last seen: {last!r})")
+        time.sleep(0.02)

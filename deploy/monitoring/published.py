@@ -1,0 +1,38 @@
+"""Which queries of Consul's and Envoy's published dashboards find data: `python3 published.py http://localhost:9090`.
+
+It prints a line for each one in published.txt, and ends with 1 where one that has a meaning here finds none. Data is a
+number in the last hour: NaN is none. Some need an event first, such as an answer of 5xx.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import Counter
+from pathlib import Path
+from urllib.parse import quote
+from urllib.request import urlopen
+
+
+def main(prometheus: str) -> int:
+    counts = Counter[str]()
+    for line in Path(__file__).with_suffix(".txt").read_text().splitlines():
+        if line.startswith("["):
+            print(line)
+        elif line and not line.startswith("#"):
+            verdict = "no meaning" if " -- " in line else "data" if has_data(prometheus, *line.split()) else "NO DATA"
+            counts[verdict] += 1
+            print(f"  {verdict:<11}{line}")
+    print(", ".join(f"{verdict}: {count}" for verdict, count in counts.items()))
+    return int("NO DATA" in counts)
+
+
+def has_data(prometheus: str, metric: str, *labels: str) -> bool:
+    chosen = ",".join(f'{name}=~"{value or ".+"}"' for name, _, value in (one.partition("=") for one in labels))
+    question = f"count(max_over_time({metric}{{{chosen}}}[1h]) >= 0)"
+    with urlopen(f"{prometheus}/api/v1/query?query={quote(question)}", timeout=60) as answer:  # noqa: S310
+        return bool(json.load(answer)["data"]["result"])
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]) if len(sys.argv) == 2 else __doc__)

@@ -1,0 +1,59 @@
+"""Why a call is allowed or denied, in words: for `rostra intention explain`, and for its route."""
+
+from __future__ import annotations
+
+import shlex
+
+from rostra.acl.intention import precedence
+from rostra.acl.permission import HttpIntention, HttpRequest, Verdict, decide_request, written_action
+from rostra.mesh.fields import Json
+from rostra.mesh.plan import Policy
+
+
+def explain_call(policy: Policy, source: str, destination: str, request: HttpRequest) -> Json:
+    """`request` counts only where the intention that decides is about requests."""
+    fitting, ruling = policy.fitting(source, destination), policy.ruling(source, destination)
+    if isinstance(ruling, bool):
+        allowed, (reasons, change) = ruling, _of_connection(source, destination, fitting, ruling)
+    else:
+        verdict = decide_request(source, destination, request, fitting, policy.default_allow)
+        allowed, (reasons, change) = verdict.allowed, _of_request(ruling, request, verdict)
+    return {
+        "Allowed": allowed,
+        "Winner": _spelled(fitting[0]) if fitting else "none",
+        "Because": reasons,
+        "Overruled": [_spelled(one) for one in fitting[1:]],
+        "Default": "allow" if policy.default_allow else "deny",
+        "Change": change,
+    }
+
+
+def _of_connection(source: str, destination: str, fitting: list[HttpIntention], allowed: bool) -> tuple[list[str], str]:
+    """Why, and what would change it."""
+    if fitting and (fitting[0].permissions or fitting[0].jwt):
+        why = f"it is about requests, but {destination} speaks tcp: nobody could look at them, so it denies"
+        return [why], f'set Protocol = "http" in the service-defaults of {destination}'
+    is_exact = bool(fitting) and precedence(*fitting[0][:2]) == precedence(source, destination)
+    flags = ["-deny" if allowed else "-allow", *(["-replace"] if is_exact else ())]
+    why = "the most exact intention decides" if fitting else "no intention fits, so the default decides"
+    return [why], shlex.join(["rostra", "intention", "create", *flags, source, destination])
+
+
+def _of_request(winner: HttpIntention, request: HttpRequest, verdict: Verdict) -> tuple[list[str], str]:
+    if verdict.refusal:
+        return [verdict.refusal], "send a request without that fault"
+    if not winner.permissions:
+        return ["its token has all that the entry asks for"], "ask for another claim in the JWT of the entry"
+    at = len(verdict.passed)
+    reasons = [f"an application may read the path as {verdict.path}"] if verdict.path != request.path else []
+    reasons += [f"Permissions[{i}] does not fit: {why}" for i, why in enumerate(verdict.passed)]
+    change = f"add a permission that {'denies' if verdict.allowed else 'allows'} {request.method} {verdict.path}"
+    if at == len(winner.permissions):
+        return [*reasons, "no permission fits, so the default decides"], change
+    fits = f"Permissions[{at}] fits, and says {winner.permissions[at]['Action']}"
+    return [*reasons, fits], f"{change} before Permissions[{at}]"
+
+
+def _spelled(one: HttpIntention) -> str:
+    action = written_action(*one[2:]) or f"{len(one.permissions)} permissions"
+    return f"{one.source} => {one.destination} ({action}), precedence {precedence(one.source, one.destination)}"

@@ -1,0 +1,121 @@
+"""What the entries of gateways come to: which routes a listener has, which services lie behind it, and what is unbound.
+
+Servers, agents and the compiler for Envoy all ask here. Conditions have the words of Kubernetes' Gateway API.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from rostra.mesh.entries import EntryKey, Find
+from rostra.mesh.fields import Json
+
+INGRESS, TERMINATING, API = GATEWAYS = ("ingress-gateway", "terminating-gateway", "api-gateway")
+ROUTES = ("http-route", "tcp-route")
+#: The kinds of which gateways are made.
+OF_GATEWAYS = (*GATEWAYS, *ROUTES, "inline-certificate", "file-system-certificate", "jwt-provider")
+
+
+class Behind(NamedTuple):
+    """One service of a gateway, as its entry or its route names it. The name may be `*`."""
+
+    listener: Json
+    service: Json
+
+
+def behind(gateway: Json, routes: Iterable[Json]) -> Iterator[Behind]:
+    """`routes`: in the order of their names, here and below; those of other gateways do not count."""
+    routes = list(routes)
+    yield from (Behind({}, service) for service in gateway.get("Services", ()))
+    for listener in gateway.get("Listeners", ()):
+        rules = [rule for route in bound(gateway, listener, routes) for rule in route.get("Rules", (route,))]
+        yield from (Behind(listener, one) for holder in (listener, *rules) for one in holder.get("Services", ()))
+
+
+def bound(gateway: Json, listener: Json, routes: Iterable[Json]) -> list[Json]:
+    """The routes that a listener follows. One for TCP follows only the first."""
+    found = [
+        route
+        for route in (routes if gateway["Kind"] == API else ())
+        if any(not _misfit(route, parent, listener) for parent in parents(route, gateway["Name"]))
+    ]
+    return found[:1] if listener.get("Protocol") == "tcp" else found
+
+
+def parents(route: Json, gateway: str) -> list[Json]:
+    """Its references to that gateway."""
+    return [parent for parent in route.get("Parents", ()) if parent["Name"].lower() == gateway.lower()]
+
+
+def hosts_of(route: Json, listener: Json) -> list[str]:
+    """The host names that both have, in lower case."""
+    own = listener.get("Hostname", "*").lower()
+    hosts = map(str.lower, route.get("Hostnames", (own,)))
+    return sorted({host for host in hosts if host == own or (own[0] == "*" and host.endswith(own[1:]))})
+
+
+def certificate_names(ingress: Json, datacenter: str) -> list[str]:
+    """The DNS names in the leaf of an ingress gateway; none where no listener shows that leaf."""
+    if not any("Enabled" in holder.get("TLS", ()) for holder in (ingress, *ingress.get("Listeners", ()))):
+        return []
+    hosts = {host.partition(":")[0].lower() for _, one in behind(ingress, ()) for host in one.get("Hosts", ())}
+    return sorted(hosts - {"*"} | {"*.ingress.consul", f"*.ingress.{datacenter}.consul"})
+
+
+def certificates_of(listener: Json) -> list[EntryKey]:
+    named = listener.get("TLS", {}).get("Certificates", ())
+    return [(one.get("Kind", "inline-certificate"), one["Name"].lower()) for one in named]
+
+
+def references(entry: Json) -> list[EntryKey]:
+    """The certificates and jwt-providers that a gateway or a route names."""
+    listeners, rules = entry.get("Listeners", ()), entry.get("Rules", ())
+    holders = [listener.get(name, {}) for listener in listeners for name in ("Default", "Override")]
+    holders += [one.get("Filters", {}) for rule in rules for one in (rule, *rule.get("Services", ()))]
+    providers = [one["Name"].lower() for holder in holders for one in holder.get("JWT", {}).get("Providers", ())]
+    certificates = [key for listener in listeners for key in certificates_of(listener)]
+    return sorted({*certificates, *(("jwt-provider", name) for name in providers)})
+
+
+def conditions(entry: Json, find: Find, tcp_routes: Iterable[Json]) -> tuple[Json, ...]:
+    """`Status.Conditions` of an api-gateway or a route."""
+    found = [_condition("Accepted")]
+    for kind, name in references(entry):
+        if find((kind, name)) is None:
+            reason = "InvalidJWTProviderRef" if kind == "jwt-provider" else "InvalidCertificateRef"
+            found.append(_condition("ResolvedRefs", reason, f"there is no {kind} {name}: what needs it is closed"))
+    if len(found) == 1:
+        found.append(_condition("ResolvedRefs"))
+    rivals = list(tcp_routes) if entry["Kind"] == "tcp-route" else [entry]
+    for parent in entry.get("Parents", ()):
+        why = _unbound(entry, parent, find((API, parent["Name"].lower())), rivals)
+        found.append(_condition("Bound", *why) | {"Resource": {"Kind": API} | parent})
+    return tuple(found)
+
+
+def _unbound(route: Json, parent: Json, gateway: Json | None, rivals: list[Json]) -> tuple[str, ...]:
+    if gateway is None:
+        return "GatewayNotFound", f"there is no api-gateway {parent['Name']}"
+    fitting = [listener for listener in gateway["Listeners"] if not _misfit(route, parent, listener)]
+    if not fitting:
+        misfits = [_misfit(route, parent, listener) for listener in gateway["Listeners"]]
+        return min(misfits, key=lambda misfit: misfit[0] == "NoMatchingParent")
+    winners = [one["Name"] for listener in fitting for one in bound(gateway, listener, rivals)]
+    return () if route["Name"] in winners else ("RouteConflict", f"the tcp-route {winners[0]} has that listener")
+
+
+def _misfit(route: Json, parent: Json, listener: Json) -> tuple[str, ...]:
+    """A reason and a sentence; nothing where the listener takes the route."""
+    name = listener["Name"]
+    if parent.get("SectionName", name) != name:
+        return "NoMatchingParent", f"the gateway has no listener {parent['SectionName']}"
+    if (route["Kind"] == "tcp-route") != (listener["Protocol"] == "tcp"):
+        return "NotAllowedByListeners", f"the listener {name} speaks {listener['Protocol']}"
+    if not hosts_of(route, listener):
+        return "NoMatchingListenerHostname", f"the listener {name} takes only {listener['Hostname']}"
+    return ()
+
+
+def _condition(kind: str, reason: str = "", message: str = "") -> Json:
+    return {"Type": kind, "Status": "False" if reason else "True", "Reason": reason or kind, "Message": message}

@@ -1,0 +1,145 @@
+"""The kind telemetry: where spans, metrics and logs go, and how many.
+
+Only the entry `global` says where to and in which form. The owner of a service says how much of its own traffic.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from rostra.mesh import log_format
+from rostra.mesh.fields import Block, ByName, Field, Json, Many, Number, Text
+from rostra.mesh.kinds.defaults import ACCESS_LOGS, access_log_faults
+from rostra.mesh.kinds.kind import Kind
+from rostra.mesh.kinds.parts import DURATION, LONG_TEXT, METHODS, NAME, SHARE, SWITCH, TEXT, absolute
+from rostra.wire.durations import SECOND
+
+OF_ALL = ("telemetry", "global")
+_OF_SERVICE = {
+    "Tracing": ("Enabled", "Sampling", "Routes", "Slow", "Tags", "Propagation", "TrustCallers"),
+    "AccessLogs": ("Enabled", "Sampling", "MinStatus", "MinDuration", "DisableListenerLogs"),
+}
+
+
+class Policy(NamedTuple):
+    """What counts for one proxy, with defaults. Each part is empty where it is off."""
+
+    tracing: Json = {}
+    logs: Json = {}
+
+
+def policy_of(service: str, find: Callable[[tuple[str, str]], Json]) -> Policy:
+    """`find` gives {} for an entry that is not there. That of the service is asked for only where it can count."""
+    general, defaults = find(OF_ALL), find(("proxy-defaults", "global"))
+    logs, backend = general.get("AccessLogs", defaults.get("AccessLogs")), general.get("Backend")
+    own = find(("telemetry", service)) if backend or logs is not None else {}
+    logs = {} if logs is None else {"Sampling": 100} | logs | own.get("AccessLogs", {})
+    return Policy(tracing_of(general, own), logs if logs.get("Enabled") else {})
+
+
+def tracing_of(general: Json, own: Json) -> Json:
+    backend, first, second = general.get("Backend", {}), general.get("Tracing", {}), own.get("Tracing", {})
+    formats = ("w3c", *["b3multi"] * ("Zipkin" in backend), *["datadog"] * ("Datadog" in backend))
+    found: Json = {"Sampling": 1, "Slow": SECOND, "Propagation": formats} | first | second
+    return found | {"Tags": second.get("Tags", {}) | first.get("Tags", {})} if backend and found.get("Enabled") else {}
+
+
+def _url(text: str) -> Iterator[str]:
+    found = re.fullmatch(r"https?://(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::([0-9]{1,5}))?(?:/[\w./~-]*)?", text, re.ASCII)
+    if not found or not 0 < int(found[1] or 80) < 65536:
+        yield "a collector is http://HOST:PORT or https://HOST:PORT, without password or query: anybody may read it"
+
+
+def _logs(logs: Json) -> Iterator[str]:
+    yield from access_log_faults(logs)
+    yield from log_format.faults(logs)
+    if not re.fullmatch(r"\w[\w.-]{0,127}", logs.get("Path", "none")):
+        yield "Path is the name of a file in each agent's access_log_dir, such as access.log"
+
+
+def _whole(entry: Json) -> Iterator[str]:
+    if entry.get("Name", "").lower() != "global":
+        taken: list[str] = [name for name in ("Backend", "Metrics", "Logs") if name in entry]
+        taken += [f"{part}.{key}" for part, own in _OF_SERVICE.items() for key in entry.get(part, ()) if key not in own]
+        yield from (f"{name} belongs into the entry telemetry/global" for name in taken)
+        return
+    backend = entry.get("Backend", {})
+    named = backend.keys() - {"CACert"}
+    if not named and (backend or entry.get("Tracing", {}).get("Enabled")):
+        yield "Backend needs one of OTLP, Zipkin and Datadog"
+    if {"Zipkin", "Datadog"} <= named:
+        yield "spans go to one place: name Zipkin or Datadog"
+    pushed = [name for name in ("Metrics", "Logs") if "Enabled" in entry.get(name, {})]
+    pushed += ["AccessLogs"] * (entry.get("AccessLogs", {}).get("Type") == "otlp")
+    yield from (f"{name} need Backend.OTLP" for name in pushed if "OTLP" not in named)
+    if entry.get("Metrics", {}).get("Interval", SECOND) < SECOND:
+        yield "Metrics.Interval must be at least 1s"
+
+
+def _tags(tags: Json) -> Iterator[str]:
+    if not all(re.fullmatch(r"[\w./-]{1,64}", name) for name in tags):
+        yield "the name of a tag has up to 64 letters, digits and . / _ -"
+
+
+_BACKEND = Block(
+    Field("OTLP", TEXT, "URL of a collector of OTLP over HTTP, without `/v1/…`.", rule=_url),
+    Field("Zipkin", TEXT, "Spans go to this URL of Zipkin instead.", rule=_url),
+    Field("Datadog", TEXT, "Spans go to this URL of Datadog's agent instead.", rule=_url),
+    Field("CACert", LONG_TEXT, "Roots for https, as PEM; by default those of the host."),
+)
+_ROUTE = Block(
+    Field("PathPrefix", NAME, "The beginning of the path.", rule=absolute("PathPrefix")),
+    Field("Methods", Many(Text(METHODS), count_max=16), "One of these; none: any."),
+    Field("Sampling", SHARE, "So many percent of them.", required="Sampling is required", keeps_zero=True),
+)
+_TRACING = Block(
+    Field("Enabled", SWITCH, "Proxies and agents make spans.", keeps_zero=True),
+    Field("Sampling", SHARE, "So many percent of the traces that begin here are kept.", default=1, keeps_zero=True),
+    Field("Routes", Many(_ROUTE, count_max=32), "Other shares for some requests. The first that fits counts."),
+    Field("Slow", DURATION, "A request that takes so long is always kept; 0: none.", default="1s", keeps_zero=True),
+    Field("Tags", ByName(NAME, count_max=16), "Added to each span.", rule=_tags),
+    Field(
+        "Propagation",
+        Many(Text("w3c b3 b3multi datadog"), count_max=4),
+        "Headers that are written besides those that came; by default `w3c` and those of the backend.",
+    ),
+    Field("TrustCallers", SWITCH, "A gateway keeps each trace that a stranger marks as sampled.", keeps_zero=True),
+    Field("ControlPlane", SHARE, "Percent of writes and xDS pushes; by default as `Sampling`.", keeps_zero=True),
+)
+_ACCESS_LOGS = Block(
+    Field("Enabled", SWITCH, "A line for each request or connection.", keeps_zero=True),
+    Field("Type", Text("stdout stderr file otlp"), "Where to.", default="stdout"),
+    Field("Format", Text("json text"), "Unless one of your own is given.", default="json"),
+    *(field for field in ACCESS_LOGS.fields if field.name not in ("Enabled", "Type")),
+    Field("MinStatus", Number(0, 599), "Only from this status on, or from `MinDuration` on.", keeps_zero=True),
+    Field("MinDuration", DURATION, "Only from this duration on, or from `MinStatus` on.", keeps_zero=True),
+    Field("Sampling", SHARE, "Percent of those. Failures and denials are always logged.", default=100, keeps_zero=True),
+    Field("RotateBytes", Number(4096, 1 << 30), "A file is set aside at this size.", default=64 << 20),
+    Field("RotateFiles", Number(1, 32), "So many of those stay.", default=4),
+    rule=_logs,
+)
+_METRICS = Block(
+    Field("Enabled", SWITCH, "Each agent pushes its metrics."),
+    Field("Interval", DURATION, "So often.", default="30s"),
+)
+_LOGS = Block(
+    Field("Enabled", SWITCH, "Agents and servers send their own logs."),
+    Field("Level", Text("info warn error"), "From this level on.", default="info"),
+)
+TELEMETRY = Kind(
+    "telemetry",
+    "Traces and access logs of the service of this name, or with the name `global` of all: see [observe](observe.md).",
+    Field("Backend", _BACKEND, "Where agents send to. Only in `global`."),
+    Field("Tracing", _TRACING, "A field of a service counts before that of `global`."),
+    Field("AccessLogs", _ACCESS_LOGS, "In place of those of proxy-defaults. Only `global` says where to, and how."),
+    Field("Metrics", _METRICS, "Only in `global`."),
+    Field("Logs", _LOGS, "Only in `global`."),
+    since="Rostra",
+    rights=(
+        lambda can, name: name.lower() == "global" or can.service_read(name),
+        lambda can, name: can.mesh_write() if name.lower() == "global" else can.service_write(name),
+    ),
+    rule=_whole,
+)

@@ -1,0 +1,95 @@
+"""The keys of an access log, and the operators of Envoy that a format may have.
+
+An agent fills formats in itself, for both kinds of proxies. Envoy never sees one: it is asked for single operators of
+this list, and none of them reads a file or the environment.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from rostra.mesh.fields import Json
+
+#: Consul's keys, each with its operator.
+KEYS = {
+    "method": "REQ(:METHOD)",
+    "path": "REQ(X-ENVOY-ORIGINAL-PATH?:PATH)",
+    "authority": "REQ(:AUTHORITY)",
+    "request_id": "REQ(X-REQUEST-ID)",
+    "user_agent": "REQ(USER-AGENT)",
+    "x_forwarded_for": "REQ(X-FORWARDED-FOR)",
+    "upstream_service_time": "RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)",
+} | {
+    key: key.upper()
+    for key in re.findall(
+        r"\w+",
+        """start_time route_name protocol response_code response_flags response_code_details duration
+        connection_termination_details bytes_received bytes_sent upstream_host upstream_cluster upstream_local_address
+        downstream_local_address downstream_remote_address requested_server_name upstream_transport_failure_reason""",
+    )
+}
+#: Those that Rostra adds. Their operators are the same in capitals.
+OWN_KEYS = ("service", "engine", "direction", "source", "destination", "denied_by", "trace_id", "span_id")
+KEY_OF = {operator: key for key, operator in KEYS.items()} | {key.upper(): key for key in OWN_KEYS}
+#: Envoy's usual line, and then who has called whom.
+TEXT_LINE = (
+    '[%START_TIME%] "%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%" %RESPONSE_CODE% %RESPONSE_FLAGS% '
+    '%BYTES_RECEIVED% %BYTES_SENT% %DURATION% %RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% "%REQ(X-FORWARDED-FOR)%" '
+    '"%REQ(USER-AGENT)%" "%REQ(X-REQUEST-ID)%" "%REQ(:AUTHORITY)%" "%UPSTREAM_HOST%" '
+    '%DIRECTION% "%SOURCE%" "%DESTINATION%" "%DENIED_BY%" %TRACE_ID%'
+)
+#: An operator with its argument, and the length to which its value is cut.
+OPERATOR = re.compile(r"%([A-Z][A-Z0-9_]*(?:\([^()]*\))?)(?::([0-9]{1,4}))?%|%%")
+EXTRAS_MAX = 16
+_EXTRA = re.compile(
+    r"(?:REQ|RESP|TRAILER)\((?!.*(?:AUTHORIZATION|COOKIE|TOKEN)):?[A-Z0-9_-]{1,64}(?:\?:?[A-Z0-9_-]{1,64})?\)"
+    r"|(?:REQUEST|RESPONSE)(?:_TX)?_DURATION|GRPC_STATUS(?:_NUMBER)?|HOSTNAME|CONNECTION_ID"
+    r"|UPSTREAM_REQUEST_ATTEMPT_COUNT|(?:DOWN|UP)STREAM_(?:TLS_VERSION|TLS_CIPHER|PEER_URI_SAN)"
+    r"|DOWNSTREAM_(?:REMOTE|LOCAL|DIRECT_REMOTE)_ADDRESS_WITHOUT_PORT"
+)
+
+
+def extras(logs: Json) -> list[str]:
+    """The operators of its format for which there is no key, and for which Envoy may be asked."""
+    found = {match[1].upper() for match in _operators(logs)} - KEY_OF.keys()
+    return sorted(filter(_EXTRA.fullmatch, found))[:EXTRAS_MAX]
+
+
+def faults(logs: Json) -> Iterator[str]:
+    known = {*KEY_OF, *extras(logs)}
+    for match in _operators(logs):
+        if match[1].upper() not in known:
+            yield f"{match[0][:64]} in column {match.start() + 1} cannot be logged: docs/observe.md has the operators"
+
+
+def filled(form: Any, line: Json, levels: int = 8) -> Any:
+    """A decoded JSONFormat with the values of that line. An operator that stands alone keeps its type."""
+    if isinstance(form, str):
+        alone = OPERATOR.fullmatch(form)
+        return _value(alone, line) if alone else OPERATOR.sub(lambda match: _text(match, line), form)
+    if isinstance(form, dict):
+        return {key: filled(one, line, levels - 1) for key, one in form.items() if levels}
+    return [filled(one, line, levels - 1) for one in form if levels] if isinstance(form, list) else form
+
+
+def as_text(form: str, line: Json) -> str:
+    """Values are escaped as in JSON, so that a caller can forge neither a field nor a line."""
+    return OPERATOR.sub(lambda match: json.dumps(_text(match, line))[1:-1], form.removesuffix("\n"))
+
+
+def _operators(logs: Json) -> list[re.Match[str]]:
+    return [match for match in OPERATOR.finditer(logs.get("JSONFormat") or logs.get("TextFormat", "")) if match[1]]
+
+
+def _value(match: re.Match[str], line: Json) -> Any:
+    if not match[1]:
+        return "%"
+    value = line.get(KEY_OF.get(operator := match[1].upper(), operator))
+    return value[: int(match[2])] if match[2] and isinstance(value, str) else value
+
+
+def _text(match: re.Match[str], line: Json) -> str:
+    return "-" if (value := _value(match, line)) is None else str(value)

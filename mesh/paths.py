@@ -1,0 +1,57 @@
+"""Classes of paths: the ledger keeps `/users/*/cart`, without numbers and without the query.
+
+A word stays, be it a user's name. `*` stands for one segment that is no word, and `**` at the end for any rest.
+"""
+
+from __future__ import annotations
+
+import re
+
+#: Applications differ in what such a path means, or it was cut.
+ODD = "(odd)"
+ANY_PATH = "/**"
+CHARS_MAX, _SEGMENTS_MAX = 256, 5
+_is_word = re.compile(
+    r"[A-Za-z]?[a-z_.-]{0,23}(?:[A-Z][a-z]{2,15}\.?){0,4}(?:(?<=[a-z])[0-9]{1,2})?|[A-Z]{2,5}|[a-z][0-9]{1,2}[a-z]{1,5}[0-9]?"
+).fullmatch
+_is_odd = re.compile(r"^[^/]|[;#\\]|//|/\.\.?(?:/|$)|%(?!20|3[aA]|40|[89a-fA-F][0-9a-fA-F])").search
+#: Of gRPC: /package.v1.Service/Method.
+_is_call = re.compile(r"/(?:[a-z][a-z0-9_]{0,23}\.){1,5}[A-Z][A-Za-z]{1,40}/[A-Z][A-Za-z]{1,40}").fullmatch
+
+
+def class_of(path: str) -> str:
+    """`path` has no query."""
+    if not 0 < len(path) < CHARS_MAX or _is_odd(path):
+        return ODD
+    if _is_call(path):
+        return path
+    segments = path.split("/")
+    kept = [segment if _is_word(segment) else "*" for segment in segments[: _SEGMENTS_MAX + 1]]
+    return "/".join(kept if len(kept) == len(segments) else [*kept, "**"])
+
+
+def wider(route: str) -> str:
+    """For where there are too many classes: all below its first segment."""
+    return f"/{route.split('/')[1]}/**" if route.count("/") > 1 else ANY_PATH
+
+
+def fits(route: str, wanted: str, *, is_prefix: bool) -> bool | None:
+    """Whether the paths of a class are that plain path, or begin with it. None: some may."""
+    if not route.startswith("/"):
+        return None
+    known, star, _ = route.partition("*")
+    if is_prefix and known.startswith(wanted):
+        return True
+    if not star:
+        return route == wanted
+    have, want = route.split("/"), wanted.split("/")
+    for i, (its, segment) in enumerate(zip(have, want), 1):
+        is_begin = is_prefix and i == len(want)
+        if its == "**":
+            return None
+        if its == "*":
+            if _is_word(segment) and not is_begin:
+                return False
+        elif not (its.startswith(segment) if is_begin else its == segment):
+            return False
+    return None if len(want) == len(have) or (is_prefix and len(want) < len(have)) else False

@@ -1,0 +1,109 @@
+"""The keys of `proxy.config` and of an upstream's `config`, with what each may hold.
+
+Consul takes anything there, and so do we. A proxy ignores what is wrong, and the answer to the write warns of it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from rostra.mesh.fields import Block, Field, Findings, Json, Many, Number, Opaque, Place, Text, Type
+from rostra.mesh.kinds import parts
+from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, PORT, PROTOCOL, SWITCH, TEXT
+from rostra.mesh.merge import snake
+
+
+class _Objects(Type):
+    """A text with objects of JSON, and commas between. They are Envoy's own configuration: an *escape hatch*."""
+
+    def read(self, given: Any, at: Place) -> Any:
+        try:
+            found = json.loads(f"[{LONG_TEXT.read(given, at) or ''}]")
+        except (ValueError, RecursionError):
+            found = [None]
+        return tuple(found) if all(type(one) is dict for one in found) else at.is_not("JSON in a text", given)
+
+
+def _fields(type: Type, names: str) -> list[Field]:
+    return [Field(name, type, "", keeps_zero=isinstance(type, Number)) for name in names.split()]
+
+
+def _host_port(text: str) -> Iterator[str]:
+    found = re.fullmatch(r"(?:|localhost|[0-9]+(?:\.[0-9]+){3}|\[[0-9a-fA-F:]+\]):([0-9]{1,5})", text)
+    if found is None or int(found[1]) > 65535:
+        yield f'"{text[:64]}" is no IP address with a port'
+
+
+def _tags(tags: list[str]) -> Iterator[str]:
+    """Prometheus refuses a whole page for one label that is there twice, and the proxies of a host share a page."""
+    seen = {"le"}
+    for name in (tag.partition("=")[0].lower() for tag in tags):
+        label = re.sub(r"\W", "_", name)
+        is_source = re.fullmatch(r"local_cluster|consul\.source\.[a-z]+", name)
+        if label in seen or (label.startswith(("envoy_", "rostra_", "consul_", "local_cluster")) and not is_source):
+            yield f"the tag {name} is taken"
+        elif not re.fullmatch(r"[a-z][a-z0-9_]*", label):
+            yield f'the tag "{name}" must begin with a letter, and be ASCII'
+        seen.add(label)
+
+
+PAGE, TAGS = "envoy_prometheus_bind_addr", "envoy_stats_tags"
+_OBJECTS, _BALANCE = _Objects(), Text("exact_balance")
+#: Envoy reads these when it starts.
+_AT_START = (
+    *_fields(TEXT, "envoy_statsd_url envoy_dogstatsd_url"),
+    *(Field(f"envoy_{page}_bind_addr", TEXT, "", rule=_host_port) for page in ("prometheus", "stats")),
+    Field(TAGS, Many(NAME), "", rule=_tags),
+    Field("envoy_stats_flush_interval", parts.DURATION, "", rule=lambda ns: ["it must be below 5m"] * (ns >= 300e9)),
+    *_fields(_OBJECTS, "envoy_extra_static_clusters_json envoy_extra_static_listeners_json"),
+    *_fields(_OBJECTS, "envoy_extra_stats_sinks_json envoy_stats_config_json envoy_tracing_json"),
+)
+AT_START = frozenset(field.name for field in _AT_START)
+PROXY = Block(
+    *_fields(PROTOCOL, "protocol"),
+    *_fields(Text("builtin envoy"), "engine"),
+    *_fields(NAME, "bind_address"),
+    *_fields(PORT, "bind_port"),
+    *_fields(SWITCH, "supervise require_sni envoy_gateway_no_default_bind envoy_gateway_bind_tagged_addresses"),
+    *_fields(COUNT, "connect_timeout_ms local_connect_timeout_ms local_request_timeout_ms local_idle_timeout_ms"),
+    *_fields(COUNT, "max_inbound_connections"),
+    *_fields(Number(1, 8192), "max_request_headers_kb"),
+    *_fields(_BALANCE, "balance_inbound_connections"),
+    *_fields(Opaque(), "envoy_gateway_bind_addresses"),
+    *_fields(_OBJECTS, "envoy_public_listener_json envoy_listener_tracing_json envoy_local_cluster_json"),
+    *_AT_START,
+)
+UPSTREAM = Block(
+    *_fields(PROTOCOL, "protocol"),
+    *_fields(COUNT, "connect_timeout_ms"),
+    *_fields(Block(*parts.LIMITS), "limits"),
+    *_fields(parts.PASSIVE_HEALTH.type, "passive_health_check"),
+    *_fields(_BALANCE, "balance_outbound_connections"),
+    *_fields(_OBJECTS, "envoy_listener_json envoy_cluster_json"),
+)
+
+
+def usable(table: Block, config: Json | None) -> Json:
+    """The keys that have no fault, decoded. All names are in snake_case."""
+    findings = Findings()
+    found = table.read(config or {}, Place(findings)) or {}
+    wrong = {fault.path[0] for fault in findings.faults if fault.path}
+    blocks = ("limits", "passive_health_check")
+    return {key: snake(value) if key in blocks else value for key, value in found.items() if key not in wrong}
+
+
+def is_hatch(key: str) -> bool:
+    """Whether this key lets its writer make Envoy read files, or send to any socket."""
+    return key.startswith("envoy_") and key.endswith(("_json", "_url"))
+
+
+def warnings(proxy: Json) -> Iterator[str]:
+    """About the `proxy` of a registration."""
+    findings = Findings()
+    PROXY.read(proxy.get("config") or {}, Place(findings, ("Config",)))
+    for i, upstream in enumerate(proxy.get("upstreams") or ()):
+        UPSTREAM.read(upstream.get("config") or {}, Place(findings, ("Upstreams", i, "Config")))
+    return (f"ignored: {fault}" for fault in findings.faults)

@@ -1,0 +1,137 @@
+"""Flows that really happened, put to other intentions; and the intentions that would allow just those flows.
+
+The ledger has no headers, no tokens and only classes of paths. Where a permission asks for more, the evaluator judges
+the best case and the worst. If they differ, the flow's fate is unknown, and is said to be.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from rostra.acl.intention import ANY, spelled
+from rostra.acl.permission import HttpIntention, HttpRequest, decide_request, plain_path
+from rostra.mesh import paths
+from rostra.mesh.entries import INTENTIONS
+from rostra.mesh.fields import Json
+from rostra.mesh.flows import ALLOWED, COUNT, DENIED, DESTINATION, LAST, OTHERS, UNKNOWN, Flow, Tallies, of_one_end
+from rostra.mesh.kinds.parts import METHODS, can_be_service
+from rostra.mesh.plan import Policy
+
+UNSURE = "unknown"
+#: What `simulate` and `suggest` have to know of a flow.
+BY = ("source", "destination", "method", "route", "decision")
+#: An edge with fewer calls is marked as rare.
+RARE = 10
+#: More words below one path are taken for names, of which the next will be another.
+_SIBLINGS_MAX, _PERMISSIONS_MAX = 12, 64
+
+
+class Change(NamedTuple):
+    source: str
+    destination: str
+    method: str
+    route: str
+    was: str
+    becomes: str
+    rule: str
+
+
+def judged(policy: Policy, flow: Flow) -> tuple[str, str]:
+    """ALLOWED, DENIED or UNSURE, and by which rule."""
+    fitting, ruling = policy.fitting(*flow[1:3]), policy.ruling(*flow[1:3])
+    rule = spelled(fitting[0] if fitting else None)
+    if OTHERS in flow[1:3]:
+        return UNSURE, rule
+    if isinstance(ruling, bool):
+        return ALLOWED if ruling else DENIED, rule
+    if not ruling.permissions:
+        return UNSURE, f"{rule}: JWT"
+    known = [_as_far_as_known(permission, flow) for permission in ruling.permissions]
+    request = HttpRequest(flow.method, flow.route if flow.route.startswith("/") else "/")
+
+    def allows(favoured: str) -> bool:
+        those = tuple(one for one, fits in known if fits or (fits is None and one["Action"] == favoured))
+        intentions = [HttpIntention(*flow[1:3], "deny", those)] if those else []
+        return decide_request(*flow[1:3], request, intentions, policy.default_allow).allowed
+
+    if not allows("allow"):
+        return DENIED, rule
+    is_sure = all(fits is not None for _, fits in known) or (flow.route != paths.ODD and allows("deny"))
+    return ALLOWED if is_sure and not ruling.jwt else UNSURE, rule
+
+
+def simulate(tallies: Tallies, before: Policy, after: Policy) -> dict[Change, tuple[int, int]]:
+    """With the number of calls, and the time of the last."""
+    found: dict[Change, tuple[int, int]] = {}
+    for flow, tally in of_one_end(tallies, DESTINATION):
+        if flow.source == UNKNOWN or before.ruling(*flow[1:3]) == after.ruling(*flow[1:3]):
+            continue
+        was, (becomes, rule) = judged(before, flow)[0], judged(after, flow)
+        was = was if was != UNSURE else flow.decision or ALLOWED
+        if was != becomes:
+            change = Change(*flow[1:3], flow.method, flow.route, was, becomes, rule)
+            calls, last_ms = found.get(change, (0, 0))
+            found[change] = calls + tally[COUNT], max(last_ms, tally[LAST])
+    return found
+
+
+def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> Iterator[Json]:
+    """An entry for each destination of these rows of the API. It allows no more than `entries`, those of today, do.
+
+    Only a destination's own word counts: a source could claim any call, and so be given the right to it.
+    """
+    seen: dict[str, dict[str, list[Json]]] = {}
+    for row in rows:
+        if row["Decision"] == ALLOWED and row["Source"] not in (UNKNOWN, OTHERS) and can_be_service(row["Source"]):
+            seen.setdefault(row["Destination"], {}).setdefault(row["Source"], []).append(row)
+    for destination, sources in sorted(seen.items()):
+        found = []
+        for source, its in sorted(sources.items()):
+            ruling = present.ruling(source, destination)
+            if ruling is False:
+                continue
+            # Permissions that somebody wrote may ask for headers and claims, of which the ledger knows nothing.
+            permissions = list(ruling.permissions) if isinstance(ruling, HttpIntention) else []
+            is_wide = False
+            if not permissions and present.speaks_http(destination):
+                permissions = _permissions(its)
+                is_wide = not permissions or any(one["HTTP"].get("PathPrefix") == "/" for one in permissions)
+                if permissions and present.default_allow:
+                    permissions.append({"Action": "deny", "HTTP": {"PathPrefix": "/"}})
+            calls, last = sum(row["Requests"] for row in its), max(row["Last"] for row in its)
+            about = f"{'RARE: ' * (calls < RARE)}{'WIDE, any path: ' * is_wide}{calls} calls, the last on {last[:10]}"
+            rule: Json = {"Permissions": permissions} if permissions else {"Action": "allow"}
+            found.append({"Name": source, "Description": about} | rule)
+        kept = {key: value for key, value in entries.get(destination, {}).items() if key != "Sources"}
+        yield {"Kind": INTENTIONS, "Name": destination} | kept | {"Sources": [*found, {"Name": ANY, "Action": "deny"}]}
+
+
+def _as_far_as_known(permission: Json, flow: Flow) -> tuple[Json, bool | None]:
+    """What the evaluator can judge of it, and whether the rest fits. None: it may."""
+    match = dict(permission["HTTP"])
+    rest: list[bool | None] = [None] if match.pop("Header", None) or "JWT" in permission else []
+    if not flow.method and match.pop("Methods", None):
+        rest.append(None)
+    if "*" in flow.route or not flow.route.startswith("/"):
+        for way in {"PathExact", "PathPrefix", "PathRegex"} & match.keys():
+            path = plain_path(match.pop(way))
+            rest.append(None if way == "PathRegex" else paths.fits(flow.route, path, is_prefix=way == "PathPrefix"))
+    return {"Action": permission["Action"], "HTTP": match}, False if False in rest else None if None in rest else True
+
+
+def _permissions(rows: list[Json]) -> list[Json]:
+    """None where some calls have no class that a permission could name."""
+    methods: dict[tuple[str, str], set[str]] = {}
+    siblings = Counter(route.rpartition("/")[0] for route in {row["Route"] for row in rows})
+    for row in rows:
+        if not row["Route"].startswith("/") or row["Method"] not in METHODS.split():
+            return []
+        parent = row["Route"].rpartition("/")[0]
+        known, star, _ = (f"{parent}/*" if parent and siblings[parent] > _SIBLINGS_MAX else row["Route"]).partition("*")
+        methods.setdefault((known, "PathPrefix" if star else "PathExact"), set()).add(row["Method"])
+    found: list[Json] = [
+        {"Action": "allow", "HTTP": {way: path, "Methods": sorted(its)}} for (path, way), its in sorted(methods.items())
+    ]
+    return found if len(found) <= _PERMISSIONS_MAX else []

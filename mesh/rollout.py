@@ -1,0 +1,87 @@
+"""A canary's arithmetic: the splitter after a shift, what was counted in a window, and what follows from it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from rostra.mesh.fields import Json
+from rostra.wire.errors import BadRequest
+
+#: Envoy counts how many requests took at most so long.
+BOUNDS_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 30_000, 60_000, 3_600_000)
+#: Fewer failures end no window early: one is chance.
+_FAILURES_MIN = 5
+
+
+class Window(NamedTuple):
+    """`within`: how many answers took at most each of BOUNDS_MS."""
+
+    requests: int = 0
+    failures: int = 0
+    within: tuple[int, ...] = (0,) * len(BOUNDS_MS)
+
+    @property
+    def error_percent(self) -> float:
+        return 100 * self.failures / max(1, self.requests)
+
+    def latency_ms(self, quantile: float) -> float:
+        """Interpolated within its bucket; 0 without answers."""
+        rank = quantile * self.within[-1]
+        for low, high, below, count in zip((0, *BOUNDS_MS), BOUNDS_MS, (0, *self.within), self.within):
+            if count >= rank > 0:
+                return low + (high - low) * (rank - below) / (count - below)
+        return 0.0
+
+    def plus(self, before: Iterable[Json], after: Iterable[Json], subset: str) -> Window:
+        """With what happened between two answers of `/v1/connect/traffic`. Counters that fell have begun anew."""
+
+        def counts(rows: Iterable[Json]) -> dict[tuple[str, str], list[int]]:
+            those = (row for row in rows if row["Subset"] == subset)
+            return {(row["Node"], row["Envoy"]): [row["Requests"], row["Failures"], *row["Within"]] for row in those}
+
+        total, earlier = [self.requests, self.failures, *self.within], counts(before)
+        for key, now in counts(after).items():
+            rise = [new - old for old, new in zip(earlier.get(key, now), now)]
+            total = [a + b for a, b in zip(total, rise if min(rise) >= 0 else now)]
+        return Window(total[0], total[1], tuple(total[2:]))
+
+    def __str__(self) -> str:
+        return f"{self.requests} requests, {self.error_percent:.2f}% failed, p99 {self.latency_ms(0.99):.0f} ms"
+
+
+class Bounds(NamedTuple):
+    """`latency_ms`: of the 99th percentile; 0: any."""
+
+    error_percent: float
+    latency_ms: float
+    requests_min: int
+
+    def broken_by(self, window: Window, *, is_over: bool) -> str:
+        """Why the canary has to go; "" where nothing says so. Before the window's end only twice the errors do."""
+        is_enough = window.requests >= self.requests_min
+        is_plain = window.failures >= _FAILURES_MIN and window.error_percent > 2 * self.error_percent
+        if is_plain or (is_over and is_enough and window.error_percent > self.error_percent):
+            return f"{window.failures} of {window.requests} requests failed, and {self.error_percent:g}% may"
+        if is_over and is_enough and 0 < self.latency_ms < window.latency_ms(0.99):
+            return f"its p99 is {window.latency_ms(0.99):.0f} ms, and {self.latency_ms:g} ms is allowed"
+        return ""
+
+
+def is_leg(split: Json, service: str, subset: str) -> bool:
+    return bool(split.get("ServiceSubset") == subset and split.get("Service", service).lower() == service.lower())
+
+
+def shifted(splits: Sequence[Json], service: str, subset: str, percent: float) -> list[Json]:
+    """That subset gets so much, and the other legs keep their proportions. Raises BadRequest where there are none."""
+    own = next((one for one in splits if is_leg(one, service, subset)), {"ServiceSubset": subset})
+    others, rest = [one for one in splits if one is not own], 10_000 - round(percent * 100)
+    weights = [round(one.get("Weight", 0) * 100) for one in others]
+    if rest and not any(weights):
+        if len(others) != 1:
+            raise BadRequest(f"which subset gets the other {rest / 100:g}%? Name it with -from")
+        weights = [1]
+    shares = [rest * weight // (sum(weights) or 1) for weight in weights]
+    if rest:
+        shares[weights.index(max(weights))] += rest - sum(shares)
+    return [one | {"Weight": share / 100} for one, share in zip((*others, own), (*shares, 10_000 - rest))]

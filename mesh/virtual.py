@@ -1,0 +1,17 @@
+"""Virtual addresses: what an application dials to reach a service through a transparent proxy.
+
+An address is a hash of the service's name within 240.0.0.0/4, which no network routes (RFC 1112). So nobody hands them
+out, and they are the same on every host and for ever. Two names with one address get no traffic by it.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+NETWORK, PREFIX_BITS = "240.0.0.0", 4
+OUTBOUND_PORT = 15001
+
+
+def virtual_address(service: str) -> str:
+    hashed = int.from_bytes(blake2b(service.lower().encode(), digest_size=8).digest())
+    return ".".join(map(str, (0xF0000001 + hashed % 0x0EFFFFFF).to_bytes(4)))

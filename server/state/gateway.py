@@ -1,0 +1,96 @@
+"""Gateways in the catalog: which services lie behind one, and which of them lead to a service.
+
+There are no rows of their own. The answers join configuration entries with instances.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import ClassVar
+
+from rostra.acl.authorizer import Authorizer
+from rostra.mesh.chain import protocol_of
+from rostra.mesh.entries import key_of
+from rostra.mesh.fields import Json
+from rostra.mesh.gateways import API, GATEWAYS, INGRESS, ROUTES, TERMINATING, behind, parents
+from rostra.server.state.config_entry import OF_ALL_GATEWAYS, entries_of, find_entry, gateway_named
+from rostra.server.state.health import Instance, ServiceInstances, sees_instance
+from rostra.server.state.resource import Pair, Resource
+from rostra.server.state.transaction import OpenToAll, Tables, View
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayInstances(OpenToAll):
+    """{(node, service id): Instance} of the terminating gateways of a service, or of those that let callers in."""
+
+    kind: ClassVar[str] = "gateway.instances"
+    service: str
+    is_ingress: bool = False
+
+    def keys(self, view: View) -> list[Pair]:
+        for granule in (OF_ALL_GATEWAYS, "config:global", f"config:{self.service.lower()}"):
+            view.reads(granule)
+        gateways = [one for one in entries_of(view.tables, *GATEWAYS) if self._leads(view.tables, one)]
+        return sorted(key for one in gateways for key in ServiceInstances(one["Name"]).keys(view))
+
+    def row(self, view: View, key: Pair) -> Instance | None:
+        instance = view.tables.services.get(key)
+        gateway = find_entry(view.tables, (instance.kind, instance.name.lower())) if instance else None
+        if gateway is None or not self._leads(view.tables, gateway):
+            return None
+        return ServiceInstances(gateway["Name"]).row(view, key)
+
+    def visible(self, can: Authorizer, key: Pair, row: Instance) -> bool:
+        return can.service_read(self.service) and sees_instance(can, row)
+
+    def _leads(self, tables: Tables, gateway: Json) -> bool:
+        name, protocol = self.service.lower(), protocol_of(self.service, partial(find_entry, tables))[0]
+        keys = (key for key in tables.entries_needing.get(("service", name), ()) if key[0] in ROUTES)
+        return gateway["Kind"] in ((INGRESS, API) if self.is_ingress else (TERMINATING,)) and any(
+            one["Name"].lower() == name or (one["Name"] == "*" and listener.get("Protocol", protocol) == protocol)
+            for listener, one in behind(gateway, (tables.entries.rows[key].entry for key in keys))
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayServices:
+    """{key of the gateway's entry or of a route: its services as /v1/catalog/gateway-services shows them}."""
+
+    kind: ClassVar[str] = "gateway.services"
+    gateway: str
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.service_read(self.gateway)
+
+    def keys(self, view: View) -> list[Pair]:
+        view.reads(OF_ALL_GATEWAYS)
+        routes = (key_of(route) for route in entries_of(view.tables, *ROUTES) if parents(route, self.gateway))
+        return sorted([*((kind, self.gateway.lower()) for kind in GATEWAYS), *routes])
+
+    def row(self, view: View, key: Pair) -> tuple[Json, ...] | None:
+        gateway, entry = gateway_named(view.tables, self.gateway), find_entry(view.tables, key)
+        if gateway is None or entry is None or (entry is not gateway and gateway["Kind"] != API):
+            return None
+        return tuple(
+            {"Gateway": {"Name": gateway["Name"]}, "Service": {"Name": service["Name"]}, "GatewayKind": gateway["Kind"]}
+            | ({"Port": listener["Port"], "Protocol": listener.get("Protocol", "tcp")} if listener else {})
+            | {name: service[name] for name in _SHOWN if name in service}
+            for listener, service in islice(behind(gateway, [entry]), _OF_ENTRY_MAX)
+        )
+
+    def visible(self, can: Authorizer, key: Pair, row: tuple[Json, ...]) -> bool:
+        """Who may read a gateway may read its entry, but not its routes."""
+        return key[0] in GATEWAYS or all(can.service_read(one["Service"]["Name"]) for one in row)
+
+
+_OF_ENTRY_MAX = 1024
+_SHOWN = ("Hosts", "CAFile", "CertFile", "KeyFile", "SNI")
+
+
+class GatewayResource(Resource, queries=(GatewayInstances, GatewayServices)):
+    """Only questions."""
+
+    def declare(self) -> None:
+        pass

@@ -1,0 +1,47 @@
+"""The last changes that an operator looks for first: of nodes, instances, health, intentions and entries.
+
+They are no part of the state. Each server notes them as it applies the log, so one that has started from a snapshot
+knows those after it.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from rostra.acl.authorizer import Authorizer
+from rostra.mesh.entries import INTENTIONS, KINDS
+
+KEPT_MAX = 1000
+TABLES = frozenset(("nodes", "services", "checks", "intentions", "config-entries"))
+
+
+class Change(NamedTuple):
+    """`kind`: node, instance, check, or that of an entry. `what`: added, changed, removed, or a status."""
+
+    at_ms: int
+    what: str
+    kind: str
+    name: str
+    node: str = ""
+    service: str = ""
+
+    def is_visible(self, can: Authorizer) -> bool:
+        if self.kind in KINDS:
+            return KINDS[self.kind].may_read(can, self.service or self.name)
+        return can.node_read(self.node) and (not self.service or can.service_read(self.service))
+
+
+def change_of(at_ms: int, table: str, old: Any, new: Any) -> Change | None:
+    """None where it is not worth a line."""
+    row, what = new or old, "added" if old is None else "removed" if new is None else "changed"
+    if table == "checks":
+        if what != "changed" or old.status == new.status:
+            return None
+        return Change(at_ms, row.status, "check", row.name or row.id, row.node, row.service_name)
+    if table == "services":
+        return Change(at_ms, what, "instance", row.id, row.node, row.name)
+    if table == "nodes":
+        return Change(at_ms, what, "node", row.name, row.name)
+    if table == "intentions":
+        return Change(at_ms, what, INTENTIONS, f"{row.source} => {row.destination}", service=row.destination)
+    return None if row.entry["Kind"] == INTENTIONS else Change(at_ms, what, row.entry["Kind"], row.entry["Name"])

@@ -1,0 +1,51 @@
+"""How long the leader takes for a command, from its proposal to its result, under Consul's names for these timers.
+
+Writes of keys are not among them: they are the hot path, and their agent times them anyway.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from rostra.runtime.metrics import Histogram, durations
+from rostra.server.raft.proposals import Outcome
+
+#: The timers of each kind of command.
+TIMED = {
+    "catalog.register": ("catalog.register",),
+    "catalog.deregister": ("catalog.deregister",),
+    "config.change": ("config_entry.apply",),
+    "session.expire": ("session_ttl.invalidate",),
+    **dict.fromkeys(("session.create", "session.destroy"), ("session.apply",)),
+    **dict.fromkeys(("intention.set", "intention.delete"), ("intention.apply",)),
+    **dict.fromkeys(("query.set", "query.delete"), ("prepared-query.apply",)),
+    **{f"acl.set-{what}": ("acl.apply", f"acl.{what}.upsert") for what in ("token", "policy", "role")},
+    **{f"acl.delete-{what}": ("acl.apply", f"acl.{what}.delete") for what in ("token", "policy", "role")},
+}
+SIGN = "connect.ca.sign"
+
+
+def timers() -> dict[str, Histogram]:
+    """All from the start: a number that begins above 0 would hide its first rise."""
+    return {name: durations() for names in (*TIMED.values(), (SIGN,)) for name in names}
+
+
+class TimedOutcome:
+    """Stands before the outcome of a proposal."""
+
+    __slots__ = ("_began", "_outcome", "_timers")
+
+    def __init__(self, outcome: Outcome, timers: list[Histogram]) -> None:
+        self._outcome, self._timers, self._began = outcome, timers, time.perf_counter()
+
+    def done(self) -> bool:
+        return self._outcome.done()
+
+    def set_result(self, result: Any) -> None:
+        for timer in self._timers:
+            timer.add(time.perf_counter() - self._began)
+        self._outcome.set_result(result)
+
+    def set_exception(self, error: Any) -> None:
+        self._outcome.set_exception(error)

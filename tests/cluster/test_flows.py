@@ -1,0 +1,54 @@
+"""What servers make of hosts whose clocks are wrong, or whose answers are."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import zlib
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from rostra.agent.cluster.servers import ServerLink
+from rostra.mesh.flows import COUNT, LAST, Flow, Question, read_row
+from rostra.runtime.service import Tasks
+from rostra.wire.blocks import blocks_of, rows_in
+from rostra.wire.frames import unpack
+from tests.support.cores import Cluster
+from tests.support.waiting import POLL_S
+
+FLOW, HOUR_MS = Flow("destination", "web", "api"), 3_600_000
+BROKEN = {
+    "bomb": [zlib.compress(bytes(100 << 20), 1)],
+    "negative": [*blocks_of([(FLOW, [0, 0, -5, 0, 0, 0, 0])])],
+    "huge": [*blocks_of([(FLOW, [0, 0, 2**63, 0, 0, 0, 0])])],
+    "untyped": [*blocks_of([((1, 2, 3), [0] * 7)])],
+    "long": [*blocks_of([(FLOW._replace(route="x" * 70_000), [0] * 7)])],
+    "text": "no blocks",
+}
+
+
+async def test_a_wrong_clock_is_corrected_and_a_broken_answer_spoils_no_other(tmp_path: Path) -> None:
+    answered = set()
+
+    async def host(session: ServerLink, name: str) -> None:
+        async for packed in session.download("flows.questions", {}):
+            now_ms = int(time.time() * 1000) + HOUR_MS * (name == "ahead")
+            blocks = BROKEN.get(name) or [*blocks_of([(FLOW, [now_ms, now_ms, 3, 3, 0, 0, 0])])]
+            answered.add(name)
+            told = {"id": unpack(packed)[0], "now_ms": now_ms, "blocks": blocks, "is_partial": False}
+            await session.act("flows.answer", told)
+
+    async with Cluster(tmp_path, 1) as cluster, Tasks("hosts") as tasks, asyncio.timeout(120):
+        names, told = {"right", "ahead", *BROKEN}, dict[str, Any]()
+        for name in names:
+            session = cluster.session(cluster.cores["s1"], name)
+            tasks.keep(name, partial(host, session, name))
+        while answered != names:
+            await asyncio.sleep(POLL_S)
+            answered.clear()
+            told = await cluster.act("flows.gather", {"question": Question()})
+        ((flow, tally),) = (read_row(row) for block in told["blocks"] for row in rows_in(block))
+        assert (told["answered"], flow, tally[COUNT]) == (2, FLOW, 6)
+        assert {name: round(skew_ms / HOUR_MS, 1) for name, skew_ms in told["hosts"].items()} == {"ahead": 1}
+        assert abs(tally[LAST] - told["now_ms"]) < HOUR_MS / 10

@@ -1,0 +1,225 @@
+"""The flow ledger of a closed cluster: real proxies of both kinds, on two hosts whose agents have different servers."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import socket
+import uuid
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass
+from http.client import HTTPConnection
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from rostra.mesh.flows import Flow
+from rostra.mesh.plan import Policy
+from rostra.mesh.replay import judged
+from tests.support.mesh_entries import by_key, entry, intentions, permission
+from tests.support.processes import Agent, Cluster, EchoServer, Processes, eventually
+from tests.support.traffic import App, At, ask, caller, counted, flow, heard, needs_envoy, reaches, serve, status, write
+
+pytestmark = [pytest.mark.e2e, needs_envoy]
+
+OF_WEB = [
+    permission("deny", PathPrefix="/admin"),
+    permission("allow", PathExact="/users/me"),
+    permission("deny", PathPrefix="/users/", Methods=["DELETE"]),
+    permission("allow", PathPrefix="/", Methods=["GET", "DELETE"]),
+]
+AGAIN = {"Match": {"HTTP": {"PathPrefix": "/again"}}, "Destination": {"NumRetries": 1, "RetryOnStatusCodes": [500]}}
+ENTRIES = (
+    entry("service-defaults", "api", Protocol="http"),
+    entry("service-resolver", "api", DefaultSubset="v1", Subsets={"v1": {"Filter": "Service.Meta.version == v1"}}),
+    entry("service-router", "api", Routes=[AGAIN]),
+    intentions("api", web=OF_WEB, batch="deny", shop="allow", fuzz=OF_WEB),
+    intentions("db", web="allow", shop="allow"),
+)
+
+
+@dataclass
+class Mesh:
+    """`front` has the callers, each of which reaches `api` and `db` of `back` at the two addresses in `of`."""
+
+    cluster: Cluster
+    app: App
+    of: dict[str, list[At]]
+
+    @property
+    def front(self) -> Agent:
+        return self.cluster.agents["front"]
+
+    def row(self, query: str, **wanted: Any) -> Any:
+        return flow(self.front, query, **wanted)
+
+
+@pytest.fixture(scope="module")
+def mesh(module_processes: Processes) -> Iterator[Mesh]:
+    secret = uuid.uuid4()
+    tokens = f'tokens {{ initial_management = "{secret}", default = "{secret}" }}'
+    flag = f'-hcl=acl {{ enabled = true, default_policy = "deny", {tokens} }}'
+    cluster = Cluster(module_processes, ("front", "back", "third"), (), flag)
+    cluster.start("front", "back", "third")
+    cluster.wait_until_healthy()
+    front, back = cluster.agents["front"], cluster.agents["back"]
+    write(front, *ENTRIES)
+    with closing(App(back.host, "a")) as app, closing(EchoServer(back.host, "db")) as db:
+        serve(back, "api", app)
+        serve(back, "db", SimpleNamespace(name="db", host=db.host, port=db.port))
+        of = {name: caller(front, name, "api", "db") for name in ("web", "batch", "shop")}
+        of["fuzz"] = caller(front, "fuzz", "api")
+        eventually("Envoy serves", lambda: (status(back, "api").get("Envoy") or {}).get("Current"), 30)
+        for name in ("web", "shop", "fuzz"):
+            reaches(of[name][0], "a")
+        eventually("db greets", lambda: heard(of["web"][1]) == heard(of["shop"][1]) == b"db")
+        yield Mesh(cluster, app, of)
+
+
+def test_a_request_counts_once_by_the_class_of_its_path(mesh: Mesh) -> None:
+    for i in range(7):
+        ask(mesh.of["web"][0], f"/orders/{1000 + i}/items?secret={i}")
+    row = mesh.row("source=web&by=route,method", Route="/orders/*/items", Requests=7, CountedBy="both")
+    assert (row["Method"], row["Success"], row["Secured"], row["Tries"]) == ("GET", 1, True, 7)
+    assert 0 < row["P50Ms"] <= row["P99Ms"]
+    assert row["BytesReceived"] > row["BytesSent"] == 0
+    mesh.row("by=route,subset", Route="/orders/*/items", Subset="v1", Requests=7)
+    mesh.row("by=route,node,rule", Route="/orders/*/items", Node="back", Rule="web => api", Requests=7)
+    tapped = mesh.front.said("mesh", "tap", "-src=web", "-since=10m")
+    assert "back in  web -> api GET /orders/*/items 2xx" in tapped
+    assert "front out web -> v1.api GET /orders/*/items 2xx" in tapped
+
+
+def test_retries_show_as_actual_against_effective(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mesh.app, "status", itertools.cycle((500, 200)).__next__)
+    assert counted(mesh.of["web"][0], 4, "/again") == {"a": 4}
+    mesh.row("by=route", Route="/again", Requests=4, Success=1, Tries=8, ActualSuccess=0.5)
+    (line,) = (line for line in mesh.front.said("mesh", "routes", "api", "-since=1h").splitlines() if "/again" in line)
+    assert line.split()[3:6:2] == ["100.00%", "50.00%"]
+
+
+def test_each_kind_of_denial_is_an_edge_with_its_rule(mesh: Mesh) -> None:
+    assert ask(mesh.of["web"][0], "/admin/7").status == 403
+    mesh.row("source=web&by=route", Route="/admin/*", Denied=1, Success=0, DeniedBy=["web => api: Permissions[0]"])
+
+    def denied() -> bool:
+        assert (ask(mesh.of["batch"][0]).status, heard(mesh.of["batch"][1])) == (503, b"")
+        rows = mesh.front.api.get("/v1/connect/flows?denied&source=batch").json()["Flows"]
+        found = [(row["Destination"], row["Protocol"], row["DeniedBy"]) for row in rows]
+        assert found == [("api", "http", ["batch => api"]), ("db", "tcp", ["default"])]
+        return True
+
+    eventually("both proxies have denied batch", denied, 15, 0.3)
+    assert "batch => api" in mesh.front.said("mesh", "edges", "-denied")
+    assert "by default; see" in mesh.front.said("mesh", "stat", "db", "-explain")
+    assert "/svc/batch" in mesh.front.said("mesh", "edges", "-wide", "-src=batch")
+    back = mesh.cluster.agents["back"]
+    assert 'path=/admin/* rule="web => api: Permissions[0]"' in back.process.log
+    series = 'class="failed",decision="denied",destination="db",protocol="tcp",reporter="destination",source="batch"'
+    assert f"rostra_mesh_requests_total{{{series}}}" in back.api.get("/v1/agent/metrics?format=prometheus").text
+
+
+def test_the_bytes_of_a_connection_are_the_same_at_both_ends(mesh: Mesh) -> None:
+    with socket.create_connection(mesh.of["web"][1], 60) as connection, connection.makefile("rb") as file:
+        connection.sendall(b"x" * 1000)
+        assert len(file.read(1002)) == 1002
+    for by in ("destination", "node"):
+        assert mesh.row(f"source=web&destination=db&by={by}", BytesSent=1000, Protocol="tcp")["BytesReceived"] > 1000
+
+
+def test_a_change_is_rehearsed_and_what_is_suggested_denies_no_flow(mesh: Mesh, tmp_path: Path) -> None:
+    assert counted(mesh.of["shop"][0], 3, "/cart/42", "PUT") == {"a": 3}
+    mesh.row("source=shop&by=route,decision", Route="/cart/*", Requests=3, Decision="allowed")
+    mesh.row("source=shop&by=destination,decision", Destination="db", Decision="allowed")
+    file, reads = tmp_path / "new.json", [permission("allow", Methods=["GET"])]
+    file.write_text(json.dumps(intentions("api", web=OF_WEB, fuzz=OF_WEB, shop=reads)))
+    done = mesh.front.rostra("intention", "simulate", "-f", str(file))
+    assert done.status == 2, done
+    assert " ".join(done.out.splitlines()[1].split()).startswith("shop api PUT /cart/* allowed denied shop => api 3 ")
+    assert "1 would change" in done.out
+
+    done = mesh.front.rostra("intention", "suggest", f"-out={tmp_path / 'out'}")
+    assert done.status == 0, done
+    sources = {one["Name"]: one for one in json.loads((tmp_path / "out/intentions-api.json").read_text())["Sources"]}
+    assert "batch" not in sources
+    assert permission("allow", PathPrefix="/cart/", Methods=["PUT"]) in sources["shop"]["Permissions"]
+    assert "none would change" in mesh.front.said("intention", "simulate", "-f", str(tmp_path / "out"))
+
+
+@pytest.mark.parametrize("count", [pytest.param(100_000, marks=pytest.mark.long), 400])
+def test_the_evaluator_decides_each_recorded_flow_as_envoy_did(mesh: Mesh, count: int) -> None:
+    def send(seed: int) -> None:
+        chance = Random(seed)
+        with closing(HTTPConnection(*mesh.of["fuzz"][0], timeout=60)) as connection:
+            for _ in range(count // 4):
+                rest = chance.choice(("", "/", "/me", f"/{chance.randrange(10**6)}", f"/{uuid.uuid4()}/keys?a=/admin"))
+                path = chance.choice(("/admin", "/administrator", "/users", "/v2/users", "/Admin")) + rest
+                ask(connection, path, chance.choice(("GET", "PUT", "DELETE")))
+
+    def recorded() -> list[Any]:
+        rows = mesh.front.api.get("/v1/connect/flows?since=1h&source=fuzz&by=method,route,decision").json()["Flows"]
+        return [row for row in rows if row["Route"] not in ("/", "") and row["Decision"]]
+
+    before = sum(row["Requests"] for row in recorded())
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(send, range(4)))
+    rows = eventually(
+        "each is counted", lambda: (r := recorded()) * (sum(row["Requests"] for row in r) == before + count), 15, 0.2
+    )
+    policy, pair = Policy(by_key(*ENTRIES), False), Flow("destination", "fuzz", "api")
+    assert {row["Decision"] for row in rows} == {"allowed", "denied"}
+    for row in rows:
+        assert judged(policy, pair._replace(method=row["Method"], route=row["Route"]))[0] == row["Decision"], row
+
+
+@pytest.mark.long
+def test_a_stream_that_never_ends_is_a_flow_all_the_same(mesh: Mesh) -> None:
+    with socket.create_connection(mesh.of["shop"][0], 60) as stream:
+        upgrade = f"Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: {'A' * 22}==\r\n"
+        stream.sendall(f"GET /ws HTTP/1.1\r\nHost: api\r\n{upgrade}Sec-WebSocket-Version: 13\r\n\r\n".encode())
+        assert b" 101 " in stream.recv(4096)
+        mesh.row("by=route,decision", Route="/ws", Decision="allowed", Requests=0, Success=None)
+    mesh.row("by=route,decision", Route="/ws", Requests=1, Success=1)
+
+
+def test_a_token_sees_only_flows_between_services_that_it_may_read(mesh: Mesh) -> None:
+    api, rules = mesh.front.api, 'service "web" { policy = "read" }\nservice "db" { policy = "read" }'
+    api.done("/v1/acl/policy", {"Name": "two", "Rules": rules})
+    token = api.put("/v1/acl/token", {"Policies": [{"Name": "two"}]}).json()["SecretID"]
+    mesh.row("source=web", Destination="db", CountedBy="both")
+    mesh.row("source=shop", Destination="db", CountedBy="both")
+    for where in ("", "&local"):
+        rows = api.get(f"/v1/connect/flows?since=1h&by=source,destination,node&token={token}{where}").json()["Flows"]
+        assert [(row["Source"], row["Destination"], row["Node"]) for row in rows] == [("web", "db", "")]
+        assert api.get(f"/v1/connect/flows?token=anonymous{where}").json()["Flows"] == []
+        for source, hides in (("web", False), ("shop", True), ("nobody", True)):
+            query = f"source={source}&destination=db&token={token}{where}"
+            assert api.get(f"/v1/connect/flows?{query}").json()["FilteredByACLs"] is hides
+    assert "may not read" in mesh.front.rostra("intention", "suggest", f"-token={token}").err
+    assert api.put(f"/v1/agent/connect/flows/web-sidecar-proxy?token={token}", {"Flows": []}).status == 403
+
+
+def test_bad_questions_are_refused_and_silence_is_a_state(mesh: Mesh) -> None:
+    for query, said in (("since=soon", "such as 90s"), ("since=15d", "to 14d"), ("by=colour", "source, destination")):
+        answer = mesh.front.api.get(f"/v1/connect/flows?{query}")
+        assert (answer.status, said in answer.text) == (400, True)
+    negative = [["db", "", "", "", 0], "ok", [-1, 0, 0, 0, 0]]
+    assert mesh.front.api.put("/v1/agent/connect/flows/web-sidecar-proxy", {"Flows": [negative]}).status == 400
+    assert mesh.front.said("mesh", "top", "nobody") == "no traffic in the last 5m\n"
+
+
+def test_a_host_that_is_away_is_named_and_comes_back_with_its_flows(mesh: Mesh, module_processes: Processes) -> None:
+    counted(mesh.of["web"][0], 5, "/kept")
+    mesh.row("by=route,node", Route="/kept", Node="back", Requests=5)
+    back = mesh.cluster.agents["back"]
+    back.process.stop()
+    eventually("it is named", lambda: "flows of back are missing" in mesh.front.rostra("mesh", "stat").err)
+    mesh.cluster.agents["back"] = module_processes.restart(back)
+    mesh.row("by=route,node", Route="/kept", Node="back", Requests=5)
+    reaches(mesh.of["web"][0], "a", path="/anew")
+    mesh.row("by=route,node", Route="/anew", Node="back")

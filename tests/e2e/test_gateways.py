@@ -1,0 +1,253 @@
+"""Tokens and gateways with real Envoys, by the examples of docs/traffic.md."""
+
+from __future__ import annotations
+
+import base64
+import json
+import shutil
+import ssl
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+from tests.support.mesh_entries import all_http, entry, intentions, permission
+from tests.support.processes import Agent, Answer, EchoServer, Processes, eventually, free_port, run
+from tests.support.traffic import (
+    App,
+    At,
+    ask,
+    caller,
+    calling,
+    example,
+    flow,
+    heard,
+    needs_envoy,
+    over_tls,
+    reaches,
+    serve,
+    status,
+    who,
+    write,
+)
+
+pytestmark = [pytest.mark.e2e, needs_envoy]
+
+
+@dataclass
+class Site:
+    """`outside` speaks TLS, as shop.example.com, and has the keys of the issuer on its page."""
+
+    agent: Agent
+    files: Path
+    outside: App
+    web: At
+    billing: At
+
+    def example(self, heading: str, replaced: dict[str, Any] | None = None) -> list[Any]:
+        keys = {"sso.example.com/keys": f"{self.outside.host}:{self.outside.port}/keys", '"5m"': '"1s"'}
+        return example(heading, keys | {"/etc/ssl/example": self.files} | (replaced or {}))
+
+    def issuer(self, algorithm: str) -> Any:
+        """With a new key, which is its only one. Gives a function that signs claims."""
+        key: Any = (
+            rsa.generate_private_key(65537, 2048) if algorithm == "RS256" else ec.generate_private_key(ec.SECP256R1())
+        )
+        self.outside.page = {"keys": [jwt.get_algorithm_by_name(algorithm).to_jwk(key.public_key(), as_dict=True)]}
+        usual = {"iss": "https://sso.example.com", "aud": "shop", "roles": ["staff", "admin"]}
+        return lambda **claims: "Bearer " + jwt.encode(usual | claims, key, algorithm)
+
+    def gateway(self, name: str, kind: str) -> At:
+        port = free_port(self.agent.host)
+        self.agent.api.done("/v1/agent/service/register", {"Name": name, "Kind": kind, "Port": port})
+        return self.agent.host, port
+
+
+@pytest.fixture(scope="module")
+def running(module_processes: Processes) -> Iterator[Site]:
+    agent = module_processes.dev("site")
+    with tempfile.TemporaryDirectory() as directory:
+        files, names = Path(directory), f"subjectAltName=DNS:*.example.com,IP:{agent.host}"
+        for name in ("shop", "other"):
+            words = f"req -x509 -newkey rsa:2048 -nodes -keyout {name}.key -out {name}.pem -subj /CN={name} -days 3"
+            assert run(["openssl", *words.split(), "-addext", names], cwd=files).status == 0
+        shutil.copy(files / "shop.pem", files / "ca.pem")
+        for one in (files, *files.iterdir()):
+            one.chmod(0o755)  # Envoy has another user
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(files / "shop.pem", files / "shop.key")
+        context.set_ecdh_curve("prime256v1")
+        write(agent, all_http())
+        apps = [App(agent.host, "outside", context), *(App(agent.host, name) for name in ("old", "new", "spare"))]
+        for app in apps[1:]:
+            serve(agent, "spare" if app.name == "spare" else "api", app, "v2" if app.name == "new" else "v1")
+        yield Site(agent, files, apps[0], *caller(agent, "web", "api", "billing"))
+        for app in apps:
+            app.close()
+
+
+@pytest.fixture
+def site(running: Site) -> Site:
+    write(running.agent, all_http(), *example("Begin"), only=True)
+    reaches(running.web, "old", path="/admin")
+    return running
+
+
+def test_tokens_are_verified_with_the_issuers_keys_of_the_moment(site: Site) -> None:
+    sign = site.issuer("RS256")
+    write(site.agent, *site.example("Permissions and tokens"))
+    reaches(site.web, 403, path="/admin")
+    reaches(site.web, "old", path="/admin", authorization=sign())
+    unsigned = "Bearer " + jwt.encode({"iss": "https://sso.example.com", "aud": "shop", "roles": "admin"}, "", "none")
+    for wrong in (
+        sign(roles=["staff"]),
+        sign(aud="other"),
+        sign(iss="other"),
+        sign(exp=int(time.time()) - 600),
+        unsigned,
+    ):
+        assert ask(site.web, "/admin", authorization=wrong).headers["x-rostra-denied"] == "web => api: Permissions[1]"
+        assert who(ask(site.web, authorization=wrong)) == "old"
+    reaches(site.web, "old", path="/admin", authorization=site.issuer("ES256")(roles="admin"))
+    reaches(site.web, 403, path="/admin", authorization=sign())
+
+
+def test_keys_are_not_taken_from_an_issuer_that_cannot_be_verified(site: Site) -> None:
+    token = site.issuer("ES256")()
+    write(site.agent, *site.example("Permissions and tokens"))
+    reaches(site.web, 403, path="/admin")
+    reaches(site.web, "old", path="/admin", authorization=token)
+    write(site.agent, *site.example("Permissions and tokens", {"ca.pem": "other.pem"}))
+    reaches(site.web, 403, path="/admin", authorization=token)
+
+
+def test_a_token_of_one_of_several_providers_is_enough(site: Site) -> None:
+    tokens, providers = [], []
+    for name in ("one", "two"):
+        tokens.append(site.issuer("ES256")())
+        keys = {"Local": {"JWKS": base64.b64encode(json.dumps(site.outside.page).encode()).decode()}}
+        providers.append(entry("jwt-provider", name, JSONWebKeySet=keys))
+    asked = {"JWT": {"Providers": [{"Name": "One"}, {"Name": "two"}]}}
+    write(site.agent, *providers, intentions("api", web="allow") | asked)
+    reaches(site.web, 403, authorization=site.issuer("ES256")())
+    for token in tokens:
+        reaches(site.web, "old", authorization=token)
+
+
+def test_an_api_gateway_lets_in_by_host_path_and_token(site: Site) -> None:
+    agent, at, sign = site.agent, site.gateway("edge", "api-gateway"), site.issuer("ES256")
+    context = ssl.create_default_context(cafile=site.files / "ca.pem")
+
+    def get(path: str, host: str = "shop.example.com", **headers: str) -> Answer:
+        with closing(over_tls(at, context, host)) as connection:
+            return ask(connection, path, **headers)
+
+    def conditions() -> dict[str, str]:
+        found = agent.api.get("/v1/config/http-route/shop").json()["Status"]["Conditions"]
+        return {one["Type"]: one["Reason"] for one in found if one["Status"] != "True"}
+
+    *gateway, route = site.example("API gateway", {"8080": at[1]})
+    write(agent, route, *example("Routes"))
+    assert conditions() == {"Bound": "GatewayNotFound", "ResolvedRefs": "InvalidJWTProviderRef"}
+    write(agent, *gateway)
+    eventually("it lets in", lambda: who(get("/")) == "old", 20)
+    assert get("/staff", authorization=sign()).status == 401  # nobody can verify it
+    write(agent, site.example("Permissions and tokens")[0])
+    assert conditions() == {}
+    eventually("a token opens", lambda: get("/staff/a", authorization=sign()).json()["path"] == "/a")
+    assert [who(get("/", x_user="ada")), who(get("/", "other.example.com"))] == ["new", 404]
+    assert {get(path).status for path in ("/staff", "/a/../staff", "/%73taff")} == {401}
+    assert {get(path).status for path in ("//staff", "/;a/staff", "/a/..%2fstaff")} == {400}
+    write(agent, intentions("api", edge=[permission("deny", PathExact="/no")]))
+    eventually("the gateway is denied", lambda: get("/no").status == 403)
+    assert "x-rostra-denied" not in get("/no").headers
+    write(agent, entry("rate-limit", "edge", Sources=[{"Name": "*", "RequestsPerSecond": 1}]))
+    eventually("it is limited", lambda: get("/").status == 429)
+    assert "file-system-certificate/shop ends at" in status(agent, "edge")["Problems"][0]
+    assert "consul_mesh_gateway_cert_expiry" in agent.api.get("/v1/agent/metrics?format=prometheus").text
+
+
+def test_no_rewrite_spelling_or_router_leads_around_a_gateways_token(site: Site) -> None:
+    def rule(prefix: str, service: str, **filters: Any) -> Any:
+        return {
+            "Matches": {"Path": {"Match": "prefix", "Value": prefix}},
+            "Services": {"Name": service},
+            "Filters": filters,
+        }
+
+    at = site.gateway("edge", "api-gateway")
+    rules = [
+        rule("/a:b", "spare", JWT={"Providers": {"Name": "sso"}}),
+        rule("/pub", "spare", URLRewrite={"Path": "/open/"}),
+    ]
+    write(
+        site.agent,
+        entry("api-gateway", "edge", Listeners={"Name": "http", "Protocol": "http", "Port": at[1]}),
+        entry("http-route", "r", Parents={"Name": "edge"}, Rules=[*rules, rule("/a", "api")]),
+    )
+    reaches(at, "spare", path="/pub/x")
+    assert [who(ask(at, path)) for path in ("/a:b", "/a%3Ab", "/pub../a:b", "/a%20")] == [401, 400, 404, "old"]
+    write(site.agent, entry("service-router", "api", Routes={"Destination": {"Service": "spare"}}))
+    reaches(at, 401, path="/a")
+
+
+def test_an_api_gateway_relays_tcp_and_weighs_services(site: Site) -> None:
+    agent, tcp = site.agent, site.gateway("edge", "api-gateway")
+    http = agent.host, free_port(agent.host)
+    listeners = [{"Name": name, "Protocol": name, "Port": at[1]} for name, at in (("tcp", tcp), ("http", http))]
+    write(
+        agent,
+        entry("service-defaults", "db", Protocol="tcp"),
+        entry("api-gateway", "edge", Listeners=listeners),
+        *(entry("tcp-route", name, Parents={"Name": "edge"}, Services={"Name": "db"}) for name in ("a", "b")),
+        entry("http-route", "both", Parents={"Name": "edge"}, Rules={"Services": [{"Name": "api"}, {"Name": "spare"}]}),
+    )
+    with closing(EchoServer(agent.host, "db")) as db:
+        serve(agent, "db", SimpleNamespace(name="db", host=db.host, port=db.port))
+        eventually("db greets", lambda: heard(tcp) == b"db", 20)
+    reaches(http, "old", "spare")
+    assert "RouteConflict" in agent.api.get("/v1/config/tcp-route/b").text
+    behind = agent.api.get("/v1/catalog/gateway-services/edge").json()
+    assert [one["Service"]["Name"] for one in behind] == ["api", "db", "spare"]
+
+
+def test_an_ingress_gateway_is_found_by_dns_and_has_its_names_in_its_leaf(site: Site) -> None:
+    agent, at = site.agent, site.gateway("door", "ingress-gateway")
+    eventually("it has a leaf without names", lambda: "leads nowhere" in status(agent, "door")["Problems"][0], 20)
+    assert agent.dig("api.ingress.consul") == []
+    write(agent, *site.example("Ingress gateway", {"8080": at[1]}))
+    context = ssl.create_default_context(cadata=agent.api.get("/v1/connect/ca/roots?pem=true").text)
+
+    def get(host: str) -> Any:
+        with closing(over_tls(at, context, host)) as connection:
+            return who(ask(connection))
+
+    eventually("it lets in", lambda: (get("api.ingress.consul"), get("spare.example.com")) == ("old", "spare"))
+    eventually("DNS has it", lambda: agent.dig("api.ingress.consul") == [agent.host])
+    assert [one["Service"]["ID"] for one in agent.api.get("/v1/health/ingress/api").json()] == ["door"]
+
+
+def test_a_terminating_gateway_gives_a_service_outside_an_identity_and_intentions(site: Site) -> None:
+    agent, outside = site.agent, {"Service": "billing", "Port": site.outside.port}
+    agent.api.done("/v1/catalog/register", {"Node": "far", "Address": site.outside.host, "Service": outside})
+    site.gateway("exit", "terminating-gateway")
+    (by_builtin,) = caller(agent, "old-style", "billing", engine="builtin")
+    write(agent, *site.example("Terminating gateway"))
+    for at in (site.billing, by_builtin):
+        reaches(at, "outside")
+    write(agent, intentions("billing", web=[permission("deny", PathPrefix="/refund")]))
+    reaches(site.billing, 403, path="/refund")
+    write(agent, *site.example("Terminating gateway", {"shop.example.com": "elsewhere.org"}))
+    reaches(site.billing, 503)
+    flow(agent, "destination=billing&denied&by=source,route", Source="web", Route="/refund")
+    write(agent, intentions("billing", any="deny"))
+    with calling(by_builtin, 0.2):
+        flow(agent, "destination=billing&denied&by=source,rule", Source="old-style", Rule="* => billing")

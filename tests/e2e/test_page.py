@@ -1,0 +1,440 @@
+"""The page in Chromium, on a real cluster with access control, real Envoys and their traffic.
+
+Screenshots go to build/page/. With ROSTRA_RECORD_PICTURES=1, those of the README go to docs/pictures/.
+"""
+
+from __future__ import annotations
+
+import base64
+import csv
+import json
+import os
+import shlex
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+
+from tests.e2e.test_acl import CLOSED, MANAGEMENT
+from tests.support.browser import ApiWithToken, Visit, chromium
+from tests.support.processes import REPO, ROSTRA, Cluster, Processes, eventually, free_port, new_host, run
+from tests.support.traffic import App, At, ask, calling, needs_envoy, reaches
+
+pytestmark = [pytest.mark.e2e, needs_envoy]
+
+ALLOWED = {
+    "api": ["web", "mobile"],
+    "search": ["web"],
+    "orders": ["api"],
+    "stock": ["api", "search"],
+    "billing": ["orders"],
+}
+DENIED = [("reports", "billing"), ("reports", "stock")]
+#: Each with what it shows once its data is there.
+VIEWS = {
+    "overview": ("connection refused", "reports", "can lose", "When"),
+    "services": ("mail", "sidecar", "%"),
+    "services?name=mail": ("is critical: connection refused", "relay", "team=post"),
+    "services?name=api&tab=routing": ("subset v2", "Save weights"),
+    "services?name=api&tab=traffic": ("mobile", "mTLS"),
+    "topology": ("reports", "2/2 passing", "mTLS"),
+    "topology?service=billing&source=reports&destination=billing": ("the default decides",),
+    "flows?by=decisions": ("reports", "allowed"),
+    "intentions": ("mobile",),
+    "intentions?tab=matrix": ("any other",),
+    "intentions?source=web&destination=api": ("The lint finds nothing", "in the last 14 days"),
+    "nodes": ("client", "legacy"),
+    "nodes?name=c1": ("Valid until20", "Mesh roots", "billing"),
+    "kv?key=shop/leader": ("Locked by", "scheduler"),
+    "acl": ("global-management",),
+    "acl?id=new": ("Service identities", "read-only"),
+    "acl?tab=explain&on=web": ("This is allowed", "global-management"),
+    "ca": ("active", "c1"),
+    "servers": ("leader", "healthy", "B of"),
+    "audit?kind=kv": ("key=shop/leader",),
+    "login": ("With a token",),
+}
+LESSER = {view for view in VIEWS if "tab=" in view or view.startswith(("acl?", "topology?", "services?"))}
+
+
+class Shop:
+    """Three servers, of which one serves the page, and a client with the services."""
+
+    def __init__(self, processes: Processes, stack: ExitStack) -> None:
+        self.cluster = Cluster(processes, ["s1", "s2", "s3"], ["c1"], CLOSED)
+        self.cluster.start()
+        self.api, self.local = (ApiWithToken(self.cluster.agents[name].api, MANAGEMENT) for name in ("s1", "c1"))
+        eventually("all are there", lambda: len(self.local.get("/v1/catalog/nodes").json()) == 4, 40)
+        eventually("the entries are taken", lambda: self.api.put("/v1/config/apply", {"Write": _entries()}).json(), 20)
+        pairs = [(source, to) for to, sources in ALLOWED.items() for source in sources] + DENIED
+        host = self.cluster.hosts["c1"]
+        ports = {free_port(host) for _ in range(40)}  # they are bound later, so one may be given twice
+        self.ways: dict[tuple[str, str], At] = {pair: (host, ports.pop()) for pair in pairs}
+        for name in sorted({"api-2", *(name for pair in pairs for name in pair)}):
+            self._serve(stack.enter_context(closing(App(new_host(), name))), ports.pop())
+        for pair in pairs:
+            eventually(f"{pair} is answered", partial(self._is_counted, *pair), 20, 0.2)
+        for status in ("passing", "critical"):
+            self.register("mail", status, "connection refused", Tags=["relay"], Meta={"team": "post"})
+        session = self.api.put("/v1/session/create", {"Name": "scheduler", "Checks": [], "NodeChecks": []}).json()["ID"]
+        self.api.done(f"/v1/kv/shop/leader?acquire={session}", {"host": "c1"})
+
+    def _serve(self, app: App, sidecar_port: int) -> None:
+        name, _, version = app.name.partition("-")
+        upstreams = [
+            {"DestinationName": to, "LocalBindAddress": host, "LocalBindPort": port}
+            for (source, to), (host, port) in self.ways.items()
+            if source == app.name
+        ]
+        proxy = {"LocalServiceAddress": app.host, "Upstreams": upstreams}
+        sidecar = {"Port": sidecar_port, "Checks": [{"Name": "up", "TTL": "1h", "Status": "passing"}], "Proxy": proxy}
+        service = {"ID": app.name, "Name": name, "Port": app.port, "Meta": {"version": f"v{version or 1}"}}
+        self.local.done("/v1/agent/service/register", service | {"Connect": {"SidecarService": sidecar}})
+
+    def _is_counted(self, source: str, to: str) -> bool:
+        answer = ask(self.ways[source, to])
+        if (source, to) not in DENIED:
+            return answer.status == 200
+        return bool(self.api.get(f"/v1/connect/flows?denied&source={source}&destination={to}").json()["Flows"])
+
+    def register(self, name: str, status: str, output: str, node: str = "legacy", **more: Any) -> None:
+        check = {"CheckID": name, "Name": "port", "ServiceID": name, "Status": status, "Output": output}
+        service = {"ID": name, "Service": name, "Port": 25, **more}
+        self.api.done(
+            "/v1/catalog/register", {"Node": node, "Address": "192.0.2.7", "Service": service, "Check": check}
+        )
+
+    def call_all(self) -> None:
+        for at in self.ways.values():
+            ask(at)
+
+    def shell(self, command: str) -> None:
+        env = {**os.environ, "CONSUL_HTTP_ADDR": self.api.address, "CONSUL_HTTP_TOKEN": MANAGEMENT}
+        done = run(["sh", "-c", f'rostra() {{ command {shlex.join(ROSTRA)} "$@"; }}\n{command}'], env=env)
+        assert done.status == 0, (command, done.err)
+
+
+def _entries() -> list[Any]:
+    subsets = {name: {"Filter": f"Service.Meta.version == {name}"} for name in ("v1", "v2")}
+    splits = [{"Weight": 90, "ServiceSubset": "v1"}, {"Weight": 10, "ServiceSubset": "v2"}]
+    beta = {"Match": {"HTTP": {"PathPrefix": "/beta"}}, "Destination": {"ServiceSubset": "v2"}}
+    return [
+        {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}},
+        {"Kind": "service-resolver", "Name": "api", "Subsets": subsets},
+        {"Kind": "service-splitter", "Name": "api", "Splits": splits},
+        {"Kind": "service-router", "Name": "api", "Routes": [beta]},
+        *(
+            {"Kind": "service-intentions", "Name": to, "Sources": [{"Name": one, "Action": "allow"} for one in sources]}
+            for to, sources in ALLOWED.items()
+        ),
+    ]
+
+
+@pytest.fixture(scope="module")
+def browser(module_processes: Processes) -> Iterator[Any]:
+    with chromium() as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
+def shop(browser: Any, module_processes: Processes) -> Iterator[Shop]:
+    with ExitStack() as stack:
+        yield Shop(module_processes, stack)
+
+
+@pytest.fixture(scope="module")
+def kept_tab(browser: Any, shop: Shop) -> Visit:
+    return Visit(browser, shop.api.address, MANAGEMENT)
+
+
+@pytest.fixture
+def tab(kept_tab: Visit, shop: Shop) -> Iterator[Visit]:
+    shop.call_all()
+    kept_tab.faults.clear()
+    kept_tab.page.set_viewport_size({"width": 1360, "height": 860})
+    kept_tab.page.emulate_media(color_scheme="light")
+    yield kept_tab
+    kept_tab.open("login")
+    assert kept_tab.faults == []
+
+
+@pytest.fixture
+def stranger(browser: Any, shop: Shop) -> Iterator[Visit]:
+    visit = Visit(browser, shop.api.address)
+    with visit.context:
+        yield visit
+    assert visit.faults == []
+
+
+def shoot(tab: Visit, name: str, directory: str = "build/page") -> None:
+    tab.page.screenshot(path=REPO / directory / f"{name.translate(str.maketrans('?&=/', '----'))}.png")
+
+
+@pytest.mark.parametrize("view", [pytest.param(view, marks=[pytest.mark.long] * (view in LESSER)) for view in VIEWS])
+def test_a_view_shows_the_cluster_and_axe_finds_nothing(tab: Visit, view: str) -> None:
+    tab.open(view, *VIEWS[view])
+    shoot(tab, view)
+    assert tab.violations() == []
+
+
+@pytest.mark.parametrize(
+    "view", [view if view in ("overview", "topology") else pytest.param(view, marks=pytest.mark.long) for view in VIEWS]
+)
+def test_a_view_fits_a_phone_in_the_dark(tab: Visit, view: str) -> None:
+    tab.page.set_viewport_size({"width": 375, "height": 760})
+    tab.page.emulate_media(color_scheme="dark")
+    tab.open(view, *VIEWS[view])
+    shoot(tab, f"phone-{view}")
+    assert not tab.is_wider_than_the_window()
+    assert tab.violations() == []
+
+
+@pytest.mark.long
+def test_the_pictures_of_the_readme_show_real_traffic(tab: Visit, shop: Shop) -> None:
+    directory = "docs/pictures" if os.environ.get("ROSTRA_RECORD_PICTURES") else "build/page/readme"
+    with ExitStack() as stack:
+        for i, (pair, at) in enumerate(shop.ways.items()):
+            stack.enter_context(calling(at, 2 if pair in DENIED else 0.03 + i / 50))
+        time.sleep(30)  # rates need some traffic behind them
+        tab.open("topology?since=1m", *VIEWS["topology"])
+        shoot(tab, "topology", directory)
+        tab.page.emulate_media(color_scheme="dark")
+        tab.open("topology?since=1m&source=reports&destination=billing", "the default decides")
+        tab.press("Allow…")
+        tab.sees("Becomes", "The lint finds nothing")
+        shoot(tab, "allow", directory)
+
+
+def test_a_denied_edge_says_why_and_is_allowed_after_a_simulation_by_the_keyboard(tab: Visit, shop: Shop) -> None:
+    tab.open("topology")
+    tab.page.locator('.edge.bad[aria-label^="reports to stock"]').press("Enter")
+    tab.sees("denied", "the default decides", within="dialog")
+    tab.page.get_by_text("Allow…").press("Enter")
+    tab.sees("reports → stock", "denied", "allowed", within="dialog tr")
+    assert ask(shop.ways["reports", "stock"]).status != 200
+    tab.page.get_by_role("button", name="Save intention").press("Enter")
+    reaches(shop.ways["reports", "stock"], "stock")
+    reaches(shop.ways["api", "stock"], "stock")
+    tab.page.keyboard.press("Escape")
+    tab.page.wait_for_url("**/ui/topology")
+
+
+@pytest.mark.long
+def test_allowing_a_denied_request_opens_its_route_and_no_more(tab: Visit, shop: Shop) -> None:
+    at, only_reads = shop.ways["web", "search"], [{"Action": "allow", "HTTP": {"Methods": ["GET"]}}]
+    shop.api.done("/v1/connect/intentions/exact?source=web&destination=search", {"Permissions": only_reads})
+    eventually("it is denied", lambda: ask(at, "/index/17/words", "PUT").status == 403)
+    tab.open("topology?service=search")
+    tab.page.locator('.edge.bad[aria-label^="web to search"] text').first.click()
+    tab.sees("PUT /index/*/words", "no permission fits")
+    tab.press("Allow…")
+    tab.press("Save intention")
+    eventually("it is allowed", lambda: ask(at, "/index/18/words", "PUT").status == 200)
+    eventually("others are not", lambda: ask(at, "/index/18/owner", "PUT").status == 403)
+
+
+def test_a_draft_of_an_intention_is_linted_and_overwrites_nobody(tab: Visit, shop: Shop) -> None:
+    tab.open("intentions?new=true")
+    tab.field("Source").fill("*")
+    tab.field("Destination").fill("vault")
+    tab.press("Continue")
+    tab.sees("every service may call vault")
+    shop.api.done("/v1/connect/intentions/exact?source=web&destination=vault", {"Action": "allow"})
+    tab.press("Save intention")
+    tab.sees("Nothing was saved")
+    tab.press("Start again from what is stored")
+    tab.field("Action").select_option("by request")
+    tab.field("Try the method").fill("POST")
+    tab.sees("Permissions[0] does not fit")
+    shop.shell(tab.command("Save intention"))
+    tab.open("intentions?source=web&destination=vault")
+    tab.field("Action").select_option("remove")
+    tab.press("Save intention")
+    tab.page.wait_for_url("**/ui/intentions")
+    (left,) = shop.api.get("/v1/config/service-intentions/vault").json()["Sources"]
+    assert (left["Name"], left["Permissions"][0]["HTTP"]["Methods"]) == ("*", ["GET"])
+
+
+def test_weights_are_changed_by_hand(tab: Visit, shop: Shop) -> None:
+    tab.open("services?name=api&tab=routing")
+    tab.field("api v2").fill("25")
+    tab.press("Save weights")
+    tab.sees("75%", "25%", within=".graph")
+    assert [one["Weight"] for one in shop.api.get("/v1/config/service-splitter/api").json()["Splits"]] == [75, 25]
+
+
+@pytest.mark.long
+def test_health_changes_by_itself_in_more_windows_than_a_browser_has_connections_for(tab: Visit, shop: Shop) -> None:
+    shop.register("queue", "passing", "is empty")
+    with ExitStack() as stack:
+        pages = [stack.enter_context(tab.context.new_page()) for _ in range(3)]
+        for page in pages:
+            page.goto(f"{tab.origin}/ui/services?name=queue", timeout=45_000)  # less than a blocking query waits
+            page.get_by_text("is empty").wait_for()
+        shop.register("queue", "warning", "fills up")
+        for page in pages:
+            page.get_by_text("is warning: fills up").wait_for()
+
+
+def test_a_failing_check_reaches_the_list_of_services_and_the_last_changes(tab: Visit, shop: Shop) -> None:
+    shop.register("queue", "warning", "fills up")
+    tab.open("services?services=queue", "warning")
+    shop.register("queue", "critical", "is full")
+    tab.sees("critical")
+    tab.open("overview")
+    tab.sees("critical", "queue", within='[aria-label="Changes in the last hour"] tr')
+
+
+def test_a_key_that_another_has_changed_shows_both_values_and_keeps_its_flags(tab: Visit, shop: Shop) -> None:
+    path = f"/v1/kv/shop/motto?flags={2**64 - 1}"
+    shop.api.done(path, b"first")
+    tab.open("kv")
+    for name in ("shop/", "motto"):
+        tab.page.get_by_role("link", name=name).click()
+    tab.field("Value").fill("mine")
+    shop.api.done(path, b"theirs")
+    tab.press("Save")
+    tab.sees("Nothing was saved")
+    assert tab.field("Stored now").input_value() == "theirs"
+    tab.press("Keep mine")
+    tab.press("Save")
+    eventually("it is saved", lambda: shop.api.get("/v1/kv/shop/motto?raw").body == b"mine")
+    assert shop.api.get("/v1/kv/shop/motto").json()[0]["Flags"] == 2**64 - 1
+
+
+@pytest.mark.long
+def test_a_copied_command_writes_the_same_bytes(tab: Visit, shop: Shop) -> None:
+    key, value = "-it's $(exit 1)", "@a 'b' `false` \\n\n🙂\n"
+    tab.open("kv?new=true")
+    tab.field("Key").fill(key)
+    tab.field("Value").fill(value)
+    shop.shell(tab.command("Save"))
+    assert shop.api.get(f"/v1/kv/{quote(key)}?raw").text == value
+    shop.api.done("/v1/kv/binary", b"\xff\r\n")
+    tab.open("kv?key=binary")
+    assert base64.b64decode(tab.field("Value, as base64").input_value()) == b"\xff\r\n"
+
+
+def test_a_token_with_few_rights_sees_nothing_more(tab: Visit, stranger: Visit, shop: Shop) -> None:
+    tab.open("acl?tab=policies&id=new")
+    tab.field("Name").fill("post")
+    tab.field("Rules").fill('service "mail" { policy = "read" }\nnode "legacy" { policy = "read" }')
+    shop.shell(tab.command("Save policy"))
+    tab.open("acl?id=new")
+    tab.field("post").check()
+    tab.press("Save token")
+    secret = tab.page.inner_text("dialog pre")
+    addresses: list[str] = []
+    stranger.page.on("request", lambda request: addresses.append(request.url))
+    stranger.open("services", "no service that you may see")
+    stranger.page.get_by_role("link", name="Log in").first.click()
+    for given, shown in ((36 * "0", "ACL not found"), (secret, "relay")):
+        stranger.field("Secret").fill(given)
+        stranger.press("Log in")
+        stranger.sees(shown)
+    hidden = ("billing", "mobile", "orders", "scheduler", "shop/", "global-management", shop.cluster.hosts["c1"])
+    for view in VIEWS:
+        stranger.open(view)
+        shown = stranger.page.inner_text("body")
+        assert [word for word in hidden if word in shown and word not in view] == [], view
+    assert ApiWithToken(shop.api, secret).get("/v1/internal/page/totals").json() == [1, 1, 1, 0]
+    assert "Audit" not in stranger.page.inner_text("header")
+    assert [one for one in addresses if secret in one or not one.startswith(stranger.origin)] == []
+
+
+@pytest.mark.filterwarnings("ignore")  # of the provider's own libraries
+def test_somebody_logs_in_at_a_provider_and_the_token_ends_with_the_logout(stranger: Visit, shop: Shop) -> None:
+    provider = pytest.importorskip("oidc_provider_mock", reason="no OpenID provider: pip install -e .[lab]")
+    stranger.context.route("https://**/*", lambda route: route.abort())  # the provider's page has a foreign style sheet
+    with provider.run_server_in_thread(user_claims=[provider.User(sub="ann")]) as server:
+        config = {
+            "OIDCDiscoveryURL": f"http://localhost:{server.server_port}",
+            "OIDCClientID": "rostra",
+            "OIDCClientSecret": "of-the-client",
+            "AllowedRedirectURIs": [f"{stranger.origin}/ui/oidc/callback"],
+        }
+        shop.api.done("/v1/acl/auth-method", {"Name": "people", "Type": "oidc", "Config": config})
+        shop.api.done("/v1/acl/binding-rule", {"AuthMethod": "people", "BindType": "service", "BindName": "web"})
+        stranger.open("oidc/callback?state=x&code=y", "did not begin in this tab")
+        stranger.open("login?back=/ui/services")
+        stranger.field("Auth method").fill("people")
+        stranger.press("Continue at the provider")
+        stranger.press("ann")
+        stranger.sees("billing", "sidecar")
+    assert len(shop.api.get("/v1/acl/tokens?authmethod=people").json()) == 1
+    stranger.press("Log out")
+    stranger.sees("With a token")
+    assert shop.api.get("/v1/acl/tokens?authmethod=people").json() == []
+
+
+def test_hostile_names_and_values_are_text_on_the_page_and_in_exports(tab: Visit, shop: Shop) -> None:
+    name = '=<img src=x onerror="throw 1">שלום🙂'
+    value = f"<script>throw 2</script>\u202e{'W' * 10_000}"
+    shop.register(name, "critical", value, node=name, Tags=[name, "__proto__"], Meta={"note": value[:500]})
+    shop.api.done(f"/v1/kv/{quote(name)}", value.encode())
+    shop.api.done("/v1/acl/role", {"Name": "odd", "Description": name})
+    shop.api.done(
+        "/v1/connect/intentions/exact?source=__proto__&destination=odd", {"Action": "deny", "Description": name}
+    )
+    own = [f"{view}={quote(name)}" for view in ("services?name", "nodes?name", "topology?service", "kv?key")]
+    for view in ("overview", "services", "nodes", "intentions", "acl?tab=roles", *own):
+        tab.open(view, name)
+        assert tab.page.locator("main img, main script").count() == 0
+        assert not tab.is_wider_than_the_window(), view
+    assert tab.field("Value").input_value() == value
+    tab.open("services?services=onerror", name)
+    readers: dict[str, Callable[[str], Any]] = {
+        "JSON": json.loads,
+        "CSV": lambda text: csv.DictReader(text.splitlines()),
+    }
+    for form, wanted in (("JSON", name), ("CSV", f"'{name}")):
+        with tab.page.expect_download() as download:
+            tab.press(form)
+        assert [row["Service"] for row in readers[form](Path(download.value.path()).read_text())] == [wanted]
+
+
+@pytest.mark.parametrize("kind", ["policy", "role", "token"])
+def test_rights_are_changed_only_at_the_index_at_which_they_were_read(shop: Shop, kind: str) -> None:
+    body = {"Description" if kind == "token" else "Name": "guarded"}
+    made = shop.api.put(f"/v1/acl/{kind}", body).json()
+    path = f"/v1/acl/{kind}/{made.get('ID') or made['AccessorID']}?cas="
+    changed = shop.api.put(f"{path}{made['ModifyIndex']}", body).json()
+    for method in ("PUT", "DELETE"):
+        assert "Somebody has changed it" in shop.api.request(method, f"{path}{made['ModifyIndex']}", body).text
+    assert shop.api.request("DELETE", f"{path}{changed['ModifyIndex']}").json()
+
+
+def test_every_server_tells_its_disk_and_only_servers_have_the_page(shop: Shop) -> None:
+    eventually("all tell", lambda: len(shop.local.get("/v1/internal/page/disks").json()) == 3)
+    assert "ui_config.enabled" in shop.local.get("/ui/").text
+
+
+@pytest.mark.long
+def test_an_operator_admits_a_server_moves_the_leader_and_rotates_past_a_straggler(
+    browser: Any, module_processes: Processes
+) -> None:
+    cluster = Cluster(module_processes, ["t1", "t2", "t3"], ["d1", "t4"])
+    cluster.start("t1", "t2", "t3", "d1")
+    eventually("the client is there", cluster.agents["d1"].is_registered, 30)
+    leader = cluster.leading()
+    tab = Visit(browser, leader.api.address)
+    tab.open("servers")
+    tab.press("Make leader")
+    eventually("another leads", lambda: cluster.leader() is not leader)
+    cluster.server_names.append("t4")
+    cluster.start("t4")
+    tab.press("Let in")
+    tab.sees("t4", "voter", within='[aria-label="Members of Raft"] tr')
+    cluster.agents["d1"].api.get("/v1/agent/connect/ca/leaf/web").json()
+    cluster.agents["d1"].process.kill_tree()
+    tab.open("ca")
+    tab.press("Rotate the root")
+    tab.page.locator('[aria-label="Stragglers"] tr', has_text="d1").get_by_text("Do not wait").first.click()
+    tab.sees("former", within='[aria-label="Roots"] tr')
+    tab.context.close()
+    assert tab.faults == []

@@ -1,0 +1,483 @@
+"""Traffic through real Envoys that an agent runs: the examples of docs/traffic.md, and the commands around them."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import re
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from http.client import HTTPConnection
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+import pytest
+
+from tests.support.mesh_entries import all_http, entry, intentions
+from tests.support.processes import Agent, EchoServer, Processes, eventually, free_port
+from tests.support.traffic import (
+    App,
+    At,
+    ask,
+    caller,
+    calling,
+    counted,
+    envoys_below,
+    example,
+    heard,
+    needs_envoy,
+    reaches,
+    serve,
+    status,
+    who,
+    write,
+)
+
+pytestmark = [pytest.mark.e2e, needs_envoy]
+
+
+@dataclass
+class Shop:
+    """`api` has the instances `a` and `b` of v1 and `new` of v2. web and batch call it."""
+
+    agent: Agent
+    apps: dict[str, App]
+    web: At
+    batch: At
+
+    def show(self, heading: str, *more: Any) -> None:
+        write(self.agent, *example(heading), *more)
+
+    def health(self, how: str, *instances: str) -> None:
+        for instance in instances:
+            self.agent.api.done(f"/v1/agent/check/{how}/{instance}")
+
+    def told(self, text: str, proxy: str = "web") -> None:
+        """Waits until its Envoy has acknowledged resources with this in them."""
+        path = f"/v1/agent/connect/envoy/config/{proxy}-sidecar-proxy"
+        eventually(
+            text, lambda: text in self.agent.api.get(path).text and status(self.agent, proxy)["Envoy"]["Current"]
+        )
+
+
+@pytest.fixture(scope="module")
+def running(module_processes: Processes) -> Iterator[Shop]:
+    agent = module_processes.dev("shop")
+    write(agent, all_http())
+    apps = {name: App(agent.host, name) for name in ("a", "b", "new", "spare")}
+    for name, app in apps.items():
+        serve(agent, "spare" if name == "spare" else "api", app, "v2" if name == "new" else "v1")
+    yield Shop(agent, apps, *caller(agent, "web", "api"), *caller(agent, "batch", "api"))
+    for app in apps.values():
+        app.close()
+
+
+@pytest.fixture
+def shop(running: Shop) -> Iterator[Shop]:
+    """As the first section leaves it. Envoy forgets the ejections of instances that were away."""
+    running.health("fail", *running.apps)
+    write(running.agent, all_http(), *example("Begin"), only=True)
+    reaches(running.web, 503)
+    for app in running.apps.values():
+        app.status = lambda: 200
+        app.seen.clear()
+    running.health("pass", *running.apps)
+    reaches(running.web, "a", "b")
+    yield running
+    proxies = partial(running.agent.api.get, "/v1/agent/connect/proxies")
+    eventually("Envoy takes all that it is told", lambda: not any(one["Problems"] for one in proxies().json()))
+
+
+def test_all_services_of_a_host_cost_one_envoy_which_may_do_little(shop: Shop) -> None:
+    (pid,) = envoys_below(shop.agent.process.pid)
+    assert shop.agent.proxy_pids() == []
+    about = dict(re.findall(r"(\w+):\s+(\S+)", Path(f"/proc/{pid}/status").read_text()))
+    assert (int(about["CapEff"], 16), about["NoNewPrivs"], about["Uid"] == "0") == (0, "1", False)
+    assert re.search(rf"Max data size +{2048 << 20}", Path(f"/proc/{pid}/limits").read_text())
+    assert "PRIVATE KEY" not in shop.agent.said("connect", "envoy", "-sidecar-for=web", "-dump")
+
+
+def test_an_application_is_told_its_caller_and_nothing_that_the_caller_made_up(shop: Shop) -> None:
+    headers = ask(shop.web, x_forwarded_client_cert="URI=root", x_rostra_source="root").json()["headers"]
+    assert re.search("URI=spiffe://[^;]*/svc/web", headers["x-forwarded-client-cert"][0])
+    assert "root" not in str(headers)
+    assert "x-rostra" not in str(headers)
+
+
+def test_a_splitter_shares_requests_out_and_an_empty_leg_gives_its_share_away(shop: Shop) -> None:
+    shop.show("Canary")
+    eventually("the canary answers", lambda: ask(shop.web).headers["x-canary"])
+    assert 90 < counted(shop.web, 600)["new"] < 210
+    assert "25% v2.api" in shop.agent.said("proxy", "routes", "web")
+    shop.health("fail", "new")
+    reaches(shop.web, "a", "b")
+    assert "the other legs take its 25 %" in shop.agent.said("proxy", "status", "web")
+    write(shop.agent, *example("Canary", {'"v2",': '"v2", OnEmpty = "fail",'}))
+    eventually("it fails", lambda: ask(shop.web).headers["x-rostra-reason"] == "no_healthy_upstream")
+
+
+def test_a_router_goes_by_header_path_method_and_query(shop: Shop) -> None:
+    shop.show("Routes")
+    reaches(shop.web, "new", x_user="ada")
+    got = ask(shop.web, "/beta/x?try", x_secret="1").json()
+    assert (got["path"], got["headers"]["x-from"]) == ("/x?try", ["HTTP/1.1 at 100%"])
+    assert "x-secret" not in got["headers"]
+    others = ask(shop.web, "/beta/x"), ask(shop.web, "/beta/x?try", "POST"), ask(shop.web, x_user="bob")
+    assert {*map(who, others)} <= {"a", "b"}
+    shop.health("fail", "new")
+    reaches(shop.web, 503, x_user="ada")
+
+
+def test_no_write_of_an_entry_costs_a_request(shop: Shop) -> None:
+    with calling(shop.web, 0, "POST") as answers:
+        for i in range(12):
+            subset = {f"s{i}": {"Filter": f"Service.Meta.version == v{1 + i % 2}"}}
+            write(shop.agent, entry("service-resolver", "api", Subsets=subset, DefaultSubset=f"s{i}"))
+            reaches(shop.web, *(("new",) if i % 2 else ("a", "b")))
+    assert set(answers) == {"a", "b", "new"}
+
+
+def test_retries_reach_the_backend_as_often_as_was_said(shop: Shop) -> None:
+    a, b = shop.apps["a"], shop.apps["b"]
+    a.status = b.status = lambda: 502
+    assert (ask(shop.web, "/once", "POST").status, (a.seen + b.seen)["/once"]) == (502, 1)
+    shop.show("Retries and timeouts")
+    shop.told("retriable_status_codes")
+    assert (ask(shop.web, "/thrice", "POST").status, (a.seen + b.seen)["/thrice"]) == (502, 3)
+    a.status, b.status = lambda: None, lambda: 200
+    while not a.seen["/slow"]:
+        assert who(ask(shop.web, "/slow", "POST")) == "b"
+
+
+def test_a_request_that_no_application_got_is_repeated_whatever_its_method(shop: Shop) -> None:
+    shop.apps["a"].close()
+    try:
+        assert counted(shop.web, 30, method="POST") == {"b": 30}
+    finally:
+        shop.apps["a"].start()
+
+
+def test_a_retry_goes_to_a_busy_instance_rather_than_to_the_dead_one_again(shop: Shop) -> None:
+    shop.health("fail", "a")
+    reaches(shop.web, "b")
+    with socket.create_connection(shop.web, 60) as unfinished:
+        unfinished.sendall(b"POST /long HTTP/1.1\r\nHost: api\r\nContent-Length: 9\r\n\r\n")
+        eventually("b is busy", lambda: shop.apps["b"].seen["/long"])
+        shop.health("pass", "a")
+        eventually("a is asked", lambda: who(ask(shop.web)) == "a")
+        shop.apps["a"].close()
+        try:
+            assert counted(shop.web, 4) == {"b": 4}
+        finally:
+            shop.apps["a"].start()
+
+
+def test_an_instance_that_hangs_fails_no_safe_request_and_no_other_is_repeated(shop: Shop) -> None:
+    write(shop.agent, entry("service-router", "api", Routes=[{"Destination": {"RequestTimeout": "3s"}}]))
+    shop.told('"3s"')
+    shop.apps["a"].status = lambda: None
+    eventually("one times out", lambda: ask(shop.web, method="POST").status == 504)
+    with ThreadPoolExecutor(8) as pool:
+        assert list(pool.map(lambda _: counted(shop.web, 10), range(8))) == [{"b": 10}] * 8
+    assert "ejected" in shop.agent.said("proxy", "clusters", "web")
+
+
+def test_a_breaker_trips_and_heals_and_the_last_instance_stays(shop: Shop) -> None:
+    a, b = shop.apps["a"], shop.apps["b"]
+    shop.show("Circuit breaking")
+    shop.told("base_ejection_time")
+    a.status = lambda: 500
+    reaches(shop.web, "b")
+    a.status = lambda: 200
+    reaches(shop.web, "a", "b")
+    a.status = b.status = lambda: None
+    with ThreadPoolExecutor(2) as pool:
+        held = [pool.submit(ask, shop.web, "/held", "POST") for _ in range(2)]
+        eventually("two are under way", lambda: (a.seen + b.seen)["/held"] == 2)
+        refused = ask(shop.web)
+        a.status = b.status = lambda: 200
+    assert [one.status for one in (refused, *(one.result() for one in held))] == [503, 200, 200]
+    assert "overflow" in refused.headers["x-rostra-reason"]
+    shop.health("fail", "b")
+    reaches(shop.web, "a")
+    a.status = lambda: 500
+    assert counted(shop.web, 20) == {500: 20}
+
+
+def test_another_service_takes_over_from_instances_that_fail_checks_or_requests(shop: Shop) -> None:
+    shop.show("Failover")
+    reaches(shop.web, "a", "b", "new")
+    shop.health("fail", "a", "b", "new")
+    reaches(shop.web, "spare")
+    shop.health("pass", "a", "b")
+    reaches(shop.web, "a", "b")
+    shop.apps["a"].status = shop.apps["b"].status = lambda: 500
+    reaches(shop.web, "spare")
+
+
+def test_a_cookie_keeps_a_caller_at_its_instance(shop: Shop) -> None:
+    shop.show("Session affinity")
+    eventually("a cookie is set", lambda: ask(shop.web).headers["set-cookie"])
+    shop.told("RING_HASH")
+    first = ask(shop.web)
+    assert counted(shop.web, 20, cookie=first.headers["set-cookie"].partition(";")[0]) == {who(first): 20}
+
+
+def test_a_mirror_gets_copies_and_its_answers_count_for_nothing(shop: Shop) -> None:
+    shop.apps["new"].status = lambda: 400
+    shop.show("Mirroring")
+    shop.told("request_mirror_policies")
+    assert set(counted(shop.web, 20, "/copied")) <= {"a", "b"}
+    eventually("it has them", lambda: shop.apps["new"].seen["/copied"] == 20)
+
+
+def test_a_fault_meets_only_whom_it_names_and_ends_by_itself(shop: Shop) -> None:
+    shop.show("Faults")
+    reaches(shop.web, 418, path="/pay", x_rostra_now="9999999999")
+    assert (ask(shop.web).status, ask(shop.batch, "/pay").status) == (200, 200)
+    shop.agent.said("traffic", "fault", "api", "-delay", "200ms", "-abort=409", "-for", "5s")
+    failed: Any = eventually("it has begun", lambda: (answer := ask(shop.batch)).status == 409 and answer)
+    assert int(failed.headers["x-envoy-upstream-service-time"]) >= 150
+    reaches(shop.batch, "a", "b")
+
+
+def test_rates_are_limited_by_source_path_and_header(shop: Shop) -> None:
+    shop.show("Rate limits")
+    eventually("batch is limited", lambda: ask(shop.batch).headers["retry-after"] == "1")
+    eventually("a search is", lambda: ask(shop.web, "/search?q", x_plan="free").status == 429)
+    assert 429 not in counted(shop.web, 30, "/search") + counted(shop.web, 30, x_plan="free")
+
+
+def test_an_exposed_path_needs_no_certificate_and_opens_no_other(shop: Shop) -> None:
+    at = shop.agent.host, free_port(shop.agent.host)
+    write(shop.agent, *example("Exposed paths", {"8080": at[1]}))
+    reaches(at, "spare", path="/metrics")
+    assert [ask(at, path).status for path in ("/", "/metrics/../admin")] == [404, 404]
+
+
+def test_no_service_takes_or_opens_the_port_of_another(shop: Shop) -> None:
+    agent = shop.agent
+    upstream = {"DestinationName": "spare", "LocalBindAddress": "0.0.0.0", "LocalBindPort": shop.web[1]}
+    thief = {"Name": "thief", "Connect": {"SidecarService": {"Proxy": {"Upstreams": [upstream]}}}}
+    assert "web-sidecar-proxy has the port" in agent.api.put("/v1/agent/service/register", thief).text
+    paths = [{"ListenerPort": shop.web[1]}, {"ListenerPort": free_port(agent.host), "LocalPathPort": agent.ports.http}]
+    write(agent, entry("service-defaults", "spare", Expose={"Paths": [one | {"Path": "/"} for one in paths]}))
+    eventually("both are told", lambda: str(status(agent, "spare")["Problems"]).count("is not exposed") == 2)
+    write(agent, entry("service-defaults", "spare"))
+
+
+def test_a_port_that_is_taken_is_told_stops_nobody_else_and_is_used_once_it_is_free(shop: Shop) -> None:
+    agent = shop.agent
+    with socket.create_server((agent.host, 0)) as taken:
+        at = taken.getsockname()
+        write(agent, *example("Exposed paths", {"8080": at[1]}))
+        eventually("its health says so", lambda: "already in use" in agent.api.get("/v1/health/checks/spare").text)
+        told = agent.rostra("proxy", "status", "spare")
+        assert (told.status, "Envoy refuses exposed_path_metrics" in told.out) == (2, True)
+        assert "exposed_path_metrics" in agent.process.log
+        assert status(agent, "web")["Problems"] == []
+        shop.show("Routes")
+        reaches(shop.web, "new", x_user="ada")
+    reaches(at, "spare", path="/metrics")
+    eventually("the check is gone", lambda: agent.api.get("/v1/health/checks/spare").json() == [])
+
+
+def test_a_shift_is_shown_and_rolled_back(shop: Shop) -> None:
+    said = shop.agent.said
+    assert said("traffic", "shift", "api", "v2", "50%") == "api: 50% v1, 50% v2\n"
+    assert "already" in said("traffic", "shift", "api", "v2", "50%")
+
+    def figures() -> bool:
+        legs = json.loads(said("traffic", "status", "api", "-for=1500ms", "-format=json"))["Legs"]
+        return [leg["Subset"] for leg in legs if leg["Requests"] and leg["P99Ms"] and not leg["Failures"]] == [
+            "v1",
+            "v2",
+        ]
+
+    with calling(shop.web):
+        eventually("both are counted", figures)
+    assert said("traffic", "rollback", "api") == "api: 100% v1, 0% v2\n"
+    reaches(shop.web, "a", "b")
+    assert "no shift of api" in shop.agent.rostra("traffic", "rollback", "api").err
+    assert 'no subset v22; did you mean "v2"' in shop.agent.rostra("traffic", "shift", "api", "v22", "1").err
+
+
+@pytest.mark.parametrize(
+    ("statuses", "least", "ending", "left"),
+    [((200,), 5, 0, ("new",)), ((200,), 10**6, 3, ("a", "b", "new")), ((200, 500), 5, 2, ("a", "b"))],
+)
+def test_an_automatic_shift_goes_on_goes_back_or_stops(
+    shop: Shop, statuses: Any, least: int, ending: int, left: Any
+) -> None:
+    shop.apps["new"].status = itertools.cycle(statuses).__next__
+    flags = "-auto", "-step=50", f"-every={1 if ending == 3 else 3}s", f"-min-requests={least}"
+    with calling(shop.web):
+        done = shop.agent.rostra("traffic", "shift", "api", "v2", "100%", *flags)
+    assert done.status == ending, done
+    reaches(shop.web, *left)
+
+
+def test_failures_from_before_a_shift_do_not_count_against_it(shop: Shop) -> None:
+    shop.agent.said("traffic", "shift", "api", "v2", "50%")
+    eventually("the leader has figures", lambda: shop.agent.api.get("/v1/connect/traffic/api").json()["Counts"])
+    shop.agent.said("config", "delete", "-kind=service-splitter", "-name=api")
+    shop.show("Routes")
+    reaches(shop.web, "new", x_user="ada")
+    shop.apps["new"].status = itertools.cycle((200, 500)).__next__
+    assert counted(shop.web, 40, x_user="ada")[500] == 20
+    shop.apps["new"].status = lambda: 200
+    with calling(shop.web):
+        shop.agent.said("traffic", "shift", "api", "v2", "10%", "-auto", "-every=3s", "-min-requests=1")
+
+
+def test_the_check_names_the_first_broken_link(shop: Shop) -> None:
+    def broken(service: str = "web") -> list[str]:
+        return re.findall("BROKEN +([^:]+):.*\ncure", shop.agent.rostra("mesh", "check", service).out)
+
+    assert "answered with 200 by the application" in shop.agent.said("mesh", "check", "web")
+    assert broken("wep") == ["registration"]
+    write(shop.agent, *example("Faults", {"/pay": "/"}))
+    reaches(shop.web, 418)
+    assert broken() == ["request to api"]
+    shop.health("fail", "a", "b")
+    assert broken() == ["endpoints of api"]
+    write(shop.agent, intentions("api", web="deny"))
+    assert broken() == ["intention web => api"]
+
+
+def test_a_tcp_upstream_keeps_its_connections_while_another_changes_hands(shop: Shop) -> None:
+    agent, tcp = shop.agent, [entry("service-defaults", name, Protocol="tcp") for name in ("db", "spare")]
+    write(agent, *tcp)
+    with closing(EchoServer(agent.host, "db")) as db:
+        serve(agent, "db", SimpleNamespace(name="db", host=db.host, port=db.port))
+        to_db, to_spare = caller(agent, "mixed", "db", "spare")
+        eventually("db greets", lambda: heard(to_db) == b"db")
+        with socket.create_connection(to_db, 60) as kept:
+            assert kept.recv(2) == b"db"
+            eventually("no Envoy is on the way", lambda: "x-request-id" not in ask(to_spare).json()["headers"])
+            write(agent, entry("service-defaults", "spare", Protocol="http"))
+            eventually("Envoy is", lambda: "x-forwarded-client-cert" in ask(to_spare).json()["headers"])
+            kept.sendall(b"!")
+            assert kept.recv(1) == b"!"
+    assert status(agent, "mixed")["Engines"] == ["builtin", "envoy"]
+    for name in ("db", "mixed"):
+        agent.api.done(f"/v1/agent/service/deregister/{name}")
+
+
+def test_counters_have_the_tags_of_consuls_dashboards(shop: Shop) -> None:
+    page = shop.agent.host, free_port(shop.agent.host)
+    (at,) = caller(
+        shop.agent, "seen", "api", envoy_prometheus_bind_addr="{}:{}".format(*page), envoy_stats_tags=["team=x"]
+    )
+    reaches(at, "a", "b")
+    lines = re.findall(r"^envoy_cluster_upstream_rq_total\{(.*)\}", ask(page, "/metrics").text, re.MULTILINE)
+    (tags,) = (dict(re.findall(r'(\w+)="([^"]*)"', line)) for line in lines if '"api"' in line)
+    wanted = {"source_service": "seen", "destination_service": "api", "destination_service_subset": "v1"}
+    wanted |= {"destination_datacenter": "dc1", "destination_target": "v1.api.default.dc1"}
+    assert ({name: tags[f"consul_{name}"] for name in wanted}, tags["team"]) == (wanted, "x")
+    assert ask(page, "/config_dump").status == 404
+    shop.agent.api.done("/v1/agent/service/deregister/seen")
+
+
+def test_wrong_keys_are_warned_of_and_escape_hatches_are_not_the_registrars_to_open(shop: Shop) -> None:
+    config = {"local_request_timout_ms": 1, "max_inbound_connections": "many", "envoy_local_cluster_json": "{}"}
+    sidecar = {"Port": free_port(shop.agent.host), "Proxy": {"Config": config}}
+    answer = shop.agent.api.put("/v1/agent/service/register", {"Name": "odd", "Connect": {"SidecarService": sidecar}})
+    typo, kind = json.loads(answer.headers["X-Rostra-Warnings"])
+    assert ('did you mean "local_request_timeout_ms"' in typo, "must be a whole number" in kind) == (True, True)
+    eventually("it is told", lambda: "proxy.escape_hatches" in status(shop.agent, "odd")["Problems"][0])
+    shop.agent.api.done("/v1/agent/service/deregister/odd")
+
+
+# -- the corners of HTTP ----------------------------------------------------------------------------------------------
+
+
+async def test_a_websocket_goes_through_and_outlives_a_change_of_routes_and_intentions(shop: Shop) -> None:
+    async with aiohttp.ClientSession() as session, session.ws_connect("http://{}:{}/ws".format(*shop.web)) as ws:
+        shop.show("Routes", intentions("api", batch="deny"))
+        reaches(shop.web, "new", x_user="ada")
+        await ws.send_str("hello")
+        assert await ws.receive_str() == "HELLO"
+
+
+@pytest.mark.parametrize("megabytes", [32, pytest.param(1024, marks=pytest.mark.long)])
+def test_a_large_body_streams_through(shop: Shop, megabytes: int) -> None:
+    with closing(HTTPConnection(*shop.web, timeout=120)) as connection:
+        connection.request("POST", "/", itertools.repeat(os.urandom(1 << 20), megabytes))
+        assert json.load(connection.getresponse())["size"] == megabytes << 20
+
+
+POST, OK = b"POST / HTTP/1.1\r\nhost: x\r\n", b"HTTP/1.1 200 OK\r\n"
+CHUNKS, TRAILER = b"transfer-encoding: chunked\r\n\r\n2\r\nhi\r\n", b"0\r\nx-sum: 1\r\n\r\n"
+#: Client and application take turns: what one sends, and what the other has to get of it. None closes.
+TALKS: dict[str, list[tuple[bytes | None, bytes | None]]] = {
+    "continue": [
+        (POST + b"expect: 100-continue\r\ncontent-length: 4\r\n\r\n", b"expect: 100-continue"),
+        (b"HTTP/1.1 100 Continue\r\n\r\n", b" 100 "),
+        (b"body", b"body"),
+        (OK + b"content-length: 0\r\n\r\n", OK),
+    ],
+    "trailers": [(POST + CHUNKS + TRAILER, b"hi\r\n" + TRAILER), (OK + CHUNKS + TRAILER, b"hi\r\n" + TRAILER)],
+    "head": [(b"HEAD / HTTP/1.1\r\nhost: x\r\n\r\n", b"HEAD /"), (OK + b"content-length: 9\r\n\r\n", b"length: 9")],
+    "1.0": [(b"GET / HTTP/1.0\r\n\r\n", b"GET /"), (OK + b"content-length: 2\r\n\r\nhi", b"\r\n\r\nhi")],
+    "early": [(POST + CHUNKS, b"hi\r\n"), (b"HTTP/1.1 413 No\r\ncontent-length: 0\r\n\r\n", b" 413 ")],
+    "the application resets": [(POST + b"\r\n", b"POST"), (OK + CHUNKS, b"hi\r\n"), (b"", b""), (None, None)],
+    "the client resets": [(POST + CHUNKS, b"hi\r\n"), (b"", b""), (None, None)],
+}
+
+
+@pytest.mark.parametrize("talk", TALKS)
+def test_the_corners_of_http_pass_both_proxies(running: Shop, talk: str) -> None:
+    agent, name = running.agent, re.sub(r"\W", "-", talk)
+    with socket.create_server((agent.host, 0)) as listener:
+        listener.settimeout(60)
+        public = serve(agent, name, SimpleNamespace(name=name, host=agent.host, port=listener.getsockname()[1]))
+        (at,) = caller(agent, "talker", name)
+        for one in (public, at):
+            eventually("it listens", partial(socket.create_connection, one)).close()
+        ends = [socket.create_connection(at, 60)]
+        for i, (sent, wanted) in enumerate(TALKS[talk]):
+            ends[i % 2].close() if sent is None else ends[i % 2].sendall(sent)
+            ends += [] if i else [listener.accept()[0]]
+            other, got = ends[1 - i % 2], b""
+            other.settimeout(60)
+            while (wanted is None or wanted not in got) and (more := other.recv(4096)):
+                got += more
+            assert got == b"" if wanted is None else wanted in got  # a body that was cut must not look whole
+        for end in ends:
+            end.close()
+    for service in (name, "talker"):
+        agent.api.done(f"/v1/agent/service/deregister/{service}")
+
+
+def test_grpc_streams_and_is_retried_by_its_status(shop: Shop) -> None:
+    grpc, calls = pytest.importorskip("grpc"), []
+
+    def count(request: bytes, context: Any) -> Iterator[bytes]:
+        calls.append(request)
+        if request == b"flaky" and calls.count(request) < 3:
+            context.abort(grpc.StatusCode.UNAVAILABLE, "later")
+        yield from (b"1", b"2")
+
+    handler = grpc.method_handlers_generic_handler("t.T", {"Count": grpc.unary_stream_rpc_method_handler(count)})
+    agent, server = shop.agent, grpc.server(ThreadPoolExecutor(2), [handler])
+    port = server.add_insecure_port(f"{agent.host}:0")
+    server.start()
+    write(
+        agent, entry("service-defaults", "rpc", Protocol="grpc"), *example("Retries and timeouts", {'"api"': '"rpc"'})
+    )
+    serve(agent, "rpc", SimpleNamespace(name="rpc", host=agent.host, port=port))
+    (at,) = caller(agent, "stub", "rpc")
+    of_grpc = {"content_type": "application/grpc", "te": "trailers"}
+    eventually("it answers", lambda: not ask(at, "/t.T/None", "POST", **of_grpc).headers["x-rostra-reason"])
+    with grpc.insecure_channel("{}:{}".format(*at), [("grpc.enable_http_proxy", 0)]) as channel:
+        assert list(channel.unary_stream("/t.T/Count")(b"flaky", timeout=60)) == [b"1", b"2"]
+    assert calls == [b"flaky"] * 3
+    server.stop(0).wait()

@@ -1,0 +1,175 @@
+"""Intentions as a real Envoy enforces them, held against `acl/`, which defines them."""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import partial
+from http.client import HTTPConnection, HTTPException
+from itertools import product
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from rostra.acl.intention import decide
+from rostra.acl.permission import HttpRequest, decide_request
+from rostra.mesh.entries import INTENTIONS
+from rostra.mesh.kinds.intentions import intentions_of
+from tests.support.mesh_entries import SERVICES, entry, intentions, permission, some_intentions, some_request
+from tests.support.processes import Agent, EchoServer, Processes, eventually
+from tests.support.traffic import App, At, ask, mesh_client, needs_envoy, over_tls, serve, status, write
+from tests.unit.acl.test_permission import EVASIONS
+
+pytestmark = [pytest.mark.e2e, needs_envoy]
+
+PIECES = r"/ / / . .. admin keys x ; ;a %2f %2F %2e %5c \ %25 %252e %3b %3f %00 %23 %61dmin %32%65 % %0a"
+HTTP = [entry("service-defaults", name, Protocol="http") for name in "abd"]
+
+
+@dataclass
+class Guarded:
+    """Envoy stands before all SERVICES; `c` speaks TCP."""
+
+    agent: Agent
+    default_allow: bool
+    public: dict[str, At]
+    clients: dict[str, Any]
+
+    def connect(self, source: str = "b", destination: str = "a") -> closing[HTTPConnection]:
+        return closing(over_tls(self.public[destination], self.clients[source], "any"))
+
+    def passes(self, source: str, destination: str, requests: list[HttpRequest]) -> list[bool]:
+        with suppress(OSError, HTTPException), self.connect(source, destination) as connection:
+            return [ask(connection, one.path, one.method).status == 200 for one in requests]
+        return [False] * len(requests)
+
+    def permit(self, *permissions: Any) -> list[Any]:
+        """To `b` at `a`, in force when this returns."""
+        mark = {"Name": "x-mark", "Exact": str(hash(repr(permissions)))}
+        given = intentions(
+            "a", b=[permission("deny", Header=[mark]), *permissions, permission("allow", Methods=["TRACE"])]
+        )
+        write(self.agent, *HTTP, given, only=True)
+
+        def is_in_force() -> bool:
+            with self.connect() as connection:
+                return ask(connection, x_mark=mark["Exact"]).headers["x-rostra-denied"] == "b => a: Permissions[0]"
+
+        eventually("it is in force", is_in_force)
+        return intentions_of(given)
+
+
+@pytest.fixture(scope="module", params=["deny", "allow"])
+def guarded(module_processes: Processes, request: pytest.FixtureRequest) -> Iterator[Guarded]:
+    agent = module_processes.dev(request.param, f'-hcl=default_intention_policy = "{request.param}"')
+    write(agent, *HTTP)
+    apps = [App(agent.host, name) for name in SERVICES]
+    public = {app.name: serve(agent, app.name, app, Config={"engine": "envoy"}) for app in apps}
+    yield Guarded(agent, request.param == "allow", public, {name: mesh_client(agent, name) for name in SERVICES})
+    agent.process.stop()
+    for app in apps:
+        app.close()
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("policies", [13, pytest.param(261, marks=pytest.mark.long)])
+def test_envoy_decides_as_acl_does(guarded: Guarded, policies: int) -> None:
+    """Each policy is asked 192 times under each default: 5,000 decisions, or 100,000."""
+    chance, outcomes = Random(guarded.default_allow), set()
+
+    def agree(asked: list[Any]) -> bool:
+        for source, destination, requests, wanted in asked:
+            assert guarded.passes(source, destination, requests) == wanted, (source, destination, requests)
+        return True
+
+    for _ in range(policies):
+        entries = [one for key, one in some_intentions(chance).items() if key[0] == INTENTIONS]
+        write(guarded.agent, *HTTP, *entries, only=True)
+        rules, asked = [rule for one in entries for rule in intentions_of(one)], []
+        for source, destination in product(SERVICES, SERVICES):
+            requests = [some_request(chance) for _ in range(12)]
+            wanted = [
+                decide_request(source, destination, one, rules, guarded.default_allow).allowed for one in requests
+            ]
+            if destination == "c":
+                wanted = [decide(source, destination, rules, guarded.default_allow).allowed] * len(requests)
+            asked.append((source, destination, requests, wanted))
+            outcomes.add(frozenset(wanted))
+        eventually(f"Envoy agrees about {entries}", partial(agree, asked))
+    assert len(outcomes) == 3  # pairs that may send all, nothing, and some
+
+
+@pytest.mark.parametrize("action", ["deny", "allow"])
+@pytest.mark.parametrize("match", [{"PathPrefix": "/admin/"}, {"PathExact": "/admin/keys"}, {"PathRegex": "/admin/.*"}])
+def test_no_application_gets_a_path_of_which_any_reading_is_denied(guarded: Guarded, action: str, match: Any) -> None:
+    rest = permission("allow" if action == "deny" else "deny", PathPrefix="/")
+    rules, chance = guarded.permit(permission(action, **match), rest), Random(1)
+    pieces = PIECES.split()
+    odd = [
+        chance.choice(("/", "/admin", "/admin/", "/admin/keys")) + "".join(chance.choices(pieces, k=1 + i % 5))
+        for i in range(300)
+    ]
+    harmless = ["/shop/a%2Fb;v=1", "//shop/100%25"] if action == "deny" else ["/admin/keys", "/admin/keys?a=/../"]
+    paths, got = [*harmless, *odd, *EVASIONS], {}
+    while paths:
+        with guarded.connect() as connection:
+            while paths and connection.sock:  # Envoy closes after a path that is none
+                if (answer := ask(connection, path := paths.pop())).status == 200:
+                    got[path] = HttpRequest(path=answer.json()["path"])
+    assert [path for path, one in got.items() if not decide_request("b", "a", one, rules, False).allowed] == []
+    assert got.keys() >= {*harmless}
+
+
+def test_a_repeated_header_is_judged_and_passed_on_as_one(guarded: Guarded) -> None:
+    tests = [{"Name": "Role", "Suffix": "guest", "IgnoreCase": True}, {"Name": "x-bot", "Exact": "1", "Invert": True}]
+    guarded.permit(permission("allow", Header=tests), permission("deny", Methods=["GET"]))
+
+    def got(*roles: str) -> Any:
+        with guarded.connect() as connection:
+            connection.putrequest("GET", "/")
+            for role in roles:
+                connection.putheader("role", role)
+            connection.endheaders()
+            answer = connection.getresponse()
+            return answer.status == 200 and json.load(answer)["headers"]["role"]
+
+    assert (got("GUEST"), got("a", "guest")) == (["GUEST"], ["a,guest"])
+    assert (got(), got("guest", "root"), got("guest", "x" * 9000)) == (False, False, False)
+
+
+def test_a_deny_counts_on_a_connection_that_is_open(guarded: Guarded) -> None:
+    guarded.permit(permission("allow", Methods=["GET"]))
+    with guarded.connect() as connection:
+        assert ask(connection).status == 200
+        write(guarded.agent, intentions("a", b="deny"))
+        eventually("it is denied", lambda: ask(connection).headers["x-rostra-denied"] == "b => a")
+
+
+def test_a_former_listener_that_envoy_keeps_lets_nobody_past_new_permissions(guarded: Guarded) -> None:
+    write(guarded.agent, *HTTP, intentions("c", b="allow"), only=True)
+    eventually("b passes", lambda: guarded.passes("b", "c", [HttpRequest()]) == [True])
+    lost = entry("jwt-provider", "lost", JSONWebKeySet={"Local": {"Filename": "/no/such/file"}})
+    asking = intentions("c", b="allow") | {"JWT": {"Providers": {"Name": "lost"}}}
+    write(guarded.agent, lost, asking, entry("service-defaults", "c", Protocol="http"))
+    eventually("Envoy refuses", lambda: "/no/such/file" in status(guarded.agent, "c")["Problems"][0])
+    eventually("b does not pass", lambda: guarded.passes("b", "c", [HttpRequest()]) == [False])
+
+
+def test_a_denied_caller_does_not_hear_what_the_application_says_first(guarded: Guarded) -> None:
+    agent = guarded.agent
+    write(agent, intentions("db", a="allow", b="deny", ab="deny"))
+
+    def greeting(source: str) -> bytes:
+        with suppress(OSError), guarded.clients[source].wrap_socket(socket.create_connection(at, 60)) as connection:
+            return bytes(connection.recv(16))
+        return b""
+
+    with closing(EchoServer(agent.host, "db")) as db:
+        at = serve(agent, "db", SimpleNamespace(name="db", host=db.host, port=db.port), Config={"engine": "envoy"})
+        eventually("a is greeted", lambda: greeting("a"))
+        assert (greeting("b"), bool(greeting("c"))) == (b"", guarded.default_allow)

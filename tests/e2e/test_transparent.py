@@ -1,0 +1,130 @@
+"""Transparent mode in two network namespaces: a host with web and api, and a stranger. Real nftables, real curl."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.connect_proxy.xds.program import user_ids
+from tests.support.mesh_entries import all_http, entry
+from tests.support.processes import ROSTRA, Done, Processes, eventually, run
+from tests.support.traffic import example, needs_envoy
+
+pytestmark = [pytest.mark.e2e, pytest.mark.netns, needs_envoy]
+
+HOST, STRANGER, WEB_USER = "10.77.0.1", "10.77.0.2", "4242"
+
+
+@dataclass
+class Pair:
+    """Ports can be fixed here: nobody else has these namespaces."""
+
+    names: dict[str, str]
+    units: Path
+
+    def on(self, address: str, *argv: str, stdin: bytes = b"") -> Done:
+        return run(["ip", "netns", "exec", self.names[address], *argv], stdin=stdin)
+
+    def get(self, url: str, on: str = HOST, user: str = WEB_USER) -> str:
+        curl = ["curl", "-sg", "--noproxy", "*", "--connect-timeout", "2", f"http://{url}/name"]
+        return self.on(on, "setpriv", f"--reuid={user}", *curl).out
+
+    def put(self, path: str, body: Any) -> None:
+        done = self.on(HOST, "curl", "-sfXPUT", "--noproxy", "*", "-d", json.dumps(body), f"127.0.0.1:8500/v1/{path}")
+        assert done.status == 0, done
+
+    def redirect(self, *flags: str) -> str:
+        whose = "-proxy-id=web-sidecar-proxy", f"-proxy-uid={user_ids()[0]}", f"-uid={WEB_USER}"
+        done = self.on(HOST, *ROSTRA, "connect", "redirect-traffic", *whose, f"-unit-dir={self.units}", *flags)
+        assert done.status == 0, done
+        return done.out
+
+
+@pytest.fixture(scope="module")
+def pair(module_processes: Processes) -> Iterator[Pair]:
+    names = {HOST: f"rostra-t{os.getpid()}", STRANGER: f"rostra-s{os.getpid()}"}
+    if (
+        os.geteuid()
+        or not all(map(shutil.which, ("ip", "nft", "curl", "dig")))
+        or run(["unshare", "-n", "true"]).status
+    ):
+        pytest.skip("needs root, network namespaces, nft, curl and dig")
+    pair = Pair(names, module_processes.directory / "units")
+    pair.units.mkdir()
+    try:
+        for name in names.values():
+            run(["ip", "netns", "add", name])
+        pair.on(HOST, *f"ip link add eth0 type veth peer name eth0 netns {names[STRANGER]}".split())
+        for own, other in ((HOST, STRANGER), (STRANGER, HOST)):
+            lines = f"link set lo up\nlink set eth0 up\naddr add {own}/24 dev eth0\nroute add default via {other}\n"
+            pair.on(own, "ip", "-batch", "-", stdin=f"{lines}addr add fd77::{own[-1]}/64 dev eth0 nodad\n".encode())
+        inside = {address: ["ip", "netns", "exec", name] for address, name in names.items()}
+        module_processes.start(
+            [*inside[HOST], *ROSTRA, "agent", "-server", "-bootstrap", f"-bind={HOST}", "-data-dir=data"],
+            cwd=module_processes.directory,
+        )
+        for address, name, port in ((HOST, "web", 80), (HOST, "api", 81), (STRANGER, "out", 80), (STRANGER, "ssh", 22)):
+            (page := module_processes.directory / name).mkdir()
+            (page / "name").write_text(name)
+            module_processes.start([*inside[address], sys.executable, "-c", _PAGE, str(port)], cwd=page)
+        eventually("the agent takes entries", lambda: pair.put("config", all_http()) is None, 20, 0.2)  # type: ignore[func-returns-value]
+        for name, port, mode in (("web", 80, "transparent"), ("api", 81, "")):
+            sidecar = {"SidecarService": {"Checks": [], "Proxy": {"Mode": mode}}}
+            pair.put("agent/service/register", {"Name": name, "Port": port, "Connect": sidecar})
+        eventually("the stranger reaches web", lambda: pair.get(HOST, STRANGER) == "web")
+        yield pair
+    finally:
+        for name in names.values():
+            run(["ip", "netns", "del", name])
+
+
+_PAGE = """
+import http.server, socket, socketserver, sys
+socketserver.TCPServer.address_family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
+socketserver.ThreadingTCPServer(("", int(sys.argv[1])), http.server.SimpleHTTPRequestHandler).serve_forever()
+"""
+
+
+def test_rules_that_nobody_confirms_end_by_themselves(pair: Pair) -> None:
+    assert "redirect to :15001" in pair.redirect("-dry-run")
+    assert pair.on(HOST, "nft", "list", "ruleset").out == ""
+    eventually("the stranger is out", lambda: pair.redirect("-undo-after=2s") and pair.get(HOST, STRANGER) != "web")
+    eventually("the stranger is in again", lambda: pair.get(HOST, STRANGER) == "web", every_s=0.2)
+    assert ("not confirmed" in pair.redirect("-status"), list(pair.units.iterdir())) == (True, [])
+
+
+def test_an_application_reaches_services_by_name_and_the_world_while_it_may(pair: Pair) -> None:
+    world = [STRANGER, *["[fd77::2]"] * (pair.get("[fd77::2]") == "out")]
+    pair.redirect("-confirm")
+    virtual = pair.on(HOST, "dig", "@127.0.0.1", "-p8600", "+short", "api.virtual.consul").out.strip()
+    eventually("web reaches api", lambda: pair.get(f"{virtual}:22") == "api", 20, 0.2)
+    assert (pair.get(virtual, user="4243"), pair.get("240.0.0.1"), pair.get("127.0.0.1:15001")) == ("", "", "")
+    assert {*map(pair.get, world)} == {"out"}
+    pair.put("config", entry("mesh", "mesh", TransparentProxy={"MeshDestinationsOnly": True}))
+    eventually("the world is closed", lambda: {*map(pair.get, world)} == {""})
+    assert (pair.get(f"{STRANGER}:22"), pair.get(virtual)) == ("ssh", "api")
+    calls = ["curl", "-s", "127.0.0.1:8500/v1/connect/flows?source=web&destination=api"]
+    eventually("both ends have counted", lambda: '"both"' in pair.on(HOST, *calls).out, every_s=0.2)
+
+
+def test_permissive_lets_strangers_in_and_names_them_and_undo_leaves_nothing(pair: Pair) -> None:
+    pair.redirect("-confirm")
+    pair.on(HOST, "nft", "flush", "ruleset")  # as a boot does
+    (unit,) = pair.units.glob("*.wants/*")
+    assert pair.on(HOST, *unit.read_text().partition("ExecStart=")[2].partition("\n")[0].split()).status == 0
+    assert pair.get(HOST, STRANGER) == ""
+    pair.put("config/apply", {"Write": example("Transparent mode")})
+    eventually("the stranger is let in", lambda: pair.get(HOST, STRANGER) == "web")
+    assert f"{STRANGER} connected without the mesh" in pair.redirect("-status")
+    strangers = ["curl", "-s", "127.0.0.1:8500/v1/connect/flows?source=(unknown)"]
+    eventually("it is a flow", lambda: '"Secured":false' in pair.on(HOST, *strangers).out.replace(" ", ""), every_s=0.2)
+    pair.redirect("-undo")
+    assert (pair.on(HOST, "nft", "list", "ruleset").out, list(pair.units.rglob("rostra*"))) == ("", [])

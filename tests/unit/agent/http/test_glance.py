@@ -1,0 +1,41 @@
+"""What the page asks: problems, changes, and rehearsals of intentions."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+from rostra.server.state.catalog import Register
+
+
+def check(status: str, output: str = "") -> Register:
+    return Register("n", "192.0.2.1", checks=({"id": "disk", "status": status, "output": output},))
+
+
+async def test_a_problem_wakes_who_waits_and_goes_when_its_check_passes(api):
+    api.servers.apply(check("passing"))
+    for status, wanted in (("critical", [200 * "x"]), ("passing", [])):
+        before = await api.get("/v1/internal/page/problems")
+        waiting = asyncio.create_task(api.get(f"/v1/internal/page/problems?index={before.index}"))
+        api.servers.apply(check(status, 1000 * "x"))
+        assert [one["Output"] for one in (await waiting).json] == wanted
+
+
+async def test_another_status_is_a_change_and_another_output_is_none(api):
+    for command in (check("passing"), check("passing", "more"), check("warning")):
+        api.servers.apply(command)
+    told = [(one.kind, one.what) for one in api.servers.store.recent if one.node == "n"]
+    assert told == [("node", "added"), ("check", "warning")]
+
+
+async def test_a_draft_is_explained_and_linted_among_stored_intentions_and_is_not_written(api):
+    await api.put("/v1/connect/intentions/exact?source=web&destination=*", {"Action": "deny"})
+    draft = json.dumps({"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "*", "Action": "allow"}]})
+    path = "/v1/connect/intentions/explain?source=web&destination=db"
+    told = (await api.call("POST", path, draft.encode())).json
+    assert (told["Allowed"], told["Overruled"]) == (True, ["web => * (deny), precedence 6"])
+    remarks = (await api.call("POST", "/v1/connect/intentions/lint", draft.encode())).json
+    assert [one["Rule"] for one in remarks] == ["widening", "shadowed"]
+    assert not (await api.get(path)).json["Allowed"]
+    for wrong in (b"{}", b'{"Kind": "mesh"}', draft.replace("allow", "may").encode()):
+        assert (await api.call("POST", path, wrong)).status == 400

@@ -1,0 +1,29 @@
+"""A page for Prometheus as OTLP."""
+
+from __future__ import annotations
+
+import json
+
+from opentelemetry.proto.metrics.v1.metrics_pb2 import Metric
+
+from rostra.agent.telemetry.formats import otlp_metrics
+from rostra.runtime.metrics import BUCKETS_MS, Metrics
+from tests.support.collector import attributes, parsed
+
+
+def test_each_kind_of_metric_keeps_its_name_labels_and_values() -> None:
+    metrics, labels = Metrics(), {"check": 'a "b"} 1\\n\n'}
+    metrics.count("asked", 3, labels)
+    metrics.gauge("key.count", 1.5)
+    metrics.summary("idle")
+    for ms in (0.1, 0.4, 0.5, 99_999):
+        metrics.histogram("step").add(ms)
+        metrics.summary("commit").add(ms)
+    found = {one["name"]: parsed(json.dumps(one), Metric()) for one in otlp_metrics(metrics.to_prometheus(), 1, 2)}
+    (asked,), (step,) = found["consul_asked"].sum.data_points, found["consul_step"].histogram.data_points
+    assert (asked.as_double, attributes(asked), asked.start_time_unix_nano) == (3, labels, 1)
+    assert found["consul_key_count"].gauge.data_points[0].as_double == 1.5
+    assert (step.count, step.sum, tuple(step.explicit_bounds)) == (4, 100_000, BUCKETS_MS)
+    assert step.bucket_counts == [1, 2, *[0] * (len(BUCKETS_MS) - 2), 1]
+    assert [one.quantile for one in found["consul_commit"].summary.data_points[0].quantile_values] == [0.5, 0.9, 0.99]
+    assert not found["consul_idle"].summary.data_points[0].quantile_values

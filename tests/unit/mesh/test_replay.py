@@ -1,0 +1,74 @@
+"""A flow is judged as each of its requests would be, or is said to be unknown."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from rostra.acl.permission import HttpRequest, decide_request
+from rostra.mesh.fields import Json
+from rostra.mesh.flows import Flow
+from rostra.mesh.paths import ODD, class_of, wider
+from rostra.mesh.plan import Policy
+from rostra.mesh.replay import UNSURE, judged, suggest
+from tests.support.mesh_entries import all_http, by_key, intentions, permission
+
+SEGMENTS = ("a", "ab", "b", "1", "12", "a-1", "v2")
+
+
+@pytest.mark.parametrize(
+    ("path", "route"),
+    [
+        ("/", "/"),
+        ("/v2/users/1234/getCart", "/v2/users/*/getCart"),
+        ("/reset/ada%40example.com/c2VjcmV0", "/reset/*/*"),
+        ("/shop.v1.Cart/AddItem", "/shop.v1.Cart/AddItem"),
+        ("/a/b/c/d/e/f/g", "/a/b/c/d/e/**"),
+        *((path, ODD) for path in ("/a/../b", "/a%2Fb", "/%61dmin", "/a;b", "*", "/" + "a" * 255)),
+    ],
+)
+def test_a_class_has_words_and_no_values(path: str, route: str) -> None:
+    assert class_of(path) == route
+
+
+def some_path(chance: Random, most: int, *more: str) -> str:
+    return "/" + "/".join(chance.choices((*SEGMENTS, *more), k=chance.randint(0, most)))
+
+
+def some_permission(chance: Random) -> Json:
+    match: Json = {chance.choice(("PathExact", "PathPrefix", "PathPrefix", "PathRegex")): some_path(chance, 2)}
+    match |= {"Header": [{"Name": "x", "Present": True}]} if chance.random() < 0.1 else {}
+    return permission(chance.choice(("allow", "deny")), **match, Methods=["GET"] * chance.randrange(2))
+
+
+def test_what_is_said_of_a_class_holds_for_each_of_its_requests() -> None:
+    chance, said = Random(16), Counter[str]()
+    for _ in range(150):
+        own = intentions("api", web=[some_permission(chance) for _ in range(chance.randint(1, 4))])
+        policy = Policy(by_key(all_http(), own), chance.random() < 0.5)
+        for _ in range(40):
+            path, method = some_path(chance, chance.choice((2, 7)), "", "..", "%61"), chance.choice(("GET", "PUT"))
+            request = HttpRequest(method, path, {"x": ["1"] * chance.randrange(2)})
+            allowed = decide_request("web", "api", request, policy.fitting("web", "api"), policy.default_allow).allowed
+            route = wider(class_of(path)) if class_of(path) != ODD and chance.random() < 0.1 else class_of(path)
+            found, _ = judged(policy, Flow("destination", "web", "api", method=method, route=route))
+            assert found in (UNSURE, "allowed" if allowed else "denied"), (own, request, route)
+            said[found] += 1
+    assert min(said["allowed"], said["denied"], said[UNSURE]) > 1000
+
+
+def test_a_suggestion_allows_what_its_destination_saw_and_nothing_that_is_denied_today() -> None:
+    def row(source: str, decision: str = "allowed", route: str = "/a/*/b", n: int = 50) -> Json:
+        named = {"Source": source, "Destination": "api", "Decision": decision, "Method": "GET", "Route": route}
+        return named | {"Requests": n, "Last": "2030-01-31T00:00:00Z"}
+
+    rows = [row("web"), row("cron", route=ODD, n=2), row("former"), row("liar", ""), row("thief", "denied")]
+    (found,) = suggest(rows, Policy(by_key(all_http(), intentions("api", former="deny")), True), {})
+    narrow = [permission("allow", PathPrefix="/a/", Methods=["GET"]), permission("deny", PathPrefix="/")]
+    assert found["Sources"] == [
+        {"Name": "cron", "Description": "RARE: WIDE, any path: 2 calls, the last on 2030-01-31", "Action": "allow"},
+        {"Name": "web", "Description": "50 calls, the last on 2030-01-31", "Permissions": narrow},
+        {"Name": "*", "Action": "deny"},
+    ]

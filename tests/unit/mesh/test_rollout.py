@@ -1,0 +1,44 @@
+"""The weights of a shift, and what is made of counters."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rostra.mesh.rollout import BOUNDS_MS, Bounds, Window, shifted
+from rostra.wire.errors import BadRequest
+
+
+def weights(percent: float, **before: float) -> dict[str, float]:
+    splits = [{"ServiceSubset": name, "Weight": weight} for name, weight in before.items()]
+    return {one["ServiceSubset"]: one["Weight"] for one in shifted(splits, "api", "new", percent)}
+
+
+def test_the_other_legs_keep_their_proportions_and_all_add_up() -> None:
+    assert weights(0.01, a=75, b=25) == {"a": 75, "b": 24.99, "new": 0.01}
+    assert weights(10, a=0, new=100) == {"a": 90, "new": 10}
+    with pytest.raises(BadRequest, match="-from"):
+        weights(10, a=0, b=0, new=100)
+
+
+def test_a_window_bears_envoys_that_come_go_and_begin_anew() -> None:
+    def rows(**requests: int) -> list[Any]:
+        same = {"Envoy": "", "Subset": "v2", "Failures": 0, "Within": [0] * len(BOUNDS_MS)}
+        return [same | {"Node": node, "Requests": count} for node, count in requests.items()]
+
+    assert Window().plus(rows(a=5, anew=900, gone=7), rows(a=6, anew=20, comes=5000), "v2").requests == 21
+
+
+@pytest.mark.parametrize(
+    ("window", "early", "late"),
+    [
+        (Window(1000, 10), False, False),
+        (Window(1000, 11), False, True),
+        (Window(20, 5), True, True),
+        (Window(20, 1), False, False),
+        (Window(100, 0, tuple(100 if bound >= 500 else 90 for bound in BOUNDS_MS)), False, True),
+    ],
+)
+def test_a_canary_goes_for_errors_or_latency_and_not_by_chance(window: Window, early: bool, late: bool) -> None:
+    assert [bool(Bounds(1, 300, 100).broken_by(window, is_over=is_over)) for is_over in (False, True)] == [early, late]

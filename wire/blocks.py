@@ -1,0 +1,35 @@
+"""Many small rows as compressed blocks, for files and frames. One block is little enough work for one step of a loop.
+
+zlib's checksum finds damage.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+from rostra.wire.frames import pack, unpack_first
+
+ROWS_MAX = 48
+_BYTES_MAX = 128 << 10
+
+
+def blocks_of(rows: Iterable[Any]) -> Iterator[bytes]:
+    rest = iter(rows)
+    while some := [*islice(rest, ROWS_MAX)]:
+        yield zlib.compress(pack(some), 1)
+
+
+def rows_in(block: bytes) -> tuple[Any, ...]:
+    """Raises ValueError."""
+    inflater = zlib.decompressobj()
+    try:
+        packed = inflater.decompress(block, _BYTES_MAX)
+    except (zlib.error, TypeError) as error:
+        raise ValueError(f"a block is damaged: {error}") from None
+    rows = unpack_first(packed) if inflater.eof else None
+    if type(rows) is not tuple or len(rows) > ROWS_MAX:
+        raise ValueError("a block is cut short, or too large")
+    return rows
