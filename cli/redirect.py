@@ -1,7 +1,8 @@
 """`rostra connect redirect-traffic`: the rules of nftables that bring connections to a transparent proxy.
 
-Each proxy has a table of its own, for IPv4 and IPv6. Its rules count only while the set `active` has its element, and
-the kernel drops that after a minute unless it is confirmed. So no process has to survive for a lock-out to end.
+Each proxy has a table of its own, for IPv4 and IPv6. Rules on trial count while the set `trial` has its element, and
+the kernel drops that after a minute. Then the confirmed ones count, if any.
+So no process has to survive for a lock-out to end.
 """
 
 from __future__ import annotations
@@ -54,14 +55,21 @@ class Redirect(NamedTuple):
 
 
 def ruleset(how: Redirect, trial_s: int) -> str:
-    """It replaces its table in one transaction. `trial_s` 0: for good."""
-    table, element = _table(how.outbound_port), f"tcp timeout {trial_s}s" if trial_s else "tcp"
-    lines = [f"set active {{ type inet_proto; flags timeout; elements = {{ {element} }}; }}"]
-    lines += [f"set plain{v} {{ type ipv{v}_addr; flags dynamic, timeout; timeout 1d; size 4096; }}" for v in (4, 6)]
+    """One transaction. `trial_s` 0: for good, in place of all others. A trial replaces only a former trial."""
+    table = _table(how.outbound_port)
+    of, lines = f"inet {table}", [] if trial_s else [_removal(table)]
+    lines += [f"add table {of}", f"add set {of} trial {{ type inet_proto; flags timeout; }}"]
+    for v in (4, 6):
+        lines += [f"add set {of} plain{v} {{ type ipv{v}_addr; flags dynamic, timeout; timeout 1d; size 4096; }}"]
     for hook, rules in (("output", _outbound(how)), ("prerouting", _inbound(how))):
-        body = (f"type nat hook {hook} priority -100;", "meta l4proto != @active return", *rules)
-        lines += [f"chain {hook} {{", *(f"  {rule}" for rule in body), "}"]
-    return "\n".join([_removal(table), f"table inet {table} {{", *(f"  {line}" for line in lines), "}\n"])
+        lines += [f"add chain {of} {hook} {{ type nat hook {hook} priority -100; }}"]
+        lines += [f"add chain {of} {state}_{hook}" for state in ("trial", "confirmed")]
+        choice = f"meta l4proto @trial goto trial_{hook}", f"meta l4proto tcp goto confirmed_{hook}"
+        for chain, its in ((hook, choice), (f"{'trial' if trial_s else 'confirmed'}_{hook}", rules)):
+            lines += [f"flush chain {of} {chain}", *(f"add rule {of} {chain} {rule}" for rule in its)]
+    if trial_s:
+        lines += [f"flush set {of} trial", f"add element {of} trial {{ tcp timeout {trial_s}s }}"]
+    return "\n".join([*lines, ""])
 
 
 def _outbound(how: Redirect) -> Iterator[str]:
@@ -153,10 +161,11 @@ def _status(call: Call, table: str) -> None:
         return say("Nothing is redirected")
     listed = json.loads(_nft(call, "-j", "list", "table", "inet", table))["nftables"]
     sets = {one["set"]["name"]: one["set"].get("elem", []) for one in listed if "set" in one}
-    if not sets["active"]:
+    is_confirmed = any(one["rule"]["chain"] == "confirmed_output" for one in listed if "rule" in one)
+    if not (sets["trial"] or is_confirmed):
         return say("Nothing is redirected: it was not confirmed. -undo removes its table")
-    (active,) = sets["active"]
-    say(f"Redirected for {active['elem']['expires']}s more" if isinstance(active, dict) else "Redirected")
+    then = "; then the confirmed rules count again" * is_confirmed
+    say(f"Redirected for {sets['trial'][0]['elem']['expires']}s more{then}" if sets["trial"] else "Redirected")
     plain = sorted((86400 - one["elem"]["expires"], one["elem"]["val"]) for one in sets["plain4"] + sets["plain6"])
     lines = [f"{address} connected without the mesh {ago}s ago" for ago, address in plain]
     return say("\n".join(lines) or "Nobody has connected without the mesh since the rules were set, or for a day")

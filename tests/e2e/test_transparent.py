@@ -115,6 +115,14 @@ def test_an_application_reaches_services_by_name_and_the_world_while_it_may(pair
     eventually("both ends have counted", lambda: '"both"' in pair.on(HOST, *calls).out, every_s=0.2)
 
 
+def test_a_trial_that_ends_leaves_the_rules_that_were_confirmed(pair: Pair) -> None:
+    pair.redirect("-confirm")
+    trial = "-undo-after=2s", "-exclude-inbound-port=80"
+    eventually("the trial lets the stranger in", lambda: pair.redirect(*trial) and pair.get(HOST, STRANGER) == "web")
+    eventually("it is over", lambda: pair.redirect("-status").startswith("Redirected\n"), every_s=0.5)
+    assert pair.get(HOST, STRANGER) == ""
+
+
 def test_permissive_lets_strangers_in_and_names_them_and_undo_leaves_nothing(pair: Pair) -> None:
     pair.redirect("-confirm")
     pair.on(HOST, "nft", "flush", "ruleset")  # as a boot does
