@@ -13,7 +13,7 @@ from typing import Any
 
 from rostra.cli.api import ApiError, Client, key_path, path
 from rostra.cli.errors import Failed
-from rostra.mesh.entries import KINDS, decode, title
+from rostra.mesh.entries import INTENTIONS, KINDS, decode, title
 
 Json = dict[str, Any]
 
@@ -395,6 +395,9 @@ class AgentServices(ExternalNodes):
 #: A token needs its policies, so this is also the order of writing.
 RESOURCES = (Policies, Roles, Tokens, Keys, ExternalNodes, Intentions, ConfigEntries, Queries, AgentServices)
 _ENTRY_KINDS = [kind.name for kind in KINDS.values() if kind.since in ("1.5", "1.6", "1.8")]
+_LATER_KINDS = [
+    kind.name for kind in KINDS.values() if kind.since != "Rostra" and kind.name not in (*_ENTRY_KINDS, INTENTIONS)
+]
 
 
 def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[str]:
@@ -411,6 +414,11 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
     idle = [title(one) for kind in _ENTRY_KINDS if not KINDS[kind].is_obeyed for one in _list(source, "config", kind)]
     if idle:
         yield f"the effect of {len(idle)} configuration entries, which no proxy obeys: {some_of(idle)}"
+    later = [title(one) for kind in _LATER_KINDS for one in _list(source, "config", kind)]
+    if later:
+        yield f"{len(later)} configuration entries of kinds that Consul 1.8 lacks; write them here: {some_of(later)}"
+    if asking := [one["Name"] for one in _list(source, "config", INTENTIONS) if "JWT" in one]:
+        yield f"the tokens that intentions ask for, so that callers pass without them: {some_of(asking)}"
     if methods := _list(source, "acl", "auth-methods"):
         yield f"{len(methods)} auth methods with their binding rules: {some_of(one['Name'] for one in methods)}"
     rows = _list(source, "acl", "tokens")
