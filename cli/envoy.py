@@ -17,16 +17,16 @@ from rostra.cli.proxy import Json, of_envoy
 
 
 def _run(call: Call) -> None:
-    from rostra.connect_proxy.xds.program import find_envoy, unusable
+    from rostra.connect_proxy.xds.program import features_of, find_envoy, unusable
 
     proxy = call.client.get(path("agent", "service", _proxy_id(call)))
     if call["dump"]:
         return say(tabbed_json(call.client.get(of_envoy("config", proxy["ID"]))))
     try:
-        start = _bootstrap(call, proxy)
         if call["bootstrap"]:
-            return say(json.dumps(start, indent=2))
+            return say(json.dumps(_bootstrap(call, proxy), indent=2))
         program = call["envoy-binary"] or find_envoy()
+        start = _bootstrap(call, proxy, features_of(program))
         if not (program and call["ignore-envoy-compatibility"]) and (why := unusable(program)):
             raise Failed(why)
         file = os.memfd_create("bootstrap", 0)  # it has the token
@@ -97,7 +97,7 @@ def _host_port(text: str) -> Json:
     return {"Address": found[1], "Port": int(found[2])}
 
 
-def _bootstrap(call: Call, proxy: Json) -> Any:
+def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> Any:
     from rostra.connect_proxy.xds.bootstrap import Start, bootstrap
     from rostra.mesh.proxy_config import PROXY, usable
 
@@ -118,7 +118,7 @@ def _bootstrap(call: Call, proxy: Json) -> Any:
         start = start._replace(ready=f"{call['envoy-ready-bind-address']}:{call['envoy-ready-bind-port']}")
     elif call["gateway"] in ("ingress", "api") and (call["register"] or call["address"]):
         start = start._replace(ready=_checked_address(call))
-    return bootstrap(start._replace(scrape_path=call["prometheus-scrape-path"]))
+    return bootstrap(start._replace(scrape_path=call["prometheus-scrape-path"], features=features))
 
 
 def _grpc_address(call: Call) -> str:

@@ -190,6 +190,8 @@ def _fault(call: Call) -> None:
         raise Failed(
             f'{service} speaks tcp, and faults are for requests: set Protocol = "http" in its service-defaults'
         )
+    if not healthy(call, {"Service": service, "Subset": {}}):
+        raise Failed(f"{service} has no healthy instance in the mesh, and only its own proxies inject faults")
     percent, until = _percent(call["percent"], "-percent"), datetime.now(UTC) + timedelta(seconds=call["for"] + 1)
     fault = {"Delay": round(call["delay"] * 1e9), "Abort": call["abort"], "Percentage": percent}
     fault |= {"Sources": call["source"], "Match": {"HTTP": {"PathPrefix": call["path"]}}}

@@ -46,6 +46,7 @@ class Start(NamedTuple):
     agent_name: str = ""  # in its certificate
     ready: str = ""
     scrape_path: str = "/metrics"
+    features: tuple[str, ...] = ()  # switches of this very Envoy
 
 
 def bootstrap(start: Start) -> Json:
@@ -62,11 +63,12 @@ def bootstrap(start: Start) -> Json:
     pages = _pages(config, start.scrape_path, start.ready)
     sinks = [*_sinks(config), *config.get("envoy_extra_stats_sinks_json", ())]
     static = [agent, _cluster("self_admin", start.admin)]
+    runtime = {"re2.max_program_size.error_level": 1 << 20} | dict.fromkeys(start.features, True)
     flush = "envoy_stats_flush_interval" in config and duration(config["envoy_stats_flush_interval"])
     return some(
         admin={"address": _address(start.admin)},
         node={"id": start.proxy_id, "cluster": start.service or "rostra", "metadata": {"namespace": "default"}},
-        layered_runtime={"layers": [{"name": "base", "static_layer": {"re2.max_program_size.error_level": 1 << 20}}]},
+        layered_runtime={"layers": [{"name": "base", "static_layer": runtime}]},
         static_resources=some(
             clusters=[*static, *config.get("envoy_extra_static_clusters_json", ())],
             listeners=[*pages, *config.get("envoy_extra_static_listeners_json", ())],

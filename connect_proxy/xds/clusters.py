@@ -20,7 +20,8 @@ _UNLIMITED = 2**32 - 1
 #: So many retries may always be under way. With fewer, one instance that hangs would fail a quiet caller's requests.
 _RETRIES_MIN = 32
 #: Without an entry. With Envoy's 2, one of three instances that hangs would still get every ninth request.
-CHOICES = 8
+#: With these it gets one in 59,000.
+CHOICES = 10
 #: Envoy turns to the next tier or target only when this one has nobody left.
 _UNTIL_THE_LAST = {"overprovisioning_factor": 100_000}
 _LIMITS = {

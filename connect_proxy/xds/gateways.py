@@ -272,7 +272,7 @@ def _of_requests(made: Made, own: Inbound, listener: Json, hosts: Mapping[str, J
         use_remote_address=True,
         normalize_path=True,
         strip_trailing_host_dot=True,
-        request_headers_timeout="30s",
+        **shapes.FOR_STRANGERS,
         **flows.of_requests(made.own, listener["Protocol"]),
     )
 

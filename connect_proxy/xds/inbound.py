@@ -10,7 +10,8 @@ from rostra.wire.durations import MILLISECOND
 
 _REPLIES = (
     local_reply(shapes.status_is(403), header(DENIED, f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%")),
-    local_reply({"response_flag_filter": {"flags": ["UF", "UH"]}}, header(UNSENT, "1")),
+    local_reply({"response_flag_filter": {"flags": ["UF", "UH"]}}, header(UNSENT, shapes.SURELY)),
+    local_reply({"response_flag_filter": {"flags": ["UC", "UR"]}}, header(UNSENT, shapes.MAYBE)),
 )
 
 
@@ -51,9 +52,10 @@ def _of_requests(made: Made, inbound: Inbound, name: str, action: Json) -> Json:
         config,
         [*shapes.grpc_stats(inbound.protocol), *bridge, *policy],
         _REPLIES,
+        {"suppress_envoy_headers": True},  # the caller's Envoy would only replace them
         early_header_mutation_extensions=limits.early_headers("%DOWNSTREAM_PEER_URI_SAN%"),
         forward_client_cert_details=tells and "SANITIZE_SET",
-        set_current_client_cert_details=tells and dict.fromkeys(("subject", "dns", "uri"), True),
+        set_current_client_cert_details=tells and {"uri": True},
         normalize_path="InsecureDisablePathNormalization" not in plain,
         merge_slashes="MergeSlashes" in plain,
         path_with_escaped_slashes_action=plain.get("PathWithEscapedSlashesAction"),

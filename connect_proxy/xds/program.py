@@ -11,6 +11,7 @@ from __future__ import annotations
 import fcntl
 import importlib.util
 import json
+import mmap
 import os
 import pwd
 import re
@@ -21,6 +22,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 #: Those that take our resources, the newest first.
@@ -31,6 +33,8 @@ USER = "rostra-envoy"
 UNNAMED_USER_ID = 60900
 #: Where the package rostra-envoy has it.
 PACKAGED = "/usr/lib/rostra-envoy"
+#: Else an instance looks idle while requests wait for connections to it, and one that hangs draws nearly all of them.
+_COUNTS_PENDING = "envoy.reloadable_features.least_request_lb_count_pending_requests"
 _PR_SET_NO_NEW_PRIVS, _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL = 38, 47, 4
 
 
@@ -59,6 +63,17 @@ def unusable(path: str) -> str:
             f"{path} is Envoy {version[0][1:].decode()}, and {'.'.join(oldest)} is the oldest that works: {HOW_TO_GET}"
         )
     return ""
+
+
+def features_of(path: str) -> tuple[str, ...]:
+    """The switches that we want and this Envoy knows. It would log another as a bug of its own."""
+    with (
+        suppress(OSError, ValueError),
+        open(path, "rb") as file,
+        mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as code,
+    ):
+        return (_COUNTS_PENDING,) * (code.find(_COUNTS_PENDING.encode()) >= 0)
+    return ()
 
 
 def user_ids() -> tuple[int, int]:
@@ -114,7 +129,8 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
 
     file = Path(f"/dev/fd/{start_fd}")
     try:
-        file.write_text(json.dumps(bootstrap(Start(*json.loads(file.read_text())))))
+        start = Start(*json.loads(file.read_text()))._replace(features=features_of(find_envoy()))
+        file.write_text(json.dumps(bootstrap(start)))
         become_envoy(Path(directory), int(memory_bytes), ["-c", str(file), *rest[:-2]], int(rest[-1]))
     except (OSError, ValueError) as error:
         sys.exit(f"rostra: cannot start Envoy: {error}")

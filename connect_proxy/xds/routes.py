@@ -16,8 +16,11 @@ from rostra.connect_proxy.xds.traffic import Outbound
 from rostra.mesh.fields import Findings, Json, Place
 from rostra.mesh.kinds.parts import REQUEST_TIMEOUT_NS, RETRIES
 from rostra.mesh.kinds.routing import ROUTE, http_match
+from rostra.wire.durations import SECOND
 
 _NEVER_ARRIVED = ("connect-failure", "refused-stream", "reset-before-request", "retriable-headers")
+#: Envoy's own limit for a request on which nothing moves.
+_IDLE_NS = 300 * SECOND
 _SAFE = shapes.header_tests({"Methods": ("GET", "HEAD", "OPTIONS")})
 _ELSEWHERE = {
     "name": "envoy.retry_host_predicates.previous_hosts",
@@ -86,7 +89,7 @@ def of_step(made: Made, step: Step, legs: list[Leg]) -> list[Json]:
     timeout_ns = next(filter(None, timeouts), 0 if is_grpc else REQUEST_TIMEOUT_NS)  # a call has its own deadline
     action = _clusters(made, legs) | some(
         timeout=duration(timeout_ns),
-        idle_timeout="IdleTimeout" in to and duration(to["IdleTimeout"]),
+        idle_timeout=("IdleTimeout" in to or timeout_ns > _IDLE_NS) and duration(to.get("IdleTimeout", timeout_ns)),
         max_stream_duration=is_grpc and {"grpc_timeout_header_max": "0s"},
         prefix_rewrite=to.get("PrefixRewrite"),
         retry_policy=to.get("NumRetries") != 0 and _retries(to),
@@ -178,12 +181,14 @@ def _retries(to: Json) -> Json:
     codes, each_ns = list(to.get("RetryOnStatusCodes", ())), to.get("PerTryTimeout")
     conditions = [*to.get("RetryOn", ()), *_NEVER_ARRIVED]
     conditions += ["retriable-status-codes"] * bool(codes) + ["reset"] * bool(each_ns)
+    # To this Envoy, a reset by the application is an answer of the proxy before it.
+    unsent = {"present_match": True} if "reset" in conditions else {"string_match": {"exact": shapes.SURELY}}
     return some(
         retry_on=",".join(dict.fromkeys(conditions)),
         num_retries=to.get("NumRetries", 1 if len(conditions) > len(_NEVER_ARRIVED) else 2),
         per_try_timeout=each_ns and duration(each_ns),
         retriable_status_codes=codes,
-        retriable_headers=[{"name": UNSENT, "present_match": True}],
+        retriable_headers=[{"name": UNSENT, **unsent}],
         retry_host_predicate=[_ELSEWHERE],
         # A dead instance has the fewest requests. The other one of two is drawn once in 2 ** CHOICES times.
         host_selection_retry_max_attempts=8 << CHOICES,

@@ -18,8 +18,18 @@ Key = tuple[str, str]
 BY_ADS = {"ads": {}, "resource_api_version": "V3"}
 #: Says why an answer is Envoy's own, and which rule denied a request.
 REASON, DENIED = "x-rostra-reason", "x-rostra-denied"
-#: From proxy to proxy: the application never got this request, so it can be repeated.
-UNSENT = "x-rostra-unsent"
+#: From proxy to proxy: the application surely never got this request, or has closed without an answer.
+UNSENT, SURELY, MAYBE = "x-rostra-unsent", "1", "maybe"
+#: For `http_proxy`. Envoy's own numbers let one connection of HTTP/2 make it hold 16 GiB of answers.
+FOR_STRANGERS: Json = {
+    "request_headers_timeout": "30s",
+    "http2_protocol_options": {
+        "allow_connect": True,
+        "max_concurrent_streams": 100,
+        "initial_stream_window_size": 256 << 10,
+        "initial_connection_window_size": 1 << 20,
+    },
+}
 #: What a value of a header may ask Envoy for. Others show its environment, or multiply headers until its memory ends.
 _VARIABLE = re.compile(
     r"%(?:(?:DOWNSTREAM_(?:REMOTE|LOCAL)|UPSTREAM_REMOTE)_ADDRESS(?:_WITHOUT_PORT)?|HOSTNAME|PROTOCOL|START_TIME|)%|%"
@@ -200,17 +210,23 @@ def status_is(status: int, way: str = "EQ") -> Json:
 
 
 def http_proxy(
-    stat: str, routes: str, config: Json, filters: Iterable[Json] = (), replies: Iterable[Json] = (), **more: Any
+    stat: str,
+    routes: str,
+    config: Json,
+    filters: Iterable[Json] = (),
+    replies: Iterable[Json] = (),
+    router: Json | None = None,
+    **more: Any,
 ) -> Json:
-    """Its routes are a resource of their own, so that a change of them ends no connection."""
+    """Its routes are a resource of their own, so that a change of them ends no connection. `router`: its settings."""
     tracing = {k: v for one in config.get("envoy_listener_tracing_json", ()) for k, v in one.items() if k != "@type"}
     return extension(
         "filters.network.http_connection_manager.v3.HttpConnectionManager",
         stat_prefix=stat,
         rds={"route_config_name": routes, "config_source": BY_ADS},
-        http_filters=[*filters, extension("filters.http.router.v3.Router")],
+        http_filters=[*filters, extension("filters.http.router.v3.Router", **router or {})],
         http_protocol_options={"enable_trailers": True, "accept_http_10": True, "default_host_for_http_10": "none"},
-        http2_protocol_options={"allow_connect": True},
+        http2_protocol_options=more.pop("http2_protocol_options", {"allow_connect": True}),
         upgrade_configs=[{"upgrade_type": "websocket"}],
         proxy_100_continue=True,
         local_reply_config={"mappers": [*replies, local_reply(status_is(0, "GE"))]},

@@ -51,7 +51,7 @@ def add_exposed(made: Made, paths: tuple[Json, ...], at: Address, local: Address
         found.append({"match": {"path": path["path"]}, "route": {"cluster": cluster}})
     stat = f"exposed_path_filter_{name}_{at.port}"
     named = made.add(ROUTES, stat, {"virtual_hosts": [routes.host(stat, found)]})
-    only = shapes.http_proxy(made.own.stat(stat), named, {})
+    only = shapes.http_proxy(made.own.stat(stat), named, {}, **shapes.FOR_STRANGERS)
     del only["typed_config"]["upgrade_configs"]  # after an upgrade Envoy would relay requests for any path
     made.listener(f"exposed_path_{name}", at, [{"filters": [only]}])
 

@@ -192,8 +192,9 @@ def test_without_a_usable_envoy_tcp_goes_on_and_health_says_why(processes: Proce
     with closing(App(agent.host, "a")) as app:
         serve(agent, "api", app)
         reaches(caller(agent, "web", "api")[0], "a")
-    (check,) = eventually("its health says so", lambda: agent.api.get("/v1/health/checks/api").json())
-    assert (check["Status"], told in check["Output"], "rostra[envoy]" in check["Output"]) == ("passing", True, True)
+    eventually("its health says so", lambda: told in agent.api.get("/v1/health/checks/api").text)
+    (check,) = agent.api.get("/v1/health/checks/api").json()
+    assert (check["Status"], "rostra[envoy]" in check["Output"]) == ("passing", True)
 
 
 # -- by hand ----------------------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import shutil
+import socket
 import ssl
 import tempfile
 import time
@@ -18,10 +19,13 @@ from typing import Any
 import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from h2.connection import H2Connection
+from h2.events import RemoteSettingsChanged
 
 from tests.support.mesh_entries import all_http, entry, intentions, permission
-from tests.support.processes import Agent, Answer, EchoServer, Processes, eventually, free_port, run
+from tests.support.processes import ROSTRA, Agent, Answer, EchoServer, Processes, eventually, free_port, new_host, run
 from tests.support.traffic import (
+    ONE_THREAD,
     App,
     At,
     ask,
@@ -73,7 +77,8 @@ class Site:
 
 @pytest.fixture(scope="module")
 def running(module_processes: Processes) -> Iterator[Site]:
-    agent = module_processes.dev("site")
+    host = new_host()
+    agent = module_processes.dev("site", ONE_THREAD, f"-hcl=ports {{ grpc = {free_port(host)} }}", host=host)
     with tempfile.TemporaryDirectory() as directory:
         files, names = Path(directory), f"subjectAltName=DNS:*.example.com,IP:{agent.host}"
         for name in ("shop", "other"):
@@ -214,6 +219,13 @@ def test_an_api_gateway_relays_tcp_and_weighs_services(site: Site) -> None:
         serve(agent, "db", SimpleNamespace(name="db", host=db.host, port=db.port))
         eventually("db greets", lambda: heard(tcp) == b"db", 20)
     reaches(http, "old", "spare")
+    stranger = H2Connection()
+    stranger.initiate_connection()
+    with socket.create_connection(http, 60) as connection:
+        connection.sendall(stranger.data_to_send())
+        while not any(isinstance(one, RemoteSettingsChanged) for one in stranger.receive_data(connection.recv(9999))):
+            pass
+    assert stranger.remote_settings.max_concurrent_streams * stranger.remote_settings.initial_window_size < 32 << 20
     assert "RouteConflict" in agent.api.get("/v1/config/tcp-route/b").text
     behind = agent.api.get("/v1/catalog/gateway-services/edge").json()
     assert [one["Service"]["Name"] for one in behind] == ["api", "db", "spare"]
@@ -233,6 +245,20 @@ def test_an_ingress_gateway_is_found_by_dns_and_has_its_names_in_its_leaf(site: 
     eventually("it lets in", lambda: (get("api.ingress.consul"), get("spare.example.com")) == ("old", "spare"))
     eventually("DNS has it", lambda: agent.dig("api.ingress.consul") == [agent.host])
     assert [one["Service"]["ID"] for one in agent.api.get("/v1/health/ingress/api").json()] == ["door"]
+
+
+def test_a_gateway_is_registered_and_started_by_hand_with_consuls_flags(site: Site, processes: Processes) -> None:
+    agent = site.agent
+    at, ready, admin = ((agent.host, free_port(agent.host)) for _ in range(3))
+    listener = {"Port": at[1], "Protocol": "http", "Services": [{"Name": "api"}]}
+    write(agent, entry("ingress-gateway", "by-hand", Listeners=[listener]))
+    flags = "-gateway=ingress", "-register", "-service=by-hand", f"-http-addr={agent.api.address}"
+    addresses = "-address={}:{}".format(*ready), "-admin-bind={}:{}".format(*admin)
+    processes.start([*ROSTRA, "connect", "envoy", *flags, *addresses, "--", "-l", "warn"])
+    reaches(at, "old", host="api.ingress.consul")
+    eventually("it is ready", lambda: ask(ready, "/ready").status == 200)
+    assert status(agent, "by-hand")["Engines"] == ["envoy (by hand)"]
+    agent.api.done("/v1/agent/service/deregister/by-hand")
 
 
 def test_a_terminating_gateway_gives_a_service_outside_an_identity_and_intentions(site: Site) -> None:

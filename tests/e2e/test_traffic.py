@@ -7,9 +7,10 @@ import json
 import os
 import re
 import socket
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from http.client import HTTPConnection
@@ -20,9 +21,11 @@ from typing import Any
 import aiohttp
 import pytest
 
+from rostra.connect_proxy.xds.program import features_of, find_envoy
 from tests.support.mesh_entries import all_http, entry, intentions
 from tests.support.processes import Agent, EchoServer, Processes, eventually, free_port
 from tests.support.traffic import (
+    ONE_THREAD,
     App,
     At,
     ask,
@@ -41,6 +44,9 @@ from tests.support.traffic import (
 )
 
 pytestmark = [pytest.mark.e2e, needs_envoy]
+
+
+METRICS = "/v1/agent/metrics/proxies"
 
 
 @dataclass
@@ -62,14 +68,12 @@ class Shop:
     def told(self, text: str, proxy: str = "web") -> None:
         """Waits until its Envoy has acknowledged resources with this in them."""
         path = f"/v1/agent/connect/envoy/config/{proxy}-sidecar-proxy"
-        eventually(
-            text, lambda: text in self.agent.api.get(path).text and status(self.agent, proxy)["Envoy"]["Current"]
-        )
+        eventually(text, lambda: text in self.agent.api.get(path).text and is_current(status(self.agent, proxy)))
 
 
 @pytest.fixture(scope="module")
 def running(module_processes: Processes) -> Iterator[Shop]:
-    agent = module_processes.dev("shop")
+    agent = module_processes.dev("shop", ONE_THREAD)
     write(agent, all_http())
     apps = {name: App(agent.host, name) for name in ("a", "b", "new", "spare")}
     for name, app in apps.items():
@@ -77,6 +81,10 @@ def running(module_processes: Processes) -> Iterator[Shop]:
     yield Shop(agent, apps, *caller(agent, "web", "api"), *caller(agent, "batch", "api"))
     for app in apps.values():
         app.close()
+
+
+def is_current(proxy: Any) -> bool:
+    return bool(proxy["Envoy"] and proxy["Envoy"]["Current"])
 
 
 @pytest.fixture
@@ -90,8 +98,11 @@ def shop(running: Shop) -> Iterator[Shop]:
         app.seen.clear()
     running.health("pass", *running.apps)
     reaches(running.web, "a", "b")
-    yield running
     proxies = partial(running.agent.api.get, "/v1/agent/connect/proxies")
+    eventually(
+        "the last test's entries are gone", lambda: all(is_current(one) for one in proxies().json() if one["Envoy"])
+    )
+    yield running
     eventually("Envoy takes all that it is told", lambda: not any(one["Problems"] for one in proxies().json()))
 
 
@@ -102,6 +113,15 @@ def test_all_services_of_a_host_cost_one_envoy_which_may_do_little(shop: Shop) -
     assert (int(about["CapEff"], 16), about["NoNewPrivs"], about["Uid"] == "0") == (0, "1", False)
     assert re.search(rf"Max data size +{2048 << 20}", Path(f"/proc/{pid}/limits").read_text())
     assert "PRIVATE KEY" not in shop.agent.said("connect", "envoy", "-sidecar-for=web", "-dump")
+
+
+def test_the_level_of_envoys_log_is_set_while_it_runs(shop: Shop) -> None:
+    assert "it has info, warning" in shop.agent.rostra("proxy", "log-level", "web", "loud").err
+    shop.agent.said("proxy", "log-level", "web", "debug")
+    try:
+        eventually("it logs a request", lambda: ask(shop.web, "/logged") and "'/logged'" in shop.agent.process.log)
+    finally:
+        shop.agent.said("proxy", "log-level", "web", "warning")
 
 
 def test_an_application_is_told_its_caller_and_nothing_that_the_caller_made_up(shop: Shop) -> None:
@@ -118,9 +138,38 @@ def test_a_splitter_shares_requests_out_and_an_empty_leg_gives_its_share_away(sh
     assert "25% v2.api" in shop.agent.said("proxy", "routes", "web")
     shop.health("fail", "new")
     reaches(shop.web, "a", "b")
-    assert "the other legs take its 25 %" in shop.agent.said("proxy", "status", "web")
+    eventually("it says so", lambda: "the other legs take its 25 %" in shop.agent.said("proxy", "status", "web"))
     write(shop.agent, *example("Canary", {'"v2",': '"v2", OnEmpty = "fail",'}))
     eventually("it fails", lambda: ask(shop.web).headers["x-rostra-reason"] == "no_healthy_upstream")
+
+
+def test_a_leg_leads_to_another_splitter(shop: Shop) -> None:
+    shop.show("Nested splitters")
+    eventually("all share", lambda: counted(shop.web, 40).keys() == {"a", "b", "spare"})
+    assert "0.02% v2.api, 49.99% v1.api, 49.99% spare" in shop.agent.said("proxy", "routes", "web")
+
+
+def test_a_redirect_leads_to_another_service(shop: Shop) -> None:
+    shop.show("Redirect")
+    reaches(shop.web, "spare")
+
+
+def test_instances_take_turns_where_the_policy_says_so(shop: Shop) -> None:
+    shop.show("Balancing")
+    shop.told("ROUND_ROBIN")
+    eventually("each has a third", lambda: counted(shop.web, 60) == {"a": 20, "b": 20, "new": 20})
+
+
+def test_timeouts_change_on_a_connection_that_is_open(shop: Shop) -> None:
+    with closing(HTTPConnection(*shop.web, timeout=60)) as connection:
+        connection.auto_open = 0
+        connection.connect()
+        assert ask(connection, "/report").status == 200
+        shop.show("Timeouts")
+        for told in ('"600s"', '"60s"', '"4s"'):
+            shop.told(told)
+        shop.apps["a"].status = shop.apps["b"].status = lambda: None
+        assert ask(connection, "/report", "POST").headers["x-rostra-reason"] == "stream_idle_timeout"
 
 
 def test_a_router_goes_by_header_path_method_and_query(shop: Shop) -> None:
@@ -164,6 +213,16 @@ def test_a_request_that_no_application_got_is_repeated_whatever_its_method(shop:
         shop.apps["a"].start()
 
 
+def test_a_request_at_which_an_application_closes_is_repeated_only_where_that_is_safe(shop: Shop) -> None:
+    a, b = shop.apps["a"], shop.apps["b"]
+    a.status = lambda: 0
+    while not a.seen["/safe"]:
+        assert who(ask(shop.web, "/safe")) == "b"
+    b.status = lambda: 0
+    failed = ask(shop.web, "/once", "POST")
+    assert (failed.status, failed.headers["x-rostra-unsent"], (a.seen + b.seen)["/once"]) == (503, None, 1)
+
+
 def test_a_retry_goes_to_a_busy_instance_rather_than_to_the_dead_one_again(shop: Shop) -> None:
     shop.health("fail", "a")
     reaches(shop.web, "b")
@@ -180,13 +239,35 @@ def test_a_retry_goes_to_a_busy_instance_rather_than_to_the_dead_one_again(shop:
 
 
 def test_an_instance_that_hangs_fails_no_safe_request_and_no_other_is_repeated(shop: Shop) -> None:
-    write(shop.agent, entry("service-router", "api", Routes=[{"Destination": {"RequestTimeout": "3s"}}]))
-    shop.told('"3s"')
+    write(shop.agent, entry("service-router", "api", Routes=[{"Destination": {"RequestTimeout": "4s"}}]))
+    shop.told('"4s"')
     shop.apps["a"].status = lambda: None
     eventually("one times out", lambda: ask(shop.web, method="POST").status == 504)
     with ThreadPoolExecutor(8) as pool:
-        assert list(pool.map(lambda _: counted(shop.web, 10), range(8))) == [{"b": 10}] * 8
-    assert "ejected" in shop.agent.said("proxy", "clusters", "web")
+        while "ejected" not in shop.agent.said("proxy", "clusters", "web"):
+            assert list(pool.map(lambda _: counted(shop.web, 10), range(8))) == [{"b": 10}] * 8
+
+
+def test_requests_that_wait_for_a_connection_count_against_their_instance(shop: Shop) -> None:
+    if not features_of(find_envoy()):
+        pytest.skip("this Envoy cannot count them")
+    agent, b = shop.agent, shop.apps["b"]
+    write(agent, entry("service-resolver", "api", ConnectTimeout="60s", RequestTimeout="120s"))
+    shop.health("fail", "a", "new")
+    reaches(shop.web, "b")
+    with socket.create_server((agent.host, 0)) as deaf, ExitStack() as held:
+        proxy = {"Kind": "connect-proxy", "Port": deaf.getsockname()[1], "Proxy": {"DestinationServiceName": "api"}}
+        agent.api.done(
+            "/v1/catalog/register", {"Node": "deaf", "Address": agent.host, "Service": proxy | {"Service": "p"}}
+        )
+        held.callback(agent.api.done, "/v1/catalog/deregister", {"Node": "deaf"})
+        shop.told('"120s"')
+        shop.told(str(proxy["Port"]))
+        for _ in range(24):
+            connection = held.enter_context(socket.create_connection(shop.web, 60))
+            connection.sendall(b"POST /held HTTP/1.1\r\nHost: api\r\nContent-Length: 9\r\n\r\n")
+            time.sleep(0.02)
+        eventually("b has its half", lambda: b.seen["/held"] >= 9)
 
 
 def test_a_breaker_trips_and_heals_and_the_last_instance_stays(shop: Shop) -> None:
@@ -242,9 +323,10 @@ def test_a_fault_meets_only_whom_it_names_and_ends_by_itself(shop: Shop) -> None
     shop.show("Faults")
     reaches(shop.web, 418, path="/pay", x_rostra_now="9999999999")
     assert (ask(shop.web).status, ask(shop.batch, "/pay").status) == (200, 200)
-    shop.agent.said("traffic", "fault", "api", "-delay", "200ms", "-abort=409", "-for", "5s")
-    failed: Any = eventually("it has begun", lambda: (answer := ask(shop.batch)).status == 409 and answer)
+    fault = partial(shop.agent.said, "traffic", "fault", "api", "-delay", "200ms", "-abort=409", "-for", "4s")
+    failed: Any = eventually("it has begun", lambda: fault() and (answer := ask(shop.batch)).status == 409 and answer)
     assert int(failed.headers["x-envoy-upstream-service-time"]) >= 150
+    assert "apj has no healthy instance" in shop.agent.rostra("traffic", "fault", "apj", "-abort=500", "-for=1m").err
     reaches(shop.batch, "a", "b")
 
 
@@ -345,11 +427,11 @@ def test_the_check_names_the_first_broken_link(shop: Shop) -> None:
     assert broken("wep") == ["registration"]
     write(shop.agent, *example("Faults", {"/pay": "/"}))
     reaches(shop.web, 418)
-    assert broken() == ["request to api"]
+    eventually("the request fails", lambda: broken() == ["request to api"])
     shop.health("fail", "a", "b")
-    assert broken() == ["endpoints of api"]
+    eventually("nobody is healthy", lambda: broken() == ["endpoints of api"])
     write(shop.agent, intentions("api", web="deny"))
-    assert broken() == ["intention web => api"]
+    eventually("it is denied", lambda: broken() == ["intention web => api"])
 
 
 def test_a_tcp_upstream_keeps_its_connections_while_another_changes_hands(shop: Shop) -> None:
@@ -377,8 +459,9 @@ def test_counters_have_the_tags_of_consuls_dashboards(shop: Shop) -> None:
         shop.agent, "seen", "api", envoy_prometheus_bind_addr="{}:{}".format(*page), envoy_stats_tags=["team=x"]
     )
     reaches(at, "a", "b")
-    lines = re.findall(r"^envoy_cluster_upstream_rq_total\{(.*)\}", ask(page, "/metrics").text, re.MULTILINE)
-    (tags,) = (dict(re.findall(r'(\w+)="([^"]*)"', line)) for line in lines if '"api"' in line)
+    of_api = re.compile(r'^envoy_cluster_upstream_rq_total\{(.*"api".*)\}', re.MULTILINE)
+    (line,) = eventually("the page has them", lambda: of_api.findall(ask(page, "/metrics").text), every_s=0.2)
+    tags = dict(re.findall(r'(\w+)="([^"]*)"', line))
     wanted = {"source_service": "seen", "destination_service": "api", "destination_service_subset": "v1"}
     wanted |= {"destination_datacenter": "dc1", "destination_target": "v1.api.default.dc1"}
     assert ({name: tags[f"consul_{name}"] for name in wanted}, tags["team"]) == (wanted, "x")
@@ -408,10 +491,14 @@ async def test_a_websocket_goes_through_and_outlives_a_change_of_routes_and_inte
 
 
 @pytest.mark.parametrize("megabytes", [32, pytest.param(1024, marks=pytest.mark.long)])
-def test_a_large_body_streams_through(shop: Shop, megabytes: int) -> None:
+def test_large_bodies_stream_through(shop: Shop, megabytes: int) -> None:
+    write(shop.agent, entry("service-router", "api", Routes=[{"Destination": {"RequestTimeout": "600s"}}]))
+    shop.told('"600s"')
     with closing(HTTPConnection(*shop.web, timeout=120)) as connection:
         connection.request("POST", "/", itertools.repeat(os.urandom(1 << 20), megabytes))
         assert json.load(connection.getresponse())["size"] == megabytes << 20
+        connection.request("GET", f"/megabytes?{megabytes}")
+        assert sum(map(len, iter(partial(connection.getresponse().read, 1 << 20), b""))) == megabytes << 20
 
 
 POST, OK = b"POST / HTTP/1.1\r\nhost: x\r\n", b"HTTP/1.1 200 OK\r\n"
@@ -440,6 +527,7 @@ def test_the_corners_of_http_pass_both_proxies(running: Shop, talk: str) -> None
         listener.settimeout(60)
         public = serve(agent, name, SimpleNamespace(name=name, host=agent.host, port=listener.getsockname()[1]))
         (at,) = caller(agent, "talker", name)
+        running.told(str(public[1]), "talker")
         for one in (public, at):
             eventually("it listens", partial(socket.create_connection, one)).close()
         ends = [socket.create_connection(at, 60)]
@@ -470,9 +558,8 @@ def test_grpc_streams_and_is_retried_by_its_status(shop: Shop) -> None:
     agent, server = shop.agent, grpc.server(ThreadPoolExecutor(2), [handler])
     port = server.add_insecure_port(f"{agent.host}:0")
     server.start()
-    write(
-        agent, entry("service-defaults", "rpc", Protocol="grpc"), *example("Retries and timeouts", {'"api"': '"rpc"'})
-    )
+    patient = {'"api"': '"rpc"', '"2s"': '"30s"', '"10s"': '"90s"'}
+    write(agent, *example("WebSocket, HTTP/2 and gRPC"), *example("Retries and timeouts", patient))
     serve(agent, "rpc", SimpleNamespace(name="rpc", host=agent.host, port=port))
     (at,) = caller(agent, "stub", "rpc")
     of_grpc = {"content_type": "application/grpc", "te": "trailers"}
@@ -480,4 +567,10 @@ def test_grpc_streams_and_is_retried_by_its_status(shop: Shop) -> None:
     with grpc.insecure_channel("{}:{}".format(*at), [("grpc.enable_http_proxy", 0)]) as channel:
         assert list(channel.unary_stream("/t.T/Count")(b"flaky", timeout=60)) == [b"1", b"2"]
     assert calls == [b"flaky"] * 3
+    eventually("its messages are counted", lambda: "grpc_response_message_count" in agent.api.get(METRICS).text)
+    write(agent, entry("service-defaults", "rpc", Protocol="http2"))
+    told = partial(agent.api.get, "/v1/agent/connect/envoy/config/stub-sidecar-proxy")
+    eventually("it is plain HTTP/2", lambda: "grpc_stats" not in told().text and is_current(status(agent, "stub")))
+    with grpc.insecure_channel("{}:{}".format(*at), [("grpc.enable_http_proxy", 0)]) as channel:
+        assert list(channel.unary_stream("/t.T/Count")(b"", timeout=60, wait_for_ready=True)) == [b"1", b"2"]
     server.stop(0).wait()

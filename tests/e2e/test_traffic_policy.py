@@ -22,7 +22,7 @@ from rostra.mesh.entries import INTENTIONS
 from rostra.mesh.kinds.intentions import intentions_of
 from tests.support.mesh_entries import SERVICES, entry, intentions, permission, some_intentions, some_request
 from tests.support.processes import Agent, EchoServer, Processes, eventually
-from tests.support.traffic import App, At, ask, mesh_client, needs_envoy, over_tls, serve, status, write
+from tests.support.traffic import ONE_THREAD, App, At, ask, mesh_client, needs_envoy, over_tls, serve, status, write
 from tests.unit.acl.test_permission import EVASIONS
 
 pytestmark = [pytest.mark.e2e, needs_envoy]
@@ -66,7 +66,7 @@ class Guarded:
 
 @pytest.fixture(scope="module", params=["deny", "allow"])
 def guarded(module_processes: Processes, request: pytest.FixtureRequest) -> Iterator[Guarded]:
-    agent = module_processes.dev(request.param, f'-hcl=default_intention_policy = "{request.param}"')
+    agent = module_processes.dev(request.param, ONE_THREAD, f'-hcl=default_intention_policy = "{request.param}"')
     write(agent, *HTTP)
     apps = [App(agent.host, name) for name in SERVICES]
     public = {app.name: serve(agent, app.name, app, Config={"engine": "envoy"}) for app in apps}

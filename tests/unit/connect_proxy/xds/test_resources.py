@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from rostra.acl.permission import HttpIntention
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot
-from rostra.connect_proxy.xds import protos, rbac
+from rostra.connect_proxy.xds import protos, rbac, routes
 from rostra.connect_proxy.xds.resources import Compiler, dump
 from rostra.connect_proxy.xds.shapes import CLUSTERS, ENDPOINTS, SECRETS, Made, Own, header_changes, path_test
 from rostra.connect_proxy.xds.traffic import Inbound, Linked, Outbound, Traffic
@@ -124,6 +124,14 @@ def test_a_subset_cannot_take_the_cluster_of_a_service_with_a_dot() -> None:
     assert (
         sum(kind == CLUSTERS and "v1.api" in name for kind, name in Compiler().compile(SNAPSHOT, both).resources) == 2
     )
+
+
+def test_a_request_that_may_take_long_may_be_silent_as_long() -> None:
+    given = by_key(*example("Begin"), *example("Timeouts", {'IdleTimeout    = "2s"': ""}))
+    slow = Outbound(compile_chain("api", given.get, Options("dc1", "td.consul")).chain, {}, {})
+    made = Made(Own("web", "td.consul", "dc1", True, {}, (), ""))
+    report, *_, other = (route["route"] for route in routes.of_chain(made, slow))
+    assert (report["timeout"], report["idle_timeout"], "idle_timeout" in other) == ("600s", "600s", False)
 
 
 def test_a_field_that_envoy_lacks_is_named() -> None:
