@@ -1,9 +1,10 @@
 """What do our resources cost Envoy and the agent, how soon does it obey, and what does a canary lose?
 
-    python bench/traffic.py [--turns 7] [speed obey weights canary auto hang many]
+    python bench/traffic.py [--turns 9] [speed obey weights canary auto hang many]
 
-Three servers and three hosts, each with web, api and the unit of the proxies; the api of c3 is v2. It needs Envoy,
-nginx and wrk. Times count from the moment at which the write is sent. Exit status 1 for a missed bar.
+Three servers and three hosts, each with web, api and the unit of the proxies; the api of c3 is v2. `speed` and `many`
+have hosts of their own. It needs Envoy, nginx and wrk.
+Times count from the moment at which the write is sent. Exit status 1 for a missed bar.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from functools import partial
 from http.client import HTTPConnection
 from typing import Any
 
@@ -34,6 +36,7 @@ from processes import (
     Fleet,
     Node,
     Verdicts,
+    descendants,
     eventually,
     guarded,
     median,
@@ -46,6 +49,7 @@ from rostra.connect_proxy.xds.program import find_envoy
 from rostra.connect_proxy.xds.shapes import address, extension
 
 GOOD, FAILING, HANGING, UPSTREAM, STATIC = 9001, 9002, 9003, 9191, 9192
+BARE, TURN_S, WINDOW_S = "ours without the ledger", 2, 5
 SUBSETS = {name: {"Filter": f"Service.Meta.version == {name}"} for name in ("v1", "v2")}
 NGINX = """daemon off; master_process off; pid nginx.pid; events {{ worker_connections 4096; }}
 http {{ access_log off; keepalive_requests 100000000; split_clients $request_id $fails {{ 5% 1; * 0; }} {} }}"""
@@ -53,22 +57,14 @@ http {{ access_log off; keepalive_requests 100000000; split_clients $request_id 
 
 class Mesh:
     def __init__(self, fleet: Fleet, verdicts: Verdicts, ends: ExitStack) -> None:
-        self.fleet, self.verdicts, self._ends, self.hosts = fleet, verdicts, ends, fleet.clients
-        unit = [str(ROSTRA), "connect", "proxies"]
-        self.units = [self.start(*unit, *host.arguments) for host in self.hosts]
-        eventually("the units run", 30, lambda: all((host.data_dir / "proxies.lock").exists() for host in self.hosts))
+        self.fleet, self.verdicts, self.hosts = fleet, verdicts, fleet.clients
+        self.units = units_of(fleet, ends)
         servers = [f"server {{ listen {h.address}:{GOOD}; return 200 {h.name}; }}" for h in self.hosts]
         servers += [
             f"server {{ listen {self.hosts[2].address}:{FAILING}; if ($fails) {{ return 500; }} return 200 c3; }}"
         ]
         (fleet.directory / "nginx.conf").write_text(NGINX.format(" ".join(servers)))
-        self.start("nginx", "-p", str(fleet.directory), "-c", "nginx.conf", "-e", "stderr")
-
-    def start(self, *argv: str) -> subprocess.Popen[bytes]:
-        with open(self.fleet.directory / "others.log", "ab") as log:
-            process = self._ends.enter_context(subprocess.Popen(argv, env=ENVIRONMENT, stdout=log, stderr=log))
-        self._ends.callback(process.terminate)
-        return process
+        started(fleet, ends, "nginx", "-p", str(fleet.directory), "-c", "nginx.conf", "-e", "stderr")
 
     def reset(self, port_of_c3: int = GOOD) -> None:
         self.fleet["s1"].put("/v1/config/apply", {"Delete": ["service-splitter/api"]})
@@ -120,6 +116,20 @@ class Mesh:
             return self.load(lambda _: not doing.done(), 500), doing.result()
 
 
+def started(fleet: Fleet, ends: ExitStack, *argv: str) -> subprocess.Popen[bytes]:
+    with open(fleet.directory / "others.log", "ab") as log:
+        process = ends.enter_context(subprocess.Popen(argv, env=ENVIRONMENT, stdout=log, stderr=log))
+    ends.callback(process.terminate)
+    return process
+
+
+def units_of(fleet: Fleet, ends: ExitStack) -> list[subprocess.Popen[bytes]]:
+    """Before the agents start. Their Envoys are of our session, as static ones are: Linux shares time by session."""
+    units = [started(fleet, ends, str(ROSTRA), "connect", "proxies", *host.arguments) for host in fleet.clients]
+    eventually("the units run", 30, lambda: all((host.data_dir / "proxies.lock").exists() for host in fleet.clients))
+    return units
+
+
 def register(node: Node, name: str, port: int, version: str = "", **proxy: Any) -> None:
     check = {"CheckID": name, "Name": "up", "TTL": "1h", "Status": "passing"}
     sidecar = {"SidecarService": {"Checks": [check], "Proxy": {"LocalServiceAddress": node.address, **proxy}}}
@@ -143,7 +153,7 @@ def failed(found: Counter[str]) -> int:
     return found.total() - found["c1"] - found["c2"] - found["c3"]
 
 
-def static(node: Node, service: str, peer: str, to: tuple[str, int]) -> str:
+def static(node: Node, service: str, peer: str, port: int, to_port: int) -> str:
     """What one would write by hand: mutual TLS with the peer's identity, RBAC, and the caller's name in a header."""
     leaf, roots = node.get(f"/v1/agent/connect/ca/leaf/{service}"), node.get("/v1/connect/ca/roots")["Roots"][0]
     identity = {"exact": leaf["ServiceURI"].removesuffix(service) + peer}
@@ -158,7 +168,10 @@ def static(node: Node, service: str, peer: str, to: tuple[str, int]) -> str:
         "validation_context": trust,
         "tls_params": {"tls_maximum_protocol_version": "TLSv1_3"},
     }
-    only = {"cluster_name": "to", "endpoints": [{"lb_endpoints": [{"endpoint": {"address": address(*to)}}]}]}
+    only = {
+        "cluster_name": "to",
+        "endpoints": [{"lb_endpoints": [{"endpoint": {"address": address(node.address, to_port)}}]}],
+    }
     host = {"name": "all", "domains": ["*"], "routes": [{"match": {"prefix": "/"}, "route": {"cluster": "to"}}]}
     http = {
         "stat_prefix": "s",
@@ -179,41 +192,63 @@ def static(node: Node, service: str, peer: str, to: tuple[str, int]) -> str:
             "normalize_path": True,
         }
     chain["filters"] = [extension("filters.network.http_connection_manager.v3.HttpConnectionManager", **http)]
-    listener = {"address": address(node.address, STATIC), "filter_chains": [chain]}
+    listener = {"address": address(node.address, port), "filter_chains": [chain]}
     return json.dumps({"static_resources": {"listeners": [listener], "clusters": [cluster]}})
 
 
-def speed(mesh: Mesh, turns: int) -> None:
-    c1, _, c3 = mesh.hosts
-    mesh.write("service-resolver", Subsets=SUBSETS, DefaultSubset="v2")
-    mesh.write("service-intentions", Sources=[{"Name": "web", "Action": "allow"}, {"Name": "*", "Action": "deny"}])
-    envoys = [psutil.Process(mesh.units[i].pid).children()[0] for i in (0, 2)]
-    for config in (static(c1, "web", "api", (c3.address, STATIC)), static(c3, "api", "web", (c3.address, GOOD))):
-        flags = "--disable-hot-restart", "--concurrency", "2", "-l", "error"
-        envoys.append(psutil.Process(mesh.start(find_envoy(), "--config-yaml", config, *flags).pid))
-    time.sleep(2)
+def speed(fleet: Fleet, verdicts: Verdicts, ends: ExitStack, turns: int) -> None:
+    """Each host has an Envoy for its web and one for its api. c1 has a ledger, c2 none. Our CPU has the agent's."""
+    start, (c1, c2) = partial(started, fleet, ends), fleet.clients
+    units = units_of(fleet, ends)
+    ends.enter_context(fleet)
+    (fleet.directory / "nginx.conf").write_text(NGINX.format(f"server {{ listen {c1.address}:{GOOD}; return 200 a; }}"))
+    start("nginx", "-p", str(fleet.directory), "-c", "nginx.conf", "-e", "stderr")
+    c1.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}})
+    for host in fleet.clients:
+        sources = [{"Name": "web", "Action": "allow"}, {"Name": "*", "Action": "deny"}]
+        host.put("/v1/config", {"Kind": "service-intentions", "Name": f"api-{host.name}", "Sources": sources})
+        register(host, f"api-{host.name}", GOOD, LocalServiceAddress=c1.address)
+        register(host, "web", 0, Upstreams=[upstream(host, f"api-{host.name}", UPSTREAM)])
+    flags = "--disable-hot-restart", "--concurrency", "2", "-l", "error"
+    by_hand = [
+        start(find_envoy(), "--config-yaml", config, *flags).pid
+        for config in (static(c1, "web", "api", STATIC, STATIC + 1), static(c1, "api", "web", STATIC + 1, GOOD))
+    ]
+    urls = {"ours": f"{c1.address}:{UPSTREAM}", BARE: f"{c2.address}:{UPSTREAM}", "static": f"{c1.address}:{STATIC}"}
+    for url in urls.values():
+        eventually(f"{url} answers", 60, partial(wrk, url, 1), every_s=0.5)
+    ours, bare = ([*host.tree(), *descendants(unit.pid)] for host, unit in zip(fleet.clients, units))
+    pids = {"ours": ours, BARE: bare, "static": by_hand}
 
-    def wrk(port: int) -> tuple[float, float]:
-        said = subprocess.check_output(
-            ["wrk", "-t1", "-c64", "-d3s", "--latency", f"http://{c1.address}:{port}/"], text=True
-        )
-        if "Non-2xx" in said:
-            raise Failure(said)
-        return float(re.findall(r"Requests/sec: +(\S+)", said)[0]), float(re.findall(r"99% +([0-9.]+)ms", said)[0])
+    def cpu_s(name: str) -> float:
+        return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids[name])
 
-    wrk(UPSTREAM), wrk(STATIC)
-    before = [sum(envoy.cpu_times()[:2]) for envoy in envoys]
-    pairs = [(wrk(UPSTREAM), wrk(STATIC)) for _ in range(turns)]
-    for i, name in enumerate(("ours at web", "ours at api", "static at web", "static at api")):
-        used_s, requests = sum(envoys[i].cpu_times()[:2]) - before[i], 3 * sum(pair[i // 2][0] for pair in pairs)
-        print(f"  {name}: {used_s / requests * 1e6:.0f} µs of CPU a request")
-    print(f"  (requests a second, p99 in ms), ours and static: {pairs}")
-    rate, p99 = (median([ours[i] / theirs[i] for ours, theirs in pairs]) for i in (0, 1))
-    mesh.verdicts.add("throughput, ours : static", f"{rate:.2f}", "≥ 0.97", rate >= 0.97)
-    mesh.verdicts.add("p99, ours : static", f"{p99:.2f}", "≤ 1.1", p99 <= 1.1)
+    found: dict[str, list[tuple[float, float, float]]] = {name: [] for name in urls}
+    for turn in range(turns):
+        for name in ([*urls] * 2)[turn % 3 :][:3]:
+            before_s, (rate, p99_ms) = cpu_s(name), wrk(urls[name], TURN_S)
+            time.sleep(0.6)  # the agent counts the last lines of the ledger
+            found[name].append((rate, p99_ms, (cpu_s(name) - before_s) / (rate * TURN_S) * 1e6))
+    for name, its in found.items():
+        rates, _, cpu_us = zip(*its)
+        print(f"  {name}: {median(cpu_us):.0f} µs of CPU a request; a second: {[*map(round, rates)]}", flush=True)
+    for name in ("ours", BARE):
+        rate, p99 = (median([one[i] / peer[i] for one, peer in zip(found[name], found["static"])]) for i in (0, 1))
+        verdicts.add(f"throughput, {name} : static", f"{rate:.2f}", "≥ 0.97", rate >= 0.97)
+        verdicts.add(f"p99, {name} : static", f"{p99:.2f}", "≤ 1.1", p99 <= 1.1)
 
 
-def obey(mesh: Mesh, turns: int) -> None:
+def wrk(url: str, seconds: int) -> tuple[float, float]:
+    """Requests a second, and their p99 in ms. Raises Failure."""
+    argv = ["wrk", "-t1", "-c64", f"-d{seconds}s", "--latency", f"http://{url}/"]
+    said = subprocess.run(argv, capture_output=True, text=True).stdout
+    rate, p99 = re.search(r"Requests/sec: +([1-9]\S*)", said), re.search(r"99% +([0-9.]+)(us|ms|s)", said)
+    if not (rate and p99) or "Non-2xx" in said:
+        raise Failure(f"wrk at {url}: {said}")
+    return float(rate[1]), float(p99[1]) * {"us": 0.001, "ms": 1, "s": 1000}[p99[2]]
+
+
+def obey(mesh: Mesh) -> None:
     """Each entry names a new subset, so that a cluster has to get warm first."""
 
     def until(is_c3: bool, began: float) -> float:
@@ -236,16 +271,17 @@ def obey(mesh: Mesh, turns: int) -> None:
         mesh.verdicts.most(
             f"{what} to 3 hosts, p99 (median {median(took):.0f} ms)", sorted(took)[98], bar, "ms", digits=0
         )
+    mesh.verdicts.add("  Consul 1.8.7 with Envoy", "none: no Envoy of today speaks its API")
 
 
-def weights(mesh: Mesh, turns: int) -> None:
+def weights(mesh: Mesh) -> None:
     mesh.shift("1%")
     time.sleep(1)
     share = mesh.load(lambda sent: sent < 20_000)["c3"] / 200
     mesh.verdicts.add("share of a weight of 1 %", f"{share:.2f} %", "1 ± 0.25", abs(share - 1) <= 0.25)
 
 
-def canary(mesh: Mesh, turns: int) -> None:
+def canary(mesh: Mesh) -> None:
     def shift_and_restart() -> None:
         for i, percent in enumerate((0, 25, 50, 100, 50, 25, 0)):
             mesh.shift(str(percent))
@@ -256,24 +292,25 @@ def canary(mesh: Mesh, turns: int) -> None:
                 host.process.send_signal(signal.SIGUSR2)
                 host.process.wait(30)
                 host.start()
-            time.sleep(4)
+            time.sleep(3)
 
-    mesh.verdicts.most(
-        "failed while all Envoys and agents restart", failed(mesh.during(shift_and_restart)[0]), 0, "", digits=0
-    )
+    found, _ = mesh.during(shift_and_restart)
+    mesh.verdicts.most(f"failed of {found.total()} while all Envoys and agents restart", failed(found), 0, "", digits=0)
+    successors = (mesh.fleet.directory / "others.log").read_text().count("Envoy has taken over")
+    mesh.verdicts.add("  Envoys that have taken over meanwhile", str(successors), "3", successors == 3)
 
 
-def auto(mesh: Mesh, turns: int) -> None:
+def auto(mesh: Mesh) -> None:
     mesh.reset(FAILING)
     mesh.shift("0")
     began = time.monotonic()
 
     def shift() -> float:
         status, windows = (
-            mesh.shift("100", "-auto", "-step=10", "-every=10s", "-max-error=1%"),
-            (time.monotonic() - began) / 10,
+            mesh.shift("100", "-auto", "-step=10", f"-every={WINDOW_S}s", "-max-error=1%"),
+            (time.monotonic() - began) / WINDOW_S,
         )
-        time.sleep(max(0, 30 - 10 * windows))
+        time.sleep(max(0, 3 - windows) * WINDOW_S)
         return windows if status == 2 else math.inf
 
     found, windows = mesh.during(shift)
@@ -281,14 +318,16 @@ def auto(mesh: Mesh, turns: int) -> None:
     mesh.verdicts.most("  failed in three windows", 100 * failed(found) / found.total(), 0.5, "%", digits=3)
 
 
-def hang(mesh: Mesh, turns: int) -> None:
+def hang(mesh: Mesh) -> None:
     with socket.create_server((mesh.hosts[2].address, HANGING), backlog=1024):
         for method in ("GET", "POST"):
             for how in ("fail", "pass"):  # Envoy forgets its ejection
                 mesh.hosts[2].put(f"/v1/agent/check/{how}/api")
                 mesh.reset(HANGING)
             found = mesh.load(lambda sent: sent < 10_000, method=method)
-            mesh.verdicts.most(f"one of three hangs: {method} failed", failed(found) / 100, 0.1, "%", digits=2)
+            mesh.verdicts.most(
+                f"one of three hangs, 16 callers: {method} failed", failed(found) / 100, 0.1, "%", digits=2
+            )
 
 
 def many(fleet: Fleet, verdicts: Verdicts) -> None:
@@ -317,8 +356,8 @@ def many(fleet: Fleet, verdicts: Verdicts) -> None:
     before = steps_of(host)["c1 agent"]
     print(f"  steps of one reading of the metrics, which the figure below has, too: {between(first, before)}")
     agent.cpu_percent()
-    for n in range(30):
-        place(16 * n, 2)
+    for n in range(20):
+        place(24 * n, 2)
         time.sleep(1)
     verdicts.most("50 Envoys, 500 services: the agent's CPU", agent.cpu_percent(), 15, "%", digits=1)
     verdicts.most("  its memory", rss_mb(agent.pid), 200, "MB", digits=0)
@@ -327,20 +366,29 @@ def many(fleet: Fleet, verdicts: Verdicts) -> None:
 
 
 def main() -> int:
-    arguments, parts = parser(__doc__), (speed, obey, weights, canary, auto, hang)
-    arguments.add_argument("--turns", type=int, default=7)
-    arguments.add_argument("parts", nargs="*", default=[part.__name__ for part in (*parts, many)])
+    arguments, parts = parser(__doc__), (obey, weights, canary, auto, hang)
+    names = ["speed", *(part.__name__ for part in parts), "many"]
+    arguments.add_argument("--turns", type=int, default=9, help="of the part speed")
+    arguments.add_argument("parts", nargs="*", default=names)
     options, verdicts = arguments.parse_args(), Verdicts("Mesh traffic")
+    if unknown := {*options.parts} - {*names}:
+        arguments.error(f"there is no part {min(unknown)}; there are {', '.join(names)}")
+    new_fleet, apart = partial(Fleet, keep=options.keep, prefix=options.network), {"proxy": {"shared": False}}
+    if "speed" in options.parts:
+        fleet = new_fleet(servers=1, clients=2, extra=apart)
+        fleet["c2"].arguments.append("-hcl=proxy { ledger_mb = 0 }")
+        with ExitStack() as ends:
+            speed(fleet, verdicts, ends, options.turns)
     if chosen := [part for part in parts if part.__name__ in options.parts]:
         with ExitStack() as ends:
-            mesh = Mesh(Fleet(clients=3, keep=options.keep, prefix=options.network), verdicts, ends)
+            mesh = Mesh(new_fleet(clients=3), verdicts, ends)
             ends.enter_context(mesh.fleet)
             for part in chosen:
                 mesh.reset()
-                part(mesh, options.turns)
+                part(mesh)
     if "many" in options.parts:
         ENVIRONMENT["ROSTRA_LOOP_TICK_MS"] = "1"
-        with Fleet(servers=1, keep=options.keep, prefix=options.network, extra={"proxy": {"shared": False}}) as fleet:
+        with new_fleet(servers=1, extra=apart) as fleet:
             many(fleet, verdicts)
     return verdicts.finish()
 
