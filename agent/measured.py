@@ -40,12 +40,14 @@ STATUSES = {"passing": 0, "warning": 1, "critical": 2}
 
 async def as_prometheus(agent: Agent) -> str:
     """All numbers of this host, in the text format."""
-    of_mesh = await agent.flows.as_prometheus() if agent.flows else ""
-    return await asyncio.to_thread((await seen_now(agent)).to_prometheus) + of_mesh
+    of_mesh, own = await _of_ledger(agent), await seen_now(agent)
+    return await asyncio.to_thread(lambda: own.to_prometheus() + of_mesh.to_prometheus())
 
 
 async def as_json(agent: Agent) -> Json:
-    return await asyncio.to_thread((await seen_now(agent)).to_json)
+    of_mesh, own = await _of_ledger(agent), await seen_now(agent)
+    found, more = await asyncio.to_thread(lambda: (own.to_json(), of_mesh.to_json()))
+    return found | {kind: found[kind] + more[kind] for kind in ("Gauges", "Counters", "Samples")}
 
 
 async def seen_now(agent: Agent) -> Metrics:
@@ -128,6 +130,10 @@ def measure_core(core: Mapping[str, Any], timers: dict[str, Histogram], found: M
         for server, about in autopilot["servers"].items():
             for name, value in about.items():
                 found.gauge(f"autopilot.server.{name}", int(value), {"server": server})
+
+
+async def _of_ledger(agent: Agent) -> Metrics:
+    return await agent.flows.metrics() if agent.flows else Metrics()
 
 
 async def _in_turns(many: Iterable[T]) -> AsyncIterator[T]:

@@ -25,6 +25,7 @@ from rostra.agent.mesh.division import PROXIES
 from rostra.agent.mesh.envoys import Envoys
 from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, Counts, Flow, Question
 from rostra.runtime import log as logging
+from rostra.runtime.metrics import Metrics
 from rostra.runtime.service import Tasks
 from rostra.wire.blocks import blocks_of
 from rostra.wire.errors import BadRequest, RostraError, Timeout
@@ -90,12 +91,12 @@ class HostFlows:
         ends = time.monotonic() + READ_S
         return await self._asked(lambda: self._ledger.answer(question, time.time(), lambda: time.monotonic() > ends))
 
-    async def as_prometheus(self) -> str:
+    async def metrics(self) -> Metrics:
         """Nothing while the thread is held up, by a disk that hangs for example: the other numbers matter then."""
         with suppress(Timeout, TimeoutError):
             async with asyncio.timeout(READ_S):
-                return await self._asked(lambda: self._ledger.metrics().to_prometheus())
-        return ""
+                return await self._asked(self._ledger.metrics)
+        return Metrics()
 
     def _follow(self) -> None:
         envoys = self._envoys

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from rostra.agent.context import Agent
+from rostra.agent.flows.ledger import Answer
 from rostra.agent.http.config_entry import changes_in
 from rostra.agent.http.declared import parameters
 from rostra.agent.http.permissions import holds_key_of_proxy, row_by_row
@@ -134,11 +135,13 @@ async def _of_all_hosts(request: Request, agent: Agent, question: Question) -> _
 
 
 async def _of_this_host(request: Request, agent: Agent, question: Question) -> _Gathered:
-    answer, can, now_s = await agent.flows.answer(question), request.can, time.time()
+    can, own = request.can, {service_of(one.row) for one in agent.local.services.values()}
+    sees_any = any(map(can.service_read, {question.destination, *own}))  # else anybody could keep the ledger busy
+    answer, now_s = await agent.flows.answer(question) if sees_any else Answer({}), time.time()
     node = agent.node_name * can.node_read(agent.node_name)
     seen = ((flow._replace(node=node), t) for flow, t in answer.tallies.items() if flows.may_see(can, *flow[1:3]))
     tallies = await asyncio.to_thread(dict, seen)
-    about: Json = {"Seconds": round(now_s - question.begins(now_s)), "Hosts": 1, "Silent": (), "Skew": {}}
+    about: Json = {"Seconds": round(now_s - question.begins(now_s)), "Hosts": int(sees_any), "Silent": (), "Skew": {}}
     return _Gathered(tallies, now_s, about | {"Truncated": answer.is_partial}, not flows.sees_all(can, question))
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from random import Random
@@ -22,7 +23,7 @@ from rostra.mesh.flows import Flow
 from rostra.mesh.plan import Policy
 from rostra.mesh.replay import judged
 from tests.support.mesh_entries import by_key, entry, intentions, permission
-from tests.support.processes import Agent, Cluster, EchoServer, Processes, eventually
+from tests.support.processes import ROSTRA, Agent, Cluster, EchoServer, Processes, eventually
 from tests.support.traffic import App, At, ask, caller, counted, flow, heard, needs_envoy, reaches, serve, status, write
 
 pytestmark = [pytest.mark.e2e, needs_envoy]
@@ -58,6 +59,16 @@ class Mesh:
     def row(self, query: str, **wanted: Any) -> Any:
         return flow(self.front, query, **wanted)
 
+    def says(self, command: str, *texts: str, status: int = 0) -> str:
+        """Waits for these texts: a busy host may be silent once."""
+
+        def look() -> str:
+            done = self.front.rostra(*command.split())
+            assert (done.status, [text for text in texts if text not in done.out]) == (status, []), done
+            return done.out
+
+        return eventually(command, look, 15, 0.2)
+
 
 @pytest.fixture(scope="module")
 def mesh(module_processes: Processes) -> Iterator[Mesh]:
@@ -90,16 +101,23 @@ def test_a_request_counts_once_by_the_class_of_its_path(mesh: Mesh) -> None:
     assert row["BytesReceived"] > row["BytesSent"] == 0
     mesh.row("by=route,subset", Route="/orders/*/items", Subset="v1", Requests=7)
     mesh.row("by=route,node,rule", Route="/orders/*/items", Node="back", Rule="web => api", Requests=7)
-    tapped = mesh.front.said("mesh", "tap", "-src=web", "-since=10m")
-    assert "back in  web -> api GET /orders/*/items 2xx" in tapped
-    assert "front out web -> v1.api GET /orders/*/items 2xx" in tapped
+    ends = ("back in  web -> api", "front out web -> v1.api")
+    mesh.says("mesh tap -src=web -since=10m", *(f"{end} GET /orders/*/items 2xx" for end in ends))
+    mesh.says("mesh top -local -dst=api -since=1h", "/orders/*/items")
+
+
+def test_a_tap_follows_the_calls_that_come_after_its_start(mesh: Mesh, module_processes: Processes) -> None:
+    tap = module_processes.start([*ROSTRA, "mesh", "tap", "-follow", f"-http-addr={mesh.front.api.address}"])
+    for path in ("/sooner", "/later"):
+        eventually(path, lambda: ask(mesh.of["web"][0], path) and f"GET {path} 2xx" in tap.log, 15, 0.3)  # noqa: B023
+    tap.stop()
 
 
 def test_retries_show_as_actual_against_effective(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh.app, "status", itertools.cycle((500, 200)).__next__)
     assert counted(mesh.of["web"][0], 4, "/again") == {"a": 4}
     mesh.row("by=route", Route="/again", Requests=4, Success=1, Tries=8, ActualSuccess=0.5)
-    (line,) = (line for line in mesh.front.said("mesh", "routes", "api", "-since=1h").splitlines() if "/again" in line)
+    (line,) = (line for line in mesh.says("mesh routes api -since=1h", "/again").splitlines() if "/again" in line)
     assert line.split()[3:6:2] == ["100.00%", "50.00%"]
 
 
@@ -115,13 +133,21 @@ def test_each_kind_of_denial_is_an_edge_with_its_rule(mesh: Mesh) -> None:
         return True
 
     eventually("both proxies have denied batch", denied, 15, 0.3)
-    assert "batch => api" in mesh.front.said("mesh", "edges", "-denied")
-    assert "by default; see" in mesh.front.said("mesh", "stat", "db", "-explain")
-    assert "/svc/batch" in mesh.front.said("mesh", "edges", "-wide", "-src=batch")
+    mesh.says("mesh edges -denied", "batch => api")
+    mesh.says("mesh stat db -explain", "by default; see")
+    mesh.says("mesh edges -wide -src=batch", "/svc/batch")
     back = mesh.cluster.agents["back"]
-    assert 'path=/admin/* rule="web => api: Permissions[0]"' in back.process.log
+    eventually("it is logged", lambda: 'path=/admin/* rule="web => api: Permissions[0]"' in back.process.log)
     series = 'class="failed",decision="denied",destination="db",protocol="tcp",reporter="destination",source="batch"'
-    assert f"rostra_mesh_requests_total{{{series}}}" in back.api.get("/v1/agent/metrics?format=prometheus").text
+    page = partial(back.api.get, "/v1/agent/metrics?format=prometheus")
+    eventually("Prometheus has it", lambda: f"rostra_mesh_requests_total{{{series}}}" in page().text, 15, 0.2)
+
+    def is_in_json() -> bool:
+        told = back.api.get("/v1/agent/metrics").json()
+        names = {one["Name"] for kind in ("Gauges", "Counters", "Samples") for one in told[kind]}
+        return names >= {"rostra.ledger.bytes", "rostra.mesh.requests_total", "rostra.mesh.request_seconds"}
+
+    eventually("JSON has it", is_in_json, 15, 0.2)
 
 
 def test_the_bytes_of_a_connection_are_the_same_at_both_ends(mesh: Mesh) -> None:
@@ -129,7 +155,8 @@ def test_the_bytes_of_a_connection_are_the_same_at_both_ends(mesh: Mesh) -> None
         connection.sendall(b"x" * 1000)
         assert len(file.read(1002)) == 1002
     for by in ("destination", "node"):
-        assert mesh.row(f"source=web&destination=db&by={by}", BytesSent=1000, Protocol="tcp")["BytesReceived"] > 1000
+        row = partial(mesh.row, f"source=web&destination=db&by={by}", BytesSent=1000, Protocol="tcp")
+        eventually("the answer is counted", lambda: row()["BytesReceived"] > 1000)  # noqa: B023
 
 
 def test_a_change_is_rehearsed_and_what_is_suggested_denies_no_flow(mesh: Mesh, tmp_path: Path) -> None:
@@ -138,17 +165,14 @@ def test_a_change_is_rehearsed_and_what_is_suggested_denies_no_flow(mesh: Mesh, 
     mesh.row("source=shop&by=destination,decision", Destination="db", Decision="allowed")
     file, reads = tmp_path / "new.json", [permission("allow", Methods=["GET"])]
     file.write_text(json.dumps(intentions("api", web=OF_WEB, fuzz=OF_WEB, shop=reads)))
-    done = mesh.front.rostra("intention", "simulate", "-f", str(file))
-    assert done.status == 2, done
-    assert " ".join(done.out.splitlines()[1].split()).startswith("shop api PUT /cart/* allowed denied shop => api 3 ")
-    assert "1 would change" in done.out
+    said = mesh.says(f"intention simulate -f {file}", "1 would change", status=2)
+    assert " ".join(said.splitlines()[1].split()).startswith("shop api PUT /cart/* allowed denied shop => api 3 ")
 
-    done = mesh.front.rostra("intention", "suggest", f"-out={tmp_path / 'out'}")
-    assert done.status == 0, done
+    mesh.says(f"intention suggest -out={tmp_path / 'out'}", "intentions-api.json")
     sources = {one["Name"]: one for one in json.loads((tmp_path / "out/intentions-api.json").read_text())["Sources"]}
     assert "batch" not in sources
     assert permission("allow", PathPrefix="/cart/", Methods=["PUT"]) in sources["shop"]["Permissions"]
-    assert "none would change" in mesh.front.said("intention", "simulate", "-f", str(tmp_path / "out"))
+    mesh.says(f"intention simulate -f {tmp_path / 'out'}", "none would change")
 
 
 @pytest.mark.parametrize("count", [pytest.param(100_000, marks=pytest.mark.long), 400])
@@ -162,10 +186,11 @@ def test_the_evaluator_decides_each_recorded_flow_as_envoy_did(mesh: Mesh, count
                 ask(connection, path, chance.choice(("GET", "PUT", "DELETE")))
 
     def recorded() -> list[Any]:
-        rows = mesh.front.api.get("/v1/connect/flows?since=1h&source=fuzz&by=method,route,decision").json()["Flows"]
-        return [row for row in rows if row["Route"] not in ("/", "") and row["Decision"]]
+        answer = mesh.front.api.get("/v1/connect/flows?since=1h&source=fuzz&by=method,route,decision").json()
+        assert not answer["Silent"]
+        return [row for row in answer["Flows"] if row["Route"] not in ("/", "") and row["Decision"]]
 
-    before = sum(row["Requests"] for row in recorded())
+    before = eventually("all hosts answer", lambda: [sum(row["Requests"] for row in recorded())], 15, 0.2)[0]
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(send, range(4)))
     rows = eventually(
@@ -173,8 +198,11 @@ def test_the_evaluator_decides_each_recorded_flow_as_envoy_did(mesh: Mesh, count
     )
     policy, pair = Policy(by_key(*ENTRIES), False), Flow("destination", "fuzz", "api")
     assert {row["Decision"] for row in rows} == {"allowed", "denied"}
-    for row in rows:
-        assert judged(policy, pair._replace(method=row["Method"], route=row["Route"]))[0] == row["Decision"], row
+    flows = [(pair._replace(method=row["Method"], route=row["Route"]), row) for row in rows]
+    others = [row for one, row in flows if judged(policy, one)[0] != row["Decision"]]
+    equal = 1 - sum(row["Requests"] for row in others) / (before + count)
+    print(f"replay of {before + count} requests in {len(rows)} classes: {equal:.3%} as Envoy decided; bar 100 %")
+    assert others == []
 
 
 @pytest.mark.long
@@ -193,13 +221,19 @@ def test_a_token_sees_only_flows_between_services_that_it_may_read(mesh: Mesh) -
     token = api.put("/v1/acl/token", {"Policies": [{"Name": "two"}]}).json()["SecretID"]
     mesh.row("source=web", Destination="db", CountedBy="both")
     mesh.row("source=shop", Destination="db", CountedBy="both")
-    for where in ("", "&local"):
+
+    def is_filtered(where: str) -> bool:
         rows = api.get(f"/v1/connect/flows?since=1h&by=source,destination,node&token={token}{where}").json()["Flows"]
         assert [(row["Source"], row["Destination"], row["Node"]) for row in rows] == [("web", "db", "")]
-        assert api.get(f"/v1/connect/flows?token=anonymous{where}").json()["Flows"] == []
+        to_nobody = api.get(f"/v1/connect/flows?token=anonymous{where}").json()
+        assert (to_nobody["Flows"], to_nobody["Hosts"]) == ([], 0)  # no host has read its files for a stranger
         for source, hides in (("web", False), ("shop", True), ("nobody", True)):
             query = f"source={source}&destination=db&token={token}{where}"
             assert api.get(f"/v1/connect/flows?{query}").json()["FilteredByACLs"] is hides
+        return True
+
+    for where in ("", "&local"):  # a host is silent until its server knows the token
+        eventually("it sees its own", partial(is_filtered, where), 3, 0.2)
     assert "may not read" in mesh.front.rostra("intention", "suggest", f"-token={token}").err
     assert api.put(f"/v1/agent/connect/flows/web-sidecar-proxy?token={token}", {"Flows": []}).status == 403
 
