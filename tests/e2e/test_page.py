@@ -260,6 +260,12 @@ def test_a_draft_of_an_intention_is_linted_and_overwrites_nobody(tab: Visit, sho
     assert (left["Name"], left["Permissions"][0]["HTTP"]["Methods"]) == ("*", ["GET"])
 
 
+def test_the_command_of_the_flows_gives_the_rows_that_are_shown(tab: Visit, shop: Shop) -> None:
+    tab.open("flows?by=decisions&source=web&denied=true")
+    tab.press("Copy as CLI")
+    tab.sees("mesh edges -since=5m -src=web -denied -by=source,destination,decision,rule", within="pre")
+
+
 def test_weights_are_changed_by_hand(tab: Visit, shop: Shop) -> None:
     tab.open("services?name=api&tab=routing")
     tab.field("api v2").fill("25")
@@ -307,6 +313,17 @@ def test_a_key_that_another_has_changed_shows_both_values_and_keeps_its_flags(ta
     assert shop.api.get("/v1/kv/shop/motto").json()[0]["Flags"] == 2**64 - 1
 
 
+def test_a_copied_command_has_no_key_that_a_terminal_would_obey(tab: Visit, shop: Shop) -> None:
+    role = {"Name": "pasted", "Description": "it's\x15\x1b[201~\r\x9b\u202e%s\\"}
+    made = shop.api.put("/v1/acl/role", role).json()
+    tab.open(f"acl?tab=roles&id={made['ID']}")
+    tab.field("Name").fill("renamed")
+    command = tab.command("Save role")
+    assert command.isprintable(), command
+    shop.shell(command)
+    assert shop.api.get("/v1/acl/role/name/renamed").json()["Description"] == role["Description"]
+
+
 @pytest.mark.long
 def test_a_copied_command_writes_the_same_bytes(tab: Visit, shop: Shop) -> None:
     key, value = "-it's $(exit 1)", "@a 'b' `false` \\n\n🙂\n"
@@ -342,6 +359,8 @@ def test_a_token_with_few_rights_sees_nothing_more(tab: Visit, stranger: Visit, 
         stranger.open(view)
         shown = stranger.page.inner_text("body")
         assert [word for word in hidden if word in shown and word not in view] == [], view
+    stranger.open("intentions?source=*&destination=mail")
+    stranger.sees("every service may call mail", "may not see all flows", within="dialog")
     assert ApiWithToken(shop.api, secret).get("/v1/internal/page/totals").json() == [1, 1, 1, 0]
     assert "Audit" not in stranger.page.inner_text("header")
     assert [one for one in addresses if secret in one or not one.startswith(stranger.origin)] == []

@@ -126,7 +126,13 @@ export function useAsked(path, body) {
   return found.question === question ? found : {};
 }
 
-const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
+const octal = (text) => [...new TextEncoder().encode(text)].map((byte) => `\\${byte.toString(8)}`).join("");
+
+/** A terminal obeys pasted control characters before any shell sees the quotes, so `printf` makes them. */
+function quoted(word) {
+  if (/^[\w@%+=:,./-]+$/.test(word)) return word;
+  return `'${word.replaceAll("'", `'\\''`).replace(/[^\P{C}\n]+/gu, (odd) => `'"$(printf '${octal(odd)}')"'`)}'`;
+}
 
 /** A command for a shell. `verb` is ours; the words may hold anything. */
 export const cli = (verb, ...words) => ["rostra", verb, ...words.filter(Boolean).map(quoted)].join(" ");

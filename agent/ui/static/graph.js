@@ -59,7 +59,7 @@ function camera(frame) {
 function arrow(edge, layout, isOneOfMany) {
   const { d, x, y } = course(edge, layout);
   const { tone = "plain", label = "", note, href, said } = edge;
-  const [width, height] = [10 + 6 * Math.min(20, Math.max(label.length, note?.length ?? 0)), note ? 33 : 20];
+  const [width, height] = [12 + 6.4 * Math.min(20, Math.max(label.length, note?.length ?? 0)), note ? 33 : 20];
   return html`
     <${href ? "a" : "g"} key=${keyOf(edge)} class="edge ${tone}" href=${href} aria-label=${said}>
       <path class="grip" d=${d} />

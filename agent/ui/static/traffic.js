@@ -38,7 +38,7 @@ export const Period = ({ since }) => html`
 export function Gaps({ of }) {
   const said = [
     of?.Silent?.length && `No answer from ${of.Silent.slice(0, 10).join(", ")}: what only they counted is missing.`,
-    of?.Truncated && "There are more flows than one answer holds: name a service, or a shorter time.",
+    of?.Truncated && "Some flows are missing: a host has lost them, or one answer cannot hold them. Ask for less.",
     ...Object.entries(of?.Skew ?? {}).slice(0, 5).map(([node, s]) => `The clock of ${node} is off by ${number(s)} s.`),
   ];
   return said.filter(Boolean).map((one) => html`<p class="note warn">${one}</p>`);

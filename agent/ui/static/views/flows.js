@@ -18,12 +18,14 @@ const DETAILS = new Map([
 
 export default function Flows({ query: { since = "5m", by = "pairs", source, destination, denied } }) {
   const keys = [...ENDS, ...(DETAILS.get(by) ?? [])];
-  const flows = useFlows({ since, source, destination, denied, by: keys.map(([key]) => key.toLowerCase()).join() });
-  const flags = [`-since=${since}`, source && `-src=${source}`, destination && `-dst=${destination}`];
+  const words = keys.map(([key]) => key.toLowerCase()).join();
+  const flows = useFlows({ since, source, destination, denied, by: words });
+  const ends = [source && `-src=${source}`, destination && `-dst=${destination}`];
+  const flags = [`-since=${since}`, ...ends, denied && "-denied", `-by=${words}`];
   return html`
     <${Heading} title="Flows">
       <${Switch} label="Only denied" on=${denied} set=${(denied) => amend({ denied })} />
-      <${CopyAsCli} command=${cli(by === "routes" ? "mesh routes" : "mesh edges", ...flags, denied && "-denied")} />
+      <${CopyAsCli} command=${cli(by === "routes" ? "mesh routes" : "mesh edges", ...flags)} />
     <//>
     <div class="fields">
       <${Field} label="Source" placeholder="any" value=${source} set=${(source) => amend({ source })} />

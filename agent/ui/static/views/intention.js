@@ -109,6 +109,8 @@ function Draft({ source, destination, request = {}, allows, stored, reload, done
       <//>`}
     ${!fault && html`
       <${Gaps} of=${simulated.data} />
+      ${simulated.data?.FilteredByACLs && html`
+        <p class="note warn">Your token may not see all flows: this may change others, too.</p>`}
       <${Table} title="Real flows that change" of=${simulated} rows=${simulated.data?.Changes} columns=${CHANGES}
         size=${8} empty="None, of ${counted(simulated.data?.Flows ?? 0, "flow")} in the last 14 days." />`}
     ${stored.ModifyIndex !== base.ModifyIndex && html`<${Overtaken} reload=${reload} />`}

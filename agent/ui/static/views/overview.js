@@ -15,7 +15,10 @@ const CHANGES = [
   ["Service"],
   ["Node", "Node", nodeLink],
 ];
-const CALLS = [...ENDS, ["Denied"], ["Failed"], ["Denied by", "DeniedBy", tags], ["Last", "Last", time]];
+const CALLS = [
+  ...ENDS, ["Failed calls", "Failed"], ["Denied tries", "Denied"],
+  ["Denied by", "DeniedBy", tags], ["Last", "Last", time],
+];
 
 /** For a tile: how many are not well, once that is known. */
 const verdict = (count, what, otherwise) =>
