@@ -180,7 +180,7 @@ def _by_resource(signal: str, items: str, batch: Batch, host: Json) -> bytes:
 #: By the field of `Backend`. The first that an entry names gets the spans.
 TRACES: dict[str, tuple[Dialect, Callable[[Span, Json], Any]]] = {
     "Zipkin": (Dialect("/api/v2/spans", _listed), zipkin_span),
-    "Datadog": (Dialect("/v0.3/traces", _listed), datadog_span),
+    "Datadog": (Dialect("/v0.4/traces", _listed), datadog_span),
     "OTLP": (Dialect("/v1/traces", partial(_by_resource, "Spans", "spans")), otlp_span),
 }
 LOGS = Dialect("/v1/logs", partial(_by_resource, "Logs", "logRecords"))

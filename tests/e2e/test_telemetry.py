@@ -6,6 +6,7 @@ import ctypes
 import json
 import re
 import secrets
+import shutil
 import socket
 import ssl
 import time
@@ -26,7 +27,7 @@ from rostra.cli.main import main
 from rostra.mesh.log_format import KEYS, OWN_KEYS
 from tests.support.collector import Collector, Relay, Seen
 from tests.support.mesh_entries import all_http, entry, intentions, permission
-from tests.support.processes import REPO, Agent, Cluster, Processes, eventually, free_port
+from tests.support.processes import REPO, Agent, Api, Cluster, Processes, eventually, free_port
 from tests.support.traffic import App, At, ask, caller, counted, needs_envoy, reaches, serve, write
 
 pytestmark = [pytest.mark.e2e, needs_envoy]
@@ -45,12 +46,12 @@ class Shop:
     to: dict[str, At]
     logs: Path
 
-    def tell(self, backend: str = "OTLP", **fields: Any) -> None:
+    def tell(self, backend: str = "OTLP", url: str = "", **fields: Any) -> None:
         """Writes telemetry/global, and waits until all Envoys serve by it."""
         mark, agent = f"/{secrets.token_hex(8)}", self.agent
         fields["Tracing"] = {"Enabled": True, "Sampling": 0, "Slow": 0} | fields.get("Tracing", {})
         fields["Tracing"]["Routes"] = [{"PathPrefix": mark, "Sampling": 100}]
-        general = entry("telemetry", "global", Backend={backend: self.collector.url}, **fields)
+        general = entry("telemetry", "global", Backend={backend: url or self.collector.url}, **fields)
         write(agent, all_http(), entry("telemetry", "web"), general)
         for proxy in ("web", "cart", "stock", "till"):
             self.told(mark, f"{proxy}-sidecar-proxy")
@@ -177,6 +178,49 @@ def test_a_trace_through_three_services_is_one_tree(shop: Shop, backend: str, co
         assert all(before_us < s.start_us < s.start_us + s.duration_us < time.time_ns() // 1000 for s in spans)
 
 
+def installed(program: str, source: str) -> str:
+    return shutil.which(program) or pytest.skip(f"no {program} on the path: it comes from {source}")
+
+
+@pytest.mark.long
+def test_jaeger_shows_a_trace_as_one_tree(shop: Shop, module_processes: Processes) -> None:
+    program, host = installed("jaeger-all-in-one", "conda-forge's jaeger"), shop.agent.host
+    listeners = """collector.zipkin. query.http-server. query.grpc-server. admin.http. collector.grpc-server.
+        http-server. collector.http-server. processor.jaeger-binary.server- processor.jaeger-compact.server-
+        processor.zipkin-compact.server-"""
+    zipkin, query, *_ = ports = [free_port(host) for _ in listeners.split()]
+    flags = (f"--{name}host-port={host}:{port}" for name, port in zip(listeners.split(), ports))
+    jaeger = module_processes.start([program, *flags])
+    shop.tell("Zipkin", f"http://{host}:{zipkin}")
+    trace = shop.traced()
+
+    def whole() -> Any:
+        (found,) = Api(host, query).get(f"/api/traces/{trace}").json()["data"] or []
+        return len(found["spans"]) == 4 and found
+
+    found = eventually("Jaeger has it", whole, 30, 0.2)
+    spans = sorted(found["spans"], key=lambda span: span["startTime"])
+    assert [found["processes"][span["processID"]]["serviceName"] for span in spans] == ["web", "cart", "cart", "stock"]
+    assert [span["references"][0]["spanID"] for span in spans] == [PARENT, *(span["spanID"] for span in spans[:-1])]
+    jaeger.kill_tree()
+
+
+@pytest.mark.long
+def test_the_test_agent_of_datadog_takes_a_trace(shop: Shop, module_processes: Processes) -> None:
+    program, host = installed("ddapm-test-agent", "PyPI"), shop.agent.host
+    ports = {name: free_port(host) for name in ("port", "otlp-http-port", "otlp-grpc-port")}
+    datadog = module_processes.start([program, f"--host={host}", *(f"--{name}={n}" for name, n in ports.items())])
+    shop.tell("Datadog", f"http://{host}:{ports['port']}")
+    path = f"/test/traces?trace_ids={int(shop.traced()[16:], 16)}"
+
+    def services() -> list[str]:
+        (spans,) = Api(host, ports["port"]).get(path).json()
+        return [span["service"] for span in sorted(spans, key=lambda span: span["start"])]
+
+    eventually("it has all spans", lambda: services() == ["web", "cart", "cart", "stock"], 30, 0.2)
+    datadog.kill_tree()
+
+
 def test_each_kind_of_header_is_read_and_comes_out_as_all_others(shop: Shop) -> None:
     shop.tell(Tracing={"Propagation": ["w3c", "b3", "b3multi", "datadog"]})
 
@@ -285,8 +329,10 @@ def test_filters_leave_lines_out_but_never_failures(shop: Shop, only: Any) -> No
         shop.send("stock", f"/{file}")
     shop.stock.status = lambda: 200
     shop.line(file, "stock", service="web", path=f"/{file}", response_code=500)
-    logged = {line["response_code"] for line in shop.lines(file) if line["path"] == f"/{file}"}
-    assert logged == ({404, 500} if file == "MinStatus" else {500})
+    wanted = {404, 500} if file == "MinStatus" else {500}
+    eventually(
+        "just these", lambda: {it["response_code"] for it in shop.lines(file) if it["path"] == f"/{file}"} == wanted
+    )
 
 
 def test_the_access_logs_of_proxy_defaults_are_obeyed_but_read_no_environment(shop: Shop) -> None:
@@ -315,7 +361,7 @@ def test_no_request_waits_for_a_collector_and_its_absence_is_said_and_counted(sh
     shop.collector.status = lambda: 503
     page = partial(shop.agent.api.get, "/v1/agent/metrics?format=prometheus")
     eventually("a failure", lambda: re.search(r'telemetry_failures{signal="traces"} [1-9]', page().text), 20, 0.2)
-    assert "telemetry cannot be delivered" in shop.agent.process.log
+    eventually("it is said", lambda: "telemetry cannot be delivered" in shop.agent.process.log)
     shop.collector.status = lambda: 200
     shop.collector.trace(trace, 4)
 
@@ -339,7 +385,9 @@ def test_the_example_sends_writes_logs_and_metrics_of_a_client_and_its_server(
             written = {span.id for span in collector.spans if span.name == "write kv.set"}
             return [span.trace for span in collector.spans if span.parent in written]
 
-        first, *others = spans = collector.trace(eventually("a traced write", applied, 20, 0.1)[0], 3)
+        spans = collector.trace(eventually("a traced write", applied, 20, 0.1)[0], 3)
+        # Not by their start: a busy host may hold a process up between its two looks at the clocks.
+        first, *others = spans = sorted(spans, key=lambda span: span.name, reverse=True)
         named = [(span.name, span.tags["host.name"]) for span in spans]
         assert named == [("write kv.set", "c1"), ("commit kv.set", "s1"), ("apply kv.set", "s1")]
         assert (first.parent, {span.parent for span in others}) == (PARENT, {first.id})
@@ -383,10 +431,13 @@ def test_an_agent_without_a_token_sends_to_a_collector_whose_root_the_entry_name
 @pytest.mark.timeout(900)
 def test_one_percent_of_50000_requests_are_sampled_and_each_is_whole(shop: Shop) -> None:
     shop.tell(Tracing={"Sampling": 1})
+    ways = ["cart"] + ["stock"] * 9  # the way through three services takes four times as long
     with ThreadPoolExecutor(10) as pool:
-        assert [*pool.map(partial(counted, shop.to["cart"], 5000), ["/many"] * 10)] == [{"cart": 5000}] * 10
+        assert [*pool.map(lambda to: counted(shop.to[to], 5000, f"/{to}"), ways)] == [{to: 5000} for to in ways]
     shop.collector.trace(shop.traced(), 4)
-    traces = {span.trace for span in shop.collector.spans if span.tags.get("url.path") == "/many"}
-    print(f"{len(traces)} of 50000 were sampled")
-    assert 400 <= len(traces) <= 600
-    assert all(is_chain(shop.collector.trace(trace, 4)) for trace in traces)
+    sizes = {"/cart": 4, "/stock": 2}
+    traces = {span.trace: size for span in shop.collector.spans if (size := sizes.get(span.tags.get("url.path", "")))}
+    broken = [trace for trace, size in traces.items() if not is_chain(shop.collector.trace(trace, size))]
+    print(f"sampled: {len(traces) / 500:.2f} % of 50,000 requests; bar 0.8 to 1.2 %")
+    print(f"traces that are no tree: {len(broken)}; {[*traces.values()].count(4)} went through three services; bar 0")
+    assert (400 <= len(traces) <= 600, broken) == (True, [])

@@ -71,7 +71,7 @@ class Collector(App):
             "/v1/logs": self._lines,
             "/v1/metrics": self._metrics,
             "/api/v2/spans": self._zipkin,
-            "/v0.3/traces": self._datadog,
+            "/v0.4/traces": self._datadog,
         }
         take[request.path](await request.text())
         return web.json_response({})
