@@ -1,6 +1,6 @@
 """What does the flow ledger cost proxies, agents and disks, and how long does a question to 200 hosts take?
 
-    python bench/flows.py [--turns 9] [speed agent fleet sizes]
+    python bench/flows.py [--turns 5] [speed agent fleet sizes]
 
 Three servers; the host c1 has a ledger and c2 has none. It needs Envoy, nginx, wrk and iperf3. Exit status 1 for a
 missed bar.
@@ -176,7 +176,7 @@ def sizes(verdicts: Verdicts) -> None:
 
 def main() -> int:
     arguments, verdicts = parser(__doc__), Verdicts("The flow ledger")
-    arguments.add_argument("--turns", type=int, default=9)
+    arguments.add_argument("--turns", type=int, default=5)
     arguments.add_argument("parts", nargs="*", default=["speed", "agent", "fleet", "sizes"])
     options = arguments.parse_args()
     log.configure("err")

@@ -2,7 +2,7 @@
 
     python bench/page.py [--only fresh|catalog|topology]
 
-fresh: 3 servers and 3 clients with real proxies; from a first connection to its edge on an open page.
+fresh: 3 servers and 3 clients with proxies of both kinds; from a first call to its figures on an open page.
 catalog: 5,000 services with 20,000 instances; each first view is that of a new browser profile.
 topology: 500 services and 3,000 edges, reported as proxies do. Frames are those that Chromium's compositor has drawn.
 It needs `chromium` and the extra `lab`. Exit status 1 for a missed bar.
@@ -13,9 +13,11 @@ from __future__ import annotations
 import argparse
 import json
 import random
+import re
 import sys
 import time
 from contextlib import closing, suppress
+from itertools import cycle
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -23,8 +25,9 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from tests.support.browser import Visit, chromium
+from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import REPO, Cluster, Processes, eventually, processes
-from tests.support.traffic import App, ask, caller, serve
+from tests.support.traffic import App, ask, caller, counted, serve, status, write
 
 SHOWN = "([where, what]) => document.querySelector(where)?.textContent.includes(what) && performance.now()"
 #: The page notes the frame itself: to wait for it from outside would cost the browser time meanwhile.
@@ -59,24 +62,33 @@ def fresh(browser: Any, running: Processes) -> None:
     cluster.start()
     cluster.wait_until_healthy()
     server, _, _, c1, c2, c3 = cluster.agents.values()
-    names = ["web", "guest0", "guest1", "guest2", "guest3"]
-    for source, action in (("*", "deny"), ("web", "allow")):
-        server.api.done(f"/v1/connect/intentions/exact?source={source}&destination=db", {"Action": action})
+    allows_web = [intentions(name, web="allow", any="deny") for name in ("api", "db")]
+    write(server, entry("service-defaults", "api", Protocol="http"), *allows_web)
     visit, took = Visit(browser, server.api.address), []
-    with closing(App(c1.host, "db")) as app, visit.context:
-        serve(c1, "db", app)
-        ways = {name: caller(c2 if name == "web" else c3, name, "db")[0] for name in names}
+    with closing(App(c1.host, "db")) as db, closing(App(c1.host, "api")) as api, visit.context:
+        api.status = cycle((200, 500)).__next__
+        for app in (db, api):
+            serve(c1, app.name, app)
+        (web,) = caller(c2, "web", "api")
+        guests = {(f"guest{i}", to): caller(c3, f"guest{i}", to)[0] for i, to in enumerate(("db", "api") * 2)}
         visit.open("topology")
-        time.sleep(5)  # no connection may try whether the proxies are up: it would be the first
-        for name, at in ways.items():
+        # No connection may try whether the proxies are up: it would be the first.
+        for host, name in ((c1, "api"), (c2, "web"), (c3, "guest3")):
+            eventually("Envoy serves", lambda: (status(host, name)["Envoy"] or {}).get("Current"), 30)  # noqa: B023
+        time.sleep(3)
+        first = time.monotonic()
+        counted(web, 100)
+        row = re.compile(r"webapi[\d.]+/s50%([\d.]+\sms){2}–mTLS")  # rate, success, p50, p99, none denied
+        visit.page.locator('[aria-label="Edges"] tr', has_text=row).wait_for()
+        for (name, to), at in guests.items():
             time.sleep(2 * random.random())
             began = time.monotonic()
             with suppress(ConnectionResetError):
                 ask(at)
-            shown(visit, f'.edge[aria-label^="{name} to db"]', "mTLS" if name == "web" else "denied")
-            took.append(time.monotonic() - began)
-    judge("first request to its rate, success, latency and mTLS", took[:1], "s", 60)
-    judge("first denied connection to its edge", took[1:], "s", 5)
+            shown(visit, f'.edge[aria-label^="{name} to {to}"]', "denied")
+            took.append((time.monotonic() - began, time.monotonic() - first))
+    judge("first request to its rate, errors, p50, p99, mTLS, and a denied edge", [took[0][1]], "s", 60)
+    judge("first denied connection to its edge", [own for own, _ in took], "s", 5)
 
 
 def catalog(browser: Any, running: Processes) -> None:

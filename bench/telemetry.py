@@ -1,6 +1,6 @@
 """What spans and access logs cost, also while the collector is away. Needs Envoy and wrk; takes about 80 s.
 
-    .venv/bin/python -m bench.telemetry
+    python bench/telemetry.py
 
 A request passes two listeners of Envoy, and an injected fault answers it with 200: no application hides the cost. For
 each setting it prints requests a second, p99, Envoy's processor time a request, the agent's share of a core and its
@@ -9,12 +9,17 @@ memory, and the items a second that it has delivered and dropped.
 
 from __future__ import annotations
 
+import argparse
 import re
 import subprocess
+import sys
 import time
+from pathlib import Path
 from typing import Any
 
 import psutil
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from tests.support.mesh_entries import all_http, entry
 from tests.support.processes import Agent, Processes, eventually, free_port
@@ -24,6 +29,7 @@ SECONDS = 6
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     processes = Processes()
     try:
         agent = processes.dev("bench", f'-hcl=access_log_dir="{processes.directory}/access"')

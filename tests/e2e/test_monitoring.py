@@ -175,7 +175,7 @@ def test_every_host_and_proxy_is_scraped_without_a_warning(watched: Watched) -> 
     watched.until(f"sum(min by (node, app) (envoy_server_live)) == {sidecars}")
     assert not re.findall(r"(?i)level=(?:warn|error).*scrape.*", watched.process.log)
     series = {one["metric"]["job"]: one["value"][1] for one in watched.ask("max by (job) (scrape_samples_scraped)")}
-    print(f"{hosts} hosts, {sidecars} sidecars; most series of one host: {series}")
+    print(f"{hosts} hosts and {sidecars} sidecars scraped, 0 warnings (bar 0); most series of one host: {series}")
     for agent, path in product(watched.cluster.agents.values(), ("?format=prometheus", "/proxies")):
         lines = agent.api.get(f"/v1/agent/metrics{path}", timeout_s=60).text.splitlines()
         # Older versions of Prometheus drop what is there twice without a word.
