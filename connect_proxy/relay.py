@@ -30,7 +30,7 @@ from rostra.connect_proxy.session import (
     Side,
     Tally,
 )
-from rostra.connect_proxy.tls import TlsChannel, TlsContexts, TlsError
+from rostra.connect_proxy.tls import NO_COMMON_CHOICE, TlsChannel, TlsContexts, TlsError
 from rostra.wire.address import host_port
 
 CHUNK_FIRST_BYTES: Final = 16 << 10
@@ -432,6 +432,9 @@ class Link:
         at = self._dialled_at
         if at is not None:
             self._contexts.forget(at.identity, at.host, at.port)
+            if error.reason == NO_COMMON_CHOICE and self._tls is not None and self._contexts.offer_more(self._tls):
+                self._perform(self.session.offer_refused(at))
+                return
         self._proxy.handshake_failed(self, error)
         self._perform(self.session.unidentified(error.reason))
 

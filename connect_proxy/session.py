@@ -171,6 +171,13 @@ class ProxiedConnection:
             self.state = State.ACCEPTED
         return self._dial(reason)
 
+    def offer_refused(self, at: Dial) -> tuple[Action, ...]:
+        """The dialled peer wants another offer of TLS, and there is one. That is no failure of the peer."""
+        if self.state is not State.CONNECTED:
+            return _NONE
+        self.state = State.ACCEPTED
+        return (at,)
+
     def unidentified(self, reason: str) -> tuple[Action, ...]:
         """The handshake failed."""
         return self.dial_failed(reason) if self._policy.dials_first else self.broken("handshake")

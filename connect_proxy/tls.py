@@ -20,6 +20,10 @@ _CERTIFICATES_KNOWN_MAX: Final = 1024
 _SESSIONS_MAX: Final = 512
 _HOSTS_KNOWN_MAX: Final = 4096
 _TICKETS_AFTER_FULL_HANDSHAKE: Final = 4  # more than one: several proxies may live on one host
+#: The host's openssl.cnf may begin with P-384, which costs five times as much. Python can name just one group, and
+#: TLS 1.3 demands this one of every peer. From 3.5 on OpenSSL offers ML-KEM, which we do not take away.
+_GROUP: Final = "prime256v1" if ssl.OPENSSL_VERSION_INFO < (3, 5) else ""
+NO_COMMON_CHOICE: Final = "no_common_choice"
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 
 
@@ -42,7 +46,7 @@ class PeerCertificate(NamedTuple):
 class TlsContexts:
     """Server and client contexts of one (leaf, roots), with the sessions that can be resumed under them."""
 
-    __slots__ = ("_certificates", "_client", "_server", "_sessions", "_tickets_due", "serial_number")
+    __slots__ = ("_certificates", "_client", "_made_of", "_server", "_sessions", "_tickets_due", "serial_number")
 
     def __init__(self, leaf: Leaf, roots: tuple[str, ...]) -> None:
         """Raises TlsError("bad_leaf" | "bad_roots") when OpenSSL refuses them."""
@@ -52,6 +56,16 @@ class TlsContexts:
         self._server = tls_context(ssl.PROTOCOL_TLS_SERVER, leaf, roots)
         self._tickets_due: dict[str, int] = {}  # by client host
         self._client = tls_context(ssl.PROTOCOL_TLS_CLIENT, leaf, roots)
+        self._made_of = (leaf, roots) if _GROUP else None  # while it offers one group
+        if _GROUP:
+            self._client.set_ecdh_curve(_GROUP)
+
+    def offer_more(self, refused: TlsChannel) -> bool:
+        """A peer has taken nothing of an offer: from now on all groups of the host. Whether that one had fewer."""
+        if self._made_of is not None:
+            self._client, self._made_of = tls_context(ssl.PROTOCOL_TLS_CLIENT, *self._made_of), None
+            self._sessions.clear()  # each belongs to its context
+        return not refused.is_of(self._client)
 
     def require_sni(self, is_required: bool) -> None:
         self._server.sni_callback = _refuse_without_name if is_required else None
@@ -83,6 +97,8 @@ class TlsContexts:
         session = channel.ticket()
         if session is None:
             return False
+        if not channel.is_of(self._client):
+            return True
         sessions = self._sessions
         if len(sessions) >= _SESSIONS_MAX and (identity, host, port) not in sessions:
             del sessions[next(iter(sessions))]
@@ -136,6 +152,9 @@ class TlsChannel:
         self._read = self._object.read
         self._write = self._object.write
         self.is_input_ended = False  # the peer's close_notify has come
+
+    def is_of(self, context: ssl.SSLContext) -> bool:
+        return self._object.context is context
 
     def feed(self, data: memoryview | bytes) -> None:
         """Takes ciphertext from the peer."""
@@ -269,6 +288,8 @@ def _tls_error(error: ssl.SSLError) -> TlsError:
         return TlsError("no_certificate", "the peer showed no certificate")
     if code == "callback_failed":
         return TlsError("no_sni", "the peer named no server, and require_sni is set")
+    if code.endswith("alert_handshake_failure"):
+        return TlsError(NO_COMMON_CHOICE, "the peer takes none of our groups, ciphers or signatures")
     if "alert" in code:
         return TlsError("refused_by_peer", code.replace("_", " "))
     return TlsError("protocol", code.replace("_", " ") or str(error))

@@ -110,16 +110,18 @@ def test_openssl_as_client_speaks_and_ends_its_direction(mesh, files, version):
 
 
 @needs_openssl
-def test_openssl_as_server_is_reached_and_its_end_is_seen(mesh, files, spawn, eventually):
+@pytest.mark.parametrize("groups", ["P-256", "P-384"])
+def test_openssl_as_server_is_reached_and_its_end_is_seen(mesh, files, spawn, eventually, groups):
     f, port = files("web"), free_port()
     spawn("openssl", "s_server", "-accept", f"127.0.0.1:{port}", "-cert", f["cert"], "-key", f["key"],
-          "-CAfile", f["ca"], "-Verify", "2", "-verify_return_error", "-rev", "-naccept", "20")  # fmt: skip
+          "-groups", groups, "-CAfile", f["ca"], "-Verify", "2", "-verify_return_error", "-rev",
+          "-naccept", "20")  # fmt: skip
     eventually(lambda: answers_at(port))
     client = mesh.proxy("caller", upstreams=(mesh.upstream("web", ("127.0.0.1", port)),))
     for _ in range(2):
         with client.connect("upstream:web") as connection:
             assert exchange(connection, b"abc\n") == b"cba\n"
-    assert client.stats["handshakes_resumed"] == 1
+    assert (client.stats["handshakes_resumed"], client.stats["dial_failures"]) == (1, {})
 
 
 # -- Envoy ------------------------------------------------------------------------------------------------------------

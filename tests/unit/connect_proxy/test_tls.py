@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import ssl
 import time
 
 import pytest
@@ -158,3 +159,11 @@ def test_openssls_dates_are_read():
     assert _seconds("Jan  1 00:00:00 1970 GMT") == 0
     assert _seconds("nonsense") == 0
     assert _days(2000, 3, 1) == 11017
+
+
+@pytest.mark.skipif(ssl.OPENSSL_VERSION_INFO >= (3, 5), reason="it offers what OpenSSL does")
+def test_the_first_key_that_is_offered_is_on_p256_whatever_the_host_prefers(as_leaf):
+    key_share_of_p256 = bytes.fromhex("0033 0047 0045 0017 0041")
+    client = contexts(as_leaf).connect("web.mesh", "id", "h", 1)
+    client.handshake()
+    assert key_share_of_p256 in client.output()
