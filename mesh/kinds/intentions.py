@@ -16,6 +16,7 @@ from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, SWITCH, TEXT, exactl
 from rostra.wire.durations import HOUR, MILLISECOND, format_duration, parse_duration
 
 #: Each source of an entry holds a copy of what the entry asks of tokens.
+SOURCES_MAX = 2048
 _JWT_CHARS_MAX, _JWT_COPIES_CHARS_MAX = 2048, 256 << 10
 _NO_ACTION = "Action must be set to 'allow' or 'deny'"
 _ACTION = Text("allow deny", _NO_ACTION)
@@ -138,7 +139,9 @@ SOURCE = Block(
 INTENTIONS = Kind(
     "service-intentions",
     "Who may call a service, or with the name `*` any service. The same data as `/v1/connect/intentions`.",
-    Field("Sources", Many(SOURCE, "Sources[{}].", 2048), "The callers.", required="At least one source is required"),
+    Field(
+        "Sources", Many(SOURCE, "Sources[{}].", SOURCES_MAX), "The callers.", required="At least one source is required"
+    ),
     Field("JWT", JWT, "Every request of these sources needs such a token.", "1.16"),
     since="1.9",
     rights=(lambda can, name: can.intention_read(name), lambda can, name: can.intention_write(name)),

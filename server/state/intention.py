@@ -7,6 +7,7 @@ which wins, for the proxies and the API alike.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Annotated, Any, ClassVar
@@ -14,9 +15,9 @@ from typing import Annotated, Any, ClassVar
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, precedence
 from rostra.acl.permission import connection_action
-from rostra.mesh.entries import INTENTIONS, decode, lines, too_large
+from rostra.mesh.entries import CHARS_MAX, INTENTIONS, decode, lines, too_large
 from rostra.mesh.graph import missing_providers
-from rostra.mesh.kinds.intentions import open_connections
+from rostra.mesh.kinds.intentions import SOURCES_MAX, open_connections
 from rostra.server.state.given import canonical
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import IntentionRow
@@ -26,6 +27,8 @@ from rostra.wire.level import Since
 
 #: The first words of a refusal: there is such an intention already.
 DUPLICATE = "duplicate intention found:"
+#: The names of a source's fields, and its action.
+_SOURCE_CHARS = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,12 +75,30 @@ class SetIntention:
         return {"Kind": INTENTIONS, "Name": self.destination, "Sources": (source,)}
 
     def before_log(self, leader: Leader) -> SetIntention:
+        self._refuse_too_many(leader.tables)
         if not self.permissions and not self.drain_ms:
             return self
         entry, faults = decode(self.entry)
         if faults:
             raise BadRequest(lines(faults))
         return replace(self, permissions=entry["Sources"][0].get("Permissions", ()))
+
+    def _refuse_too_many(self, tables: Tables) -> None:
+        """All of a destination are one entry, and each of its proxies gets them. Version 0.1 has logged any number,
+        so `apply` cannot refuse them, and a change that adds nothing always passes."""
+        rows, pairs = tables.intentions.rows, tables.intentions_for.get(self.destination.lower(), ())
+        replaced = {*tables.intentions_like(self.source, self.destination), *tables.intentions_by_id.get(self.id, ())}
+        own = [pair for pair in replaced if pair[1].lower() == self.destination.lower()]
+
+        def chars(those: Sequence[Pair]) -> int:
+            return sum(_SOURCE_CHARS + len(pair[0]) + len(rows[pair].description) for pair in those)
+
+        more = _SOURCE_CHARS + len(self.source) + len(self.description) - chars(own)
+        if (not own and len(pairs) >= SOURCES_MAX) or (more > 0 and chars(pairs) + more > CHARS_MAX):
+            raise BadRequest(
+                f"too many intentions for {self.destination}: it may have {SOURCES_MAX} sources, and {CHARS_MAX}"
+                " characters with their descriptions; delete some, or let * stand for them"
+            )
 
     def apply(self, tx: Tx) -> str:
         for problem in (*self.problems(), *missing_providers(self.entry, tx.tables.entries.get)):

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from rostra.server.state.intention import DeleteIntention, Intentions, IntentionsFor, SetIntention
@@ -109,3 +111,14 @@ def test_intentions_that_an_older_version_kept_apart_are_all_found_and_replaced_
     assert log.index_of(IntentionsFor("db")) == index
     log.do(SetIntention("web", "db", "deny"))
     assert list(log.ask(Intentions())) == [("web", "db")]
+
+
+@pytest.mark.parametrize(("count", "description"), [(2048, ""), (477, "d" * 512)])
+def test_a_destination_has_no_more_than_its_entry_can_hold_and_each_can_still_be_changed(log, count, description):
+    for n in range(count):
+        log.do(SetIntention(f"s{n:04}", "db", "allow", description, id=f"id{n}"))
+    leader = SimpleNamespace(tables=log.store.tables)
+    with pytest.raises(BadRequest, match="too many intentions for DB"):
+        SetIntention("other", "DB", "allow", description).before_log(leader)
+    for source, destination, known in (("S0001", "db", ""), ("other", "db", "id1"), ("other", "api", "")):
+        SetIntention(source, destination, "deny", description, id=known).before_log(leader)
