@@ -42,6 +42,7 @@ from rostra.agent.handlers import Handlers
 from rostra.agent.http.app import HttpServer
 from rostra.agent.mesh.ads_ports import AdsPorts
 from rostra.agent.mesh.bundles import tell_bundles
+from rostra.agent.mesh.connections import obey_servers
 from rostra.agent.mesh.envoy_health import tell_problems
 from rostra.agent.mesh.envoys import Envoys
 from rostra.agent.mesh.figures import tell_figures
@@ -275,6 +276,7 @@ class RunningAgent:
         self._tasks.keep("figures of Envoy", partial(tell_figures, envoys, agent.servers))
         self._tasks.keep("pages of the proxies", partial(serve_pages, envoys))
         self._tasks.keep("bundles of the mesh", lambda: tell_bundles(agent))
+        self._tasks.keep("orders about connections", partial(obey_servers, agent))
         processes, is_shared = find_processes(data_dir(config)), bool(config.proxy_shared)
         sidecars = Sidecars(agent.local, processes, own_url, config.log_level, agent.tokens, is_shared, envoys)
         sidecars.start()

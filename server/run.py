@@ -42,6 +42,7 @@ from rostra.server.ca.leaves import LeafSigner
 from rostra.server.ca.mesh_ca import MeshCa
 from rostra.server.ca.own_certificate import OwnCertificate
 from rostra.server.ca.seal_keys import SealKeys
+from rostra.server.connections import Connections
 from rostra.server.endpoint import Act, Endpoint
 from rostra.server.flows import Flows
 from rostra.server.glance import Glance
@@ -253,6 +254,7 @@ class Core:
                 **LeafSigner(node, self._seal_keys).table,
                 **Streams(node, self._seal_keys, () if s.secrets_are_local else parse_secrets(s.secrets)).table,
                 **Flows(node, self._peers.clients, lambda peer: self._endpoint.agents.is_heard(peer)).table,
+                **Connections(node, self._peers.clients, lambda peer: self._endpoint.agents.is_heard(peer)).table,
                 **more_acts,
             },
             about=self._about,

@@ -17,6 +17,8 @@ from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 NAME_CHARS_MAX, TEXT_CHARS_MAX, ITEMS_MAX, DEPTH_MAX = 16 << 10, 128 << 10, 16 << 10, 32
 #: A service with all its checks is one row of an answer, and a row is never cut; so are the checks of a node.
 INSTANCE_BYTES_MAX = ANSWER_FRAME_BYTES_MAX // 4
+#: What a host answers about its connections: of all its proxies, and the rows.
+CONNECTIONS_BYTES_MAX = 2 << 10, 128 << 10
 DATACENTER_CHARS_MAX = 64
 NODE_NAME_RULE = "1 to 64 letters, digits, '-', '_' or '.'"
 

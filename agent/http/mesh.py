@@ -5,10 +5,7 @@ A leaf and a proxy's snapshot come with a private key: their routes ask for the 
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import Callable
-from typing import Any
 
 from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
@@ -16,11 +13,10 @@ from rostra.acl.intention import Intention, decide
 from rostra.agent.context import Agent
 from rostra.agent.definitions.schema import Many, Table, Type, fields
 from rostra.agent.http.declared import parameters, read_body
-from rostra.agent.http.permissions import holds_key_of_proxy, holds_key_of_service, once_read, row_by_row
-from rostra.agent.http.reads import how_long, not_all, seen_index
+from rostra.agent.http.permissions import holds_key_of_proxy, holds_key_of_service, once_read
+from rostra.agent.http.reads import how_long, seen_index
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.http.shapes import api_names, rfc3339
-from rostra.connect_proxy.snapshot import NAME_CHARS_MAX
+from rostra.agent.http.shapes import rfc3339
 from rostra.server.state.ca import Roots
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, read_row
@@ -110,41 +106,7 @@ async def report(request: Request, agent: Agent) -> Response:
     return Response()
 
 
-async def connections(request: Request, agent: Agent) -> Response:
-    """The open connections of this host's built-in proxies, by who is at their ends. Better: Consul cannot say."""
-    return await _ask_proxies(request, agent, request.can.service_read, ends=False)
-
-
-async def end_connections(request: Request, agent: Agent) -> Response:
-    """Ends those of a `source`, a `destination` or both, at the proxies whose services the caller may write."""
-    if not request.query.get("source") and not request.query.get("destination"):
-        raise BadRequest("say whose connections are to end: ?source=, ?destination= or both; * is every service")
-    return await _ask_proxies(request, agent, request.can.service_write, ends=True)
-
-
-async def _ask_proxies(request: Request, agent: Agent, may: Callable[[str], bool], *, ends: bool) -> Response:
-    order = {name: request.query.get(name.lower())[:NAME_CHARS_MAX] for name in ("Source", "Destination")}
-    proxies = [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind == "connect-proxy"]
-    envoys = agent.envoys
-    proxies = [row for row in proxies if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
-    ids = [row.id for row in proxies if may((row.proxy or {})["destination_service_name"])]
-    if ends and proxies and not ids:
-        raise Denied(f"{DENIED}: it takes service:write on a service that has a proxy on this host")
-
-    async def ask(proxy_id: str) -> list[dict[str, Any]] | None:
-        orders = agent.proxies.orders(proxy_id)
-        return await orders.give({**order, "End": ends}) if orders else None
-
-    told = dict(zip(ids, await asyncio.gather(*map(ask, ids))))
-    rows = [{"Proxy": i} | api_names(row) for i in ids for one in told[i] or () for row in one["connections"]]
-    shown = {"Connections": rows, "Silent": [i for i in ids if told[i] is None]}
-    return json_response(shown, headers=not_all(request, len(ids) < len(proxies)))
-
-
-_OF_CONNECTIONS: dict[str, Any] = {"query": parameters("source destination"), "datacenter": False}
 ROUTES = (
-    Route("GET", "/v1/agent/connect/connections", connections, row_by_row, **_OF_CONNECTIONS),
-    Route("DELETE", "/v1/agent/connect/connections", end_connections, row_by_row, **_OF_CONNECTIONS),
     Route(
         "PUT", "/v1/agent/connect/proxy/{id}", report, holds_key_of_proxy, query=parameters("order"), datacenter=False
     ),

@@ -24,7 +24,7 @@ from tests.unit.server.state.test_commands import sample
 PUBLIC = {Roots.kind, Trust.kind}
 OPEN_ACTS = {"ping", "status.leader", "status.peers"}
 #: Everybody may ask, and the answer has only what the caller may see.
-FILTERED_ACTS = {"flows.gather", "glance.changes", "glance.services"}
+FILTERED_ACTS = {"connections.gather", "flows.gather", "glance.changes", "glance.services"}
 #: What one act or another takes.
 ARGUMENTS: dict[str, Any] = {
     "name": "s1",
@@ -45,6 +45,8 @@ ACTS_OF_NODES = {
         "node.join",
         "node.report",
         "ca.bundles",
+        "connections.answer",
+        "connections.orders",
         "seal-key.give",
         "seal-key.take",
         "server.metrics",

@@ -310,7 +310,7 @@ def test_every_route_says_what_it_asks_of_its_caller() -> None:
         "/v1/agent/services",
         "/v1/agent/service/{id}",
         "/v1/agent/checks",
-        "/v1/agent/connect/connections",
+        "/v1/connect/connections",
         "/v1/agent/health/service/id/{id}",
         "/v1/agent/health/service/name/{name}",
         "/v1/query/{query}/execute",

@@ -155,17 +155,21 @@ def test_one_process_serves_all_and_a_service_comes_and_goes_beside_open_connect
 
 
 def test_open_connections_are_listed_and_ended_by_who_is_at_their_ends(mesh: Mesh, agent: Agent) -> None:
-    def listed() -> list[list[str]]:
-        rows = [line.split() for line in agent.said("connections", "ls", "-source=web").splitlines()[1:]]
-        return [[*row[1:4], row[5]] for row in rows]
+    def listed(*flags: str) -> list[list[str]]:
+        rows = [line.split() for line in agent.said("connections", "ls", "-source=web", *flags).splitlines()[1:]]
+        return [[row[0], *row[2:5], row[6]] for row in rows]
+
+    both = [["policy", way, "web", "api", "1"] for way in ("inbound", "outbound")]
 
     with mesh.connect() as held:
         assert heard(held)
-        eventually("both ends", lambda: listed() == [[way, "web", "api", "1"] for way in ("inbound", "outbound")], 10)
-        assert agent.said("connections", "kill", "-destination=spare") == "Connections ended: 0\n"
+        eventually("both ends", lambda: listed() == listed("-local") == listed("-node=policy") == both, 10)
+        assert "no node 'far' has a sidecar" in agent.rostra("connections", "ls", "-node=far").err
+        ended = eventually("all proxies answer", lambda: agent.said("connections", "kill", "-destination=spare"))
+        assert ended == "Connections ended: 0\n"
         held.sendall(b"still")
         assert heard(held) == "still"
-        agent.said("connections", "kill", "-source=web", "-destination=api")
+        eventually("they end", lambda: agent.said("connections", "kill", "-source=web", "-destination=api"))
         assert heard(held) == ""
     reaches(mesh, "api", "v2")
 

@@ -1,0 +1,82 @@
+"""Orders about connections on their way through the servers: whom they reach, and with which rights."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.acl.rights import Rights
+from rostra.agent.cluster.servers import ServerLink
+from rostra.agent.mesh.connections import Host, read_host
+from rostra.runtime.service import Tasks
+from rostra.server.rights import grants_in
+from rostra.server.state.catalog import Register
+from rostra.wire.errors import Denied, NotFound
+from rostra.wire.frames import pack, unpack
+from tests.support.cores import Cluster
+from tests.support.waiting import POLL_S, eventually
+
+ROW = ("web-proxy", "inbound", "job", "web", "10.0.0.1", 2, 30, 40)
+RULES = 'service "web" { policy = "write" }\nservice "db" { policy = "read" }\nnode "a" { policy = "read" }'
+
+
+async def test_an_order_reaches_the_hosts_of_all_servers_with_just_the_services_of_its_caller(tmp_path: Path) -> None:
+    given: dict[str, set[str]] = {}
+
+    async def host(session: ServerLink, name: str) -> None:
+        async for order in session.download("connections.orders", {}):
+            number, *_, services = unpack(order)
+            given[name] = set(services)
+            await session.act("connections.answer", {"id": number, "about": pack((2, (), ())), "rows": pack((ROW,))})
+
+    async def ask(**fields: Any) -> list[tuple[str, Host | None]]:
+        given.clear()
+        args = {"source": "job", "destination": "", "node": "", "ends": False} | fields
+        told = await cluster.act("connections.gather", args, at="s1")
+        return [(name, read_host(*parts)) for name, *parts in told["hosts"]]
+
+    async def orders(**fields: Any) -> dict[str, set[str]]:
+        while sum(found is not None for _, found in await ask(**fields)) < (1 if "node" in fields else 2):
+            await asyncio.sleep(POLL_S)
+        return given
+
+    async with Cluster(tmp_path) as cluster, Tasks("hosts") as tasks, asyncio.timeout(200):
+        await cluster.leading()
+        for name, server in (("a", "s1"), ("b", "s2"), ("mute", "s3")):
+            session = cluster.session(cluster.cores[server], name)
+            for service in ("web", "db", "secret"):
+                proxy = {"name": f"{service}-proxy", "kind": "connect-proxy", "port": 1}
+                proxy["proxy"] = {"destination_service_name": service}
+                await session.write(Register(node=name, address="10.0.0.1", service=proxy))
+            if name != "mute":
+                tasks.keep(name, partial(host, session, name))
+        await eventually(lambda: all(len(core.node.tables.services.rows) >= 9 for core in cluster.cores.values()))
+        with pytest.raises(NotFound, match="no node 'c' has a sidecar"):
+            await ask(node="c")
+        assert await orders(node="b") == {"b": {"web", "db", "secret"}}
+        assert dict(await ask(node="mute")) == {"mute": None}
+
+        rules = RULES
+        for core in cluster.cores.values():
+            core.node._authorize = lambda caller: Rights(frozenset(grants_in(rules)), False, False)
+        assert await orders() == {"a": {"web", "db"}, "b": {"web", "db"}}
+        assert await orders(ends=True) == {"a": {"web"}, "b": {"web"}}
+        assert sorted(name for name, _ in await ask()) == ["a", "…", "…"]
+        with pytest.raises(Denied, match="node:read"):
+            await ask(node="b")
+        rules = ""
+        assert await ask() == []
+        with pytest.raises(Denied, match="service:write"):
+            await ask(ends=True)
+
+
+@pytest.mark.parametrize(
+    ("about", "rows"),
+    [(b"\xc1", b""), (pack((-1, (), ())), b""), (pack((1, (b"x",), ())), b""), (pack((1, (), ())), pack((ROW[1:],)))],
+)
+def test_a_host_that_answers_nonsense_is_silent(about: bytes, rows: bytes) -> None:
+    assert read_host(about, rows) is None
