@@ -58,6 +58,8 @@ def core_settings(config: Config) -> dict[str, Any]:
         "acl_default_allow": config.acl_default_policy == "allow",
         "acl_lists_keys": config.acl_lists_keys,
         "acl_management": config.token_management.reveal(),
+        "ca_config": config.ca_config.reveal(),
+        "first_entries": config.first_entries.reveal(),
         "log_level": config.log_level,
         "log_json": config.log_json,
         "version": __version__,

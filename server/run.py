@@ -42,6 +42,7 @@ from rostra.server.ca.leaves import LeafSigner
 from rostra.server.ca.mesh_ca import MeshCa
 from rostra.server.ca.own_certificate import OwnCertificate
 from rostra.server.ca.seal_keys import SealKeys
+from rostra.server.ca.tokens import keep_tokens
 from rostra.server.connections import Connections
 from rostra.server.endpoint import Act, Endpoint
 from rostra.server.flows import Flows
@@ -148,6 +149,7 @@ class Core:
         self._tasks.start("join the cluster", self._join())
         self._tasks.keep("own certificate", self._own_certificate.keep)
         self._tasks.keep("mesh CA", self._mesh_ca.keep)
+        self._tasks.keep("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys))
         self._tasks.keep("tell systemd", notify.live)
         if self._temporary is not None:
             self._tasks.start("remove stale directories", asyncio.to_thread(remove_stale, self._temporary.parent))
@@ -192,7 +194,7 @@ class Core:
             sessions=lambda: self._endpoint.agents.heard(),
             peer=self._peers.client,
             probe=self._answers,
-            ensure_roots=lambda: found(node, self._roster, self._members, self._mesh_ca),
+            ensure_roots=lambda: found(node, self._roster, self._members, self._mesh_ca, s.first_entries),
             remove_server=lambda node_id: self._roster.remove(node_id=node_id),
             is_leaving=self._roster.leaving.__contains__,
             duties=(cluster_ca.care, *((acls.care,) if s.acl_enabled else ())),
@@ -217,7 +219,7 @@ class Core:
             holds=lambda name, key_hash: self._endpoint.agents.holds(name, key_hash),
             metrics=self.metrics,
         )
-        self._mesh_ca = MeshCa(node, self._seal_keys, self._acts.bound)
+        self._mesh_ca = MeshCa(node, self._seal_keys, self._acts.bound, s.ca_config)
         node.on_effects = self._note_names
         node.on_outdated = lambda: self._exit(EXIT_DAMAGED)
         self._own_certificate = OwnCertificate(self._identity, node, self._acts, s.node_name)

@@ -34,6 +34,8 @@ class CoreSettings:
     acl_default_allow: bool = True
     acl_lists_keys: bool = False
     acl_management: str = ""  # the secret of a token that may do everything; made where there is none
+    ca_config: str = ""  # of the mesh's first root, as JSON; it may hold a key or a token
+    first_entries: str = ""  # configuration entries, as JSON
     log_level: str = "info"
     log_json: bool = False
     version: str = ""

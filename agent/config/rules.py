@@ -29,6 +29,17 @@ def settle(found: Found) -> None:
     _settle_rest(found)
     if found.watches or not found.values["disable_remote_exec"]:
         _settle_watches(found)
+    if given := [name for name in ("ca_provider", "ca_config", "first_entries") if name in found.origins]:
+        _settle_founding(found, given)
+
+
+def _settle_founding(found: Found, given: list[str]) -> None:
+    if found.values["server"]:
+        from rostra.agent.config.founding import settle_founding
+
+        settle_founding(found)
+    else:
+        found.unused |= {found.origins[name][1]: None for name in given}
 
 
 def _settle_names(found: Found) -> None:

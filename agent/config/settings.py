@@ -20,6 +20,7 @@ from rostra.agent.definitions.values import (
     JOINS,
     LOG_LEVEL,
     PORT,
+    SECRET_BLOCKS,
     SECRET_KEY,
     SWITCH,
     TEXT,
@@ -268,8 +269,11 @@ class Config:
         "The same for a warning.")
 
     # Mesh
-    ca_provider: str = setting("consul", one_of("consul"), "connect.ca_provider", "",
-        "A cluster begins with the built-in CA ('consul'); `rostra connect ca set-config` chooses another.")
+    ca_provider: str = setting("consul", one_of("consul", "vault"), "connect.ca_provider", "",
+        "Of a server: the CA with which a cluster begins; `rostra connect ca set-config` chooses another later.")
+    ca_config: Secret = setting(Secret(), SECRET_BLOCKS, "connect.ca_config", "", "Its configuration.")
+    first_entries: Secret = setting(Secret(), SECRET_BLOCKS, "config_entries.bootstrap", "",
+        "Of a server: configuration entries that it writes whenever it is elected, where they are missing.")
     default_intention_policy: str = setting("", one_of("allow", "deny"), "default_intention_policy", "",
         "What holds where no intention matches.")
     acl_enabled: bool = setting(False, SWITCH, "acl.enabled", "", "Access control by tokens.")
@@ -330,7 +334,7 @@ UNUSED: tuple[str, ...] = tuple(  # one word each, as prose: a list would be 170
     auto_reload_config autopilot.cleanup_dead_servers autopilot.disable_upgrade_migration
     autopilot.last_contact_threshold autopilot.max_trailing_logs autopilot.min_quorum autopilot.redundancy_zone_tag
     autopilot.server_stabilization_time autopilot.upgrade_version_tag ca_path cache.*
-    check_deregister_interval_min check_reap_interval cloud.* config_entries.* connect.ca_config.*
+    check_deregister_interval_min check_reap_interval cloud.*
     connect.enable_mesh_gateway_wan_federation connect.enable_serverless_plugin connect.enabled
     connect.test_ca_leaf_root_change_spread consul.* disable_anonymous_signature
     disable_host_node_id disable_http_unprintable_char_filter disable_keyring_file

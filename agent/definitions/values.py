@@ -251,6 +251,21 @@ def update(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
     return {**old, **new}
 
 
+def _secret_blocks(value: Any) -> Secret:
+    import json
+
+    blocks = value if isinstance(value, list) else [value]
+    if not all(isinstance(block, dict) for block in blocks):
+        raise TypeError
+    return Secret(json.dumps(blocks) if any(blocks) else "")
+
+
+def _more_blocks(old: Secret, new: Secret) -> Secret:
+    import json
+
+    return _secret_blocks([block for one in (old, new) if one for block in json.loads(one.reveal())])
+
+
 TEXT = Kind("a string", _only(str), str)
 WHOLE = Kind("a whole number", _integer, _whole)
 SWITCH = Kind("true or false", _only(bool), _switch, is_switch=True)
@@ -261,6 +276,8 @@ ADDRESS = Kind("a string", _address, _address)
 ADDRESSES = Kind("a string of addresses with spaces between them", _addresses, _addresses)
 TOKEN = Kind("a string", lambda value: Secret(_only(str)(value)), Secret)
 SECRET_KEY = Kind("a string", _secret_key, _secret_key)
+#: As a list in JSON.
+SECRET_BLOCKS = Kind("a block or a list of blocks", _secret_blocks, _secret_blocks, _more_blocks)
 TEXTS = Kind("a list of strings", _texts, lambda text: (text,), _append)
 JOINS = Kind("a list of strings", _joins, lambda text: _joins([text]), _append)
 TEXT_MAP = Kind("a map of strings", _text_map, _meta_pair, update)

@@ -26,7 +26,7 @@ async def status(request: Request, agent: Agent) -> Response:
 
 async def health(request: Request, agent: Agent) -> Response:
     """For an HTTP check: 429 once half the life of the root or the intermediate is left, 503 at a tenth."""
-    found = await agent.servers.act("ca.status", {}, caller=request.caller)
+    found = await agent.servers.act("ca.status", {"only_health": True}, caller=request.caller)
     return Response(
         _STATUSES[found["Health"]],
         "\n".join((found["Health"], *found["Alarms"])).encode(),

@@ -6,6 +6,7 @@ leaf.py            leaf certificates of this host's services
 sidecars.py        which proxies this host runs
 proxy_processes.py their processes, of the agent or of a unit of their own
 sidecar_ports.py   their ports
+connections.py     their open connections, by way of orders.py
 
 For Envoy:
 

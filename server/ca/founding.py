@@ -1,10 +1,12 @@
-"""What the first leader of a cluster makes: its CA, who its servers are, and the mesh's first root."""
+"""What the first leader of a cluster makes: its CA, who its servers are, the mesh's first root and first entries."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 
+from rostra.mesh.entries import key_of, title
 from rostra.runtime import log as logging
 from rostra.server.ca.issue import create_cluster_ca, create_root
 from rostra.server.ca.mesh_ca import MeshCa
@@ -14,31 +16,56 @@ from rostra.server.raft.members import Members
 from rostra.server.state.authority import SetAuthority
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.cluster import Bootstrap
+from rostra.server.state.config_entry import ChangeEntries, checked, entry_row
+from rostra.wire.errors import NoLeader, RostraError, Timeout
 
 log = logging.get("server")
 
 MEETING_S = 5.0
 
 
-async def found(node: ServerNode, roster: Roster, members: Members, mesh_ca: MeshCa) -> None:
-    """What of it is not there yet. Raises as a write does."""
+async def found(node: ServerNode, roster: Roster, members: Members, mesh_ca: MeshCa, entries: str) -> None:
+    """What of it is not there yet. `entries`: a list in JSON, or "". Raises as a write does."""
     if not node.store.cluster_id:
         await _found_cluster(node, members)
     await roster.keep_rows()
-    if node.tables.roots.rows:
-        return
+    if not node.tables.roots.rows:
+        await _found_mesh(node, mesh_ca)
+    if entries:
+        await _write_missing(node, entries)
+
+
+async def _found_mesh(node: ServerNode, mesh_ca: MeshCa) -> None:
     # Sealing needs a level, and that needs a word from every server. They have only just elected this one.
     deadline = node.clock() + MEETING_S
     while not all(server.level for server in node.level.announced()) and node.clock() < deadline:
         await asyncio.sleep(0.02)
     await node.level.raise_it()
     trust_domain = f"{node.cluster_id}.consul"
+    if mesh_ca.first_config:
+        return  # `MeshCa.keep` makes that one: a provider that is away must hold up no duty of the leader
     if node.level.in_force >= SetAuthority.since:
         await mesh_ca.found(trust_domain)
     else:
         fields, key_pem = await asyncio.to_thread(create_root, trust_domain, node.wall_ms(), 1)
         await node.own_write(SetRoot(root=fields, private_key_pem=key_pem, expected_active=""), hold_s=5)
         log.warn("the mesh CA's first root is not sealed: a server is old or away", later="rostra connect ca rotate")
+
+
+async def _write_missing(node: ServerNode, entries: str) -> None:
+    """All in one transaction, so their order does not matter. A refusal holds up no other duty."""
+    try:
+        await node.level.raise_it()
+        wanted = await asyncio.to_thread(lambda: [*map(checked, json.loads(entries))])
+        if missing := tuple(entry for entry in wanted if entry_row(node.tables, key_of(entry)) is None):
+            cas = dict.fromkeys(map(title, missing), 0)
+            if not await node.own_write(ChangeEntries(missing, cas=cas), hold_s=5):
+                raise Timeout("an entry was written meanwhile")
+            log.info("wrote the missing entries of config_entries.bootstrap", entries=len(missing))
+    except (NoLeader, Timeout):
+        raise
+    except RostraError as error:
+        log.err("config_entries.bootstrap is refused", error=error.message, instead="rostra config apply")
 
 
 async def _found_cluster(node: ServerNode, members: Members) -> None:

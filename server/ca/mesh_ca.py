@@ -7,6 +7,7 @@ log, so the next leader goes on with it.
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -16,10 +17,10 @@ from rostra.runtime.wall import show_time
 from rostra.server.acts import by_its_key, operator_read, operator_write, text_in
 from rostra.server.ca import issue, rotation
 from rostra.server.ca.leaves import present_ca
-from rostra.server.ca.providers import External, Provider, new_provider, provider_of
+from rostra.server.ca.providers import External, Provider, beside, new_provider, provider_of
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.settings import OF_A_VAULT, read_config, settings_of
-from rostra.server.ca.status import status_of
+from rostra.server.ca.status import health_of, status_of
 from rostra.server.ca.trial import CHAIN_CHARS_MAX, tried_cross, tried_root
 from rostra.server.endpoint import Act
 from rostra.server.node import ServerNode
@@ -44,22 +45,26 @@ from rostra.wire.errors import BadRequest, Conflict, RostraError
 log = get("mesh-ca")
 
 LOOK_S = 1.0
-#: A provider has so long for one thing, and is asked for an intermediate again after the other time.
-PROVIDER_S, RENEWAL_AGAIN_S = 15.0, 600.0
+#: A provider that has failed is asked again after so long: for the first root, and for an intermediate.
+FOUNDING_AGAIN_S, RENEWAL_AGAIN_S = 5.0, 600.0
 ALARM_AGAIN_S = 3600.0
 _T = TypeVar("_T")
 
 
 class MeshCa:
-    """`table` is as that of `Acts`. `bound` gives the member whose key a peer has proved."""
+    """`table` is as that of `Acts`. `bound` gives the member whose key a peer has proved.
 
-    def __init__(self, node: ServerNode, keys: SealKeys, bound: Callable[[Peer], MemberRow]) -> None:
-        self._node, self._keys, self._bound = node, keys, bound
+    `first_config`: for the first root, in JSON; "" is the usual one.
+    """
+
+    def __init__(self, node: ServerNode, keys: SealKeys, bound: Callable[[Peer], MemberRow], first_config: str) -> None:
+        self._node, self._keys, self._bound, self.first_config = node, keys, bound, first_config
         self._alarms = RateLimited(log, ALARM_AGAIN_S)
         self._renewal_at = 0.0
         self._have_reported: set[str] = set()  # a moment ago
         self._opened: dict[str, str] = {}  # sealed secrets whose keys this server is known to have
         self._changing = asyncio.Lock()  # keys are costly: one at a time is made
+        self._walking = asyncio.Lock()  # one thread walks all nodes, however many ask
         self.table = {
             "ca.status": Act(self.status, operator_read),
             "ca.configure": Act(self.configure, operator_write),
@@ -74,10 +79,25 @@ class MeshCa:
     async def found(self, trust_domain: str) -> None:
         """The first root. Raises as a write does."""
         ca = authority_of(self._node.tables)
-        provider = await _beside(new_provider, {}, {}, trust_domain, self._node.wall_ms())
-        root, key_pem = await _beside(self._intermediate, provider, {}, trust_domain, "")
+        config, handed = read_config(json.loads(self.first_config)) if self.first_config else (ca.config, {})
+        provider = await beside(new_provider, config, handed, trust_domain, self._node.wall_ms())
+        root, key_pem = await beside(self._intermediate, provider, config, trust_domain, "")
         first = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
-        await self._write("made the mesh CA's first root", first)
+        await self._write("made the mesh CA's first root", replace(first, config=config))
+
+    async def _found_as_configured(self) -> None:
+        node = self._node
+        await node.barrier("default")  # a former leader may have made it
+        if node.tables.roots.rows or node.clock() < self._renewal_at:
+            return
+        if node.level.in_force < SetAuthority.since:
+            raise node.level.too_early("connect.ca_config", SetAuthority.since)
+        try:
+            await self.found(f"{node.cluster_id}.consul")
+        except BadRequest as error:
+            self._renewal_at = node.clock() + FOUNDING_AGAIN_S
+            why = error.message
+            self._alarms.err("the mesh has no CA: connect.ca_config does not work; trying again", key=why, error=why)
 
     async def keep(self) -> None:
         """For as long as the server runs."""
@@ -86,6 +106,8 @@ class MeshCa:
             try:
                 if self._node.tables.roots.rows:
                     await self._care(authority_of(self._node.tables), self._node.wall_ms())
+                elif self.first_config and self._node.is_leader and self._node.store.cluster_id:
+                    await self._found_as_configured()
             except RostraError as error:
                 self._alarms.warn("cannot take the next step; trying again", error=error.message)
 
@@ -99,7 +121,8 @@ class MeshCa:
                 tell = self._alarms.err if status == "critical" else self._alarms.warn
                 ends = show_time(life.ends_ms / 1000)
                 tell(f"the mesh's {life.what} nears its end", key=status, ends=ends, see="rostra connect ca status")
-        if step := rotation.next_step(ca, self._node.tables, now_ms, await self._has_key(ca)):
+        has_key = await self._has_key(ca)
+        if len(ca.roots) > 1 and (step := await self._walk(rotation.next_step, ca, now_ms, has_key)):
             await self._write(*step)
         elif rotation.needs_intermediate(ca, now_ms) and self._node.clock() >= self._renewal_at:
             self._renewal_at = self._node.clock() + RENEWAL_AGAIN_S
@@ -128,9 +151,13 @@ class MeshCa:
     # -- for operators ------------------------------------------------------------------------------------------------
 
     async def status(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
-        """{} -> what `status.py` says."""
+        """{only_health?} -> what `status.py` says."""
         ca = await present_ca(self._node)
-        return status_of(ca, self._node.tables, await self._keys.opened(ca.secrets.items()), self._node.wall_ms())
+        opened, now_ms = await self._keys.opened(ca.secrets.items()), self._node.wall_ms()
+        if args.get("only_health"):
+            return health_of(ca, opened, now_ms)
+        async with self._walking:
+            return await self._walk(status_of, ca, opened, now_ms)
 
     async def configure(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{config, force: [node]} -> whether it waits for a new root."""
@@ -160,7 +187,7 @@ class MeshCa:
             elif step == "rollback":
                 await self._write("the rotation is rolled back", rotation.roll_back(ca, self._node.wall_ms()))
             elif step == "finish":
-                await self._write("former roots are trusted no more", rotation.finish(ca, self._node.tables, forced))
+                await self._write("former roots are trusted no more", await self._walk(rotation.finish, ca, forced))
             else:
                 raise BadRequest("the step of a rotation is begin, pause, resume, rollback or finish")
         return False
@@ -171,10 +198,10 @@ class MeshCa:
             ca = await self._to_change()
             key_pem = (await self._keys.opened(ca.secrets.items())).get(REQUEST_KEY)
             if key_pem is None:
-                key_pem = await _beside(issue.create_key, *settings_of(ca.config).key)
+                key_pem = await beside(issue.create_key, *settings_of(ca.config).key)
                 secrets = ca.secrets | {REQUEST_KEY: (await self._keys.sealer())(REQUEST_KEY, key_pem)}
                 await self._write("made a key for an external root to sign", replace(ca, secrets=secrets))
-            return await _beside(issue.intermediate_request, key_pem, ca.active.trust_domain)
+            return await beside(issue.intermediate_request, key_pem, ca.active.trust_domain)
 
     async def take_chain(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{chain_pem, force: [node]} -> whether it waits for a new root."""
@@ -201,7 +228,7 @@ class MeshCa:
         may_rotate: bool = True,
     ) -> bool:
         """Gets an intermediate. One of the active root signs at once. Else a rotation begins, and this is True."""
-        root, key_pem = await _beside(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
+        root, key_pem = await beside(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
         now_ms = self._node.wall_ms()
         if root.id == ca.active.id:
             renewed = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
@@ -210,14 +237,14 @@ class MeshCa:
         if not may_rotate:
             raise Conflict("the provider has another root now: if that is meant, run `rostra connect ca rotate`")
         try:
-            signed = await _beside((await self._provider(ca)).cross_sign, root.cert_pem)
-            cross_pem = await _beside(tried_cross, signed, root, key_pem, ca.active, now_ms)
+            signed = await beside((await self._provider(ca)).cross_sign, root.cert_pem)
+            cross_pem = await beside(tried_cross, signed, root, key_pem, ca.active, now_ms)
         except BadRequest as error:
             cross_pem = ""
             log.warn("the present root cannot sign the new one", why=error.message)
         planned = RotationRow(root.id, config, cross_pem, forced=forced)
         secrets = await self._sealed(root, provider, key_pem)
-        await self._write("hands out a new root", rotation.begin(ca, self._node.tables, root, secrets, planned))
+        await self._write("hands out a new root", await self._walk(rotation.begin, ca, root, secrets, planned))
         return True
 
     def _intermediate(
@@ -233,7 +260,7 @@ class MeshCa:
 
     async def _new_provider(self, ca: Authority, config: dict[str, Any], handed: dict[str, str]) -> Provider:
         if "PrivateKey" in handed:
-            if await _beside(issue.is_key_of, handed["PrivateKey"], ca.active.cert_pem):
+            if await beside(issue.is_key_of, handed["PrivateKey"], ca.active.cert_pem):
                 handed = {"RootCert": ca.active.cert_pem} | handed
         elif settings_of(ca.config).provider == settings_of(config).provider == "consul" and not issue.is_made_here(
             ca.active
@@ -241,7 +268,7 @@ class MeshCa:
             raise Conflict("the root is one of your own: give the next one by set-config, as PrivateKey and RootCert")
         if _is_same_vault(ca.config, config) and (token := (await self._of_active(ca)).get(PROVIDER_TOKEN)):
             handed = {"Token": token} | handed
-        return await _beside(new_provider, config, handed, ca.active.trust_domain, self._node.wall_ms())
+        return await beside(new_provider, config, handed, ca.active.trust_domain, self._node.wall_ms())
 
     async def _provider(self, ca: Authority) -> Provider:
         return provider_of(ca.config, ca.active.cert_pem, await self._of_active(ca))
@@ -257,6 +284,10 @@ class MeshCa:
     async def _sealed(self, root: RootRow, provider: Provider, key_pem: str) -> dict[str, str]:
         seal, secrets = await self._keys.sealer(), provider.secrets() | {INTERMEDIATE_KEY: key_pem}
         return {kind + root.id: seal(kind + root.id, secret) for kind, secret in secrets.items()}
+
+    async def _walk(self, work: Callable[..., _T], ca: Authority, *args: Any) -> _T:
+        """What looks at every node would hold the loop, so a thread does it with a copy."""
+        return await asyncio.to_thread(work, ca, rotation.nodes_of(self._node.tables), *args)
 
     async def _to_change(self) -> Authority:
         ca = await present_ca(self._node)
@@ -287,11 +318,3 @@ def _keeps_root(config: dict[str, Any], other: dict[str, Any]) -> bool:
 
 def _is_same_vault(config: dict[str, Any], other: dict[str, Any]) -> bool:
     return all(config.get("Config", {}).get(name) == other.get("Config", {}).get(name) for name in OF_A_VAULT)
-
-
-async def _beside(work: Callable[..., _T], *args: Any) -> _T:
-    try:
-        async with asyncio.timeout(PROVIDER_S):
-            return await asyncio.to_thread(work, *args)
-    except TimeoutError:
-        raise BadRequest(f"the CA's provider was not done after {PROVIDER_S:g} seconds") from None

@@ -1,16 +1,19 @@
 """Who has the key of a root: the servers themselves, Vault's PKI, or somebody outside.
 
 A provider signs an intermediate now and then, and servers sign all leaves with that. So the mesh does not notice
-a provider that is away. Nothing that one gives is believed before `trial.py` has tried it. All here blocks, and
-raises BadRequest.
+a provider that is away. Nothing that one gives is believed before `trial.py` has tried it. All here but `beside`
+blocks, and raises BadRequest.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
+import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 from urllib.parse import quote
 
 from rostra.server.ca import issue
@@ -19,6 +22,10 @@ from rostra.server.fetch import ANSWER_BYTES_MAX, Unreachable, fetch
 from rostra.server.state.authority import PROVIDER_TOKEN
 from rostra.server.state.ca import ROOT_KEY
 from rostra.wire.errors import BadRequest
+
+#: A provider has so long for one thing.
+PROVIDER_S = 15.0
+_T = TypeVar("_T")
 
 
 class Provider(Protocol):
@@ -71,7 +78,7 @@ class External:
 
 @dataclass(frozen=True, repr=False)
 class Vault:
-    """Three calls of Vault's "PKI secrets engine (API)"."""
+    """Three calls of Vault's "PKI secrets engine (API)", and two of its "Token auth method (API)"."""
 
     config: dict[str, Any]
     token: str
@@ -81,19 +88,36 @@ class Vault:
 
     def sign(self, csr_pem: str, now_ms: int, ttl_s: int) -> str:
         asked = {"csr": csr_pem, "use_csr_values": True, "format": "pem", "ttl": f"{ttl_s}s", "max_path_length": 0}
-        return self._signed("root/sign-intermediate", asked) + self._ask("ca/pem").decode(errors="replace")
+        return self._signed("root/sign-intermediate", asked) + self._ask(self._of_pki("ca/pem")).decode(
+            errors="replace"
+        )
 
     def cross_sign(self, root_pem: str) -> str:
         return self._signed("root/sign-self-issued", {"certificate": root_pem})
 
+    def renew(self) -> tuple[float, bool]:
+        """The seconds that the token has left, and whether it may go on so: a renewal stops at its maximum."""
+        try:
+            known = json.loads(self._ask("auth/token/lookup-self"))["data"]
+            if not known["ttl"] and not known.get("expire_time"):
+                return math.inf, True
+            if not known.get("renewable"):
+                return int(known["ttl"]), False
+            left_s = int(json.loads(self._ask("auth/token/renew-self", "{}"))["auth"]["lease_duration"])
+            return left_s, left_s >= 0.9 * int(known.get("period") or known.get("creation_ttl", 0))
+        except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+            raise BadRequest("Vault's answer about its token has no time") from None
+
+    def _of_pki(self, call: str) -> str:
+        return f"{quote(self.config['RootPKIPath'].strip('/'))}/{call}"
+
     def _signed(self, call: str, asked: dict[str, Any]) -> str:
         try:
-            return f"{json.loads(self._ask(call, json.dumps(asked)))['data']['certificate']}\n"
+            return f"{json.loads(self._ask(self._of_pki(call), json.dumps(asked)))['data']['certificate']}\n"
         except (ValueError, LookupError, TypeError, RecursionError):
             raise BadRequest(f"Vault's answer to {call} has no certificate") from None
 
-    def _ask(self, call: str, posted: str | None = None) -> bytes:
-        path = f"{quote(self.config['RootPKIPath'].strip('/'))}/{call}"
+    def _ask(self, path: str, posted: str | None = None) -> bytes:
         headers = {"X-Vault-Token": self.token, "X-Vault-Namespace": self.config.get("Namespace", "")}
         headers["Content-Type"] = "application/json"
         try:
@@ -149,3 +173,12 @@ def new_provider(config: dict[str, Any], handed: dict[str, str], trust_domain: s
     if not issue.is_key_of(key_pem, root_pem) or root_pem.count("-----BEGIN") != 1:
         raise BadRequest("RootCert has to be one certificate, and that of PrivateKey")
     return BuiltIn(root_pem, key_pem)
+
+
+async def beside(work: Callable[..., _T], *args: Any) -> _T:
+    """In a thread. Raises BadRequest."""
+    try:
+        async with asyncio.timeout(PROVIDER_S):
+            return await asyncio.to_thread(work, *args)
+    except TimeoutError:
+        raise BadRequest(f"the CA's provider was not done after {PROVIDER_S:g} seconds") from None

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 from rostra.server.ca.issue import SKEW_S, life_of
 from rostra.server.ca.settings import settings_of
-from rostra.server.state.authority import REQUEST_KEY, Authority, FormerRow, Holder, RotationRow, edition_of
-from rostra.server.state.rows import RootRow
+from rostra.server.state.authority import REQUEST_KEY, Authority, BundlesRow, FormerRow, Holder, RotationRow, edition_of
+from rostra.server.state.rows import MemberRow, RootRow
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import Conflict
 
@@ -42,6 +42,17 @@ class Straggler(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.node}: {self.holder or 'its agent'} {self.why}"
+
+
+class Nodes(NamedTuple):
+    """The members, and what each has said last. A copy, which a thread may read."""
+
+    members: tuple[MemberRow, ...]
+    bundles: dict[str, BundlesRow]
+
+
+def nodes_of(tables: Tables) -> Nodes:
+    return Nodes(tuple(tables.members.rows.values()), dict(tables.bundles.rows))
 
 
 class Life(NamedTuple):
@@ -79,11 +90,11 @@ def chain_of(ca: Authority) -> str:
 # -- who is behind ----------------------------------------------------------------------------------------------------
 
 
-def stragglers(ca: Authority, tables: Tables) -> Iterator[Straggler]:
+def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
     """Who does not trust the next root; without one, who may show a leaf of a former root; else, who is away."""
     edition, active_id, rotation = edition_of(ca.roots), ca.active.id, ca.rotation
-    for member in tables.members.rows.values():
-        said = tables.bundles.get(member.name)
+    for member in nodes.members:
+        said = nodes.bundles.get(member.name)
         if member.status == "left" or (rotation.next_id and member.name in rotation.forced):
             continue
         if said is None or said.edition != edition or len(ca.roots) == 1:
@@ -136,7 +147,7 @@ def without_request(ca: Authority) -> Authority:
     return replace(ca, secrets={name: key for name, key in ca.secrets.items() if name != REQUEST_KEY})
 
 
-def begin(ca: Authority, tables: Tables, root: RootRow, secrets: dict[str, str], rotation: RotationRow) -> Authority:
+def begin(ca: Authority, nodes: Nodes, root: RootRow, secrets: dict[str, str], rotation: RotationRow) -> Authority:
     refuse_during_rotation(ca)
     finish_first = "wait until they leave, or: rostra connect ca rotate -finish"
     if root.id in ca.formers:
@@ -144,7 +155,7 @@ def begin(ca: Authority, tables: Tables, root: RootRow, secrets: dict[str, str],
     if len(ca.roots) >= ROOTS_MAX:
         raise Conflict(f"{len(ca.formers)} former roots are trusted still: {finish_first}")
     if not rotation.cross_pem:
-        away = stragglers(_without(ca, ca.formers), tables)
+        away = stragglers(_without(ca, ca.formers), nodes)
         _refuse_to_cut_off(away, rotation.forced, "the present root cannot sign the new one")
     ca = without_request(ca)  # whoever has stolen the other keys has that one, too
     return replace(with_root(ca, root, secrets), rotation=rotation._replace(leaves_end_ms=ca.rotation.leaves_end_ms))
@@ -174,16 +185,16 @@ def roll_back(ca: Authority, now_ms: int) -> Authority:
     return replace(back, rotation=RotationRow(leaves_end_ms=former.leaves_end_ms))
 
 
-def finish(ca: Authority, tables: Tables, forced: Collection[str]) -> Authority:
+def finish(ca: Authority, nodes: Nodes, forced: Collection[str]) -> Authority:
     """Former roots leave now, before their time."""
     refuse_during_rotation(ca)
     _refuse_to_cut_off(
-        stragglers(ca, tables) if ca.formers else iter(()), forced, "leaves of a former root may be in use"
+        stragglers(ca, nodes) if ca.formers else iter(()), forced, "leaves of a former root may be in use"
     )
     return _without(ca, ca.formers)
 
 
-def next_step(ca: Authority, tables: Tables, now_ms: int, has_key: bool = True) -> tuple[str, Authority] | None:
+def next_step(ca: Authority, nodes: Nodes, now_ms: int, has_key: bool = True) -> tuple[str, Authority] | None:
     """What is due by itself, with a sentence for the log. `has_key`: that of the active root can be opened."""
     if ended := [former.id for former in ca.formers.values() if former.leaves_end_ms < now_ms]:
         return "a former root is trusted no more", _without(ca, ended)
@@ -192,7 +203,7 @@ def next_step(ca: Authority, tables: Tables, now_ms: int, has_key: bool = True) 
         return None
     # A proxy gets no roots without a leaf. Where only the new root can sign one, they would wait for each other.
     can_sign = has_key and not _has_ended(ca.active, now_ms)
-    if any(can_sign or one.why != _HOLDS_NOTHING for one in stragglers(ca, tables)):
+    if any(can_sign or one.why != _HOLDS_NOTHING for one in stragglers(ca, nodes)):
         return None
     if _has_ended(ca.roots[rotation.next_id], now_ms):
         return "the new root has waited until its intermediate ended, and is given up", roll_back(ca, now_ms)

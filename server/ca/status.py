@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
+from heapq import nsmallest
 from typing import Any
 
 from rostra.runtime.wall import show_time
 from rostra.server.ca.issue import is_made_here
 from rostra.server.ca.leaves import KEY_IS_LOST
-from rostra.server.ca.rotation import CANNOT_SAY, lives, stragglers
+from rostra.server.ca.rotation import CANNOT_SAY, Nodes, lives, stragglers
 from rostra.server.ca.seal_keys import is_sealed
 from rostra.server.ca.settings import settings_of
 from rostra.server.state.authority import Authority, Holder, signing_key_name
 from rostra.server.state.rows import RootRow
-from rostra.server.state.tables import Tables
 
 #: Names in one list.
 SHOWN_MAX = 256
@@ -25,10 +25,10 @@ _ADVICE = {
 }
 
 
-def status_of(ca: Authority, tables: Tables, opened: Container[str], now_ms: int) -> dict[str, Any]:
+def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) -> dict[str, Any]:
     """`opened`: the names of the secrets that this server can open."""
-    behind = sorted(stragglers(ca, tables), key=lambda one: (one.why == CANNOT_SAY, one))
-    alarms = sorted(_alarms(ca, opened, now_ms))
+    behind = list(stragglers(ca, nodes))
+    shown = nsmallest(SHOWN_MAX, behind, key=lambda one: (one.why == CANNOT_SAY, one))  # a sort lets no thread run
     if ca.rotation.next_id:
         step = "paused" if ca.rotation.is_paused else "distributing"
     elif ca.formers:
@@ -40,15 +40,20 @@ def status_of(ca: Authority, tables: Tables, opened: Container[str], now_ms: int
         "Provider": settings_of(ca.config).provider,
         "MakesRoots": is_made_here(ca.active),
         "Step": step,
-        "Health": alarms[0][0] if alarms else "passing",
-        "Alarms": [text for _, text in alarms],
+        **health_of(ca, opened, now_ms),
         "Roots": [_root(ca, root) for root in sorted(ca.roots.values(), key=lambda root: root.create_index)],
         "CrossSigned": bool(ca.rotation.cross_pem),
         "Forced": ca.rotation.forced if step else (),
-        "Bundles": _bundles(ca, tables),
-        "Stragglers": [{"Node": one.node, "Holder": one.holder, "Why": one.why} for one in behind[:SHOWN_MAX]],
+        "Bundles": _bundles(ca, nodes),
+        "Stragglers": [{"Node": one.node, "Holder": one.holder, "Why": one.why} for one in shown],
         "More": max(0, len(behind) - SHOWN_MAX),
     }
+
+
+def health_of(ca: Authority, opened: Container[str], now_ms: int) -> dict[str, Any]:
+    """The part that needs no look at the nodes."""
+    alarms = sorted(_alarms(ca, opened, now_ms))
+    return {"Health": alarms[0][0] if alarms else "passing", "Alarms": [text for _, text in alarms]}
 
 
 def _alarms(ca: Authority, opened: Container[str], now_ms: int) -> Iterator[tuple[str, str]]:
@@ -76,17 +81,17 @@ def _root(ca: Authority, root: RootRow) -> dict[str, str]:
     }
 
 
-def _bundles(ca: Authority, tables: Tables) -> list[dict[str, Any]]:
+def _bundles(ca: Authority, nodes: Nodes) -> list[dict[str, Any]]:
     """Nodes by the roots that all of their holders trust. While there is one root, nodes are not asked."""
-    nodes: dict[tuple[str, ...], list[str]] = {}
-    for member in tables.members.rows.values():
-        said, trusted = tables.bundles.get(member.name), set(ca.roots)
+    holding: dict[tuple[str, ...], list[str]] = {}
+    for member in nodes.members:
+        said, trusted = nodes.bundles.get(member.name), set(ca.roots)
         if len(trusted) > 1:
             holders = [Holder(*fields) for fields in said.holders] if said else [Holder("")]
             trusted.intersection_update(*(holder.trusts for holder in holders if holder.can_say))
         if member.status != "left":
-            nodes.setdefault(tuple(sorted(trusted)), []).append(member.name)
+            holding.setdefault(tuple(sorted(trusted)), []).append(member.name)
     return [
-        {"Roots": roots, "Count": len(names), "Nodes": sorted(names)[:SHOWN_MAX]}
-        for roots, names in sorted(nodes.items())
+        {"Roots": roots, "Count": len(names), "Nodes": nsmallest(SHOWN_MAX, names)}
+        for roots, names in sorted(holding.items())
     ]

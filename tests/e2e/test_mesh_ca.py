@@ -167,6 +167,39 @@ def test_vault_signs_the_intermediate_and_its_token_goes_nowhere_else(agent: Age
     assert "Vault cannot be asked" in ca(agent, "rotate").err
 
 
+def test_a_cluster_begins_with_the_ca_and_the_entries_of_its_files_and_keeps_vaults_token_alive(
+    processes: Processes, tmp_path: Path
+) -> None:
+    outside = OutsideCa(tmp_path / "ca")
+    outside.is_sealed = True
+    with outside.as_vault() as address:
+        hcl = f"""
+        connect {{
+          ca_provider = "vault"
+          ca_config {{ address = "{address}", token = "{TOKEN}", root_pki_path = "pki", leaf_cert_ttl = "2h" }}
+        }}
+        config_entries {{
+          bootstrap {{ kind = "service-splitter", name = "api", splits = [{{ weight = 100 }}] }}
+          bootstrap {{ kind = "proxy-defaults", name = "global", config {{ protocol = "http" }} }}
+        }}"""
+        agent = processes.server("s1", f"-encrypt={generate_secret()}", f"-hcl={hcl}")
+        both = "proxy-defaults/global\nservice-splitter/api\n"
+        eventually("the entries", lambda: agent.said("config", "list") == both)
+        eventually("it says why there is no CA", lambda: "Vault is sealed" in agent.process.log)
+        outside.is_sealed = False
+        eventually("its CA", lambda: active(agent)["RootCert"] == outside.root_pem, 20)
+        assert json.loads(ca(agent, "get-config").out)["Config"]["LeafCertTTL"] == "2h"
+        eventually("the token is renewed again and again", lambda: outside.renewals >= 2)
+        assert TOKEN not in agent.process.log + agent.api.get("/v1/agent/self").text
+
+        agent.api.done("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "grpc"}})
+        agent.said("config", "delete", "-kind=service-splitter", "-name=api")
+        agent.process.stop()
+        processes.restart(agent)
+        eventually("the missing one is back", lambda: agent.said("config", "list") == both, 20)
+        assert agent.api.get("/v1/config/proxy-defaults/global").json()["Config"] == {"protocol": "grpc"}
+
+
 @contextmanager
 def load(meshes: list[Mesh], each_second: int) -> Iterator[Counter[bool]]:
     """64 connections stay open, and new ones are counted by whether they got through."""

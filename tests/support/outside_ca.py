@@ -1,4 +1,4 @@
-"""A root that is not Rostra's: `openssl` does its work, by hand or behind the three calls of Vault's PKI."""
+"""A root that is not Rostra's: `openssl` does its work, by hand or behind the calls of Vault that servers make."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ class OutsideCa:
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
         self._directory, self._roots = directory, 0
+        self.renewals = 0  # of the token, which Vault says to last two seconds
+        self.is_sealed = False
         self.new_root()
 
     def new_root(self) -> None:
@@ -44,12 +46,20 @@ class OutsideCa:
 
         class Calls(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                self._answer(*((200, ca.root_pem) if self.path == "/v1/pki/ca/pem" else (404, "")))
+                if (self.path, self.headers["X-Vault-Token"]) == ("/v1/auth/token/lookup-self", TOKEN):
+                    self._answer(200, '{"data": {"ttl": 1, "creation_ttl": 2, "renewable": true}}')
+                else:
+                    self._answer(*((200, ca.root_pem) if self.path == "/v1/pki/ca/pem" else (404, "")))
 
             def do_POST(self) -> None:
                 asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 field = {"/v1/pki/root/sign-intermediate": "csr", "/v1/pki/root/sign-self-issued": "certificate"}
-                if self.headers["X-Vault-Token"] != TOKEN or self.path not in field:
+                if (self.path, self.headers["X-Vault-Token"]) == ("/v1/auth/token/renew-self", TOKEN):
+                    ca.renewals += 1
+                    self._answer(200, '{"auth": {"lease_duration": 2, "renewable": true}}')
+                elif ca.is_sealed:
+                    self._answer(503, '{"errors": ["Vault is sealed"]}')
+                elif self.headers["X-Vault-Token"] != TOKEN or self.path not in field:
                     self._answer(403, '{"errors": ["permission denied"]}')
                 else:
                     self._answer(200, json.dumps({"data": {"certificate": ca.sign(asked[field[self.path]]).strip()}}))

@@ -41,7 +41,11 @@ ALLOWED = {
     ),
 }
 #: What composes a program may reach for it when it is run: `rostra server` reads the agent's configuration.
-COMPOSITION = {"agent.run": ("server.run", "server.settings"), "cli": ("agent", "server", "connect_proxy", "runtime")}
+COMPOSITION = {
+    "agent.run": ("server.run", "server.settings"),
+    "agent.config.founding": ("server.ca.settings",),
+    "cli": ("agent", "server", "connect_proxy", "runtime"),
+}
 #: Libraries, and the parts that may import them; any other may be imported anywhere outside of the pure parts. One
 #: module makes loggers, and the rest asks it. The proxy has a small one of its own, which needs neither library.
 LIBRARIES = {

@@ -775,3 +775,15 @@ def test_a_wrong_setting_of_telemetry_is_refused_with_an_example(wrong: str) -> 
     assert from_hcl('telemetry { statsd_address = "[::1]:8125" prefix_filter = ["-a"] }').metrics_filter == ("-a",)
     with pytest.raises(ConfigErrors, match="must look like"):
         from_hcl(f"telemetry {{ {wrong} }}")
+
+
+def test_the_first_ca_and_entries_of_a_server_are_judged_with_its_files_and_never_shown():
+    hcl = '-hcl=connect { ca_config { leaf_cert_ttl = "1m" } } config_entries { bootstrap = [{ kind = "mesj" }] }'
+    with pytest.raises(ConfigErrors, match=r"connect.ca_config: leaf cert TTL.*\n.*bootstrap: entry 1: .*mesh"):
+        load(["-dev", hcl])
+    assert "config_entries.bootstrap, connect.ca_config" in load(["-data-dir=d", "-bind=127.0.0.1", hcl]).warnings[-1]
+    vault = 'ca_provider = "vault", ca_config { address = "https://v", root_pki_path = "p" }'
+    with pytest.raises(ConfigErrors, match="must provide a Vault token"):
+        load(["-dev", f"-hcl=connect {{ {vault} }}"])
+    config = load(["-dev", f"-hcl=connect {{ {vault} }}", '-hcl=connect { ca_config { token = "hvs.x" } }'])
+    assert ("hvs.x" in config.ca_config.reveal(), "hvs.x" in repr(config)) == (True, False)

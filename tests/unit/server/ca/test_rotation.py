@@ -81,6 +81,10 @@ class World:
     def ca(self) -> Authority:
         return authority_of(self.tables)
 
+    @property
+    def nodes(self) -> rotation.Nodes:
+        return rotation.nodes_of(self.tables)
+
     def write(self, ca: Authority) -> None:
         self.servers.apply(ca.command("a test"))
 
@@ -91,7 +95,7 @@ class World:
         secrets = {kind + root.id: key for kind, key in (provider.secrets() | {INTERMEDIATE_KEY: key_pem}).items()}
         cross = issue.cross_sign(ca.active.cert_pem, ca.secrets[ROOT_KEY + ca.active.id], root.cert_pem)
         planned = RotationRow(root.id, ca.config, cross if is_crossed else "", forced=forced)
-        self.write(rotation.begin(ca, self.tables, root, secrets, planned))
+        self.write(rotation.begin(ca, self.nodes, root, secrets, planned))
         return root.id
 
     def passes(self, ms: int) -> None:
@@ -99,7 +103,7 @@ class World:
         for host in self.hosts:
             if host.away_until_ms <= self.now_ms:
                 self._hears(host, self.ca)
-        if step := rotation.next_step(self.ca, self.tables, self.now_ms):
+        if step := rotation.next_step(self.ca, self.nodes, self.now_ms):
             self.write(step[1])
 
     def _hears(self, host: Host, ca: Authority) -> None:
@@ -208,8 +212,8 @@ def test_a_proxy_without_a_leaf_does_not_hold_up_the_only_root_that_could_give_i
     world.begin()
     world.says("a", Holder("proxy"))
     world.passes(MINUTE)
-    assert rotation.next_step(world.ca, world.tables, world.now_ms) is None
-    assert rotation.next_step(world.ca, world.tables, world.now_ms, has_key=False) is not None
+    assert rotation.next_step(world.ca, world.nodes, world.now_ms) is None
+    assert rotation.next_step(world.ca, world.nodes, world.now_ms, has_key=False) is not None
 
 
 def test_who_is_forced_twice_keeps_its_way_to_the_active_root_and_is_not_waited_for() -> None:
@@ -223,7 +227,7 @@ def test_who_is_forced_twice_keeps_its_way_to_the_active_root_and_is_not_waited_
     for _ in range(3):
         world.passes(HOUR)
     assert world.failed_handshakes() == []
-    assert status_of(world.ca, world.tables, (), world.now_ms)["Step"] == "retiring"
+    assert status_of(world.ca, world.nodes, (), world.now_ms)["Step"] == "retiring"
 
 
 def test_a_former_root_stays_for_the_longest_leaf_that_it_has_signed() -> None:
@@ -245,8 +249,8 @@ def test_a_former_root_goes_early_only_where_nobody_shows_a_leaf_of_it() -> None
     world.cut_off()
     world.passes(MINUTE)
     with pytest.raises(Conflict, match=r"-force=a$"):
-        rotation.finish(world.ca, world.tables, ())
-    world.write(rotation.finish(world.ca, world.tables, ("a",)))
+        rotation.finish(world.ca, world.nodes, ())
+    world.write(rotation.finish(world.ca, world.nodes, ("a",)))
     world.passes(MINUTE)
     assert {shower for shower, _ in world.failed_handshakes()} == {"a"}
 
@@ -259,7 +263,7 @@ def test_an_intermediate_is_due_before_its_alarms_at_a_half_and_a_tenth(hours: i
     world.begin()
     world.passes(0)
     then_ms = world.now_ms + hours * HOUR
-    told = status_of(world.ca, world.tables, world.ca.secrets, then_ms)
+    told = status_of(world.ca, world.nodes, world.ca.secrets, then_ms)
     assert rotation.needs_intermediate(world.ca, then_ms) == is_due
     assert sum("the intermediate ends" in alarm for alarm in told["Alarms"]) == alarms
     assert (told["Health"] == "critical") == (hours > 900)

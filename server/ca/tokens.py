@@ -1,0 +1,47 @@
+"""Keeps the tokens for Vault alive. An intermediate is asked for only every few months, and few tokens last so long.
+
+The leader renews each at half of its time: that of the active root, and those that a rotation or a rollback would use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from rostra.runtime.log import RateLimited, get
+from rostra.server.ca.providers import Vault, beside
+from rostra.server.ca.seal_keys import SealKeys
+from rostra.server.node import ServerNode
+from rostra.server.state.authority import PROVIDER_TOKEN, authority_of
+from rostra.wire.errors import RostraError
+
+log = get("mesh-ca")
+
+LOOK_S, AFTER_FAILURE_S, BETWEEN_S_MAX = 1.0, 15.0, 3600.0
+_MEND = "give another by `rostra connect ca set-config`"
+
+
+async def keep_tokens(node: ServerNode, keys: SealKeys) -> None:
+    """For as long as the server runs."""
+    due: dict[str, float] = {}  # by the sealed token: one that is set anew is due at once
+    alarms = RateLimited(log, BETWEEN_S_MAX)
+    while True:
+        await asyncio.sleep(LOOK_S)
+        if not node.is_leader or not node.tables.roots.rows:
+            continue
+        ca = authority_of(node.tables)
+        configs = {ca.active.id: ca.config, ca.rotation.next_id: ca.rotation.config}
+        configs |= {former.id: former.config for former in ca.formers.values()}
+        due = {sealed: due.get(sealed, 0.0) for name, sealed in ca.secrets.items() if name.startswith(PROVIDER_TOKEN)}
+        for root_id, config in configs.items():
+            sealed = ca.secrets.get(PROVIDER_TOKEN + root_id)
+            if sealed is None or node.clock() < due[sealed] or config.get("Provider") != "vault":
+                continue
+            due[sealed] = node.clock() + AFTER_FAILURE_S
+            try:
+                for token in (await keys.opened([(PROVIDER_TOKEN + root_id, sealed)])).values():
+                    left_s, is_renewed = await beside(Vault(config["Config"], token).renew)
+                    due[sealed] = node.clock() + min(left_s / 2, BETWEEN_S_MAX)
+                    if not is_renewed:
+                        alarms.warn("Vault's token cannot be made to last", ends_in_s=left_s, then=_MEND)
+            except RostraError as error:
+                alarms.warn("Vault's token is not renewed; trying again", error=error.message, if_it_has_ended=_MEND)
