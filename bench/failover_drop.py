@@ -69,10 +69,10 @@ class Network:
             subprocess.run(["ip", "netns", "del", name], capture_output=True, timeout=10, check=False)
 
     def drop(self, host: str) -> None:
-        self._nft(host, DROP)
+        self.nft(host, DROP)
 
     def heal(self, host: str) -> None:
-        self._nft(host, "delete table inet rsb")
+        self.nft(host, "delete table inet rsb")
 
     def unplug(self, host: str) -> None:
         ip("-n", SWITCH, "link", "set", f"p-{host}", "down")
@@ -80,7 +80,7 @@ class Network:
     def plug(self, host: str) -> None:
         ip("-n", SWITCH, "link", "set", f"p-{host}", "up")
 
-    def _nft(self, host: str, text: str) -> None:
+    def nft(self, host: str, text: str) -> None:
         subprocess.run(
             ["ip", "netns", "exec", PREFIX + host, "nft", "-f", "-"],
             input=text + "\n", text=True, check=True, capture_output=True, timeout=10,

@@ -222,16 +222,13 @@ def load(meshes: list[Mesh], each_second: int) -> Iterator[Counter[bool]]:
             ended.set()
         for results in calling:
             counted.update(results)
-        print(f"{counted.total() / (time.monotonic() - began):.0f} new connections a second: {dict(counted)}")
         for connection in held:
             connection.sendall(b"x")
             assert connection.recv(1) == b"x"
 
 
-@pytest.mark.parametrize("each_second", [20, pytest.param(500, marks=pytest.mark.long)])
-def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(
-    processes: Processes, each_second: int
-) -> None:
+def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(processes: Processes) -> None:
+    """`bench/rotation.py` does the same with a real partition and 500 connections a second."""
     cluster = Cluster(processes, ["s1", "s2", "s3"], ["c1", "c2", "c3"])
     cluster.start()
     cluster.wait_until_healthy(60)
@@ -253,7 +250,7 @@ def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(
         eventually("all get through", lambda: all(mesh.greeted() for mesh in meshes * 8), 30)
         (idle,) = eventually("its proxy", lambda: [pid for pid in c1.proxy_pids() if "idle" in command_line(pid)])
         first = active(c1)
-        with load(meshes, each_second) as counted:
+        with load(meshes, 20) as counted:
             for pid in (idle, c2.process.pid):
                 send(pid, signal.SIGSTOP)
             assert ca(c1, "rotate", "-detach").status == 0

@@ -1,0 +1,200 @@
+"""Does a rotation of the mesh's root fail a handshake, under load, with stragglers and kills?
+
+    python bench/rotation.py [--rate 500] [--open 64]
+
+Three servers and two client agents, each in a network namespace. `web` and `api` run on both clients, behind proxies in
+a unit of their own. nft cuts c2 off from the servers, while its proxies go on carrying traffic; a third proxy of c1 is
+stopped. The leader, another server and the agent of c1 are killed while the new root is handed out, and again once it
+signs. Needs root. Exit status 1 for a missed bar.
+"""
+
+from __future__ import annotations
+
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from deny import UPSTREAM, reach
+from failover_drop import PREFIX, Network
+from policy import echo, register
+from processes import (
+    ENVIRONMENT,
+    ROSTRA,
+    Failure,
+    Fleet,
+    Node,
+    Verdicts,
+    descendants,
+    eventually,
+    guarded,
+    in_namespace,
+    parser,
+    send,
+)
+
+SERVERS = "10.78.0.11-10.78.0.13"
+CUT = f"table inet rsb {{ chain in {{ type filter hook input priority -10; ip saddr {SERVERS} drop; }}; "
+CUT += f"chain out {{ type filter hook output priority -10; ip daddr {SERVERS} drop; }}; }}"
+CALLERS = 16
+#: What a proxy logs of a connection that fails. It would dial the other instance, so its caller need not notice.
+FAILURES = ("handshake failed", "endpoint failed", "no endpoint", "connection denied")
+
+
+class Load:
+    """New connections at a steady rate, each proved by an echo. One that is late is made up for."""
+
+    def __init__(self, hosts: list[Node], rate: int) -> None:
+        self._ended, self._began, self._every_s = threading.Event(), time.monotonic(), CALLERS / rate
+        self._pool = ThreadPoolExecutor(CALLERS)
+        callers = [(hosts[n % len(hosts)], n / rate) for n in range(CALLERS)]
+        self._calls = [
+            self._pool.submit(in_namespace, host.namespace, partial(self._call, host, after_s))
+            for host, after_s in callers
+        ]
+
+    def _call(self, host: Node, after_s: float) -> Counter[str]:
+        counted = Counter[str]()
+        while not self._ended.wait(self._began + after_s + counted.total() * self._every_s - time.monotonic()):
+            try:
+                reach(host.address).close()
+                counted["ok"] += 1
+            except OSError as error:
+                counted[str(error)] += 1
+        return counted
+
+    def end(self) -> tuple[Counter[str], float]:
+        """What became of them, and in how many seconds."""
+        self._ended.set()
+        return sum((call.result() for call in self._calls), Counter[str]()), time.monotonic() - self._began
+
+
+@contextmanager
+def proxies_of(host: Node) -> Iterator[int]:
+    """The unit of its proxies, by its pid. The agent finds it at its next start."""
+    argv = ["ip", "netns", "exec", host.namespace, str(ROSTRA), "connect", "proxies", *host.arguments]
+    with log_of(host).open("ab") as log, subprocess.Popen(argv, stdout=log, stderr=log, env=ENVIRONMENT) as unit:
+        try:
+            eventually("the unit of the proxies", 30, lambda: (host.data_dir / "proxies.lock").exists())
+            restart(host)
+            yield unit.pid
+        finally:
+            for pid in descendants(unit.pid):
+                send(pid, signal.SIGCONT)
+            unit.terminate()
+
+
+def log_of(host: Node) -> Path:
+    return host.directory / f"{host.name}-proxies.log"
+
+
+def failures(hosts: list[Node]) -> Counter[str]:
+    lines = [line for host in hosts for line in log_of(host).read_text().splitlines()]
+    return Counter(line for line in lines if any(words in line for words in FAILURES))
+
+
+def restart(node: Node) -> None:
+    node.kill()
+    node.start()
+    eventually(f"{node.name} is back", 60, lambda: node.get("/v1/status/leader"), every_s=0.2)
+
+
+def kill_some(fleet: Fleet) -> None:
+    leader = eventually("one leader", 30, lambda: fleet.leader(fleet.servers))
+    for node in (leader, next(one for one in fleet.servers if one is not leader), fleet["c1"]):
+        restart(node)
+
+
+def rotate(fleet: Fleet, network: Network, idle: int, verdicts: Verdicts) -> None:
+    def status() -> Any:
+        return fleet["s1"].get("/v1/connect/ca/status")
+
+    def behind() -> set[tuple[str, str]]:
+        return {(one["Node"], one["Holder"]) for one in status()["Stragglers"]}
+
+    def reached(what: str, look: Callable[[], Any]) -> None:
+        eventually(what, 90, look, every_s=0.25)
+        verdicts.add(what, f"after {time.monotonic() - began:.0f} s", "", True)
+
+    stopped, began, (first,) = ("c1", "idle-sidecar-proxy"), time.monotonic(), status()["Roots"]
+    send(idle, signal.SIGSTOP)
+    network.nft("c2", CUT)
+    fleet["s1"].put("/v1/connect/ca/rotation")
+    reached("both stragglers are named, and no others", lambda: behind() == {stopped, ("c2", "")})
+    kill_some(fleet)
+    reached("so they are after the kills", lambda: behind() == {stopped, ("c2", "")})
+    network.heal("c2")
+    reached("c2 is back, and trusts the new root", lambda: behind() == {stopped})
+    verdicts.add("it still waits", step := status()["Step"], "distributing", step == "distributing")
+    send(idle, signal.SIGCONT)
+    reached("the proxy is back, and the new root signs", lambda: status()["Step"] != "distributing")
+    kill_some(fleet)
+    reached("all have new leaves", lambda: status()["Step"] == "retiring")
+    reached("the former root is dropped", lambda: not fleet["s1"].put("/v1/connect/ca/rotation?step=finish"))
+    time.sleep(2)  # traffic under the new root alone
+    if first["ID"] in [root["ID"] for root in status()["Roots"]]:
+        raise Failure("the first root is still there")
+
+
+def echoes(connection: socket.socket) -> bool:
+    try:
+        connection.sendall(b"x")
+        return connection.recv(1) == b"x"
+    except OSError:
+        return False
+
+
+def main() -> int:
+    arguments = parser(__doc__)
+    arguments.add_argument("--rate", type=int, default=500, help="new connections a second")
+    arguments.add_argument("--open", type=int, default=64, help="connections that stay open")
+    options, verdicts = arguments.parse_args(), Verdicts("Rotation of the mesh's root")
+    with ExitStack() as stack:
+        network = stack.enter_context(Network(["s1", "s2", "s3", "c1", "c2"], 11))
+        fleet = Fleet(clients=2, keep=options.keep, prefix="10.78.0.", first=11, namespaces=PREFIX.__add__)
+        hosts = stack.enter_context(fleet).clients
+        unit, _ = (stack.enter_context(proxies_of(host)) for host in hosts)
+        for host in hosts:
+            serve = partial(in_namespace, host.namespace, partial(echo, [host.address]))
+            threading.Thread(target=serve, daemon=True).start()
+            upstream = {"DestinationName": "api", "LocalBindAddress": host.address, "LocalBindPort": UPSTREAM}
+            register(host, "api")
+            eventually("api listens", 30, lambda host=host: "proxy: ready" in log_of(host).read_text())
+            register(host, "web", Upstreams=[upstream])
+        register(hosts[0], "idle")
+        eventually("all proxies", 30, lambda: [log_of(h).read_text().count("proxy: ready") for h in hosts] == [3, 2])
+        (idle,) = [pid for pid in descendants(unit) if b"idle-" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+        fleet.settle()
+        held = [
+            stack.enter_context(eventually("api", 30, partial(in_namespace, h.namespace, partial(reach, h.address))))
+            for h in hosts * (options.open // 2)
+        ]
+        before, load = failures(hosts), Load(hosts, options.rate)
+        try:
+            rotate(fleet, network, idle, verdicts)
+        finally:
+            counted, took_s = load.end()
+        rate, made = counted.total() / took_s, counted.total()
+        verdicts.add("new connections a second", f"{rate:.0f}", f"{options.rate}", rate >= 0.99 * options.rate)
+        del counted["ok"]
+        verdicts.add(f"of {made} new connections failed", f"{dict(counted) or 0}", "0", not counted)
+        logged = failures(hosts) - before
+        for line in list(logged)[:10]:
+            print(line)
+        verdicts.add("failures in the proxies' logs", f"{logged.total()}", "0", not logged)
+        alive = sum(map(echoes, held))
+        verdicts.add("open connections that still work", f"{alive}", f"{len(held)}", alive == len(held))
+    return verdicts.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(guarded(main, within_s=400))
