@@ -138,8 +138,9 @@ def main() -> None:
             stop_all()
 
 
-def measure(state: Path, arguments: argparse.Namespace) -> None:
-    app_http, app_tcp, web, bulk, entry_web, entry_bulk, callers = (free_port() for _ in range(7))
+def applications(state: Path) -> tuple[int, int]:
+    """Starts nginx and iperf3; their ports."""
+    app_http, app_tcp = free_port(), free_port()
     conf = state / "nginx.conf"
     temp = "".join(f"{n}_temp_path {state}/{n};" for n in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     conf.write_text(
@@ -150,6 +151,12 @@ def measure(state: Path, arguments: argparse.Namespace) -> None:
     )
     start("nginx", "-c", str(conf), "-p", str(state), log=state / "nginx.log")
     start("iperf3", "-s", "-B", "127.0.0.1", "-p", str(app_tcp), log=state / "iperf.log")
+    return app_http, app_tcp
+
+
+def measure(state: Path, arguments: argparse.Namespace) -> None:
+    app_http, app_tcp = applications(state)
+    web, bulk, entry_web, entry_bulk, callers = (free_port() for _ in range(5))
     ca = MeshCA()
     pids = {}
     for name, snap in (
