@@ -19,6 +19,8 @@ from rostra.connect_proxy.snapshot import Endpoint, Upstream
 from rostra.connect_proxy.tls import PeerCertificate
 
 ATTEMPTS_MAX: Final = 4
+#: For a service whose name SNI cannot hold: a peer with `require_sni` wants some name.
+_UNNAMED: Final = "unnamed.consul"
 
 
 class Outbound:
@@ -116,9 +118,9 @@ def _comparable(uri: str) -> str:
 
 
 def _server_name(upstream: Upstream, trust_domain: str) -> str:
-    """The name that Consul's proxies put into SNI, so that a gateway or Envoy can route by it; "" if it cannot be."""
+    """The name that Consul's proxies put into SNI, so that a gateway or Envoy can route by it."""
     own = f"{upstream.name}.default.{upstream.datacenter or 'dc1'}.internal.{trust_domain}"
     name = (upstream.server_name or own).lower()
     labels = name.split(".")
     fits = len(name) <= 253 and all(0 < len(label) <= 63 for label in labels)
-    return name if fits and name.isascii() and name.replace(".", "").replace("-", "").isalnum() else ""
+    return name if fits and name.isascii() and name.replace(".", "").replace("-", "").isalnum() else _UNNAMED

@@ -237,8 +237,10 @@ def test_a_caller_without_sni_is_refused_where_that_is_asked_for(mesh, eventuall
     with pytest.raises(OSError, match=r"(?i)unrecognized.name|reset"):
         nameless.wrap_socket(server.connect("public"))
     eventually(lambda: server.stats["handshake_failures"] == {"no_sni": 1})
-    with client.connect("upstream:web") as connection:
-        assert exchange(connection, b"x") == b"x"
+    no_label = mesh.upstream("my_web", server.address(), identity=service_uri("web", mesh.ca.trust_domain))
+    for caller, name in ((client, "web"), (mesh.proxy("caller", upstreams=(no_label,)), "my_web")):
+        with caller.connect(f"upstream:{name}") as connection:
+            assert exchange(connection, b"x") == b"x"
 
 
 def test_a_peer_with_an_unknown_ca_is_refused(mesh, eventually):
