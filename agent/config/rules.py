@@ -33,7 +33,7 @@ def settle(found: Found) -> None:
         _settle_founding(found, given)
 
 
-def _settle_founding(found: Found, given: list[str]) -> None:
+def _settle_founding(found: Found, given: Sequence[str]) -> None:
     if found.values["server"]:
         from rostra.agent.config.founding import settle_founding
 

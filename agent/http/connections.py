@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from rostra.acl.authorizer import DENIED
 from rostra.agent.context import Agent
@@ -17,22 +17,23 @@ from rostra.connect_proxy.snapshot import NAME_CHARS_MAX
 from rostra.wire.errors import BadRequest, Denied
 
 GATHER_S = 30.0
+_May = Callable[[str], bool]
 _Hosts = Iterable[tuple[str, Host | None]]
 
 
 async def read(request: Request, agent: Agent) -> Response:
-    """Those of the built-in proxies of all hosts, or of one `host`. Better: Consul cannot say."""
-    return await _ask(request, agent, ends=False)
+    """The open connections of the built-in proxies of all hosts, or of one `host`. Better: Consul cannot say."""
+    return await _ask(request, agent, request.can.service_read, ends=False)
 
 
 async def end(request: Request, agent: Agent) -> Response:
     """Ends those of a `source`, a `destination` or both, at the proxies whose services the caller may write."""
     if not request.query.get("source") and not request.query.get("destination"):
         raise BadRequest("say whose connections are to end: ?source=, ?destination= or both; * is every service")
-    return await _ask(request, agent, ends=True)
+    return await _ask(request, agent, request.can.service_write, ends=True)
 
 
-async def _ask(request: Request, agent: Agent, *, ends: bool) -> Response:
+async def _ask(request: Request, agent: Agent, may: _May, *, ends: bool) -> Response:
     source, destination, node = names = [request.query.get(name) for name in ("source", "destination", "host")]
     if max(map(len, names)) > NAME_CHARS_MAX:
         raise BadRequest(f"a name has at most {NAME_CHARS_MAX} characters")
@@ -41,7 +42,7 @@ async def _ask(request: Request, agent: Agent, *, ends: bool) -> Response:
     elif node:
         raise BadRequest("local means this host: leave it out, or the name of the node")
     else:
-        hosts, hides = await _of_this_host(request, agent, source, destination, ends)
+        hosts, hides = await _of_this_host(request, agent, source, destination, ends, may)
     headers = {"Content-Type": JSON_TYPE} | (not_all(request, hides) or {})
     return Response(200, await asyncio.to_thread(_body, hosts, hides), headers)
 
@@ -58,10 +59,9 @@ async def _of_all_hosts(
 
 
 async def _of_this_host(
-    request: Request, agent: Agent, source: str, destination: str, ends: bool
+    request: Request, agent: Agent, source: str, destination: str, ends: bool, may: _May
 ) -> tuple[_Hosts, bool]:
     can, name = request.can, agent.node_name
-    may = can.service_write if ends else can.service_read
     allowed = [may(service_of(row)) for row in sidecars(agent)]
     if ends and allowed and not any(allowed):
         raise Denied(f"{DENIED}: it takes service:write on a service that has a proxy on this host")

@@ -250,7 +250,12 @@ def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(p
         eventually("all get through", lambda: all(mesh.greeted() for mesh in meshes * 8), 30)
         (idle,) = eventually("its proxy", lambda: [pid for pid in c1.proxy_pids() if "idle" in command_line(pid)])
         first = active(c1)
+
+        def hosts_with_connections() -> set[str]:
+            return {row["Node"] for row in c3.api.get("/v1/connect/connections", timeout_s=60).json()["Connections"]}
+
         with load(meshes, 20) as counted:
+            eventually("any host lists those of all", lambda: hosts_with_connections() == {"c1", "c2"}, 30)
             for pid in (idle, c2.process.pid):
                 send(pid, signal.SIGSTOP)
             assert ca(c1, "rotate", "-detach").status == 0
