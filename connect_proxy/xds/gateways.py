@@ -145,11 +145,14 @@ def _hosts(
     ranked: dict[str, list[tuple[tuple[int, ...], list[Json]]]] = {}
     has_tokens = False
     for listener, route in bound:
+        # A request cannot say which listener of a port it means, so it meets the demands of all that have this route.
+        sharing = [one for one, its in bound if its is route]
         for rule in route.get("Rules", ()):
             # The owner of a service can send its requests on to another. That is no way around the other's tokens.
             named = {one["Name"].lower() for one in rule.get("Services", ())} & upstreams.keys()
             further = {one["Service"].lower() for name in named for one in upstreams[name].chain["Targets"].values()}
-            tokens = _tokens(listener, rule) + [one for name in sorted(further - named) for one in guards.get(name, ())]
+            tokens = [one for other in sharing for one in _tokens(other, rule)]
+            tokens += [one for name in sorted(further - named) for one in guards.get(name, ())]
             has_tokens |= bool(tokens)
             for match in map(_http_match, rule.get("Matches", ({},))):
                 found = [one | _demanding(tokens) for one in _of_rule(made, rule, match, upstreams)]

@@ -204,6 +204,17 @@ def test_no_rewrite_spelling_or_router_leads_around_a_gateways_token(site: Site)
     reaches(at, 401, path="/a")
 
 
+def test_listeners_that_share_a_port_and_a_route_ask_for_the_tokens_of_each(site: Site) -> None:
+    at = site.gateway("edge", "api-gateway")
+    plain = {"Name": "open", "Protocol": "http", "Port": at[1]}
+    guarded = plain | {"Name": "staff", "Override": {"JWT": {"Providers": {"Name": "sso"}}}}
+    route = entry("http-route", "r", Parents={"Name": "edge"}, Rules={"Services": {"Name": "spare"}})
+    write(site.agent, entry("api-gateway", "edge", Listeners=[plain]), route)
+    reaches(at, "spare")
+    write(site.agent, entry("api-gateway", "edge", Listeners=[plain, guarded]))
+    reaches(at, 401)
+
+
 def test_an_api_gateway_relays_tcp_and_weighs_services(site: Site) -> None:
     agent, tcp = site.agent, site.gateway("edge", "api-gateway")
     http = agent.host, free_port(agent.host)
