@@ -254,7 +254,15 @@ class ServerNode:
 
     def can(self, caller: Caller | None) -> Authorizer:
         """What the caller may do; None is a server of this cluster, on its own behalf."""
-        return EVERYTHING if caller is None else self._authorize(caller)
+        try:
+            return EVERYTHING if caller is None else self._authorize(caller)
+        except Denied:
+            if self.store.cluster_id:
+                raise
+            # A client that reads "ACL not found" throws a good token away.
+            raise NoLeader(
+                "No cluster leader: this server cannot tell tokens yet, for it starts or waits to be let in"
+            ) from None
 
     def act_for(self, caller: Caller | None) -> None:
         """What this task writes from now on, that caller has asked for: one that `can` was asked about just before."""

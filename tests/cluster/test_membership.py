@@ -24,7 +24,8 @@ from rostra.server.run import FOUND_MAX, Core, UnusableData
 from rostra.server.state.cluster import CLUSTER_CA_KEY, BindNode
 from rostra.server.state.kv import SetKey
 from rostra.server.state.operator import SetAutopilot
-from rostra.wire.errors import BadRequest, Conflict, Denied, NotFound, RostraError
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError
 from rostra.wire.level import LEVEL
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
@@ -76,6 +77,14 @@ def members(core: Core) -> dict[str, Any]:
 
 
 # -- being let in ----------------------------------------------------------------------------------------------------
+
+
+async def test_a_server_that_waits_calls_no_token_unknown(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        waiting = await cluster.add("s2", acl_enabled=True, bootstrap_expect=0)
+        await eventually(cluster.waiting)
+        with pytest.raises(NoLeader, match="cannot tell tokens yet"):
+            await cluster.session(waiting).act("raft.configuration", {}, caller=Caller("of the cluster"), once=True)
 
 
 async def test_a_fourth_server_waits_and_gets_nothing_until_an_operator_lets_it_in(tmp_path: Path) -> None:
