@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import signal
+import uuid
 from pathlib import Path
 
 import pytest
@@ -37,6 +39,25 @@ def test_a_reload_takes_over_what_the_files_say_now(processes: Processes, tmp_pa
     agent.process.send(signal.SIGHUP)
     eventually("the fault is in the log", lambda: "all stays as it was" in agent.process.log)
     assert agent.api.passing("three") == ["three"]
+
+
+def test_a_reload_takes_over_tokens_limits_watches_and_the_log(processes: Processes, tmp_path: Path) -> None:
+    secret, seen = str(uuid.uuid4()), tmp_path / "seen"
+    closed = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{secret}" }} }}'
+    agent = processes.agent("r2", "-dev", f"-config-dir={tmp_path}", f"-hcl={closed}")
+    eventually("nobody may write", lambda: agent.api.put("/v1/kv/a", b"1").status == 403, 20)
+    settings = {
+        "acl": {"tokens": {"default": secret}},
+        "limits": {"kv_max_value_size": 4},
+        "watches": [{"type": "key", "key": "a", "args": ["touch", str(seen)]}],
+        "log_json": True,
+    }
+    (tmp_path / "a.json").write_text(json.dumps(settings))
+    agent.process.send(signal.SIGHUP)
+    eventually("the token counts", lambda: agent.api.put("/v1/kv/a", b"1").status == 200)
+    assert agent.api.put("/v1/kv/a", b"12345").status == 413
+    eventually("the watch runs", seen.exists)
+    eventually("the log is JSON", lambda: '"read the configuration anew"' in agent.process.log)
 
 
 def test_an_agent_that_knows_no_server_is_told_where_one_is(cluster: Cluster, module_processes: Processes) -> None:

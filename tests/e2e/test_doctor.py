@@ -525,5 +525,20 @@ def test_a_fault_is_named_and_nothing_else(hosts: Hosts, made: str) -> None:
         eventually("it is named", lambda: is_named(look), 15)
 
 
+def test_an_envoy_that_is_needed_and_missing_is_named(processes: Processes) -> None:
+    processes.env["ROSTRA_ENVOY"] = str(processes.directory / "none")
+    agent = processes.dev()
+    agent.api.done("/v1/config", {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
+    agent.api.done("/v1/agent/service/register", {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}})
+
+    def is_named() -> bool:
+        findings = json.loads(agent.rostra("doctor", "-format=json").out)["Findings"]
+        (envoy,) = (one for one in findings if one["Name"] == "envoy")
+        assert (envoy["Status"], "Envoy is not installed" in envoy["Found"]) == ("fault", True), envoy
+        return True
+
+    eventually("it is named", is_named, 15)
+
+
 def test_nothing_is_left_of_all_that(hosts: Hosts) -> None:
     eventually("no fault is named", lambda: hosts.faults(Look()) == [], 30)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import socket
@@ -57,9 +58,11 @@ def systemd(tmp_path: Path) -> Iterator[Systemd]:
 
 def test_an_agent_says_that_it_is_ready_lives_reads_its_files_and_stops(processes: Processes, systemd: Systemd) -> None:
     env = {"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": "200000"}
-    agent = processes.agent("a1", "-dev", env=env)
+    pid_file = processes.directory / "pid"
+    agent = processes.agent("a1", "-dev", f"-pid-file={pid_file}", "-log-json", env=env)
     eventually("it is ready", lambda: "READY=1" in systemd.hear(), 20)
     assert agent.answers()
+    assert pid_file.read_text() == f"{agent.process.pid}\n"
     assert "STATUS=a1, server" in systemd.hear()
     eventually("it lives", lambda: systemd.hear().count("WATCHDOG=1") > 3)
     agent.process.send(signal.SIGHUP)
@@ -69,6 +72,8 @@ def test_an_agent_says_that_it_is_ready_lives_reads_its_files_and_stops(processe
     assert agent.process.stop() == 0
     assert systemd.hear()[-1] == "STOPPING=1"
     assert {pid for pid, _ in systemd.said} == {agent.process.pid}  # and not its core
+    assert not pid_file.exists()
+    assert "agent is running" in [json.loads(line)["@message"] for line in agent.process.log.splitlines()]
 
 
 @pytest.mark.parametrize("unit", ["server", "connect proxies"])

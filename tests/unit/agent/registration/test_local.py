@@ -325,6 +325,7 @@ async def test_everything_registered_survives_a_restart(tmp_path: Path) -> None:
         await local.register_service({**web, "Meta": {"a": "b"}, "Token": "t", "Check": {"TTL": "1h"}})
         await local.register_check({"Name": "disk", "TTL": "1h"})
         await local.service_maintenance("web", True, "why")
+        await local.node_maintenance(True, "why")
         await local.set_ttl_status("service:web", "passing", "fine")
         before = {i: s.row for i, s in local.services.items()}, {i: c.row for i, c in local.checks.items()}
         specs = {i: c.spec for i, c in local.checks.items()}
