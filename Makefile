@@ -44,10 +44,12 @@ docs: venv  ## the tables of docs/api.md and docs/config-entries.md, from the co
 	@$(VENV)/bin/python -m tests.support.api_page
 	@$(VENV)/bin/python -m tests.support.entries_page
 
-wheelhouse: venv  ## build/rostra-VERSION-pyX.Y.tar.gz: all that hosts without a network need, for this version of Python and this architecture
-	@rm -rf build/wheels build/lib && $(VENV)/bin/python -m pip wheel --quiet --disable-pip-version-check -c constraints.txt -w build/wheels .
-	@version=$$(ls build/wheels | sed -n 's/^rostra-\(.*\)-py3.*/\1/p')-py$$($(VENV)/bin/python -c 'import sys; print("%d.%d" % sys.version_info[:2])') \
-	  && tar -C build/wheels --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner -cf - . | gzip -n > build/rostra-$$version.tar.gz \
+wheelhouse: venv  ## build/rostra-VERSION-pyX.Y.tar.gz: all that hosts without a network need, for this architecture and Python; FOR=3.13 for another
+	@rm -rf build/wheels* build/lib && $(VENV)/bin/python -m pip wheel --quiet --disable-pip-version-check -c constraints.txt -w build/wheels .
+	@test -z "$(FOR)" || $(VENV)/bin/python -m pip download --quiet --disable-pip-version-check -c constraints.txt \
+	  --python-version=$(FOR) --only-binary=:all: -f build/wheels -d build/wheels$(FOR) build/wheels/rostra-*.whl
+	@version=$$(ls build/wheels | sed -n 's/^rostra-\(.*\)-py3.*/\1/p')-py$(or $(FOR),$$($(VENV)/bin/python -c 'import sys; print("%d.%d" % sys.version_info[:2])')) \
+	  && tar -C build/wheels$(FOR) --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner -cf - . | gzip -n > build/rostra-$$version.tar.gz \
 	  && echo "build/rostra-$$version.tar.gz"
 
 deb: wheelhouse  ## build/rostra_VERSION_ARCHITECTURE.deb, for hosts with this version of Python; needs dpkg-deb

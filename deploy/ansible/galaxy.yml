@@ -13,4 +13,4 @@ tags:
   - consul
   - service_discovery
   - service_mesh
-repository: https://example.org/rostra
+repository: "" # ansible-lint wants the key; the project has no public address yet

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import zipfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,11 +15,14 @@ from typing import Any
 
 import pytest
 
+from rostra.wire.level import LEVEL
 from tests.e2e.conftest import module_processes  # noqa: F401 - a fixture
 from tests.lab import hosts
 from tests.support.processes import REPO
+from tests.support.waiting import PATIENCE
 
 ANSIBLE = Path(sys.executable).parent
+TREES = Path(os.environ.get("ROSTRA_LAB", REPO / "build" / "lab"))
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +33,7 @@ def lab() -> Iterator[hosts.Lab]:
         assert not os.environ.get("ROSTRA_REQUIRE_LAB"), lacking
         pytest.skip(lacking)
     directory = Path(tempfile.mkdtemp(prefix="rostra-lab-"))
-    found = hosts.Lab(directory, hosts.root_tree(Path(os.environ.get("ROSTRA_LAB", REPO / "build" / "lab"))))
+    found = hosts.Lab(directory, hosts.root_tree(TREES))
     try:
         yield found
     finally:
@@ -48,7 +52,7 @@ class Ansible:
         """A playbook of the collection, or the one at a path."""
         with self._begin(name, *words) as playing:
             try:
-                out, err = playing.communicate(timeout=500)
+                out, err = playing.communicate(timeout=300 * PATIENCE)
             finally:
                 playing.kill()
         return subprocess.CompletedProcess(playing.args, playing.returncode, out, err)
@@ -78,6 +82,7 @@ class Ansible:
             "ANSIBLE_SSH_ARGS": ssh,
             "ANSIBLE_SSH_CONTROL_PATH_DIR": str(self.lab.directory / "cp"),  # another lab has the same addresses
             "ANSIBLE_FORKS": "10",
+            "ANSIBLE_TIMEOUT": "60",  # for ssh to connect
             "ANSIBLE_HOME": str(self.lab.directory / "ansible"),
             "ANSIBLE_NOCOLOR": "1",
             "LC_ALL": "C.UTF-8",
@@ -110,6 +115,28 @@ def wheelhouse(lab: hosts.Lab) -> Path:
     """As `make wheelhouse` builds it, by this checkout."""
     said = hosts.run("make", "-s", "-C", str(REPO), "wheelhouse").split()
     return REPO / said[-1]
+
+
+def wheels_of(lab: hosts.Lab, version: str, *, starts: bool = True, level: int = LEVEL) -> Path:
+    """A directory with the wheels that were built last; ours says that it is another version."""
+    wheels = lab.directory / version
+    wheels.mkdir()
+    for wheel in (REPO / "build/wheels").glob("*.whl"):
+        if not wheel.name.startswith("rostra-"):
+            (wheels / wheel.name).symlink_to(wheel)
+            continue
+        former = wheel.name.split("-")[1]
+        with zipfile.ZipFile(wheel) as old, zipfile.ZipFile(wheels / wheel.name.replace(former, version), "w") as new:
+            for name in old.namelist():
+                content = old.read(name)
+                if name == "rostra/__init__.py":
+                    content = content.replace(former.encode(), version.encode())
+                if name == "rostra/server/run.py" and not starts:
+                    content += b"\nraise SystemExit('I am broken')\n"
+                if name == "rostra/wire/level.py":
+                    content = content.replace(b"\nLEVEL = %d" % LEVEL, b"\nLEVEL = %d" % level)
+                new.writestr(name.replace(former, version), content)
+    return wheels
 
 
 def installed(lab: hosts.Lab) -> None:

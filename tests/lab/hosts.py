@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.support.processes import eventually
+from tests.support.waiting import PATIENCE
 
 PACKAGES = (
     "systemd,systemd-sysv,dbus,iproute2,python3,python3-venv,openssh-server,nftables,ca-certificates,procps,dnsutils"
@@ -39,23 +40,23 @@ def why_not() -> str:
 
 def run(*words: str, stdin: str = "", timeout_s: float = 300.0) -> str:
     """What it says. Raises AssertionError with its output where it fails."""
-    done = subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=timeout_s, check=False)
+    done = subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=timeout_s * PATIENCE, check=False)
     assert done.returncode == 0, f"{' '.join(words)}: exit status {done.returncode}\n{done.stdout}{done.stderr}"
     return done.stdout
 
 
-def root_tree(cache: Path) -> Path:
+def root_tree(cache: Path, suite: str = "bookworm") -> Path:
     """A minimal Debian, built once."""
-    tree = cache / "debian"
+    tree = cache / suite
     if not tree.exists():
         sources = Path("/etc/apt/sources.list.d/debian.sources").read_text()
         mirror = next(line.split()[1] for line in sources.splitlines() if line.startswith("URIs"))
         cache.mkdir(parents=True, exist_ok=True)
-        partial = cache / "debian.partial"
+        partial = cache / f"{suite}.partial"
         shutil.rmtree(partial, ignore_errors=True)
         no_docs = [f"--dpkgopt=path-exclude=/usr/share/{each}/*" for each in ("locale", "doc", "man")]
         include = ["--variant=minbase", f"--include={PACKAGES}"]
-        run("mmdebstrap", "-q", *include, *no_docs, "bookworm", str(partial), mirror, timeout_s=600)
+        run("mmdebstrap", "-q", *include, *no_docs, suite, str(partial), mirror)
         partial.rename(tree)
     return tree
 
@@ -97,7 +98,9 @@ class Host:
 
     def call(self, *words: str) -> subprocess.CompletedProcess[str]:
         """A program on this host, as root."""
-        return subprocess.run(self._inside("-a", *words), capture_output=True, text=True, timeout=60, check=False)
+        return subprocess.run(
+            self._inside("-a", *words), capture_output=True, text=True, timeout=60 * PATIENCE, check=False
+        )
 
     def _inside(self, *words: str) -> list[str]:
         """Of its namespaces those that the first words name."""
@@ -125,7 +128,7 @@ class Host:
         with suppress(FileNotFoundError):
             (group / "cgroup.kill").write_text("1")
         if self._container is not None:
-            self._container.wait(20)
+            self._container.wait(20 * PATIENCE)
             self._container = None
         eventually(f"{self.name} is off", lambda: "populated 0" in (group / "cgroup.events").read_text(), 10)
 
@@ -159,14 +162,14 @@ class Lab:
             run("ip", "-n", namespace, "link", "set", link, "up")
         return address
 
-    def add(self, name: str) -> Host:
+    def add(self, name: str, tree: Path | None = None) -> Host:
         directory = self.directory / name
         for each in ("upper", "work", "root"):
             (directory / each).mkdir(parents=True)
         number = len(self.hosts) + 11
         host = Host(name, f"{NETWORK}.{number}", directory, f"{self._prefix}-{name}")
         self._wire(host.namespace, number)
-        layers = f"lowerdir={self.tree},upperdir={directory}/upper,workdir={directory}/work"
+        layers = f"lowerdir={tree or self.tree},upperdir={directory}/upper,workdir={directory}/work"
         run("mount", "-t", "overlay", "overlay", "-o", layers, str(directory / "root"))
         self.hosts[name] = host
         root = directory / "root"

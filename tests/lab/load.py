@@ -3,7 +3,7 @@
     python3 load.py WRITES_PER_S QUESTIONS_PER_S CALLS_PER_S NAME TOKEN_FILE RESULT
 
 They write keys and ask DNS for NAME at the host's agent, and call a service through its proxy. The result is JSON:
-{"acknowledged": {key: when}, "failed": {what: [reasons]}, "done": {what: count}}.
+{"acknowledged": {key: when}, "failed": {what: [reasons]}, "done": {what: count}, "took_s": seconds}.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from pathlib import Path
 
 #: As resolvers do by default (resolv.conf(5)).
 ATTEMPTS, ATTEMPT_S = 2, 5.0
+#: They take turns, so that slow calls do not lower the rate.
+CALLERS = 20
 
 stop = threading.Event()
 acknowledged: dict[str, float] = {}
@@ -30,9 +32,9 @@ failed: dict[str, list[str]] = {"write": [], "question": [], "call": []}
 done = dict.fromkeys(failed, 0)
 
 
-def every(period_s: float, what: str, do: Callable[[int], None]) -> None:
-    due, n = time.monotonic(), 0
-    while not stop.is_set():
+def every(period_s: float, what: str, do: Callable[[int], None], first_s: float = 0.0) -> None:
+    due, n = time.monotonic() + first_s, 0
+    while not stop.wait(max(0.0, due - time.monotonic())):
         n += 1
         try:
             do(n)
@@ -40,7 +42,6 @@ def every(period_s: float, what: str, do: Callable[[int], None]) -> None:
         except Exception as e:
             failed[what].append(f"{time.time():.3f} {e!r}")
         due = max(due + period_s, time.monotonic() - 1.0)
-        stop.wait(max(0.0, due - time.monotonic()))
 
 
 def writer(number: int, token: str) -> Callable[[int], None]:
@@ -94,16 +95,18 @@ def main() -> None:
     writes, questions, calls = map(float, sys.argv[1:4])
     name, token, result = sys.argv[4], Path(sys.argv[5]).read_text().strip(), Path(sys.argv[6])
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
-    work: list[tuple[float, str, Callable[[int], None]]] = []
-    work += [(4 / writes, "write", writer(i, token)) for i in range(4) if writes]
-    work += [(1 / questions, "question", lambda _: ask(name))] if questions else []
-    work += [(4 / calls, "call", call)] * 4 if calls else []  # one slow call must not lower the rate
+    work: list[tuple[float, str, Callable[[int], None], float]] = []
+    work += [(4 / writes, "write", writer(i, token), i / writes) for i in range(4) if writes]
+    work += [(1 / questions, "question", lambda _: ask(name), 0.0)] if questions else []
+    work += [(CALLERS / calls, "call", call, i / calls) for i in range(CALLERS) if calls]
     threads = [threading.Thread(target=every, args=each) for each in work]
+    began = time.monotonic()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    result.write_text(json.dumps({"acknowledged": acknowledged, "failed": failed, "done": done}))
+    took_s = time.monotonic() - began
+    result.write_text(json.dumps({"acknowledged": acknowledged, "failed": failed, "done": done, "took_s": took_s}))
 
 
 if __name__ == "__main__":

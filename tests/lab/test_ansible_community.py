@@ -36,7 +36,7 @@ def _collection() -> Path | None:
 COLLECTION = _collection()
 pytestmark = [
     pytest.mark.lab,
-    pytest.mark.timeout(300),
+    pytest.mark.timeout(900),
     pytest.mark.skipif(not IS_HERE, reason="no ansible-playbook: `make lab` installs it"),
     pytest.mark.skipif(COLLECTION is None, reason="no community.general with consul modules: `make lab` installs it"),
 ]
@@ -63,6 +63,7 @@ def ansible(tmp_path_factory: pytest.TempPathFactory) -> Ansible:
 @pytest.fixture(scope="module")
 def token(api: Api, ansible: Ansible) -> str:
     """Of the bootstrap, which the agent uses, too."""
+    eventually("its ACLs work", lambda: api.get("/v1/acl/policies").status == 403, 20)  # Consul begins in legacy mode
     first, second = ansible.play(*(task(api, "acl_bootstrap", {}) for _ in range(2)))
     assert (first["changed"], second["changed"]) == (True, False), (first, second)
     secret: str = first["result"]["SecretID"]

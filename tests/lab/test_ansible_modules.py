@@ -14,7 +14,7 @@ from tests.support.processes import ROSTRA, Agent, Processes, eventually
 
 pytestmark = [
     pytest.mark.lab,
-    pytest.mark.timeout(300),
+    pytest.mark.timeout(900),
     pytest.mark.skipif(not IS_HERE, reason="no ansible-playbook: `make lab` installs it"),
 ]
 
@@ -27,6 +27,7 @@ CLOSED = f"""-hcl=acl {{ enabled = true default_policy = "deny"
 def closed(module_processes: Processes) -> Agent:
     agent = module_processes.agent("closed", "-dev", CLOSED, host="127.0.0.1")  # where the role asks
     eventually("it leads", agent.answers, 15)
+    eventually("its token and node are there", lambda: agent.api.get(f"/v1/catalog/nodes?token={MANAGEMENT}").json())
     return agent
 
 

@@ -98,6 +98,8 @@ def test_a_play_takes_over_from_consul_and_stops_it_where_it_is_told(ansible: An
     )
     consul("kv", "put", "a/b", "kept")
     consul("intention", "create", "web", "db")
+    (client.directory / "root/srv/db.hcl").write_text('Kind = "service-defaults" Name = "db" Protocol = "tcp"')
+    consul("config", "write", "/srv/db.hcl")
     done = ansible.play("site")
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -126,6 +128,7 @@ def test_a_play_takes_over_from_consul_and_stops_it_where_it_is_told(ansible: An
         assert host.call("systemctl", "is-active", "consul").stdout == "inactive\n"
         assert host.said("rostra", "kv", "get", *here, "a/b") == "kept\n"  # the token of before, at the port of before
         assert host.said("rostra", "intention", "check", *here, "web", "db") == "Allowed\n"
+        assert "service-defaults/db" in host.said("rostra", "config", "list", *here)
         found = host.said("dig", "+short", "@127.0.0.1", "-p", "8600", "web.service.consul")
         assert found.strip() == client.address
     again = ansible.play("migrate_from_consul", "-e", "rostra_takes_over=true")

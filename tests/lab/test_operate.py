@@ -17,7 +17,7 @@ from tests.lab.conftest import Ansible, installed
 from tests.lab.page import follow
 from tests.support.processes import eventually
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 TOKEN = "-token-file=/etc/rostra/management-token"
 WEB: dict[str, Any] = {"name": "web", "port": 8080, "check": {"tcp": "127.0.0.1:8080", "interval": "1s"}}

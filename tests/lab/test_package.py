@@ -5,14 +5,13 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 
 import pytest
 
 from rostra.wire.level import LEVEL
 from tests.lab import hosts
-from tests.lab.conftest import Ansible, installed
+from tests.lab.conftest import Ansible, installed, wheels_of
 from tests.support.processes import REPO, eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(900)]
@@ -29,23 +28,7 @@ def package(lab: hosts.Lab) -> Path:
 
 def another(lab: hosts.Lab, version: str, *, starts: bool = True, level: int = LEVEL) -> Path:
     """A package of the same tree that says it is another version; its servers start or not."""
-    wheels = lab.directory / version
-    wheels.mkdir()
-    for wheel in (REPO / "build/wheels").glob("*.whl"):
-        if not wheel.name.startswith("rostra-"):
-            (wheels / wheel.name).symlink_to(wheel)
-            continue
-        former = wheel.name.split("-")[1]
-        with zipfile.ZipFile(wheel) as old, zipfile.ZipFile(wheels / wheel.name.replace(former, version), "w") as new:
-            for name in old.namelist():
-                content = old.read(name)
-                if name == "rostra/__init__.py":
-                    content = content.replace(former.encode(), version.encode())
-                if name == "rostra/server/run.py" and not starts:
-                    content += b"\nraise SystemExit('I am broken')\n"
-                if name == "rostra/wire/level.py":
-                    content = content.replace(b"\nLEVEL = %d" % LEVEL, b"\nLEVEL = %d" % level)
-                new.writestr(name.replace(former, version), content)
+    wheels = wheels_of(lab, version, starts=starts, level=level)
     return Path(
         hosts.run(sys.executable, str(REPO / "deploy/packages/deb.py"), str(wheels), str(lab.directory)).strip()
     )
@@ -126,6 +109,10 @@ def test_the_role_installs_by_the_package_and_goes_back_where_a_newer_one_does_n
     assert is_running(host)
     again = play("site")
     assert ansible.changed(again) == {host.name: (0, 0)}, again.stdout
+
+    host.said("systemctl", "stop", "rostra-server")
+    play("recover")
+    assert is_running(host)
 
     play("upgrade", "-e", f"rostra_package={another(lab, '9.9.10')}")
     assert (version(), is_running(host)) == ("9.9.10", True)

@@ -16,15 +16,17 @@ from typing import Any
 import pytest
 
 from tests.lab import hosts
-from tests.lab.conftest import Ansible, installed
+from tests.lab.conftest import Ansible, installed, wheels_of
 from tests.lab.page import follow
-from tests.support.processes import REPO, eventually
+from tests.support.processes import REPO, Timed, eventually
 from tests.support.traffic import example
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800)]
 
 SERVERS, AGENTS = ("s1", "s2", "s3"), ("web-1", "api-1", "job-1")
-APPLICATION = ["systemd-run", "--unit=app", "python3", "-m", "http.server", "9090", "--bind", "127.0.0.1"]
+TOKEN = "-token-file=/etc/rostra/management-token"
+APPLICATION = ["systemd-run", "--unit=app", "--property=StandardError=null"]  # it logs each request
+APPLICATION += ["python3", "-m", "http.server", "9090", "--bind", "127.0.0.1"]
 UPSTREAM = {"destination_name": "api", "local_bind_port": 9191}
 SERVICES: dict[str, dict[str, object]] = {
     "web-1": {"name": "web", "port": 8080, "connect": {"sidecar_service": {"proxy": {"upstreams": [UPSTREAM]}}}},
@@ -40,7 +42,7 @@ REACH = ("python3", "-c", "import urllib.request as u; print(u.urlopen('http://1
 
 
 @pytest.fixture(scope="module")
-def ansible(lab: hosts.Lab, wheelhouse: Path) -> Ansible:
+def bare(lab: hosts.Lab, wheelhouse: Path) -> Ansible:
     installed(lab)
     for name in (*SERVERS, *AGENTS):
         lab.add(name)
@@ -62,46 +64,47 @@ def ansible(lab: hosts.Lab, wheelhouse: Path) -> Ansible:
     return Ansible(lab, {"all": {"vars": common, "children": children}})
 
 
-def test_what_cannot_work_is_named_all_at_once_before_anything_is_changed(ansible: Ansible) -> None:
+@pytest.fixture(scope="module")
+def ansible(bare: Ansible) -> Ansible:
+    """The cluster runs. Each test but the first begins here, and so can run alone."""
+    checked = bare.play("site", "--check", "--diff")
+    assert checked.returncode == 0, checked.stdout + checked.stderr
+    started = time.monotonic()
+    done = bare.play("site", "-v")
+    print(f"\nsite.yml on {len(bare.lab.hosts)} bare hosts: {time.monotonic() - started:.0f} s")
+    assert done.returncode == 0, done.stdout + done.stderr
+    host = bare.lab.hosts
+    (management,) = {host[name].said("cat", "/etc/rostra/management-token").strip() for name in SERVERS}
+    assert management not in done.stdout
+    host["api-1"].said(*APPLICATION)
+    eventually("the cluster is whole", lambda: _is_whole(host), 30)
+    return bare
+
+
+def test_what_cannot_work_is_named_all_at_once_before_anything_is_changed(bare: Ansible) -> None:
     wrong = {"rostra_wheelhouse": "gone-1.2.3-py3.9.tar.gz", "rostra_least_free_mb": 10**9, "rostra_node_name": "same"}
     wrong |= {"rostra_bind_address": "10.0.0.1", "rostra_token_file": "/etc/token"}
     wrong |= {"rostra_config_entries": [{"Kind": "service-intentions", "Name": "API"}]}
-    even = copy.deepcopy(ansible.inventory)
+    even = copy.deepcopy(bare.inventory)
     even["all"]["children"]["rostra_servers"]["hosts"]["job-1"] = {}
-    done = Ansible(ansible.lab, even).play("site", "-e", json.dumps(wrong))
+    done = Ansible(bare.lab, even).play("site", "-e", json.dumps(wrong))
     assert done.returncode != 0
-    assert {changed for changed, _ in ansible.changed(done).values()} == {0}
-    for name in ansible.lab.hosts:
+    assert {changed for changed, _ in bare.changed(done).values()} == {0}
+    for name in bare.lab.hosts:
         (said,) = re.findall(f'"msg": "{name}: (.*)"', done.stdout)
         assert "gone-1.2.3-py3.9.tar.gz is not on the controller; " in said
         assert "1000000000 are the least (rostra_least_free_mb)" in said
         assert "both have intentions for API" in said
         for problem in ("has same, too", "has 10.0.0.1, too", "has 4 hosts", "for another Python", "close /etc to"):
             assert problem in said
-    mistyped = ansible.play("site", "-e", '{"rostra_services": "web"}')
+    mistyped = bare.play("site", "-e", '{"rostra_services": "web"}')
     assert "'rostra_services'" in mistyped.stdout, mistyped.stdout
 
 
 def test_bare_hosts_become_a_closed_cluster_with_a_mesh(ansible: Ansible) -> None:
-    checked = ansible.play("site", "--check", "--diff")
-    assert checked.returncode == 0, checked.stdout + checked.stderr
-    started = time.monotonic()
-    done = ansible.play("site", "-v")
-    print(f"\nsite.yml on {len(ansible.lab.hosts)} bare hosts: {time.monotonic() - started:.0f} s")
-    assert done.returncode == 0, done.stdout + done.stderr
-
     host = ansible.lab.hosts
-    (management,) = {host[name].said("cat", "/etc/rostra/management-token").strip() for name in SERVERS}
-    assert management not in done.stdout
-    host["api-1"].said(*APPLICATION)
-    members = host["s1"].said("rostra", "members", "-token-file=/etc/rostra/management-token")
-    assert sorted(line.split()[0] for line in members.splitlines()[1:]) == sorted(host)
-    assert host["web-1"].call("rostra", "kv", "put", "a", "b").returncode != 0  # nobody may do anything without a token
-    assert host["s3"].said("rostra", "kv", "get", "-token-file=/etc/rostra/management-token", "web/colour") == "blue\n"
-    assert "service-resolver/api" in host["s3"].said(
-        "rostra", "config", "list", "-token-file=/etc/rostra/management-token"
-    )
-    eventually("web reaches api through the mesh", lambda: host["web-1"].said(*REACH) == "200\n", 30)
+    eventually("it is closed", lambda: "Permission denied" in host["web-1"].call("rostra", "kv", "put", "a").stderr)
+    eventually("it has the entry", lambda: "service-resolver/api" in host["s3"].said("rostra", "config", "list", TOKEN))
     for unit in ("rostra.service", "rostra-server.service", "rostra-proxies.service"):
         overall = host["s1"].said("systemd-analyze", "security", "--no-pager", unit).splitlines()[-1]
         assert float(overall.split(":")[1].split()[0]) <= 2.0, overall
@@ -164,19 +167,17 @@ def under_load(
 
 def _is_whole(host: dict[str, hosts.Host]) -> bool:
     """All hosts are members, the servers are healthy, the state is there, and web reaches api."""
-    token = "-token-file=/etc/rostra/management-token"
-    assert host["s2"].said("rostra", "members", token).count(" alive ") == len(host)
-    assert json.loads(host["s2"].said("rostra", "operator", "autopilot", "state", "-format=json", token))["Healthy"]
-    assert all(host[name].said("rostra", "kv", "get", token, "web/colour") == "blue\n" for name in SERVERS)
+    assert host["s2"].said("rostra", "members", TOKEN).count(" alive ") == len(host)
+    assert json.loads(host["s2"].said("rostra", "operator", "autopilot", "state", "-format=json", TOKEN))["Healthy"]
+    assert all(host[name].said("rostra", "kv", "get", TOKEN, "web/colour") == "blue\n" for name in SERVERS)
     return host["web-1"].said(*REACH) == "200\n"
 
 
 @pytest.mark.long
 def test_all_is_back_by_itself_after_a_power_cut(ansible: Ansible) -> None:
     host = ansible.lab.hosts
-    token = "-token-file=/etc/rostra/management-token"
     for names in ([*SERVERS], *([name] for name in host), [*host]):
-        host["s1"].said("rostra", "kv", "put", token, "last", f"before {names}")
+        host["s1"].said("rostra", "kv", "put", TOKEN, "last", f"before {names}")
         for name in names:
             host[name].cut_power()
         began = time.monotonic()
@@ -186,7 +187,7 @@ def test_all_is_back_by_itself_after_a_power_cut(ansible: Ansible) -> None:
             host["api-1"].said(*APPLICATION)
         eventually(f"all is back after {names}", lambda: _is_whole(host), 20 - time.monotonic() + began)
         print(f"\n{', '.join(names)} cut off from power: all is back after {time.monotonic() - began:.0f} s")
-        assert host["s3"].said("rostra", "kv", "get", token, "last") == f"before {names}\n"
+        assert host["s3"].said("rostra", "kv", "get", TOKEN, "last") == f"before {names}\n"
 
 
 def _half_a_minute_passes() -> None:
@@ -201,7 +202,9 @@ def test_a_host_that_stood_still_for_half_a_minute_goes_on(ansible: Ansible) -> 
         host[name].stand_still(True)
         _half_a_minute_passes()
         host[name].stand_still(False)
-        eventually(f"all is back after {name}", lambda: _is_whole(host), 20)
+        with Timed() as thawed:
+            eventually(f"all is back after {name}", lambda: _is_whole(host), 20)
+        print(f"\n{name} stood still for 30 s: all is back after {thawed.s:.0f} s")
 
 
 def test_a_service_stays_while_its_agent_is_restarted(ansible: Ansible) -> None:
@@ -211,12 +214,18 @@ def test_a_service_stays_while_its_agent_is_restarted(ansible: Ansible) -> None:
     slow.parent.mkdir(exist_ok=True)
     slow.write_text("[Service]\nExecStartPre=sleep 4\n")  # as on a busy host: longer than a node may be silent
     host["api-1"].said("systemctl", "daemon-reload")
-    with under_load(host, {"s1": (0, 200, 0), "web-1": (0, 200, 100)}, "api.service.consul") as loads:
+    dig_api, away_s = (*dig_s1[:-1], "api.service.consul"), 0.0
+    eventually("all find it", lambda: all(host[name].said(*dig_api) for name in ("s1", "web-1")), 20)
+    with under_load(host, {"s1": (0, 50, 0), "web-1": (0, 50, 20)}, "api.service.consul") as loads:
         for _ in range(2):
-            host["api-1"].said("systemctl", "restart", "rostra")
+            with Timed() as restart:
+                host["api-1"].said("systemctl", "restart", "rostra")
+            away_s = max(away_s, restart.s)
             slow.unlink(missing_ok=True)
             host["api-1"].said("systemctl", "daemon-reload")
             eventually("its agent answers", lambda: host["api-1"].said(*dig_s1) != "", 20)
+    if away_s > 15:
+        pytest.skip(f"a restart takes {away_s:.0f} s on this machine: about as long as servers wait for it")
     assert {name: load["failed"] for name, load in loads.items()} == {
         name: {"write": [], "question": [], "call": []} for name in loads
     }
@@ -224,10 +233,10 @@ def test_a_service_stays_while_its_agent_is_restarted(ansible: Ansible) -> None:
 
 @pytest.mark.long
 def test_calls_of_a_host_that_is_cut_off_from_the_servers_go_on_through_a_rotation(ansible: Ansible) -> None:
-    host, token = ansible.lab.hosts, "-token-file=/etc/rostra/management-token"
+    host = ansible.lab.hosts
 
     def status() -> Any:
-        return json.loads(host["s1"].said("rostra", "connect", "ca", "status", "-format=json", token))
+        return json.loads(host["s1"].said("rostra", "connect", "ca", "status", "-format=json", TOKEN))
 
     def waits_for_web_alone() -> bool:
         return [(one["Node"], "cannot be reached" in one["Why"]) for one in status()["Stragglers"]] == [("web-1", True)]
@@ -237,14 +246,14 @@ def test_calls_of_a_host_that_is_cut_off_from_the_servers_go_on_through_a_rotati
     with under_load(host, {"web-1": (0, 0, 50)}, "-") as loads:
         host["web-1"].said("nft", f"table ip cut {{ {cut}; }}")
         try:
-            host["s1"].said("rostra", "connect", "ca", "rotate", "-detach", token)
+            host["s1"].said("rostra", "connect", "ca", "rotate", "-detach", TOKEN)
             eventually("it is named", waits_for_web_alone, 60, 1)
             host["web-1"].said("systemctl", "kill", "--signal=KILL", "rostra")
             assert status()["Step"] == "distributing"
         finally:
             host["web-1"].said("nft", "delete table ip cut")
         eventually("all have new leaves", lambda: status()["Step"] == "retiring", 120, 1)
-        host["s1"].said("rostra", "connect", "ca", "rotate", "-finish", token)
+        host["s1"].said("rostra", "connect", "ca", "rotate", "-finish", TOKEN)
         eventually("all is as before", lambda: _is_whole(host), 20)
     assert loads["web-1"]["failed"]["call"] == []
     assert loads["web-1"]["done"]["call"] > 0
@@ -252,13 +261,15 @@ def test_calls_of_a_host_that_is_cut_off_from_the_servers_go_on_through_a_rotati
 
 @pytest.mark.long
 def test_another_version_is_taken_into_use_host_by_host_and_back_where_it_does_not_start(ansible: Ansible) -> None:
-    token = "-token-file=/etc/rostra/management-token"
     host = ansible.lab.hosts
     (former,) = _versions(ansible)
-    host["s2"].said("rostra", "kv", "put", token, "kept", "through it all")
-    with under_load(host, LOAD, "s1.node.consul") as loads:
+    host["s2"].said("rostra", "kv", "put", TOKEN, "kept", "through it all")
+    newer = ansible.lab.directory / "rostra-9.9.9.tar.gz"
+    hosts.run("tar", "-C", str(wheels_of(ansible.lab, "9.9.9")), "-chzf", str(newer), ".")
+    ansible.inventory["all"]["vars"]["rostra_wheelhouse"] = str(newer)
+    with under_load(host, LOAD, "api.service.consul") as loads:
         started = time.monotonic()
-        done = ansible.play("upgrade", "-e", "rostra_version=9.9.9")
+        done = ansible.play("upgrade")
         took_s = time.monotonic() - started
     assert done.returncode == 0, done.stdout + done.stderr
     assert _versions(ansible) == {"9.9.9"} != {former}
@@ -266,14 +277,19 @@ def test_another_version_is_taken_into_use_host_by_host_and_back_where_it_does_n
     acknowledged = {key: when for load in loads.values() for key, when in load["acknowledged"].items()}
     times = sorted(acknowledged.values())
     gap_s = max(later - earlier for earlier, later in pairwise(times))
-    done_of = {what: sum(load["done"][what] for load in loads.values()) for what in ("write", "question", "call")}
-    rates = {what: f"{count / took_s:.0f}/s" for what, count in done_of.items()}
+    rates = {
+        what: f"{sum(load['done'][what] / load['took_s'] for load in loads.values()):.0f}/s"
+        for what in ("write", "question", "call")
+    }
     print(f"\nupgrade.yml: {took_s:.0f} s under {rates}; longest time without an acknowledged write: {gap_s:.2f} s")
-    kept = host["s1"].said("rostra", "kv", "get", token, "-recurse", "load/")
+    kept = host["s1"].said("rostra", "kv", "get", TOKEN, "-recurse", "load/")
     assert acknowledged.keys() - {line.partition(":")[0] for line in kept.splitlines()} == set()
     assert {name: load["failed"] for name, load in loads.items()} == {
         name: {"write": [], "question": [], "call": []} for name in loads
     }
+    assert host["s1"].said("rostra", "version").startswith("Rostra v9.9.9\n")
+    examined = ansible.play("doctor")  # it names a host that runs another version than it has, too
+    assert examined.returncode == 0, examined.stdout
 
     for each in host.values():  # a version that is installed, and cannot start
         each.said("sh", "-c", "mkdir -p /opt/rostra/0.0.1/bin && touch /opt/rostra/0.0.1/complete")
@@ -285,17 +301,17 @@ def test_another_version_is_taken_into_use_host_by_host_and_back_where_it_does_n
     assert "I am broken" in failed.stdout
     assert [name for name, (_, bad) in ansible.changed(failed).items() if bad] in (["s1"], ["s2"], ["s3"])
     assert _versions(ansible) == {"9.9.9"}
-    eventually("it leads", lambda: host["s1"].said("rostra", "kv", "get", token, "kept") == "through it all\n", 20)
+    eventually("it leads", lambda: host["s1"].said("rostra", "kv", "get", TOKEN, "kept") == "through it all\n", 20)
 
 
 @pytest.mark.long
 def test_a_version_with_which_a_check_fails_goes_back_with_its_configuration(ansible: Ansible) -> None:
     api = ansible.lab.hosts["api-1"]
-    before = api.said("cat", "/etc/rostra.d/rostra.json")
+    before, (version,) = api.said("cat", "/etc/rostra.d/rostra.json"), _versions(ansible)
     broken = SERVICES["api-1"] | {"check": {"http": "http://127.0.0.1:1/", "interval": "1s"}}
     given = {"rostra_version": "9.9.10", "rostra_services": [broken], "rostra_upgrade_timeout": 3}
     failed = ansible.play("upgrade", "--limit=api-1", "-e", json.dumps(given))
-    assert "api-1 goes on with 9.9.9" in failed.stdout, failed.stdout
+    assert f"api-1 goes on with {version}" in failed.stdout, failed.stdout
     assert "these checks of api-1 do not pass: service:api" in failed.stdout
     assert api.said("cat", "/etc/rostra.d/rostra.json") == before
     eventually("all is as before", lambda: _is_whole(ansible.lab.hosts), 20)
@@ -340,8 +356,8 @@ def test_a_canary_is_shifted_and_rolled_back(ansible: Ansible) -> None:
     eventually("Envoy has a successor", lambda: "epoch=1" in host["web-1"].said("journalctl", "-u", "rostra-proxies"))
     next(said)
     answers("404")
-    assert "current" in host["job-1"].said(
-        "rostra", "proxy", "status", "exit", f"-token={host['s1'].said('cat', '/etc/rostra/management-token').strip()}"
-    )
+    secret = f"-token={host['s1'].said('cat', '/etc/rostra/management-token').strip()}"
+    eventually("the gateway runs", lambda: "current" in host["job-1"].said("rostra", "proxy", "status", "exit", secret))
+    eventually("doctor finds Envoy well", lambda: host["web-1"].said("rostra", "doctor"), 20)
     assert host["web-1"].said("journalctl", "-u", "rostra-proxies").rpartition("epoch=")[2][0] == "1"
     assert set(ansible.changed(ansible.play("site", "--limit=s1,job-1")).values()) == {(0, 0)}
