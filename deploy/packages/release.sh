@@ -10,6 +10,7 @@ source=$scratch/rostra
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
 PIP_CONSTRAINT=$source/constraints.txt # for setuptools as well, which writes its version into the wheel
 export SOURCE_DATE_EPOCH PIP_CONSTRAINT LC_ALL=C
+export PIP_NO_CACHE_DIR=1 # a wheel that pip has built earlier has other times in it
 git archive --prefix=rostra/ HEAD | tar -x --no-same-permissions -C "$scratch"
 
 make -s -C "$source" -o "$venv/.installed" VENV="$venv" deb envoy-deb sbom >&2
