@@ -129,8 +129,10 @@ def wheels_of(lab: hosts.Lab, version: str, *, starts: bool = True, level: int =
         with zipfile.ZipFile(wheel) as old, zipfile.ZipFile(wheels / wheel.name.replace(former, version), "w") as new:
             for name in old.namelist():
                 content = old.read(name)
-                if name == "rostra/__init__.py":
+                if name == "rostra/__init__.py" or name.endswith(".dist-info/METADATA"):
                     content = content.replace(former.encode(), version.encode())
+                if name.endswith(".dist-info/RECORD"):
+                    content = content.replace(f"rostra-{former}".encode(), f"rostra-{version}".encode())
                 if name == "rostra/server/run.py" and not starts:
                     content += b"\nraise SystemExit('I am broken')\n"
                 if name == "rostra/wire/level.py":

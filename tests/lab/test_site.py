@@ -266,10 +266,9 @@ def test_another_version_is_taken_into_use_host_by_host_and_back_where_it_does_n
     host["s2"].said("rostra", "kv", "put", TOKEN, "kept", "through it all")
     newer = ansible.lab.directory / "rostra-9.9.9.tar.gz"
     hosts.run("tar", "-C", str(wheels_of(ansible.lab, "9.9.9")), "-chzf", str(newer), ".")
-    ansible.inventory["all"]["vars"]["rostra_wheelhouse"] = str(newer)
     with under_load(host, LOAD, "api.service.consul") as loads:
         started = time.monotonic()
-        done = ansible.play("upgrade")
+        done = ansible.play("upgrade", "-e", f"rostra_wheelhouse={newer}")
         took_s = time.monotonic() - started
     assert done.returncode == 0, done.stdout + done.stderr
     assert _versions(ansible) == {"9.9.9"} != {former}
