@@ -1,0 +1,87 @@
+"""Envoys on three hosts, each a network namespace, while the switch between them drops packets.
+
+The test stands at the switch and reaches all. Ports can be fixed here: nobody else has these namespaces.
+"""
+
+from __future__ import annotations
+
+import base64
+import ctypes
+import os
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.support.mesh_entries import all_http, entry
+from tests.support.processes import ROSTRA, Api, Processes, eventually, run
+from tests.support.traffic import ONE_THREAD, calling, counted, needs_envoy, reaches
+from tests.torture.network import CLONE_NEWNET, NETWORK, Network, between, enter
+
+pytestmark = [pytest.mark.e2e, pytest.mark.netns, pytest.mark.long, needs_envoy]
+
+HERE, NEAR, FAR = HOSTS = [f"r{os.getpid()}{name}" for name in ("here", "near", "far")]
+
+_APP = """
+import http.server, sys
+class Named(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.send_header("x-app", sys.argv[1])
+        self.end_headers()
+http.server.ThreadingHTTPServer(("127.0.0.1", 80), Named).serve_forever()
+"""
+
+
+@pytest.fixture
+def network() -> Iterator[Network]:
+    """This thread, and those that it starts, are at the switch meanwhile."""
+    if os.geteuid() or not all(map(shutil.which, ("ip", "nft"))) or run(["unshare", "-n", "true"]).status:
+        pytest.skip("needs root, network namespaces and nft")
+    with open("/proc/thread-self/ns/net", "rb") as former:
+        assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0
+        try:
+            with closing(Network(HOSTS)) as made:
+                run(["ip", "addr", "add", f"{NETWORK}1/24", "dev", "br0"])
+                yield made
+        finally:
+            enter(former.fileno())
+
+
+def test_half_of_the_endpoints_behind_a_partition_fail_no_request(network: Network, processes: Processes) -> None:
+    secret, agents = base64.b64encode(os.urandom(32)).decode(), {}
+    for host, address in network.addresses.items():
+        inside = ["ip", "netns", "exec", host]
+        role = ["-server", "-bootstrap"] if host == FAR else [f"-retry-join={network.addresses[FAR]}"]
+        flags = [f"-node={host}", f"-bind={address}", "-client=0.0.0.0", f"-data-dir={processes.directory / host}"]
+        processes.start(
+            [*inside, *ROSTRA, "agent", *role, *flags, f"-encrypt={secret}", "-retry-interval=1s", ONE_THREAD]
+        )
+        processes.start([*inside, sys.executable, "-c", _APP, host])
+        agents[host] = Api(address, 8500)
+    eventually("all have joined", lambda: all(api.check_status(host) == "passing" for host, api in agents.items()), 25)
+    soon = {"Defaults": {"PassiveHealthCheck": {"BaseEjectionTime": "2s", "Interval": "200ms"}}}
+    entries = [
+        all_http(),
+        entry("service-resolver", "api", RequestTimeout="6s", ConnectTimeout="1s"),
+        entry("service-defaults", "web", UpstreamConfig=soon),
+    ]
+    agents[FAR].done("/v1/config/apply", {"Write": entries})
+    web = network.addresses[HERE], 9191
+    upstreams = [{"DestinationName": "api", "LocalBindAddress": web[0], "LocalBindPort": web[1]}]
+    for host, api in agents.items():
+        sidecar = {"Checks": [], "Proxy": {"Upstreams": upstreams} if host == HERE else {}}
+        service = {"Name": "web" if host == HERE else "api", "Port": 80, "Connect": {"SidecarService": sidecar}}
+        api.done("/v1/agent/service/register", service)
+    reaches(web, NEAR, FAR)
+
+    with calling(web) as answers:
+        network.block(between([HERE], [NEAR]))
+        meanwhile = counted(web, 40)
+        still_healthy = agents[FAR].passing("api-sidecar-proxy")
+        network.unblock(between([HERE], [NEAR]))
+        reaches(web, NEAR, FAR)
+    assert (meanwhile, set(answers) - {NEAR}) == ({FAR: 40}, {FAR})
+    assert len(still_healthy) == 2  # so the caller's Envoy has found it out by itself
