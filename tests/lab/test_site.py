@@ -260,10 +260,9 @@ def test_calls_of_a_host_that_is_cut_off_from_the_servers_go_on_through_a_rotati
 
 
 @pytest.mark.long
-def test_another_version_is_taken_into_use_host_by_host_and_back_where_it_does_not_start(ansible: Ansible) -> None:
+def test_another_version_is_taken_into_use_host_by_host(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     (former,) = _versions(ansible)
-    host["s2"].said("rostra", "kv", "put", TOKEN, "kept", "through it all")
     newer = ansible.lab.directory / "rostra-9.9.9.tar.gz"
     hosts.run("tar", "-C", str(wheels_of(ansible.lab, "9.9.9")), "-chzf", str(newer), ".")
     with under_load(host, LOAD, "api.service.consul") as loads:
@@ -290,17 +289,21 @@ def test_another_version_is_taken_into_use_host_by_host_and_back_where_it_does_n
     examined = ansible.play("doctor")  # it names a host that runs another version than it has, too
     assert examined.returncode == 0, examined.stdout
 
+
+@pytest.mark.long
+def test_a_version_that_does_not_start_goes_back_at_the_first_host(ansible: Ansible) -> None:
+    host, (version,) = ansible.lab.hosts, _versions(ansible)
     for each in host.values():  # a version that is installed, and cannot start
         each.said("sh", "-c", "mkdir -p /opt/rostra/0.0.1/bin && touch /opt/rostra/0.0.1/complete")
         each.said("sh", "-c", "printf '#!/bin/sh\\necho I am broken; exit 1\\n' > /opt/rostra/0.0.1/bin/rostra")
         each.said("chmod", "755", "/opt/rostra/0.0.1/bin/rostra")
     failed = ansible.play("upgrade", "-e", "rostra_version=0.0.1")
     assert failed.returncode != 0
-    assert "goes on with 9.9.9, and no further host is touched" in failed.stdout, failed.stdout
+    assert f"goes on with {version}, and no further host is touched" in failed.stdout, failed.stdout
     assert "I am broken" in failed.stdout
     assert [name for name, (_, bad) in ansible.changed(failed).items() if bad] in (["s1"], ["s2"], ["s3"])
-    assert _versions(ansible) == {"9.9.9"}
-    eventually("it leads", lambda: host["s1"].said("rostra", "kv", "get", TOKEN, "kept") == "through it all\n", 20)
+    assert _versions(ansible) == {version}
+    eventually("all is as before", lambda: _is_whole(host), 20)
 
 
 @pytest.mark.long
