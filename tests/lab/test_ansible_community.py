@@ -42,7 +42,7 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(scope="module", params=["rostra", pytest.param("consul", marks=needs_consul)])
+@pytest.fixture(scope="module", params=["rostra", pytest.param("consul", marks=[needs_consul, pytest.mark.long])])
 def api(request: pytest.FixtureRequest, module_processes: Processes) -> Iterator[Api]:
     """Of a closed agent whose ACLs nobody has bootstrapped."""
     if request.param == "rostra":
