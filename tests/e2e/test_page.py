@@ -10,7 +10,6 @@ import csv
 import json
 import os
 import shlex
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
@@ -198,9 +197,11 @@ def test_a_view_fits_a_phone_in_the_dark(tab: Visit, view: str) -> None:
 def test_the_pictures_of_the_readme_show_real_traffic(tab: Visit, shop: Shop) -> None:
     directory = "docs/pictures" if os.environ.get("ROSTRA_RECORD_PICTURES") else "build/page/readme"
     with ExitStack() as stack:
-        for i, (pair, at) in enumerate(shop.ways.items()):
+        calls = [
             stack.enter_context(calling(at, 2 if pair in DENIED else 0.03 + i / 50))
-        time.sleep(30)  # rates need some traffic behind them
+            for i, (pair, at) in enumerate(shop.ways.items())
+        ]
+        eventually("rates have traffic behind them", lambda: all(one.total() >= 15 for one in calls), 40, 0.2)
         tab.open("topology?since=1m", *VIEWS["topology"])
         shoot(tab, "topology", directory)
         tab.page.emulate_media(color_scheme="dark")
