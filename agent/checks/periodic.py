@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 
 from rostra.agent.checks import kinds
 from rostra.agent.checks.check import CRITICAL, Result
-from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.checks.spec import SIDECAR_LISTENING, CheckSpec
 
 FIRST_RUN_WITHIN_S = 0.5
 FIRST_PAUSE_S = 0.25
@@ -29,6 +29,7 @@ async def run_periodically(
 
     A service, or a sidecar's process, is often registered just before it listens. So until the first success the
     pause grows from a quarter of a second to the interval; a script is not run more often than it asks for.
+    For a sidecar's port that holds after each failure: it is closed for a moment when it passes to or from Envoy.
     `is_critical`: whether the check is, whatever its last result was.
     """
     loop, kind = asyncio.get_running_loop(), kinds.of(spec)
@@ -42,10 +43,12 @@ async def run_periodically(
             observe(Result(CRITICAL, f"the check could not be run: {error!r}"))
             raise
         observe(result)
-        if result.status != CRITICAL or not is_critical():
-            pause_s = spec.interval_s
-        due = max(due + min(pause_s, spec.interval_s), loop.time())
-        pause_s *= 2
+        is_down = result.status == CRITICAL and is_critical()
+        due = max(due + (min(pause_s, spec.interval_s) if is_down else spec.interval_s), loop.time())
+        if is_down:
+            pause_s *= 2
+        else:
+            pause_s = FIRST_PAUSE_S if spec.name == SIDECAR_LISTENING and not kind.runs_programs else spec.interval_s
         await asyncio.sleep(max(0.0, due - loop.time()))
 
 

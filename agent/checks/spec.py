@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 
 TIMEOUT_DEFAULT_S = 10.0
 OUTPUT_BYTES_MAX = 4096
+#: The name of the check that a sidecar's port gets.
+SIDECAR_LISTENING = "Connect Sidecar Listening"
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from rostra.agent.checks import kinds
-from rostra.agent.checks.spec import OUTPUT_BYTES_MAX, CheckSpec
+from rostra.agent.checks.spec import OUTPUT_BYTES_MAX, SIDECAR_LISTENING, CheckSpec
 from rostra.agent.definitions.fields import listed, read, stored
 from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE, Type
 from rostra.server.state.given import STATUSES
@@ -98,7 +98,7 @@ def expand_sidecar_checks(sidecar: ServiceDefinition, *, listener: str, parent_i
     checks = (
         CheckSpec(
             id=f"service:{sidecar_id}:1",
-            name="Connect Sidecar Listening",
+            name=SIDECAR_LISTENING,
             type="tcp",
             service_id=sidecar_id,
             tcp=listener,

@@ -48,9 +48,14 @@ def _ask(agent: Agent) -> None:
 @pytest.fixture
 def unhurt(agent: Agent) -> Iterator[None]:
     """What must be as before once a flood has ended."""
-    reads = metric(agent, "server.counts.reads") + metric(agent, "server.counts.watches_opened")
+
+    def reads() -> float:
+        return metric(agent, "server.counts.reads") + metric(agent, "server.counts.watches_opened")
+
+    before, began = reads(), time.monotonic()
     yield
-    assert metric(agent, "server.counts.reads") + metric(agent, "server.counts.watches_opened") == reads
+    # A flood has thousands of questions. The agent's own work, such as anti-entropy, reads now and then.
+    assert reads() - before <= 3 + (time.monotonic() - began) / 20
     assert agent.api.check_status("flooded") == "passing"
     eventually("UDP answers", lambda: agent.dig("flooded.node.consul") == [agent.host], 15)
     assert "DNS query failed" not in agent.process.log
