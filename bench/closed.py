@@ -1,6 +1,6 @@
 """What does access control cost, how soon is a right gone, and what do floods of refused clients do to the others?
 
-    python bench/closed.py [--seconds 1] [--turns 10] [--flood 60] [--rounds 20]
+    python bench/closed.py [--seconds 2] [--turns 7] [--flood 60] [--rounds 20]
 
 Three servers and a client's agent, once open and once closed (`default_policy = "deny"`), get the same requests, each
 with one of 200 tokens; closed, each has five policies. Then rights are taken back while a query is parked, and refused
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -20,6 +21,11 @@ import tempfile
 import threading
 import time
 import uuid
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -69,9 +75,11 @@ class Load:
         self, node: Node, work: tuple[str, str, str | None], *, tokens: Path, connections: int, seconds: float
     ) -> Any:
         method, path, body = work
-        argv = ["wrk", "-t1", f"-c{connections}", f"-d{seconds:g}s", "--timeout", "20s", "-s"]
+        argv = ["wrk", "-t1", f"-c{connections}", f"-d{max(1, round(seconds))}s", "--timeout", "20s", "-s"]
         argv += [str(self.directory / "load.lua"), f"http://{node.address}:{HTTP}", "--", str(tokens), method, path]
-        return subprocess.Popen([*argv, *([body] if body else [])], stdout=subprocess.PIPE, text=True)
+        argv += [body] if body else []
+        # The kernel may share processors out by session: no load shall get less than the agent that it asks.
+        return subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, start_new_session=True)
 
     @staticmethod
     def rate(process: Any) -> tuple[float, int]:
@@ -118,41 +126,64 @@ def make_tokens(node: Node) -> list[str]:
 
 def _dns_rate(node: Node, questions: Path, seconds: float) -> float:
     argv = ["dnsperf", "-s", node.address, "-p", str(DNS), "-d", str(questions), "-l", f"{seconds:g}", "-c", "16"]
-    said = subprocess.run(argv, capture_output=True, text=True, timeout=seconds + 60, check=False).stdout
+    said = subprocess.run(argv, capture_output=True, text=True, timeout=seconds + 60, start_new_session=True).stdout
     match = re.search(r"Queries per second:\s+([\d.]+)", said)
     if match is None:
         raise Failure(f"dnsperf: {said}")
     return float(match[1])
 
 
-def throughput(fleets: dict[str, Fleet], load: Load, tokens: dict[str, Path], seconds: float, turns: int) -> Rates:
-    """Both fleets run all the time. Each load meets one right after the other, and the order changes.
+def throughput(fleets: dict[str, Fleet], load: Load, tokens: dict[str, Path], seconds: int, turns: int) -> Rates:
+    """Both fleets get each load at the same time, with all their processes and the loads on one processor.
 
-    The speed of a shared machine drifts within seconds, so only the two figures of one turn can be compared.
+    The speed of a shared machine changes by a third from one second to the next, so turns that follow each other cannot
+    be compared. Here both have the same seconds, and an equal share of them.
     """
     found: Rates = {}
     questions = load.directory / "questions"
     questions.write_text("web.service.consul A\n")
     for fleet in fleets.values():
         fleet["c1"].put("/v1/agent/service/register", {"Name": "web", "Port": 80})
-    for where in ("leader", "client's agent"):
-        nodes = {name: fleet.leader() if where == "leader" else fleet["c1"] for name, fleet in fleets.items()}
-        for what in (*WORK, "DNS"):
-            for turn in range(turns + 1):
-                for name in sorted(nodes, reverse=bool(turn % 2)):
-                    node, before_us = nodes[name], _cpu_us(fleets[name])
-                    assert node is not None
-                    if what == "DNS":
-                        rate, refused = _dns_rate(node, questions, seconds), 0
-                    else:
-                        one = load.start(node, WORK[what], tokens=tokens[name], connections=64, seconds=seconds)
-                        rate, refused = load.rate(one)
-                    if refused:
-                        raise Failure(f"{what}: {refused} refusals")
-                    if turn:  # the first one fills the caches
-                        cost_us = (_cpu_us(fleets[name]) - before_us) / (rate * seconds)
-                        found.setdefault(f"{what}, {where}", {}).setdefault(name, []).append((rate, cost_us))
+
+    def measure(name: str, where: str, what: str) -> tuple[float, float]:
+        fleet = fleets[name]
+        node, before_us = fleet.leader() if where == "leader" else fleet["c1"], _cpu_us(fleet)
+        assert node is not None
+        if what == "DNS":
+            rate, refused = _dns_rate(node, questions, seconds), 0
+        else:
+            rate, refused = load.rate(
+                load.start(node, WORK[what], tokens=tokens[name], connections=64, seconds=seconds)
+            )
+        if refused:
+            raise Failure(f"{what}: {refused} refusals")
+        return rate, (_cpu_us(fleet) - before_us) / (rate * seconds)
+
+    with _on_one_processor(fleets.values()), ThreadPoolExecutor(len(fleets)) as threads:
+        for where, what, turn in product(("leader", "client's agent"), (*WORK, "DNS"), range(turns + 1)):
+            names = sorted(fleets, reverse=bool(turn % 2))
+            figures = list(threads.map(partial(measure, where=where, what=what), names))
+            for name, one in zip(names, figures) if turn else ():  # the first turn fills the caches
+                found.setdefault(f"{what}, {where}", {}).setdefault(name, []).append(one)
     return found
+
+
+@contextmanager
+def _on_one_processor(fleets: Iterable[Fleet]) -> Iterator[None]:
+    """Their processes, and whatever this one starts."""
+    pids = [os.getpid(), *(pid for fleet in fleets for node in fleet.nodes.values() for pid in node.tree())]
+
+    def allow(processors: set[int]) -> None:
+        for thread in (thread for pid in pids for thread in Path(f"/proc/{pid}/task").iterdir()):
+            with suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread.name), processors)
+
+    allowed = os.sched_getaffinity(0)
+    allow({max(allowed)})
+    try:
+        yield
+    finally:
+        allow(allowed)
 
 
 def _cpu_us(fleet: Fleet) -> float:
@@ -269,8 +300,8 @@ def first_steps(verdicts: Verdicts) -> None:
 
 def main() -> int:
     arguments = parser(__doc__)
-    arguments.add_argument("--seconds", type=float, default=1.0, help="of each load (default 1)")
-    arguments.add_argument("--turns", type=int, default=10, help="each load, open and closed in turn (default 10)")
+    arguments.add_argument("--seconds", type=int, default=2, help="of each load (default 2)")
+    arguments.add_argument("--turns", type=int, default=7, help="of each load (default 7)")
     arguments.add_argument("--flood", type=float, default=60.0, help="seconds of the floods (default 60)")
     arguments.add_argument("--rounds", type=int, default=20, help="rights that are taken back (default 20)")
     options = arguments.parse_args()
