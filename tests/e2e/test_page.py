@@ -72,10 +72,9 @@ class Shop:
         eventually("the entries are taken", lambda: self.api.put("/v1/config/apply", {"Write": _entries()}).json(), 20)
         pairs = [(source, to) for to, sources in ALLOWED.items() for source in sources] + DENIED
         host = self.cluster.hosts["c1"]
-        ports = {free_port(host) for _ in range(40)}  # they are bound later, so one may be given twice
-        self.ways: dict[tuple[str, str], At] = {pair: (host, ports.pop()) for pair in pairs}
+        self.ways: dict[tuple[str, str], At] = {pair: (host, free_port(host)) for pair in pairs}
         for name in sorted({"api-2", *(name for pair in pairs for name in pair)}):
-            self._serve(stack.enter_context(closing(App(new_host(), name))), ports.pop())
+            self._serve(stack.enter_context(closing(App(new_host(), name))), free_port(host))
         for pair in pairs:
             eventually(f"{pair} is answered", partial(self._is_counted, *pair), 20, 0.2)
         for status in ("passing", "critical"):

@@ -237,8 +237,7 @@ def test_one_node_leads_whether_the_primary_dies_or_freezes_and_our_leader_with_
         wait_for(processes, "a follows b", lambda: stands_by(a), 60)
 
         # The worst moment: the primary's host freezes, and the leader that would end its session is gone.
-        cluster.agents["s3"].said("operator", "raft", "transfer-leader", "-id=s3")
-        eventually("s3 leads", lambda: cluster.leader().name == "s3")
+        cluster.lead("s3")
         b.signal(signal.SIGSTOP)
         cluster.agents["s3"].process.kill_tree()
         wait_for(processes, "a was promoted", lambda: is_primary(a), 90)

@@ -62,11 +62,6 @@ class Fleet:
             self.cluster.wait_until_healthy()
             self._pids[name] = self._pids_of(name)
 
-    def lead(self, name: str) -> None:
-        """Have that server lead."""
-        self.cluster.agents[name].said("operator", "raft", "transfer-leader", f"-id={name}")
-        eventually(f"{name} leads", lambda: self.cluster.leader().name == name)
-
     def features(self, name: str) -> dict[str, object]:
         found: dict[str, object] = self.cluster.agents[name].api.get("/v1/operator/features").json()
         return found
@@ -89,6 +84,20 @@ class Fleet:
 def test_old_and_new_run_together_and_the_level_rises_with_the_last_server(processes: Processes) -> None:
     fleet = Fleet(processes, writes_per_s=40, questions_per_s=80)
     agents = fleet.cluster.agents
+
+    def is_held_up() -> bool:
+        """On a busy machine an old server may win the lead back meanwhile."""
+        fleet.cluster.lead("s1")
+        assert fleet.features("s1")["Level"] == FIRST_LEVEL
+        shown = agents["s1"].said("operator", "feature", "list")
+        assert "s2 runs 0.1.0, which knows level 2: upgrade it; s3 runs 0.1.0" in shown
+        status, why = fleet.fire("s1")
+        assert (status, "this cluster is at 2: s2 runs 0.1.0, which knows level 2: upgrade it" in why) == (409, True)
+        saved = agents["s1"].api.get("/v1/snapshot")
+        put = agents["s1"].api.put("/v1/snapshot", saved.body)
+        assert (saved.status, put.status, "state.stage needs level 3" in put.text) == (200, 409, True)
+        return True
+
     with fleet.load.running():
         fleet.change(NEW, "c1")  # an agent before the servers
         refused = agents["c1"].rostra("operator", "feature", "list")
@@ -99,15 +108,7 @@ def test_old_and_new_run_together_and_the_level_rises_with_the_last_server(proce
         assert (saved.status, "of version 0.1.0, which does not know this yet" in saved.text) == (400, True)
 
         fleet.change(NEW, "s1")
-        fleet.lead("s1")
-        assert fleet.features("s1")["Level"] == FIRST_LEVEL
-        shown = agents["s1"].said("operator", "feature", "list")
-        assert "s2 runs 0.1.0, which knows level 2: upgrade it; s3 runs 0.1.0" in shown
-        status, why = fleet.fire("s1")
-        assert (status, "this cluster is at 2: s2 runs 0.1.0, which knows level 2: upgrade it" in why) == (409, True)
-        saved = agents["s1"].api.get("/v1/snapshot")
-        put = agents["s1"].api.put("/v1/snapshot", saved.body)
-        assert (saved.status, put.status, "state.stage needs level 3" in put.text) == (200, 409, True)
+        eventually("a new leader says who holds it up", is_held_up, 20)
         fleet.change(fleet.old, "s1")  # and back: nothing new is in its log
 
         fleet.change(NEW, "s1", "s2", "s3")

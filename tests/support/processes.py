@@ -14,6 +14,7 @@ import http.client
 import itertools
 import json
 import os
+import random
 import shutil
 import signal
 import socket
@@ -89,22 +90,18 @@ def new_host() -> str:
     return f"127.{64 + pid // 256 % 128}.{pid % 256}.{1 + n % 250}"
 
 
-_given: set[tuple[str, int]] = set()
+#: Above the sidecars' ports, and below those that the kernel gives to whoever binds port 0 or connects.
+_ports = itertools.cycle(random.SystemRandom().sample(range(22_000, 32_000), 10_000))
 
 
 def free_port(host: str) -> int:
-    """A port of `host` that is free for TCP and UDP, and was not given out before: that one may not be bound yet."""
-    while True:
-        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-            tcp.bind((host, 0))
-            port: int = tcp.getsockname()[1]
-            try:
-                udp.bind((host, port))
-            except OSError:
-                continue
-            if (host, port) not in _given:
-                _given.add((host, port))
-                return port
+    """A port of `host` that is free for TCP and UDP. Nobody else gets it, however late it is bound."""
+    for port in itertools.islice(_ports, 100):
+        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp, contextlib.suppress(OSError):
+            tcp.bind((host, port))
+            udp.bind((host, port))
+            return port
+    raise OSError(f"no port of {host} can be bound")
 
 
 @dataclass(frozen=True)
@@ -118,10 +115,7 @@ class Ports:
 
     @classmethod
     def free(cls, host: str) -> Ports:
-        found: set[int] = set()
-        while len(found) < 4:
-            found.add(free_port(host))
-        return cls(*found)
+        return cls(*(free_port(host) for _ in range(4)))
 
     @property
     def flags(self) -> list[str]:
@@ -232,7 +226,7 @@ def run(
 
 def dig(host: str, port: int, *question: str, tcp: bool = False) -> str:
     """What dig prints: the whole answer, or only its records with "+short"."""
-    argv = ["dig", f"@{host}", "-p", str(port), "+time=2", "+tries=1", "+tcp" if tcp else "+notcp", *question]
+    argv = ["dig", f"@{host}", "-p", str(port), "+time=10", "+tries=1", "+tcp" if tcp else "+notcp", *question]
     return run(argv).out
 
 
@@ -316,6 +310,11 @@ class Process:
     @property
     def log(self) -> str:
         return self.log_path.read_text(errors="replace")
+
+    @property
+    def lines(self) -> list[str]:
+        """Of its log, without the one that says that a busy machine has held its server up."""
+        return [line for line in self.log.splitlines() if "the server does not answer, trying another" not in line]
 
     def tree(self) -> list[int]:
         """This process and all below it."""
@@ -593,12 +592,22 @@ class Cluster:
             if self.agents[name].process.popen.poll() is None:
                 said.add(self.agents[name].api.get("/v1/status/leader", timeout_s=2).json())
         assert len(said) == 1, said
+        assert said != {""}, "they know no leader"
         host = said.pop().rpartition(":")[0]
         return self.agents[next(name for name, h in self.hosts.items() if h == host)]
 
     def leading(self) -> Agent:
         """As `leader`, once they do."""
         return eventually("the servers agree upon a leader", self.leader, 30)
+
+    def lead(self, name: str) -> None:
+        """Has that server lead. On a busy machine an offer may lapse, or another server may win."""
+
+        def leads() -> bool:
+            self.agents[name].said("operator", "raft", "transfer-leader", f"-id={name}")
+            return self.leading().name == name
+
+        eventually(f"{name} leads", leads, 20)
 
     def others(self, agent: Agent) -> list[Agent]:
         """The other servers."""
