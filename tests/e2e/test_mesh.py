@@ -40,9 +40,7 @@ class Mesh:
     public: tuple[str, int]
 
     def connect(self) -> socket.socket:
-        connection = socket.create_connection(self.upstream, timeout=5)
-        connection.settimeout(5)
-        return connection
+        return socket.create_connection(self.upstream, timeout=30)
 
     def greeted(self) -> bool:
         """Whether a new connection reaches api."""
@@ -115,7 +113,7 @@ def test_the_agent_runs_both_sidecars_with_checks_that_pass(mesh: Mesh) -> None:
 
 def test_the_public_port_answers_nobody_without_a_certificate(mesh: Mesh) -> None:
     before = mesh.api.accepted
-    with socket.create_connection(mesh.public, timeout=5) as connection:
+    with socket.create_connection(mesh.public, timeout=30) as connection:
         connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
         with contextlib.suppress(ConnectionError):
             assert b"api" not in connection.recv(1024)

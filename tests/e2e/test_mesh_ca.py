@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import socket
 import threading
 import time
 from collections import Counter
@@ -243,12 +244,14 @@ def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(p
 
     with closing(EchoServer(c1.host, "api")) as api1, closing(EchoServer(c2.host, "api")) as api2:
         meshes = [register(c1, api1), register(c2, api2)]
+        port = free_port(c1.host)
         for agent in (c1, c3):
-            sidecar = {"SidecarService": {"Port": free_port(agent.host)}}
+            sidecar = {"SidecarService": {"Port": port}}
             agent.api.done("/v1/agent/service/register", {"Name": "idle", "Port": 1, "Connect": sidecar})
         eventually("both instances", lambda: len(c1.api.get("/v1/health/connect/api?passing").json()) == 2, 40)
         eventually("all get through", lambda: all(mesh.greeted() for mesh in meshes * 8), 30)
         (idle,) = eventually("its proxy", lambda: [pid for pid in c1.proxy_pids() if "idle" in command_line(pid)])
+        eventually("it has the present root", lambda: socket.create_connection((c1.host, port))).close()
         first = active(c1)
 
         def hosts_with_connections() -> set[str]:

@@ -18,7 +18,7 @@ import pytest
 from rostra.mesh.entries import title
 from tests.e2e.test_mesh import Mesh, register
 from tests.support.mesh_entries import entry, intentions, permission
-from tests.support.processes import Agent, EchoServer, Processes, eventually, free_port
+from tests.support.processes import Agent, Answer, EchoServer, Processes, eventually, free_port
 
 pytestmark = pytest.mark.e2e
 
@@ -62,7 +62,8 @@ def heard(connection: socket.socket) -> str:
     return ""
 
 
-def greetings(mesh: Mesh, count: int = 12) -> Iterator[str]:
+def greetings(mesh: Mesh, count: int = 21) -> Iterator[str]:
+    """So many that one of two instances is missed less than once in a million."""
     for _ in range(count):
         with mesh.connect() as connection:
             yield heard(connection)
@@ -258,7 +259,13 @@ def test_a_plan_is_the_same_against_the_cluster_its_snapshot_and_its_files(agent
 )
 def test_whoever_waits_is_told_of_an_entry_that_concerns_it(agent: Agent, path: str) -> None:
     write(agent, "service-resolver", "alias", Redirect={"Service": "api"})
-    seen = agent.api.get(f"/v1/{path}").headers
+
+    def without_grpc() -> Answer:
+        answer = agent.api.get(f"/v1/{path}")
+        assert '"grpc"' not in answer.text
+        return answer
+
+    seen = eventually("the last test's entries are gone", without_grpc).headers
     known = f"index={seen['X-Consul-Index']}" if seen["X-Consul-Index"] else f"hash={seen['X-Consul-ContentHash']}"
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(agent.api.get, f"/v1/{path}?{known}&wait=5m", timeout_s=60)

@@ -68,9 +68,15 @@ def test_both_kinds_of_proxies_show_a_connection_under_the_same_names_and_labels
     for kind in ports:
         carries(kind)
     eventually("db has got what both sent", lambda: host.sum("db", "cluster_upstream_cx_tx_bytes_total") == 6, 20, 0.3)
-    # A shared Envoy cannot say whose a listener is.
-    ours = {series for series in host.of("builtin") if not series[0].startswith(("envoy_listener", "envoy_rbac"))}
-    assert ours - host.of("envoy").keys() == set()
+
+    def envoy_has_all() -> bool:  # a proxy that answers late is missing on that page
+        # A shared Envoy cannot say whose a listener is.
+        ours = {series for series in host.of("builtin") if not series[0].startswith(("envoy_listener", "envoy_rbac"))}
+        assert {name for name, _ in ours} >= {f"envoy_{name}" for name in wanted}
+        assert ours - host.of("envoy").keys() == set()
+        return True
+
+    eventually("the series are the same", envoy_has_all, 10, 0.3)
 
 
 def test_a_page_shows_only_those_that_name_it_and_the_api_shows_all(host: Host) -> None:

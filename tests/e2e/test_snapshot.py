@@ -15,7 +15,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
 def trust_domain(agent: Agent) -> str:
-    return str(agent.api.get("/v1/connect/ca/roots").json()["TrustDomain"])
+    """A new cluster makes its CA a moment after it has a leader."""
+    return str(eventually("it has a CA", lambda: agent.api.get("/v1/connect/ca/roots").json()["TrustDomain"]))
 
 
 def index(agent: Agent) -> int:
@@ -77,6 +78,7 @@ def test_a_development_agent_takes_over_what_another_one_had(processes: Processe
     first, second = processes.dev("dev"), processes.dev("dev")
     first.said("kv", "put", "a", "1")
     file = str(tmp_path / "a.snap")
+    assert trust_domain(first) != trust_domain(second)
     assert "nothing of the mesh's CA" in first.rostra("snapshot", "save", file).err
     domain = trust_domain(second)
     second.said("snapshot", "restore", file)

@@ -62,6 +62,7 @@ class Shop:
                 agent.api.done(f"/v1/agent/check/{how}/{name}")
             for at in (self.relay.to, self.to["cart"], self.to["stock"], self.to["door"]):
                 eventually(f"{at} answers {status}", partial(answers, at, status), 20)
+        self.told(mark, "door")  # one of Envoy's threads has answered; it acknowledges once it has told all
 
     def told(self, text: str, proxy: str) -> None:
         api = self.agent.api

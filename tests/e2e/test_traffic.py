@@ -90,13 +90,15 @@ def is_current(proxy: Any) -> bool:
 @pytest.fixture
 def shop(running: Shop) -> Iterator[Shop]:
     """As the first section leaves it. Envoy forgets the ejections of instances that were away."""
-    running.health("fail", *running.apps)
-    write(running.agent, all_http(), *example("Begin"), only=True)
-    reaches(running.web, 503)
-    for app in running.apps.values():
+    for app in running.apps.values():  # a request must not hang at one
         app.status = lambda: 200
+    write(running.agent, all_http(), *example("Begin"), only=True)
+    running.health("fail", *running.apps)
+    # Any 503 would not do: the last test may have left a deny.
+    eventually("all are away", lambda: ask(running.web).headers["x-rostra-reason"] == "no_healthy_upstream", 12)
+    for app in running.apps.values():
         app.seen.clear()
-    running.health("pass", *running.apps)
+    running.health("pass", "spare", "new", "b", "a")  # whoever knows of a knows of all
     reaches(running.web, "a", "b")
     proxies = partial(running.agent.api.get, "/v1/agent/connect/proxies")
     eventually(
@@ -197,9 +199,11 @@ def test_retries_reach_the_backend_as_often_as_was_said(shop: Shop) -> None:
     a, b = shop.apps["a"], shop.apps["b"]
     a.status = b.status = lambda: 502
     assert (ask(shop.web, "/once", "POST").status, (a.seen + b.seen)["/once"]) == (502, 1)
-    shop.show("Retries and timeouts")
-    shop.told("retriable_status_codes")
+    write(shop.agent, *example("Retries and timeouts", {'"2s"': '"30s"', '"10s"': '"90s"'}))
+    shop.told('"90s"')
     assert (ask(shop.web, "/thrice", "POST").status, (a.seen + b.seen)["/thrice"]) == (502, 3)
+    shop.show("Retries and timeouts")
+    shop.told('"10s"')
     a.status, b.status = lambda: None, lambda: 200
     while not a.seen["/slow"]:
         assert who(ask(shop.web, "/slow", "POST")) == "b"

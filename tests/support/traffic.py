@@ -102,10 +102,10 @@ def counted(at: At, count: int, path: str = "/", method: str = "GET", **headers:
 
 
 def reaches(at: At, *wanted: str | int, path: str = "/", **headers: str) -> None:
-    """Waits until just these answer."""
+    """Waits until just these answer. One more that has its share is missed in less than one look of a million."""
 
     def look() -> bool:
-        found = counted(at, 15 * len(wanted), path, **headers)
+        found = counted(at, 7 + 14 * len(wanted), path, **headers)
         assert set(found) == set(wanted), found
         return True
 
