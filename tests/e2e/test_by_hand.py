@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import uuid
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -26,13 +27,13 @@ def test_a_reload_takes_over_what_the_files_say_now(processes: Processes, tmp_pa
     file.write_text('service { name = "two" port = 2 } dns_config { service_ttl { "*" = "7s" } }')
     agent.process.send(signal.SIGHUP)
     eventually("the change is in the catalog", lambda: agent.api.passing("two") and not agent.api.passing("one"))
-    answer = dig(agent.host, agent.ports.dns, "+noall", "+answer", "two.service.consul", "SRV")
-    assert answer.split()[1:4] == ["7", "IN", "SRV"]
+    answer = partial(dig, agent.host, agent.ports.dns, "+noall", "+answer", "two.service.consul", "SRV")
+    eventually("DNS is told after that", lambda: answer().split()[1:4] == ["7", "IN", "SRV"])
     file.write_text('service { name = "three" } datacenter = "dc2"')
     done = agent.rostra("reload")
     assert (done.status, done.out) == (0, "Configuration reload triggered\n")
     assert done.err == "datacenter (needs a restart) was ignored\n"
-    assert agent.api.passing("three") == ["three"]
+    eventually("the catalog has it", lambda: agent.api.passing("three") == ["three"])
     file.write_text('service { name = "four" ')
     refused = agent.rostra("reload")
     assert (refused.status, f"{file}:1:25: expected '}}'" in refused.err) == (1, True), refused.err
@@ -77,9 +78,10 @@ def test_an_agent_that_knows_no_server_is_told_where_one_is(cluster: Cluster, mo
 def test_a_client_that_leaves_is_out_of_the_catalog_until_it_comes_back(cluster: Cluster) -> None:
     client, server = cluster.agents["c1"], cluster.agents["s1"]
     client.api.done("/v1/agent/service/register", {"Name": "web"})
-    assert server.api.passing("web") == ["web"]
+    eventually("the catalog has it", lambda: server.api.passing("web") == ["web"])
     assert client.said("leave") == "Graceful leave complete\n"
-    assert (server.api.passing("web"), statuses(server)["c1"]) == ([], "left")
+    assert server.api.passing("web") == []
+    eventually("the list of members follows", lambda: statuses(server)["c1"] == "left")
     assert client.process.wait(60) == 0
     assert server.api.get("/v1/catalog/node/c1").text == "null"
     cluster.start("c1")
@@ -92,7 +94,7 @@ def test_a_leader_that_leaves_is_no_server_any_more_and_its_last_followers_may_n
     assert leader.said("leave") == "Graceful leave complete\n"
     assert leader.process.wait(10) == 0
     eventually("the others go on", lambda: first.api.write_key("a", "1"), 20)
-    assert statuses(first)[leader.name] == "left"
+    eventually("it has left", lambda: statuses(first)[leader.name] == "left")
     listed = [line.split()[0] for line in first.said("operator", "raft", "list-peers").splitlines()[1:]]
     assert set(listed) == {first.name, second.name}
     second.process.kill_tree()

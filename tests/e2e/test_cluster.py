@@ -7,6 +7,7 @@ import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -81,14 +82,19 @@ class Writer:
 def test_every_agent_sees_the_same_members_leader_and_data(cluster: Cluster) -> None:
     leader = cluster.leading()
     assert leader.name in cluster.server_names
+
+    def lists_all(agent: Agent) -> bool:
+        rows = agent.api.get("/v1/agent/members").json()
+        assert {m["Name"]: (m["Addr"], m["Status"]) for m in rows} == {n: (at, 1) for n, at in cluster.hosts.items()}
+        roles = {m["Name"]: m["Tags"]["role"] for m in rows}
+        assert roles == {"s1": "consul", "s2": "consul", "s3": "consul", "c1": "node"}
+        return True
+
     for n, (name, agent) in enumerate(cluster.agents.items()):
         assert agent.api.write_key(f"same/{name}", name)
         for other in cluster.agents.values():  # a default read that starts after the acknowledgement shows the write
             assert len(other.api.keys("same/")) == n + 1
-        members = {m["Name"]: (m["Addr"], m["Status"]) for m in agent.api.get("/v1/agent/members").json()}
-        assert members == {name: (host, 1) for name, host in cluster.hosts.items()}
-        roles = {m["Name"]: m["Tags"]["role"] for m in agent.api.get("/v1/agent/members").json()}
-        assert roles == {"s1": "consul", "s2": "consul", "s3": "consul", "c1": "node"}
+        eventually(f"{name} lists all members", partial(lists_all, agent))
         peers = agent.api.get("/v1/status/peers").json()
         assert sorted(peers) == sorted(f"{cluster.hosts[s]}:{cluster.ports.server}" for s in cluster.server_names)
     indexes = {a.api.get("/v1/kv/same/?recurse").headers["X-Consul-Index"] for a in cluster.agents.values()}
@@ -111,7 +117,7 @@ def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(cluster: C
         leader.process.kill_tree()
         client.api.write_key("after-the-kill", "1")
         writer.more()
-    assert eventually("a new leader", cluster.leader, 10).name != leader.name
+    eventually("a new leader", lambda: cluster.leader().name != leader.name)
     for agent in (client, *cluster.others(leader)):
         assert not writer.lost(agent)
     cluster.start(leader.name)
@@ -173,9 +179,13 @@ def test_killed_nodes_turn_critical_and_pass_when_they_are_back(cluster: Cluster
     eventually("its node is critical", lambda: server.api.check_status("c1") == "critical", 30)
     eventually("the server's too", lambda: server.api.check_status(follower.name) == "critical", 30)
     assert server.api.passing("on-c1") == []
-    assert server.dig("on-c1.service.consul") == []
-    members = {m["Name"]: m["Status"] for m in server.api.get("/v1/agent/members").json()}
-    assert (members["c1"], members[follower.name], members[server.name]) == (4, 4, 1)  # failed, failed, alive
+    eventually("DNS follows", lambda: server.dig("on-c1.service.consul") == [])
+
+    def statuses() -> list[int]:
+        members = {m["Name"]: m["Status"] for m in server.api.get("/v1/agent/members").json()}
+        return [members[one.name] for one in (client, follower, server)]
+
+    eventually("two members have failed, and one is alive", lambda: statuses() == [4, 4, 1])
     cluster.start("c1", follower.name)
     eventually("its node passes again", lambda: server.api.check_status("c1") == "passing", 20)
     eventually("the server's too", lambda: server.api.check_status(follower.name) == "passing", 20)

@@ -8,6 +8,7 @@ import os
 import re
 import time
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from rostra.runtime.secret import generate_secret
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Denied, NoLeader, RostraError
 from rostra.wire.rpc import RpcClient, check_hello, hello
+from tests.support import waiting
 from tests.support.processes import ROSTRA, Done, Ports, Process, Processes, dig_short, eventually, new_host, run
 
 pytestmark = pytest.mark.e2e
@@ -118,8 +120,8 @@ def test_hosts_join_with_a_token_each_and_nobody_else_with_the_same(
     server.start()
     roles = {"s1": "server", "s2": "server", "c1": "client"}
     eventually("all are members", lambda: founded.members() == roles, 40)
-    peers = founded.server.rostra("operator", "raft", "list-peers", token=founded.management).out
-    assert re.search(r"^s2 ", peers, re.MULTILINE), peers
+    peers = partial(founded.server.rostra, "operator", "raft", "list-peers", token=founded.management)
+    eventually("autopilot lets the server in", lambda: re.search(r"^s2 ", peers().out, re.MULTILINE), 20)
     catalog = "its agent has a token for its own node"
     eventually(catalog, lambda: "c1" in founded.server.rostra("catalog", "nodes", token=founded.management).out, 20)
     eventually("hosts find each other", lambda: client.finds("s1", "s2") and server.finds("c1"), 20)
@@ -162,7 +164,11 @@ def test_a_token_lets_in_whom_it_is_for_and_as_long_as_it_lives(founded: Founded
         for one in json.loads(listed):
             if one["Node"] == "d1":
                 founded.server.rostra("join-token", "revoke", one["ID"], token=founded.management)
-        assert "does not know the join token" in await refused(token, "d1", "a")
+
+        async def is_unknown() -> bool:  # until the server has closed its door to it, it is told that it was revoked
+            return "does not know the join token" in await refused(token, "d1", "a")
+
+        await waiting.eventually(is_unknown)
         guessed = JoinToken(bytes(32), parse_join_token(token).ca_pem, parse_join_token(token).servers)
         assert "does not know the join token" in await refused(str(guessed), "d4", "d")
 
@@ -188,6 +194,14 @@ def test_a_join_token_opens_no_other_door(founded: Founded, tmp_path: Path) -> N
         finally:
             connection.close()
 
+    def may_knock() -> bool:  # the server opens its door a moment after it has made the token
+        try:
+            asyncio.run(knock("rpc", "ping"))
+        except RostraError as error:
+            return isinstance(error, Denied)
+        return True
+
+    eventually("the token counts", may_knock)
     for protocol in ("rpc", "peer", "raft", "bootstrap"):
         with pytest.raises(Denied, match="for joining, and for nothing else"):
             asyncio.run(knock(protocol, "ping"))
@@ -241,7 +255,7 @@ def test_a_node_whose_key_was_revoked_is_cut_off_and_does_not_come_back(
     eventually("it is a member", lambda: founded.members().get("lost") == "client", 20)
     done = founded.server.rostra("operator", "node", "revoke", "lost", token=founded.management)
     assert done.status == 0, done.err
-    assert "lost" not in founded.members()
+    eventually("it is no member", lambda: (now := founded.members()) and "lost" not in now)
     eventually(
         "its agent says why it is alone",
         lambda: "the key of this node was revoked" in module_processes.logs(),

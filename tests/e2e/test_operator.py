@@ -10,16 +10,25 @@ from typing import Any
 
 import pytest
 
-from tests.support.processes import Agent, Cluster, Done, eventually, run
+from tests.support.processes import Agent, Cluster, Done, Processes, eventually, run
 
 CONSUL = os.environ.get("ROSTRA_CONSUL_BIN", "")
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 RAFT = "/v1/operator/raft/configuration"
 
 
+@pytest.fixture(scope="module")
+def steady(module_processes: Processes) -> Cluster:
+    """Its lead moves because an operator says so, not because the machine is busy."""
+    cluster = Cluster(module_processes, ["s1", "s2", "s3"], ["c1"], "-hcl=performance { raft_multiplier = 5 }")
+    cluster.start()
+    return cluster
+
+
 @pytest.fixture
-def cluster(cluster: Cluster) -> Cluster:
+def cluster(steady: Cluster) -> Cluster:
     """The module's cluster, whole: what an earlier test stopped is started again."""
+    cluster = steady
     for name, agent in cluster.agents.items():
         if agent.process.popen.poll() is not None:
             cluster.start(name)
@@ -82,7 +91,7 @@ def test_the_lead_is_moved_to_the_server_that_is_named_and_away_from_the_one_tha
 
 
 def test_health_is_429_while_a_server_is_away_and_200_when_it_is_back(cluster: Cluster) -> None:
-    well = health(cluster).json()
+    well = eventually("all are well", lambda: health(cluster).json())
     assert (well["Healthy"], well["FailureTolerance"], len(well["Servers"])) == (True, 1, 3)
     for row in well["Servers"]:
         assert re.fullmatch(r"[0-9.]+(ns|µs|ms|s)", row["LastContact"]), row
@@ -90,8 +99,13 @@ def test_health_is_429_while_a_server_is_away_and_200_when_it_is_back(cluster: C
         assert (row["Voter"], row["SerfStatus"], row["Healthy"]) == (True, "alive", True)
     away = cluster.others(cluster.leading())[0]
     away.process.kill_tree()
-    eventually("the loss is noticed", lambda: health(cluster).status == 429)
-    assert [row["Name"] for row in json.loads(health(cluster).body)["Servers"] if not row["Healthy"]] == [away.name]
+
+    def is_noticed() -> bool:  # a server that is held up ails for a moment, too
+        answer = health(cluster)
+        assert [row["Name"] for row in json.loads(answer.body)["Servers"] if not row["Healthy"]] == [away.name]
+        return bool(answer.status == 429)
+
+    eventually("the loss is noticed", is_noticed)
     said = client(cluster).said("operator", "autopilot", "state")
     assert re.search(r"Healthy: +false\n", said)
     cluster.start(away.name)
@@ -183,7 +197,7 @@ def test_without_a_majority_only_a_stale_question_is_answered(cluster: Cluster) 
         )
 
     eventually("the lead is given up", leaderless)
-    assert (set(servers(left, "?stale")), left.api.get(RAFT).status) == ({"s1", "s2", "s3"}, 500)
+    assert (set(servers(left, "?stale")), left.api.get(RAFT, timeout_s=40).status) == ({"s1", "s2", "s3"}, 500)
     done = left.rostra("operator", "raft", "list-peers")
     assert (done.status, "No cluster leader" in done.err) == (1, True)
     assert left.rostra("operator", "raft", "list-peers", "-stale").status == 0
