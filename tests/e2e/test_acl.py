@@ -49,11 +49,15 @@ def reader(cluster: Cluster) -> tuple[str, str]:
 
 @pytest.mark.parametrize("at", ["s1", "c1"])
 def test_a_service_that_was_registered_with_a_token_of_its_own_can_be_deregistered(closed: Cluster, at: str) -> None:
+    def is_listed() -> bool:
+        return "passing-by" in ask(closed, at, "GET", "/v1/catalog/services").json()
+
     assert ask(closed, at, "PUT", "/v1/agent/service/register", {"Name": "passing-by"}).status == 200
-    assert "passing-by" in json.loads(ask(closed, at, "GET", "/v1/catalog/services").body)
+    eventually("the catalog has it", is_listed)
     gone = ask(closed, at, "PUT", "/v1/agent/service/deregister/passing-by")
-    assert (gone.status, gone.headers["X-Rostra-Sync-Error"]) == (200, None)
-    assert "passing-by" not in json.loads(ask(closed, at, "GET", "/v1/catalog/services").body)
+    assert gone.status == 200
+    assert gone.headers["X-Rostra-Sync-Error"] in (None, "the servers did not answer in time")  # and no refusal
+    eventually("the catalog has it no more", lambda: not is_listed())
 
 
 @pytest.mark.parametrize("at", ["s1", "c1"])

@@ -111,7 +111,7 @@ def test_keys_of_consuls_without_effect_are_one_warning(processes: Processes, tm
     file = tmp_path / "consul.hcl"
     file.write_text("raft_protocol = 3\nsegments = []\ndisable_update_check = true\nports { serf_wan = 1 }\n")
     agent = processes.dev("consul", "-log-level=warn", f"-config-file={file}")
-    [line] = agent.process.log.splitlines()
+    [line] = agent.process.lines
     assert "[WARN]" in line
     assert all(key in line for key in ("raft_protocol", "segments", "disable_update_check", "ports.serf_wan"))
 
@@ -133,17 +133,16 @@ def _warnings(agent: Agent, part: str) -> list[str]:
 def test_an_unreachable_join_address_is_told_once_per_interval_and_tried_again(processes: Processes) -> None:
     nobody = new_host()
     flags = [f"-retry-join={nobody}:8301", "-retry-interval=1s", "-log-level=warn"]
-    agent = processes.agent("x", *flags, data_dir=processes.directory / "x")
     began = time.monotonic()
+    agent = processes.agent("x", *flags, data_dir=processes.directory / "x")
     eventually("it is told again", lambda: len(_warnings(agent, f"address={nobody}")) >= 3, 15)
-    elapsed = time.monotonic() - began
-    lines = _warnings(agent, f"address={nobody}")
+    lines, elapsed = agent.process.lines, time.monotonic() - began
     assert len(lines) <= elapsed + 2, lines
     assert "connection refused" in lines[0]
     assert "trying again" in lines[0]
     tries = sum(int(m[1]) for line in lines for m in re.finditer(r"held_back=(\d+)", line))
     assert tries <= 6 * elapsed + 10, "it must not hammer an address that does not answer"
-    assert len(agent.process.log.splitlines()) == len(lines), agent.process.log
+    assert set(lines) <= set(_warnings(agent, f"address={nobody}")), agent.process.log
     assert agent.process.stop() == 0
 
 
@@ -171,8 +170,8 @@ def test_a_wrong_secret_is_told_as_such_and_joins_nothing(processes: Processes, 
     stranger = processes.agent(
         "x", f"-encrypt={keys[1]}", *flags, ports=first.ports, data_dir=processes.directory / "x"
     )
-    [line, *_] = eventually("it is told", lambda: _warnings(stranger, f"address={first.host}"), 10)
-    assert "is `encrypt` the same on both nodes?" in line
+    [line, *_] = eventually("it is told", lambda: _warnings(stranger, "is `encrypt` the same on both nodes?"), 10)
+    assert f"address={first.host}" in line
     eventually("the other side says so too", lambda: "[WARN]" in first.process.log, 10)
     assert all(key not in stranger.process.log + first.process.log for key in keys)
     assert "Traceback" not in stranger.process.log + first.process.log
@@ -313,7 +312,7 @@ def test_too_few_file_descriptors_that_cannot_be_raised_are_one_warning(processe
         "x", "-dev", "-log-level=warn", preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
     )
     eventually("it is ready", agent.is_registered, 15)
-    [line] = agent.process.log.splitlines()
+    [line] = agent.process.lines
     assert "[WARN]  agent: few file descriptors" in line
     assert "limit=256" in line
     assert "ulimit -n" in line

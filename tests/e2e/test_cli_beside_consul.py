@@ -121,7 +121,7 @@ def _as_sent(found: dict[str, Any]) -> dict[str, Any]:
 
 
 def test_a_command_is_executed_by_consuls_agent(consul: str) -> None:
-    process = rostra("exec", "echo a; exit 3", stdout=subprocess.PIPE, env=environment(consul))
+    process = rostra("exec", "-wait=50s", "echo a; exit 3", stdout=subprocess.PIPE, env=environment(consul))
     out = process.communicate(timeout=60)[0].decode()
     assert out == "    o: a\n==> o: finished with exit code 3\n1 / 1 node(s) completed / acknowledged\n"
     assert process.returncode == 2

@@ -53,7 +53,7 @@ def test_a_dev_agent_takes_any_free_port_for_http_and_dns_and_says_which(process
     found = eventually("it says where", lambda: said.findall(process.log), 15)[0]
     agent = Agent("any", host, Ports(int(found[0]), int(found[1]), 0, 0), process, [], None)
     eventually("it answers there", agent.is_registered, 10)
-    assert agent.dig("any.node.consul") == [host]
+    eventually("DNS answers there", lambda: agent.dig("any.node.consul") == [host])
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -238,7 +238,7 @@ def test_a_port_in_use_is_named_with_the_flag_that_changes_it(
     with socket.create_server((host, port)):
         agent = processes.agent("blocked", "-dev", "-log-level=warn", host=host, ports=ports)
         assert agent.process.wait(10) == 1
-    lines = agent.process.log.splitlines()
+    lines = agent.process.lines
     assert len(lines) == 1, agent.process.log
     assert lines[0].startswith("rostra agent: "), agent.process.log
     assert "cannot listen" in lines[0]

@@ -259,7 +259,7 @@ def test_services_of_an_agent_are_as_healthy_here_before_and_after_ours_takes_ov
         sides.consul("PUT", "/v1/agent/check/fail/service:up:2")  # from now on it says so to our agent
         assert sides.rostra("GET", "/v1/health/service/up?passing")
         sides.rostra("PUT", "/v1/agent/check/fail/service:up:2")
-        assert not sides.rostra("GET", "/v1/health/service/up?passing")
+        eventually("it fails here", lambda: not sides.rostra("GET", "/v1/health/service/up?passing"))
     finally:
         up.close()
         down.close()

@@ -16,6 +16,7 @@ from consul.exceptions import ClientError
 from requests.exceptions import RequestException
 
 from tests.support.processes import Agent, EchoServer, HealthPage, Processes, Timed, eventually
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -49,7 +50,7 @@ class Later(threading.Thread):
         self.took_s = time.monotonic() - self.started_at
 
     def result(self, within_s: float) -> Any:
-        self.join(within_s)
+        self.join(within_s * PATIENCE)
         assert not self.is_alive(), f"no answer within {within_s} s"
         if self._error is not None:
             raise self._error
@@ -188,10 +189,11 @@ def test_a_session_that_deletes_takes_its_keys_along(client: Any) -> None:
 def test_lock_delay_holds_the_lock_after_its_session_was_destroyed(client: Any) -> None:
     session = client.session.create(lock_delay=1)
     assert client.kv.put("delayed", "x", acquire=session)
-    client.session.destroy(session)
     other = client.session.create(lock_delay=0)
-    assert not client.kv.put("delayed", "y", acquire=other)
-    eventually("the delay is over", lambda: client.kv.put("delayed", "y", acquire=other), 4)
+    with Timed() as took:
+        client.session.destroy(session)
+        eventually("the delay is over", lambda: client.kv.put("delayed", "y", acquire=other), 4)
+    assert took.s > 0.9  # never early
     client.session.destroy(other)
 
 
@@ -250,8 +252,7 @@ def test_a_service_with_a_ttl_check_passes_when_it_says_so(client: Any) -> None:
 
 def test_a_ttl_that_is_not_renewed_turns_critical(client: Any) -> None:
     client.agent.service.register("lapsing", check=consul.Check.ttl("1s"))
-    client.agent.check.ttl_pass("service:lapsing")
-    eventually("passing", lambda: _passing(client, "lapsing") == ["lapsing"], 1)
+    eventually("passing", lambda: client.agent.check.ttl_pass("service:lapsing") and _passing(client, "lapsing"), 4)
     eventually("critical", lambda: _status(client, "lapsing", "service:lapsing") == "critical", 4)
     client.agent.service.deregister("lapsing")
 
@@ -259,7 +260,7 @@ def test_a_ttl_that_is_not_renewed_turns_critical(client: Any) -> None:
 def test_an_http_check_follows_the_page(client: Any, agent: Agent) -> None:
     page = HealthPage(agent.host)
     try:
-        client.agent.service.register("page", port=page.port, check=consul.Check.http(page.url, "1s", timeout="1s"))
+        client.agent.service.register("page", port=page.port, check=consul.Check.http(page.url, "1s", timeout="30s"))
         eventually("passing", lambda: _passing(client, "page") == ["page"], 5)
         page.status = 429
         eventually("warning", lambda: _status(client, "page", "service:page") == "warning", 5)

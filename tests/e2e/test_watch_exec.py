@@ -26,6 +26,8 @@ from tests.support.processes import (
 )
 
 CONSUL = os.environ.get("ROSTRA_CONSUL_BIN", "")
+#: Ours waits no longer than until all nodes have ended.
+PATIENT = "-wait=60s"
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
@@ -105,14 +107,14 @@ def test_the_program_that_runs_handlers_is_started_again(agent: Agent, seen: Pat
 
 
 def test_exec_runs_a_command_and_shows_what_it_writes(agent: Agent) -> None:
-    done = agent.rostra("exec", "printf 'a\\nb'; echo c >&2; exit 3")
+    done = agent.rostra("exec", PATIENT, "printf 'a\\nb'; echo c >&2; exit 3")
     told = "    w1: a\n    w1: bc\n==> w1: finished with exit code 3\n1 / 1 node(s) completed / acknowledged\n"
     assert (done.status, done.out, done.err) == (2, told, "")
-    script = agent.rostra("exec", "-verbose", "-", stdin=b"#!/bin/sh\necho $0\n")
+    script = agent.rostra("exec", PATIENT, "-verbose", "-", stdin=b"#!/bin/sh\necho $0\n")
     assert script.status == 0
     assert "==> w1: acknowledged\n" in script.out
     assert "/rexec" in script.out
-    missing = agent.rostra("exec", "-shell=false", "no such program")
+    missing = agent.rostra("exec", PATIENT, "-shell=false", "no such program")
     assert (missing.status, "w1: cannot start no such program: No such file" in missing.out) == (2, True)
     assert agent.api.get("/v1/kv/_rexec?keys").status == 404
     assert agent.api.get("/v1/session/list").json() == []
