@@ -104,8 +104,9 @@ def test_another_domain_is_refused_and_never_answered(agent: Agent) -> None:
 
 
 def test_the_order_of_answers_changes(agent: Agent) -> None:
-    firsts = {dig(agent.host, agent.ports.dns, "+short", "web.service.consul").split()[0] for _ in range(25)}
-    assert firsts == {"10.0.0.1", "10.0.0.2"}
+    answer = partial(dig, agent.host, agent.ports.dns, "+short", "web.service.consul")
+    # The 16 orders of one second may all be the same.
+    eventually("each comes first", lambda: {answer().split()[0] for _ in range(8)} == {"10.0.0.1", "10.0.0.2"})
 
 
 def test_each_change_of_health_shows_in_dns(agent: Agent) -> None:

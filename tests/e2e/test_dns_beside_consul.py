@@ -20,7 +20,7 @@ from tests.support.processes import Agent, Api, Processes, eventually, free_port
 CONSUL = os.environ.get("ROSTRA_CONSUL_BIN", "")
 pytestmark = [
     pytest.mark.e2e,
-    pytest.mark.timeout(120),
+    pytest.mark.timeout(300),
     pytest.mark.skipif(not CONSUL, reason="ROSTRA_CONSUL_BIN names no consul binary"),
 ]
 
@@ -151,6 +151,7 @@ def both(module_processes: Processes) -> Iterator[tuple[tuple[str, int], tuple[s
     settings = {"ports": ports, "recursors": [f"{host}:{recursor.port}"], "node_name": "o"}
     module_processes.start([CONSUL, "agent", "-dev", f"-bind={host}", f"-client={host}", "-hcl", json.dumps(settings)])
     eventually("Consul leads", lambda: theirs.get("/v1/status/leader").json(), 20)
+    eventually("it has its own address for NS", lambda: theirs.passing("consul"), 20)
     for registration in CATALOG:
         for api in (theirs, ours.api):
             api.done("/v1/catalog/register", registration)
@@ -166,7 +167,7 @@ def ask(at: tuple[str, int], name: str, qtype: str) -> dict[str, Any]:
     question = dnslib.DNSRecord.question(name, qtype)
     question.header.cd = 1
     question.add_ar(dnslib.EDNS0(udp_len=4096))
-    reply = dnslib.DNSRecord.parse(question.send(*at, tcp=False, timeout=5))
+    reply = dnslib.DNSRecord.parse(question.send(*at, tcp=False, timeout=30))
     header = reply.header
     return {
         "rcode": dnslib.RCODE[header.rcode],

@@ -223,7 +223,8 @@ class Beside:
         ours, theirs = self._answers(scripted)
         if scripted.method == "GET" and {*differences(ours, theirs)} != scripted.differs:
             with suppress(NotYet):  # the first answers say what is wrong
-                ours, theirs = eventually(str(scripted), lambda: self._answers_as_said(scripted), within_s=1)
+                # Both shuffle what a query finds: three instances have the same order in one look of six.
+                ours, theirs = eventually(str(scripted), lambda: self._answers_as_said(scripted), within_s=4)
         found = differences(ours, theirs)
         self.asked += 1
         self.equal.update(BARS.keys() - found.keys())

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from dnslib import DNSRecord
 
-from tests.support.processes import ROSTRA, Cluster, Processes, eventually, free_port, new_host
+from tests.support.processes import ROSTRA, Cluster, Process, Processes, eventually, free_port, new_host
 
 pytestmark = pytest.mark.e2e
 
@@ -43,6 +43,12 @@ class Systemd:
             for (fd,) in struct.iter_unpack("i", found.get(socket.SCM_RIGHTS, b"")):
                 self.kept[data.decode().partition("FDNAME=")[2]] = fd
 
+    def stop(self, process: Process) -> int:
+        """It listens meanwhile: ten datagrams that nobody reads would hold the process up for ever."""
+        process.send(signal.SIGTERM)
+        eventually("it has ended", lambda: self.hear() and process.popen.poll() is not None)
+        return process.stop()
+
     def close(self) -> None:
         self._line.close()
         for fd in self.kept.values():
@@ -61,7 +67,8 @@ def test_an_agent_says_that_it_is_ready_lives_reads_its_files_and_stops(processe
     pid_file = processes.directory / "pid"
     agent = processes.agent("a1", "-dev", f"-pid-file={pid_file}", "-log-json", env=env)
     eventually("it is ready", lambda: "READY=1" in systemd.hear(), 20)
-    assert agent.answers()
+    assert agent.api.get("/v1/agent/services").json() == {}
+    eventually("it knows its leader", lambda: systemd.hear() and agent.answers())
     assert pid_file.read_text() == f"{agent.process.pid}\n"
     assert "STATUS=a1, server" in systemd.hear()
     eventually("it lives", lambda: systemd.hear().count("WATCHDOG=1") > 3)
@@ -69,8 +76,8 @@ def test_an_agent_says_that_it_is_ready_lives_reads_its_files_and_stops(processe
     eventually(
         "it has read its files", lambda: "RELOADING=1" in (said := systemd.hear()) and said.count("READY=1") == 2
     )
-    assert agent.process.stop() == 0
-    assert systemd.hear()[-1] == "STOPPING=1"
+    assert systemd.stop(agent.process) == 0
+    assert [line for line in systemd.hear() if line != "WATCHDOG=1"][-1] == "STOPPING=1"  # it lives while it stops
     assert {pid for pid, _ in systemd.said} == {agent.process.pid}  # and not its core
     assert not pid_file.exists()
     assert "agent is running" in [json.loads(line)["@message"] for line in agent.process.log.splitlines()]
@@ -86,7 +93,7 @@ def test_the_other_units_say_so_too(processes: Processes, systemd: Systemd, unit
         process.send(signal.SIGHUP)
         eventually("it is ready again", lambda: systemd.hear().count("READY=1") == 2)
         assert "RELOADING=1" in systemd.hear()
-    assert process.stop() == 0
+    assert systemd.stop(process) == 0
     assert "STOPPING=1" in systemd.hear()
 
 
