@@ -53,7 +53,22 @@ def agent(module_processes: Processes, page: HealthPage, seen: Path) -> Agent:
     ]
     file = seen.parent / "agent.json"
     file.write_text(json.dumps({"watches": watches, "disable_remote_exec": False}))
-    return module_processes.dev("w1", f"-config-file={file}", "-log-level=debug")
+    agent = module_processes.dev("w1", f"-config-file={file}", "-log-level=debug")
+    wait_until_it_takes_jobs(agent)
+    return agent
+
+
+def jobs_refused(agent: Agent) -> int:
+    log = agent.process.log
+    return log.count("was not run to its end") + log.count("who asked for a command")
+
+
+def wait_until_it_takes_jobs(agent: Agent) -> None:
+    """The program that runs them starts after the agent, and passes over what was fired before its first look."""
+    before = jobs_refused(agent)
+    eventually(
+        "it hears of jobs", lambda: agent.api.put("/v1/event/fire/_rexec") and jobs_refused(agent) > before, 20, 0.1
+    )
 
 
 def running(agent: Agent, line: str) -> list[int]:
@@ -104,6 +119,7 @@ def test_the_program_that_runs_handlers_is_started_again(agent: Agent, seen: Pat
     os.kill(pid, signal.SIGKILL)
     eventually("its successor tells the handler anew", lambda: seen.stat().st_size > size, 20)
     assert pid not in running(agent, "handlers")
+    wait_until_it_takes_jobs(agent)
 
 
 def test_exec_runs_a_command_and_shows_what_it_writes(agent: Agent) -> None:
@@ -122,13 +138,12 @@ def test_exec_runs_a_command_and_shows_what_it_writes(agent: Agent) -> None:
 
 
 def test_what_is_no_job_is_told_in_the_log_and_harms_nobody(agent: Agent) -> None:
-    programs = running(agent, "rostra.cli.handlers")
+    programs, before = running(agent, "rostra.cli.handlers"), jobs_refused(agent)
     agent.said("kv", "put", "x/1/job", '{"Wait": 1, "Args": 5}')
     agent.said("kv", "put", "x/2/job", '{"Wait": "1"}')
 
     def are_told(count: int) -> bool:
-        log = agent.process.log
-        return log.count("was not run to its end") + log.count("who asked for a command") >= count
+        return jobs_refused(agent) >= before + count
 
     payloads: list[Any] = [b"", [], *({"Prefix": "x", "Session": session} for session in range(3))]
     for number, payload in enumerate(payloads, 1):
