@@ -5,16 +5,20 @@ w3 is stopped, w1 and w2 acknowledge 200 writes, both die; w2 starts on what is 
 
 from __future__ import annotations
 
+import asyncio
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import pytest
-import uvloop
 
+from tests.support.clock import steady
 from tests.support.lost_data import FORMER_LIFE, SAME_LIFE, Outcome, Servers, empty, play, prepare, remove, replace
+
+T = TypeVar("T")
 
 #: Relative to the data directory. Sockets and locks are made anew at each start.
 PARTS = (
@@ -95,13 +99,21 @@ FEW = [
 ]
 
 
+def run(story: Awaitable[T]) -> T:
+    async def steadily() -> T:
+        with steady():
+            return await story
+
+    return asyncio.run(steadily())
+
+
 @pytest.fixture(scope="module")
 def prepared(tmp_path_factory: pytest.TempPathFactory) -> Servers:
-    return uvloop.run(prepare(tmp_path_factory.mktemp("prepared")))
+    return run(prepare(tmp_path_factory.mktemp("prepared")))
 
 
 def check(prepared: Servers, directory: Path, loss: Loss) -> Outcome:
-    outcome = uvloop.run(play(prepared, directory, partial(loss.inflict, prepared)))
+    outcome = run(play(prepared, directory, partial(loss.inflict, prepared)))
     if outcome.how != "serves":
         said = outcome.said
         assert said, f"{loss}: {outcome.how}, and no line says so"

@@ -470,7 +470,7 @@ def test_counts_tell_what_happened(web: Any, asking: Any) -> None:
 LABELS = ["web", "service", "consul", "node", "n1", "_web", "_tcp", "dc1", "v1", "x" * 63]
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None)
 @given(
     junk=st.binary(max_size=300),
     labels=st.lists(st.sampled_from(LABELS), max_size=8),

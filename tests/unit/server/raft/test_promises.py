@@ -326,6 +326,7 @@ async def test_who_is_offered_leadership_stands_at_once_and_its_voters_are_told_
 # -- time -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.real_time
 async def test_a_leader_that_stood_still_reads_before_it_judges_who_is_silent(machine: Machine, tmp_path: Path) -> None:
     raft, peer = await leading(machine, tmp_path, timing=BRISK)
     append = await peer.hears("append_entries")
