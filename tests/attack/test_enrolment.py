@@ -168,8 +168,7 @@ async def test_who_shows_another_key_is_not_heard_for_the_node_of_that_name(tmp_
 async def test_what_a_follower_reports_it_reports_with_keys_and_a_malformed_report_is_refused(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         first, (second, _) = await leader_and_others(cluster)
-        caller = second._peers.client(first._identity.node_id)
-        assert caller is not None
+        caller = await eventually(lambda: second._peers.client(first._identity.node_id))
         for args in ({"names": ("c2",), "keys": ()}, {"names": ("c2",), "keys": 7}, {"names": (7,), "keys": ([],)}):
             with contextlib.suppress(RostraError):
                 await caller.call("act", "heard", args)

@@ -32,7 +32,6 @@ async def test_where_nodes_lie_is_logged_once_and_measuring_it_rejects_nobody(
     told = io.StringIO()
     try:
         async with Cluster(tmp_path) as cluster:
-            log.configure("debug", stream=told)
             places = []
             for name in ("s1", "s2", "s3"):
                 session = cluster.session(cluster.cores[name])
@@ -42,6 +41,7 @@ async def test_where_nodes_lie_is_logged_once_and_measuring_it_rejects_nobody(
                 places.append(Place(name, session, known))
             await eventually(lambda: all(len(c.node.store.tables.nodes.rows) == 3 for c in cluster.cores.values()))
             await eventually(lambda: all(c.node.level.in_force >= 3 for c in cluster.cores.values()))
+            log.configure("debug", stream=told)  # not before: the founding ends greetings that it needs no more
             for place in places:
                 await eventually(place.report)
             cores = cluster.cores.values()

@@ -222,23 +222,23 @@ async def test_who_is_alive_a_server_or_unknown_is_not_made_to_leave(tmp_path: P
 async def test_a_node_that_leaves_is_not_taken_for_alive_while_it_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(duties, "PARTING_S", 0.5)
+    monkeypatch.setattr(duties, "PARTING_S", 3600.0)
     async with Cluster(tmp_path, 1) as cluster:
         core, _, leader = server_of(cluster)
         session = cluster.session(core, "c1")
         await eventually(lambda: status(core, "c1") == ("alive", "passing"))
         await session.act("member.leave", {})
         assert status(core, "c1") == ("left", "")
-        seen = set()
+        seen = []
 
-        def has_parted() -> bool:
-            if leader._parting:
-                seen.add(status(core, "c1"))
-            return not leader._parting
+        async def note_round() -> None:
+            seen.append(status(core, "c1"))
 
-        await eventually(has_parted)
-        assert seen == {("left", "")}
-        # It has not stopped after all.
+        leader._duties += (note_round,)
+        await eventually(lambda: len(seen) > 10)
+        assert set(seen) == {("left", "")}
+        # Its time is over, and it has not stopped after all.
+        leader._parting = {key: until - 3600.0 for key, until in leader._parting.items()}
         await eventually(lambda: status(core, "c1") == ("alive", "passing"))
 
 
@@ -330,7 +330,6 @@ async def test_a_quiet_cluster_writes_nothing(tmp_path: Path) -> None:
 async def test_deletions_are_forgotten_once_they_are_old_and_no_index_goes_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(duties, "TOMBSTONE_S", 0.6)
     monkeypatch.setattr(duties, "NOTED_EVERY_S", 0.05)
     monkeypatch.setattr(duties, "REAPED_AT_ONCE", 10)
     async with Cluster(tmp_path, 1) as cluster:
@@ -345,6 +344,7 @@ async def test_deletions_are_forgotten_once_they_are_old_and_no_index_goes_back(
         deletions = [tables.deletions[floor] for floor in ("kv", "sessions")]
         assert all(list(each.oldest()) for each in deletions)  # not at once
         before = [node.store.evaluate(query).index for query in queries]
+        monkeypatch.setattr(duties, "TOMBSTONE_S", 0.6)
         await eventually(lambda: not any(list(each.oldest()) for each in deletions))
         assert not any("gone-" in name for name in (*tables.tombstones.rows, *tables.granules.rows))
         assert all(node.store.evaluate(query).index >= was for query, was in zip(queries, before, strict=True))

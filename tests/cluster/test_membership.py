@@ -546,7 +546,9 @@ async def test_a_server_that_cannot_be_spared_is_not_removed(tmp_path: Path) -> 
         await prompt(cluster)
         first, second = (c.settings.node_name for c in cluster.followers())
         await cluster.stop(first)
-        await eventually(lambda: leader(cluster)._roster.configuration()["members"])
+        await eventually(
+            lambda: [m["name"] for m in leader(cluster)._roster.configuration()["members"] if not m["up"]] == [first]
+        )
         with pytest.raises(Conflict, match=f"bring back {first}"):
             await eventually(lambda: cluster.act("raft.remove-peer", {"name": second}))
         assert (await cluster.leading()).node.store.tables.members.rows[second].status == "alive"

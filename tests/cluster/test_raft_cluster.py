@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -251,7 +252,7 @@ async def test_a_follower_serves_a_consistent_read_with_the_leaders_index(cluste
     index = await leader.raft.read_index()
     for server in cluster.running():
         assert server.raft is not None
-        await server.raft.wait_applied(index, 1.0)
+        await server.raft.wait_applied(index, 10 * PATIENCE)
         assert server.applied == [b"seen"]
 
 
@@ -523,8 +524,13 @@ async def test_the_log_stays_small_and_a_restart_begins_at_the_snapshot(cluster:
     for server in cluster.running():
         await eventually(partial(has_taken_snapshots, server))
         assert raft_of(server).metrics()["log_bytes_peak"] < 400 << 10
-    journals = [path for path in (cluster.directory / "a").iterdir() if path.name.startswith("journal-")]
-    assert sum(path.stat().st_size for path in journals) < 600 << 10
+
+    def journal_is_small() -> bool:
+        with suppress(FileNotFoundError):  # a thread removes what a snapshot has made needless
+            return sum(path.stat().st_size for path in (cluster.directory / "a").glob("journal-*")) < 600 << 10
+        return False
+
+    await eventually(journal_is_small)
     for server in list(cluster.running()):
         await server.stop()
     for server in cluster.servers.values():

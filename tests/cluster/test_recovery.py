@@ -128,7 +128,7 @@ async def test_wiped_servers_come_back_as_new_ones(tmp_path: Path, operator: Ope
         )
         await cluster.stop("s1")
         await eventually(cluster.leader)
-        assert acknowledged <= keys(cluster, "s2")
+        await eventually(lambda: acknowledged <= keys(cluster, "s2"))
 
 
 async def test_two_survivors_of_five_go_on_and_the_one_that_was_behind_catches_up(

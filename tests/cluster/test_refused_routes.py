@@ -43,7 +43,8 @@ from tests.support.waiting import eventually
 from tests.unit.agent.http.conftest import Api
 
 #: In every name, value and text that is stored; the addresses that are stored begin with the other one.
-MARK, ADDRESSES = "zq9", "192.0.2."
+#: It is so long that no certificate has it by chance.
+MARK, ADDRESSES = "zq9xw7k", "192.0.2."
 SESSION = "5f0b9a1e-0000-4000-8000-00000000009f"
 #: What stands for each placeholder of a path.
 PARAMETERS = {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +31,10 @@ async def test_no_file_has_a_key_in_plain_and_a_server_that_comes_later_gets_wha
         assert len({(await leaf(cluster, name))["root_id"] for name in cluster.names}) == 1
         core = cluster.cores["s1"]
         keys = await core._seal_keys.opened(authority_of(core.node.tables).secrets.items())
-        written = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+        written = b""
+        for path in filter(Path.is_file, tmp_path.rglob("*")):
+            with suppress(FileNotFoundError):  # a thread has just renamed it into its place
+                written += path.read_bytes()
         assert [key.splitlines()[1].encode() in written for key in keys.values()] == [False, False]
         await cluster.grow("s4")
         (file,) = await eventually(lambda: list((tmp_path / "s4" / DIRECTORY).glob("?" * 32)))

@@ -43,10 +43,8 @@ async def test_acknowledged_writes_survive_the_loss_of_the_leader_and_its_return
         for i in range(50):
             await session.write(SetKey(f"after/{i}", b"x"))
             acknowledged.add(f"after/{i}")
-        back = await cluster.start(leader.settings.node_name)
-        await eventually(lambda: back.node.store.index >= cluster.followers()[0].node.store.index)
-        for core in cluster.cores.values():
-            assert acknowledged <= set(core.node.store.tables.kv.rows)
+        await cluster.start(leader.settings.node_name)
+        await eventually(lambda: all(acknowledged <= set(c.node.store.tables.kv.rows) for c in cluster.cores.values()))
 
 
 async def test_everything_is_there_after_all_servers_were_stopped(tmp_path: Path) -> None:

@@ -94,7 +94,7 @@ async def test_an_agent_stays_where_it_is_while_no_server_has_a_leader(tmp_path:
             isolate(core)
         await eventually(lambda: all(core.node.leader_id is None for core in cluster.cores.values()))
         before = session.reconnects
-        await asyncio.sleep(8)
+        await asyncio.sleep(7)  # it tries another every 3 s, counted from when it last heard of a leader
         assert session.reconnects - before <= 2
 
 

@@ -126,11 +126,15 @@ async def test_the_leader_may_go_while_a_state_is_on_its_way(tmp_path: Path) -> 
         half = asyncio.Event()
 
         async def body() -> AsyncIterator[bytes]:
-            async for piece in pieces(data):
+            most = len(data) * 5 // 6
+            async for piece in pieces(data[:most]):
                 yield piece
-                if min(staged(cluster)) > VALUES // 2 and not half.is_set():
-                    half.set()
-                    await cluster.stop(leading.settings.node_name)
+            if not half.is_set():
+                await eventually(lambda: min(staged(cluster)) > VALUES // 2)
+                half.set()
+                await cluster.stop(leading.settings.node_name)
+            async for piece in pieces(data[most:]):
+                yield piece
 
         index = await eventually(lambda: session.upload("snapshot.restore", RESTORE, body()))
         assert half.is_set()
@@ -253,14 +257,19 @@ async def test_the_log_of_a_server_is_for_the_agent_of_its_host(tmp_path: Path) 
         (core,) = cluster.cores.values()
         session = cluster.session(core)
         lines = session.download("server.log", {"level": "debug", "as_json": False})
-        following = asyncio.ensure_future(anext(lines))
+
+        async def follow() -> None:
+            while b"a line for who follows" not in await anext(lines):  # the server has lines of its own
+                pass
+
+        following = asyncio.ensure_future(follow())
 
         def is_told() -> bool:
             logging.get("test").debug("a line for who follows")
             return following.done()
 
         await eventually(is_told)
-        assert b"a line for who follows" in following.result()
+        await following
         await lines.aclose()
         with pytest.raises(Denied, match="agent of its host"):
             await anext(cluster.session(core, "c1").download("server.log", {"level": "info", "as_json": False}))

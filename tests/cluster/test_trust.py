@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import copy
 import gc
 import os
 import ssl
@@ -598,6 +599,7 @@ async def test_a_silent_session_is_not_a_living_node_and_is_dropped(
     async with Cluster(tmp_path, size=1) as cluster:
         core, identity = await cluster.leading(), enrolled(cluster, "c1")
         async with line(core, identity) as caller:
+            await caller.call("ping")  # its hello is as old as the disk took to enrol it
             assert "c1" in dict(core._endpoint.agents.heard())
             await eventually(lambda: "c1" not in dict(core._endpoint.agents.heard()))
             assert core._endpoint.agents.holds("c1", identity.key_hash)
@@ -649,9 +651,10 @@ async def test_a_server_that_has_stopped_writes_no_certificate_any_more(
             may_end.wait(10)
             written.append(True)
 
-        monkeypatch.setattr(core._identity, "install_certificate", install)
-        core._identity.renew_at = 0.0
-        own = OwnCertificate(core._identity, core.node, core._acts, "s1")
+        identity = copy.copy(core._identity)  # or the server's own keeper would find it due as well
+        monkeypatch.setattr(identity, "install_certificate", install)
+        identity.renew_at = 0.0
+        own = OwnCertificate(identity, core.node, core._acts, "s1")
         certifying = asyncio.create_task(own.keep())
         await eventually(begun.is_set)
         certifying.cancel()

@@ -18,6 +18,7 @@ from rostra.runtime.tls import client_context, peer_key_hash
 from rostra.server.run import Core
 from rostra.server.settings import CoreSettings
 from rostra.wire.errors import Conflict, NotFound, Timeout
+from tests.support.ports import kept_port
 from tests.support.waiting import POLL_S, eventually
 
 
@@ -40,7 +41,17 @@ class Cluster:
         for core in self.cores.values():
             core.learn(addresses)
         await eventually(self.leader, 10.0 * len(self.names))  # all on one loop
+        await eventually(self._is_founded, 10.0 * len(self.names))
         return self
+
+    def _is_founded(self) -> bool:
+        """A majority has a leader before the others have begun, and before the log says who the servers are."""
+        return self.leader() is not None and all(
+            core.node.leader_id
+            and core.node.tables.members.rows.keys() >= set(self.names)
+            and len(core._peers.clients()) == len(self.names) - 1
+            for core in self.cores.values()
+        )
 
     async def __aexit__(self, *error: object) -> None:
         await self._tasks.stop()
@@ -59,7 +70,9 @@ class Cluster:
             "secrets": (self.secret,),
             "version": "test",
         }
-        core = Core(CoreSettings(**(options | changed)), lambda: None)
+        options |= changed
+        options["rpc_port"] = options["rpc_port"] or kept_port()  # nobody else gets it while the server is stopped
+        core = Core(CoreSettings(**options), lambda: None)
         await core.start()
         self._ports[name] = core.rpc_port
         self.cores[name] = core
