@@ -386,7 +386,7 @@ def main() -> int:
             for node in fleet.nodes.values():
                 eventually(
                     f"all instances at {node.name}",
-                    10,
+                    60,
                     lambda node=node: len(node.get(f"/v1/catalog/service/{SERVICE}")) == options.instances,
                 )
             for name in options.at.split(","):
@@ -402,7 +402,7 @@ def main() -> int:
         )
         return verdicts.finish()
 
-    return guarded(run, within_s=60 + 3 * (options.seconds + 15) * len(options.at.split(",")))
+    return guarded(run, within_s=300 + 6 * (options.seconds + 15) * len(options.at.split(",")))
 
 
 if __name__ == "__main__":

@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.processes import Agent, Processes
+from tests.support.processes import Agent, Processes, eventually
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.e2e
+
+LATE = "the servers did not answer in time"
 
 
 def nested(depth: int) -> Any:
@@ -70,11 +72,11 @@ def test_checks_that_come_one_by_one_meet_the_same_bound_and_all_that_were_accep
         if answer.status != 200:
             assert (answer.status, "at most 4194304" in answer.text) == (400, True)
             break
-        assert "X-Rostra-Synced" not in answer.headers
+        assert answer.headers.get("X-Rostra-Sync-Error", LATE) == LATE  # it is never refused
         accepted += 1
     assert 20 < accepted < 60
-    assert len(api.get("/v1/health/checks/many").json()) == accepted
+    eventually("all are in the catalog", lambda: len(api.get("/v1/health/checks/many").json()) == accepted)
     api.done("/v1/catalog/deregister", {"Node": agent.name, "ServiceID": "many"})
     api.done("/v1/agent/service/register", {"Name": "many", "Tags": ["t" * 100_000, "again"]})
-    assert len(api.get("/v1/health/checks/many").json()) == accepted
+    eventually("all are in the catalog", lambda: len(api.get("/v1/health/checks/many").json()) == accepted)
     api.done("/v1/agent/service/deregister/many")

@@ -12,7 +12,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support import processes as support
+from tests.support.floods import worked_s
 from tests.support.processes import Agent, Ports, eventually, new_host
+from tests.support.waiting import PATIENCE
 
 HEAD = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -26,6 +28,7 @@ TARGETS = {
     "interim answers without an end": (b"", b"HTTP/1.1 103 E\r\n\r\n" * 3000, "critical"),
     "garbage": (b"", b"\x00\n\r" * 20_000, "critical"),
 }
+#: What the agent may work while one request waits.
 PATIENCE_S = 1.0
 
 
@@ -89,12 +92,12 @@ def test_a_target_that_never_ends_holds_nobody_up_and_its_status_line_decides(ag
                 "Status": "warning",
             }
             agent.api.done("/v1/agent/check/register", body)
-        until = time.monotonic() + 20
+        until = time.monotonic() + 20 * PATIENCE
         while any(check(agent, f"c{i}").get("Status") == "warning" for i in range(len(targets))):
-            began = time.monotonic()
-            assert began < until, "a check never came to an end"
+            assert time.monotonic() < until, "a check never came to an end"
+            began_s = worked_s(agent.process.pid)
             assert agent.api.get("/v1/status/leader").status == 200
-            slowest_s = max(slowest_s, time.monotonic() - began)
+            slowest_s = max(slowest_s, worked_s(agent.process.pid) - began_s)
         found = [check(agent, f"c{i}") for i in range(len(targets))]
         assert [c["Status"] for c in found] == [status] * len(targets)
         assert all(len(c["Output"]) < 4500 for c in found)

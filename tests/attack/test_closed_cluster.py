@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 import socket
 import threading
 import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import pytest
@@ -86,7 +88,8 @@ def closed(module_processes: Processes) -> Iterator[Closed]:
     cluster = Cluster(module_processes, ["s1"], (), CLOSED)
     cluster.start()
     found = Closed(cluster.agents["s1"], "", "", "")
-    eventually("the server is registered", lambda: found.ask("GET", "/v1/catalog/nodes", token=MANAGEMENT).json(), 40)
+    passing = partial(found.ask, "GET", "/v1/health/state/passing", token=MANAGEMENT)
+    eventually("the server passes, as a session needs it", lambda: passing().json(), 40)
 
     def done(path: str, body: Any) -> Any:
         return found.ask("PUT", path, body, token=MANAGEMENT).json()
@@ -176,6 +179,7 @@ def test_what_is_waited_for_is_judged_when_it_comes(closed: Closed) -> None:
     db = {"Name": "db", "ID": "db-1", "Port": 5433, "Meta": {"password": MARKER}, "Check": {"TTL": "1h"}}
     assert closed.ask("PUT", "/v1/agent/service/register", db, token=MANAGEMENT).status == 200
     parked.join(40)
+    eventually("the catalog has it, before others compare", lambda: closed.state()[1][0]["ServicePort"] == 5433)
     assert (answers[0].status, MARKER in answers[0].text) == (403, False), answers
 
 
@@ -311,8 +315,10 @@ READS = {
 def test_who_may_read_little_learns_no_more(closed: Closed, wanted: str) -> None:
     answer = closed.ask("GET", READS[wanted])
     assert answer.status != 500 or "ermission denied" in answer.text, answer
-    for secret in (MARKER, "czNjcmV0LW1hcmtlcg", MANAGEMENT, "PRIVATE KEY", "db-1"):  # the second one is in base64
-        assert secret not in answer.text.replace(READS[wanted], ""), answer
+    said = answer.text.replace(READS[wanted], "")
+    for secret in (MARKER, "czNjcmV0LW1hcmtlcg", MANAGEMENT, "PRIVATE KEY"):  # the second one is in base64
+        assert secret not in said, answer
+    assert not re.search(r"db-1(?![0-9a-f]{3})", said), answer  # one UUID in 2,000 has it, too
 
 
 GUESSES = {
@@ -405,7 +411,7 @@ def test_rules_that_are_a_bomb_are_refused_with_the_place(closed: Closed) -> Non
 def test_dns_names_nothing_that_the_default_token_may_not_read(closed: Closed) -> None:
     ports = closed.agent.ports
     for question in ("db.service.consul", "s1.node.consul", "db.connect.consul"):
-        answer = dig(closed.agent.api.host, ports.dns, question, "ANY", tcp=True)
+        answer = dig(closed.agent.api.host, ports.dns, question, "ANY", "+time=30", tcp=True)
         assert "status: NXDOMAIN" in answer
         assert MARKER not in answer
 

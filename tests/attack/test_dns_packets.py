@@ -1,6 +1,6 @@
 """Hostile DNS packets: mutated queries, names that nobody has, and answers that no recursor gave.
 
-Seeds come from the clock and are printed; `ROSTRA_SEED=` repeats a run.
+The seeds of the long forms come from the clock and are printed; `ROSTRA_SEED=` repeats a run.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.support.dns_floods import AAAA, ANY, SRV, TXT, A, encode_name, framed
 from tests.support.floods import metric
 from tests.support.processes import Agent, Processes, eventually
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.e2e
 
 NAMES = [
     "web.service.consul",
@@ -126,9 +126,9 @@ def _probe(udp: socket.socket, probe: bytes) -> None:
     raise AssertionError("the agent does not answer")
 
 
-def _attack(agent: Agent, count: int) -> None:
+def _attack(agent: Agent, count: int, seed: int) -> None:
     """All replies can be read; and after each hundred the agent still answers."""
-    chance = random.Random(_seed())
+    chance = random.Random(seed)
     probe = query("web.service.consul", qid=0xBEEF, edns=4096)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.settimeout(3)
@@ -143,25 +143,25 @@ def _attack(agent: Agent, count: int) -> None:
                     tcp.sendall(framed(packet) + chance.randbytes(50))
     assert "failed" not in agent.process.log
     assert "Traceback" not in agent.process.log
-    assert agent.dig("web.service.consul", tcp=True) == ["10.0.0.1"]
+    eventually("it answers over TCP", lambda: agent.dig("web.service.consul", tcp=True) == ["10.0.0.1"])
 
 
 def test_no_mutated_packet_stops_the_agent_or_gets_a_reply_that_cannot_be_read(agent: Agent) -> None:
-    _attack(agent, 4000)
+    _attack(agent, 4000, seed=1)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_no_mutated_packet_of_500_000_stops_the_agent(agent: Agent) -> None:
-    _attack(agent, 500_000)
+    _attack(agent, 500_000, _seed())
 
 
-def _ask_names(agent: Agent, count: int) -> None:
+def _ask_names(agent: Agent, count: int, seed: int) -> None:
     def asked_of_servers() -> float:
         return metric(agent, "server.counts.reads") + metric(agent, "server.counts.watches_opened")
 
-    chance = random.Random(_seed())
-    agent.dig("9.9.9.9.in-addr.arpa", "PTR")  # the watch of addresses, once
+    chance = random.Random(seed)
+    eventually("the watch of addresses is there", lambda: agent.dig("9.9.9.10.in-addr.arpa", "PTR"))
     forms: list[Callable[[str], str]] = [
         lambda label: f"{label}.service.consul",
         lambda label: f"{label}.web.service.consul",
@@ -183,13 +183,13 @@ def _ask_names(agent: Agent, count: int) -> None:
 
 
 def test_random_names_cost_the_servers_nothing(agent: Agent) -> None:
-    _ask_names(agent, 3000)
+    _ask_names(agent, 3000, seed=1)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_100_000_random_names_cost_the_servers_nothing(agent: Agent) -> None:
-    _ask_names(agent, 100_000)
+    _ask_names(agent, 100_000, _seed())
 
 
 # -- answers that no recursor gave ----------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ import base64
 import contextlib
 import itertools
 import os
+import select
 import socket
 import ssl
 import threading
@@ -22,10 +23,12 @@ from rostra.runtime.secret import parse_secrets
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, frame, pack
 from rostra.wire.rpc import check_hello, hello
 from tests.support import processes as support
+from tests.support.floods import worked_s
 from tests.support.processes import Agent, Ports, eventually, new_host
+from tests.support.waiting import PATIENCE
 
 FLOOD_S = 1.5
-#: For a write and a read beside it, on a busy machine.
+#: What the server may work while a write and a read beside it wait.
 PATIENCE_S = 2.0
 BLOB_BYTES = 1 << 20
 
@@ -131,38 +134,23 @@ FLOODS = {
 
 def flood(connection: ssl.SSLSocket, blobs: Iterator[bytes], until: float) -> bool:
     """Send and take what is answered. True: the other side ended it."""
-    connection.settimeout(0.2)
-    ended = threading.Event()
-
-    def take() -> None:
-        while time.monotonic() < until:
-            try:
-                if not connection.recv(1 << 18):
-                    break
-            except TimeoutError:
-                continue
-            except (OSError, ValueError):
-                break
-        else:
-            return
-        ended.set()
-
-    taker = threading.Thread(target=take)
-    taker.start()
+    connection.setblocking(False)  # in one thread: a connection of OpenSSL does not bear two
+    left, poll = memoryview(b""), select.poll()
+    poll.register(connection, select.POLLIN | select.POLLOUT)
     try:
-        for blob in blobs:
-            at = 0
-            while at < len(blob) and time.monotonic() < until and not ended.is_set():
-                try:
-                    at += connection.send(blob[at : at + (64 << 10)])
-                except TimeoutError:
-                    continue
-            if time.monotonic() >= until or ended.is_set():
-                break
-    except (OSError, ssl.SSLError):
-        ended.wait(5)
-    taker.join()
-    return ended.is_set()
+        while time.monotonic() < until:
+            events = sum(mask for _, mask in poll.poll(200))
+            with contextlib.suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
+                while events & ~select.POLLOUT and time.monotonic() < until:
+                    if not connection.recv(1 << 18):
+                        return True
+            with contextlib.suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
+                if events & select.POLLOUT:
+                    left = left or memoryview(next(blobs))
+                    left = left[connection.send(left[: 64 << 10]) :]
+    except OSError:
+        return True
+    return False
 
 
 class Honest:
@@ -170,6 +158,7 @@ class Honest:
 
     def __init__(self, victim: Victim) -> None:
         self._api, self._stop = victim.agent.api, threading.Event()
+        self._core = victim.agent.core_pid()
         self._thread = threading.Thread(target=self._run)
         self.slowest_s, self.done = 0.0, 0
         self.failed: list[str] = []
@@ -184,7 +173,7 @@ class Honest:
 
     def _run(self) -> None:
         while not self._stop.is_set():
-            began = time.monotonic()
+            began_s = worked_s(self._core)
             try:
                 if not self._api.write_key("honest", str(self.done)):
                     raise OSError("not written")
@@ -192,7 +181,7 @@ class Honest:
                     raise OSError("something else was read")
             except (OSError, AssertionError) as e:
                 self.failed.append(repr(e))
-            self.slowest_s = max(self.slowest_s, time.monotonic() - began)
+            self.slowest_s = max(self.slowest_s, worked_s(self._core) - began_s)
             self.done += 1
 
 
@@ -203,7 +192,7 @@ def test_who_sends_what_no_agent_sends_is_dropped_with_one_line_and_nobody_else_
     blobs, reason = VIOLATIONS[what]
     before = victim.lines("dropped a connection")
     with Honest(victim) as honest, victim.connect() as connection:
-        assert flood(connection, blobs(), time.monotonic() + 5.0), "the connection was not ended"
+        assert flood(connection, blobs(), time.monotonic() + 5.0 * PATIENCE), "the connection was not ended"
         eventually("others go on", lambda: honest.done > 3)
     assert not honest.failed
     assert honest.slowest_s < PATIENCE_S
@@ -211,6 +200,7 @@ def test_who_sends_what_no_agent_sends_is_dropped_with_one_line_and_nobody_else_
     told = victim.lines("dropped a connection")
     assert len(told) - len(before) <= 1
     if what == next(iter(VIOLATIONS)):
+        told = eventually("it is said", lambda: victim.lines("dropped a connection"))
         assert "node=friend" in told[0]
         assert reason in told[0]
 

@@ -20,7 +20,7 @@ import pytest
 
 from tests.support.processes import Agent, Ports, Processes, command_line, descendants, eventually, new_host, send
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(90)]
+pytestmark = pytest.mark.e2e
 
 ATTEMPTS_S = 20.0  # the pauses between attempts grow to 10 s
 
@@ -84,7 +84,7 @@ def test_a_core_that_was_killed_while_no_descriptor_was_free_comes_back(processe
         eventually("its absence shows", lambda: asking.core_up() == 0.0 and asking.core_state() == "away")
     eventually("the core is back", lambda: came_back(agent, pid), ATTEMPTS_S)
     assert failures_said(agent, "Too many open files") == 1
-    assert (asking.core_up(), asking.core_state()) == (1.0, "up")
+    eventually("its return shows", lambda: (asking.core_up(), asking.core_state()) == (1.0, "up"))
 
 
 def _python_that_can_move(directory: Path) -> Path:

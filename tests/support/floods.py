@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from tests.support.processes import REPO, Agent
 
@@ -51,6 +53,12 @@ def long_steps(agent: Agent, above_ms: float) -> int:
     text = agent.api.get("/v1/agent/metrics?format=prometheus").text
     counts = dict(re.findall(r'consul_loop_step_bucket\{le="([^"]+)"\} (\S+)', text))
     return int(float(counts["+Inf"]) - float(counts[str(above_ms)]))
+
+
+def worked_s(pid: int) -> float:
+    """The processor time of a process. A wait that is measured by it does not grow where the machine is busy."""
+    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
 def metric(agent: Agent, name: str) -> float:

@@ -30,12 +30,12 @@ KINDS = [*STREAMS, "trickle"]
 
 def stream(at: tuple[str, int], data: bytes, stop: float) -> int:
     sent = 0
-    while time.monotonic() < stop:
+    while not sent or time.monotonic() < stop:  # on a busy machine its time may be over before it has begun
         with socket.create_connection(at) as connection:
             connection.settimeout(1.0)
             threading.Thread(target=read, args=(connection,), daemon=True).start()
             try:
-                while time.monotonic() < stop:
+                while not sent or time.monotonic() < stop:
                     sent += connection.send(data)
             except OSError:  # also where it does not take more within a second
                 pass
@@ -57,7 +57,7 @@ def trickle(at: tuple[str, int], stop: float) -> int:
     for connection in connections:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     head = GET[:-4] + b"\r\nX: " + b"y" * 50_000
-    while time.monotonic() < stop:
+    while not sent or time.monotonic() < stop:
         for connection in connections:
             sent += connection.send(head[sent // 100 % len(head) :][:1])
     return sent
