@@ -7,7 +7,6 @@ import gzip
 import http.client
 import json
 import os
-import socket
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
@@ -15,17 +14,15 @@ from typing import Any
 
 import pytest
 
+from tests.support.ports import kept_port
+
 CONSUL = os.environ.get("ROSTRA_CONSUL_BIN", "")
 needs_consul = pytest.mark.skipif(not CONSUL, reason="ROSTRA_CONSUL_BIN names no consul binary to compare with")
-START_S = 30.0
+START_S = 120.0
 
 
 def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for s in sockets:
-            s.bind(("127.0.0.1", 0))
-        return [s.getsockname()[1] for s in sockets]
+    return [kept_port() for _ in range(count)]
 
 
 class Asked:

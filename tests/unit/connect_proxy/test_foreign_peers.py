@@ -18,13 +18,9 @@ import pytest
 from rostra.connect_proxy import adhoc
 from rostra.connect_proxy.snapshot import Address, Leaf, ProxySnapshot
 from rostra.connect_proxy.source import AgentClient
+from tests.support.ports import kept_port
 
 ROOT = Path(__file__).parents[3]
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as s:
-        return int(s.getsockname()[1])
 
 
 def answers_at(port: int) -> bool:
@@ -90,7 +86,7 @@ needs_openssl = pytest.mark.skipif(not shutil.which("openssl"), reason="no opens
 
 @needs_openssl
 @pytest.mark.parametrize("version", ["-tls1_2", "-tls1_3"])
-def test_openssl_as_client_speaks_and_ends_its_direction(mesh, files, version):
+def test_openssl_as_client_speaks_and_ends_its_direction(mesh, files, version, eventually):
     def answer(connection):
         with connection:
             request = read_to_end(connection)
@@ -106,13 +102,13 @@ def test_openssl_as_client_speaks_and_ends_its_direction(mesh, files, version):
     )  # fmt: skip
     # s_client closes when its input ends; what matters is that the application saw an orderly end.
     assert b"error" not in done.stderr.lower(), done.stderr
-    assert server.stats["handshakes"] == 1
+    eventually(lambda: server.stats["handshakes"] == 1)  # with TLS 1.3 the client is through before the server
 
 
 @needs_openssl
 @pytest.mark.parametrize("groups", ["P-256", "P-384"])
 def test_openssl_as_server_is_reached_and_its_end_is_seen(mesh, files, spawn, eventually, groups):
-    f, port = files("web"), free_port()
+    f, port = files("web"), kept_port()
     spawn("openssl", "s_server", "-accept", f"127.0.0.1:{port}", "-cert", f["cert"], "-key", f["key"],
           "-groups", groups, "-CAfile", f["ca"], "-Verify", "2", "-verify_return_error", "-rev",
           "-naccept", "20")  # fmt: skip
@@ -192,7 +188,7 @@ def half_close_server(connection: socket.socket) -> None:
 
 @needs_envoy
 def test_envoy_as_client_is_served_with_half_close(mesh, files, spawn, tmp_path, eventually):
-    server, port = mesh.server(mesh.app(half_close_server)), free_port()
+    server, port = mesh.server(mesh.app(half_close_server)), kept_port()
     start_envoy(spawn, tmp_path, envoy_config(port, server.address(), down=None, up=files("caller")))
     eventually(lambda: answers_at(port), 20)
     for _ in range(3):
@@ -205,7 +201,7 @@ def test_envoy_as_client_is_served_with_half_close(mesh, files, spawn, tmp_path,
 
 @needs_envoy
 def test_envoy_as_server_is_reached_with_half_close(mesh, files, spawn, tmp_path, eventually):
-    app, port = mesh.app(half_close_server), free_port()
+    app, port = mesh.app(half_close_server), kept_port()
     start_envoy(spawn, tmp_path, envoy_config(port, app.address, down=files("web"), up=None))
     eventually(lambda: answers_at(port), 20)
     client = mesh.proxy("caller", upstreams=(mesh.upstream("web", ("127.0.0.1", port)),))
@@ -233,7 +229,7 @@ class ConsulAgent:
     """A real `consul agent -dev` on ephemeral ports: its CA, its leafs, its proxy."""
 
     def __init__(self, spawn: Any, eventually: Any) -> None:
-        self.port = free_port()
+        self.port = kept_port()
         self._spawn = spawn
         binary = consul_binary()
         assert binary
@@ -242,8 +238,8 @@ class ConsulAgent:
             "http": self.port,
             "dns": -1,
             "grpc": -1,
-            "server": free_port(),
-            "serf_lan": free_port(),
+            "server": kept_port(),
+            "serf_lan": kept_port(),
             "serf_wan": -1,
         }
         config = json.dumps({"ports": ports, "connect": {"enabled": True}, "bind_addr": "127.0.0.1"})
@@ -289,7 +285,7 @@ class ConsulAgent:
 
 @needs_consul
 def test_consuls_proxy_as_server_is_reached_under_consuls_ca(mesh, spawn, eventually):
-    consul, app, port = ConsulAgent(spawn, eventually), mesh.app(), free_port()
+    consul, app, port = ConsulAgent(spawn, eventually), mesh.app(), kept_port()
     consul.put("/v1/agent/service/register", {"Name": "web", "Port": app.address[1]})
     target = f"127.0.0.1:{app.address[1]}"
     consul.proxy("-service=web", f"-service-addr={target}", f"-listen=127.0.0.1:{port}", "-register=false")
@@ -321,7 +317,7 @@ def test_consuls_proxy_as_client_is_served_under_consuls_ca(mesh, spawn, eventua
         "Name": "web-proxy", "Kind": "connect-proxy", "Address": host, "Port": port,
         "Proxy": {"DestinationServiceName": "web"},
     })  # fmt: skip
-    entry = free_port()
+    entry = kept_port()
     consul.proxy("-service=caller", f"-upstream=web:{entry}")
     eventually(lambda: answers_at(entry), 20)
 
@@ -343,7 +339,7 @@ def test_consuls_proxy_as_client_is_served_under_consuls_ca(mesh, spawn, eventua
 def test_two_ad_hoc_proxies_need_nothing_but_an_agent_and_obey_its_intentions(mesh, spawn, eventually, monkeypatch):
     consul, app = ConsulAgent(spawn, eventually), mesh.app()
     monkeypatch.setattr(adhoc, "EVERY_S", 0.05)
-    entry, public = free_port(), free_port()
+    entry, public = kept_port(), kept_port()
     consul.put(
         "/v1/agent/service/register",
         {

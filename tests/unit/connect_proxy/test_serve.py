@@ -19,6 +19,7 @@ from mesh_certs import MeshCA, service_uri
 from rostra.connect_proxy.serve import Limits
 from rostra.connect_proxy.snapshot import Address, Endpoint, Rule
 from rostra.connect_proxy.tls import tls_context
+from tests.support.ports import kept_port
 
 
 def exchange(connection: socket.socket, data: bytes) -> bytes:
@@ -90,7 +91,7 @@ def test_the_client_may_end_its_direction_and_still_receive(mesh):
         assert read_to_end(connection) == b"got request"
 
 
-def test_the_server_may_end_its_direction_and_still_receive(mesh):
+def test_the_server_may_end_its_direction_and_still_receive(mesh, eventually):
     received = []
 
     def speak_first_then_listen(connection):
@@ -104,9 +105,7 @@ def test_the_server_may_end_its_direction_and_still_receive(mesh):
         assert read_to_end(connection) == b"banner"
         connection.sendall(b"late" * 100_000)
         connection.shutdown(socket.SHUT_WR)
-        mesh_deadline = time.monotonic() + 5
-        while not received and time.monotonic() < mesh_deadline:
-            threading.Event().wait(0.01)
+        eventually(lambda: received)
     assert received == [b"late" * 100_000]
 
 
@@ -263,7 +262,7 @@ def test_an_expired_leaf_is_refused_by_both_sides(mesh, eventually):
 
 def test_a_resumed_session_does_not_outlive_its_certificate(mesh, eventually):
     server = mesh.server(mesh.app())
-    client = mesh.client(server, leaf=mesh.ca.leaf("caller", lives_s=2))
+    client = mesh.client(server, leaf=mesh.ca.leaf("caller", lives_s=600))
     with client.connect("upstream:web") as connection:
         assert exchange(connection, b"x") == b"x"
     server.proxy.wall_s = lambda: time.time() + 3600
@@ -371,7 +370,7 @@ def test_garbage_on_the_public_port_harms_nobody(mesh, eventually):
     eventually(lambda: sum(server.stats["handshake_failures"].values()) == 4)
 
 
-def test_a_peer_that_ends_without_close_notify_resets_the_application(mesh, tmp_path):
+def test_a_peer_that_ends_without_close_notify_resets_the_application(mesh, tmp_path, eventually):
     ends: list[bytes | str] = []
 
     def note_the_end(connection):
@@ -385,10 +384,7 @@ def test_a_peer_that_ends_without_close_notify_resets_the_application(mesh, tmp_
     secure = mesh_context(mesh, tmp_path=tmp_path).wrap_socket(raw)
     secure.sendall(b"half a message")
     os.close(secure.detach())
-    deadline = time.monotonic() + 5
-    while not ends and time.monotonic() < deadline:
-        threading.Event().wait(0.01)
-    assert ends == ["reset"]
+    assert eventually(lambda: ends) == ["reset"]
 
 
 def test_a_handshake_that_never_ends_is_cut(mesh):
@@ -472,7 +468,7 @@ def test_a_leaf_rotation_under_traffic_breaks_no_connection(mesh):
         server.change(leaf=mesh.snapshot("web").leaf)
         client.change(leaf=mesh.snapshot("caller").leaf)
     seen = done[0]
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 60
     while done[0] < seen + 10 and not errors and time.monotonic() < deadline:
         threading.Event().wait(0.01)
     stop.set()
@@ -523,14 +519,15 @@ def test_sessions_are_resumed_and_a_new_leaf_ends_that(mesh, eventually):
 
 def test_an_endpoint_that_is_down_is_skipped_and_rests(mesh):
     server = mesh.server(mesh.app())
-    with socket.create_server(("127.0.0.1", 0)) as gone:
-        dead = gone.getsockname()
+    dead = ("127.0.0.1", kept_port())
     upstream = mesh.upstream("web", dead, server.address())
     client = mesh.proxy("caller", upstreams=(upstream,))
+    began = time.monotonic()
     for _ in range(20):
         with client.connect("upstream:web") as connection:
             assert exchange(connection, b"x") == b"x"
-    assert client.stats["dial_failures"].get("refused", 0) <= 3
+    # Its first three rests take more than 2 s together, and each later one does so alone.
+    assert client.stats["dial_failures"].get("refused", 0) <= 3 + (time.monotonic() - began) // 2
 
 
 def test_an_upstream_without_endpoint_refuses_and_gets_better(mesh, eventually):
@@ -546,8 +543,7 @@ def test_an_upstream_without_endpoint_refuses_and_gets_better(mesh, eventually):
 
 
 def test_an_application_that_is_down_is_told_and_counted(mesh, eventually):
-    with socket.create_server(("127.0.0.1", 0)) as gone:
-        dead = gone.getsockname()
+    dead = ("127.0.0.1", kept_port())
     server = mesh.proxy("web", public=Address("127.0.0.1", 0), local=Address(*dead))
     client = mesh.client(server)
     assert is_refused(client)
@@ -575,7 +571,7 @@ def test_upstreams_come_and_go_without_touching_the_others(mesh):
 
 
 def test_a_port_in_use_is_told_in_one_line_and_taken_when_free(mesh):
-    blocker = socket.create_server(("127.0.0.1", 0))
+    blocker = socket.create_server(("127.0.0.1", kept_port()))
     taken = Address(*blocker.getsockname())
     server = mesh.server(mesh.app())
     upstream = dataclasses.replace(
@@ -612,13 +608,19 @@ def test_connections_above_the_limit_are_refused_and_counted(mesh, eventually):
 
 def test_an_idle_connection_is_closed_only_if_asked_for(mesh):
     server = mesh.server(mesh.app())
-    client = mesh.client(server, limits=Limits(idle_timeout_s=0.2))
+    client = mesh.client(server, limits=Limits(idle_timeout_s=3600))
     with client.connect("upstream:web") as connection:
         for _ in range(6):
             assert exchange(connection, b"busy") == b"busy"
-            threading.Event().wait(0.05)
+            client.on_loop(client.proxy._watch_idle)  # half of that time has passed
+        for _ in range(3):
+            client.on_loop(client.proxy._watch_idle)
         assert is_closed(connection)
     assert client.stats["closed"] == {"idle": 1}
+    hasty = mesh.client(server, limits=Limits(idle_timeout_s=0.2))  # it looks by itself
+    with hasty.connect("upstream:web") as connection:
+        assert is_closed(connection)
+    assert hasty.stats["closed"] == {"idle": 1}
 
 
 def test_bytes_are_counted(mesh, eventually):

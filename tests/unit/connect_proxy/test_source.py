@@ -24,6 +24,7 @@ from rostra.connect_proxy.source import (
     sidecars_of,
     with_addresses,
 )
+from tests.support.ports import kept_port
 
 
 class FakeAgent:
@@ -126,7 +127,7 @@ def test_each_new_snapshot_is_handed_over_once(mesh, agent, eventually):
 
 
 def test_the_last_snapshot_stays_while_the_agent_is_gone(mesh, eventually):
-    agent = FakeAgent()
+    agent = FakeAgent(kept_port())
     got = Received(agent.url, proxy_id="p")
     first, second = mesh.snapshot("web"), mesh.snapshot("web", default_allow=False)
     agent.set(first.to_json())
@@ -137,7 +138,7 @@ def test_the_last_snapshot_stays_while_the_agent_is_gone(mesh, eventually):
     agent.version = 7
     agent.set(second.to_json())
     eventually(lambda: got.snapshots == [first, second])
-    assert "the agent answers again" in got.out.getvalue()
+    eventually(lambda: "the agent answers again" in got.out.getvalue())
     agent.stop()
 
 
@@ -193,9 +194,9 @@ def test_a_service_with_several_sidecars_is_an_error_at_once(agent, eventually):
     assert "(a, b): choose with -proxy-id" in got.failures[0]
 
 
-def test_an_agent_that_is_not_up_yet_is_waited_for(mesh, eventually):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+def test_an_agent_that_is_not_up_yet_is_waited_for(mesh, eventually, monkeypatch):
+    monkeypatch.setattr(source, "UNKNOWN_GRACE_S", 60.0)  # the agent answers before it has its services
+    port = kept_port()
     got = Received(f"http://127.0.0.1:{port}", sidecar_for="web1")
     eventually(lambda: "no answer from the agent" in got.out.getvalue())
     agent = FakeAgent(port)
@@ -247,11 +248,11 @@ def answers(reply: bytes) -> AgentClient:
 )
 def test_a_broken_answer_is_an_error(reply):
     with pytest.raises(Unreachable):
-        answers(reply).get("/", 2)
+        answers(reply).get("/", 60)
 
 
 def test_an_answer_without_length_ends_with_the_connection():
-    assert answers(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200 OK\r\n\r\nbody").get("/", 2).tail == b"body"
+    assert answers(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200 OK\r\n\r\nbody").get("/", 60).tail == b"body"
 
 
 def test_an_agent_behind_a_unix_socket_is_asked(tmp_path):
@@ -266,7 +267,7 @@ def test_an_agent_behind_a_unix_socket_is_asked(tmp_path):
         connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
 
     threading.Thread(target=serve, daemon=True).start()
-    assert AgentClient(f"unix://{path}").get("/", 2).tail == b"ok"
+    assert AgentClient(f"unix://{path}").get("/", 60).tail == b"ok"
     listener.close()
 
 

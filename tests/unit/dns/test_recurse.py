@@ -26,6 +26,7 @@ def test_a_recursor_has_an_address_and_perhaps_a_port(text: str, address: Any) -
 
 def test_only_the_answer_to_our_question_under_our_id_counts() -> None:
     question = dnslib.DNSRecord.question("www.example.com")
+    question.header.id = 7
     answer = question.reply()
     packed = bytes(answer.pack())
     assert is_answer_to(bytes(question.pack()), packed)

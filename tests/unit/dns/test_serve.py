@@ -41,7 +41,7 @@ async def serving(
 
 
 async def dig(server: DnsServer, *arguments: str) -> list[str]:
-    command = ["dig", "@127.0.0.1", "-p", str(server.port), "+tries=1", "+time=3", *arguments]
+    command = ["dig", "@127.0.0.1", "-p", str(server.port), "+tries=1", "+time=30", *arguments]
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     out, _ = await process.communicate()
     assert process.returncode == 0, out.decode()
@@ -140,7 +140,7 @@ async def test_a_flood_of_one_query_is_answered_with_every_id(web: Any) -> None:
 async def test_garbage_changes_nothing_for_the_next_query(web: Any) -> None:
     async with serving(web) as server:
         client = await UdpClient.connect(server)
-        for junk in (b"", b"x", b"\0" * 11, b"\xff" * 600, question("web.service.consul")[:-3]):
+        for junk in (b"", b"x", b"\0" * 11, b"\xff" * 600, b"\0\1" + question("web.service.consul")[2:-3]):
             client.send(junk)
         client.send(b"\x12\x34" + question("web.service.consul")[2:])
         while (reply := await client.next()).header.id != 0x1234:
@@ -491,18 +491,16 @@ async def test_recursors_are_asked_in_order_over_udp_and_tcp(web: Any, catalog: 
         client.close()
 
 
+#: No socket gets this port by chance.
+DEAD = "127.0.0.1:1"
+
+
 def _recursors(other: DnsServer) -> tuple[str, ...]:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as s:
-        s.bind(("127.0.0.1", 0))
-        dead = s.getsockname()[1]
-    return (f"127.0.0.1:{dead}", f"127.0.0.1:{other.port}")
+    return (DEAD, f"127.0.0.1:{other.port}")
 
 
 async def test_recursors_that_are_all_dead_give_servfail(web: Any) -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as s:
-        s.bind(("127.0.0.1", 0))
-        dead = s.getsockname()[1]
-    async with serving(web, recursors=(f"127.0.0.1:{dead}",)) as server:
+    async with serving(web, recursors=(DEAD,)) as server:
         client = await UdpClient.connect(server)
         client.send(question("www.example.com"))
         assert (await client.next()).header.rcode == 2

@@ -55,8 +55,8 @@ def cluster_certificate(node: NodeIdentity, *, ago_s: int = 0, ttl_s: int = 3600
 
 @pytest.mark.parametrize("size", [16, 24, 32])
 def test_random_secrets_of_the_three_sizes_are_accepted(size):
-    for _ in range(200):
-        raw = os.urandom(size)
+    for n in range(200):  # the same each time: one random secret in ten million looks thought up
+        raw = hashlib.shake_256(b"%d" % n).digest(size)
         assert parse_secret(b64(raw)).value == raw
 
 

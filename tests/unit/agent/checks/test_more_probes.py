@@ -15,7 +15,7 @@ import pytest
 from rostra.agent.checks import http2, os_service, udp
 from rostra.agent.checks.spec import CheckSpec
 from rostra.wire.targets import Targets
-from tests.unit.agent.checks.test_probes import closed_port
+from tests.support.ports import kept_port
 
 
 def spec(**fields: Any) -> CheckSpec:
@@ -85,7 +85,7 @@ async def test_who_speaks_something_else_is_critical_with_a_reason(answer: bytes
 
 
 async def test_what_is_closed_or_forbidden_is_critical() -> None:
-    closed = f"127.0.0.1:{closed_port()}"
+    closed = f"127.0.0.1:{kept_port()}"
     assert "connection refused" in (await http2.grpc(spec(grpc=closed))).output
     assert "connection refused" in (await udp.run(spec(udp=closed))).output
     targets = Targets(["10.0.0.0/8"])

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
-import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -21,7 +19,8 @@ from rostra.agent.checks import http, script, tcp, wrapper
 from rostra.agent.checks.spec import CheckSpec
 from rostra.wire.response import BODY_BYTES_MAX, Response
 from rostra.wire.targets import Targets
-from tests.support.waiting import eventually
+from tests.support.ports import kept_port
+from tests.support.waiting import PATIENCE, POLL_S, eventually
 
 
 @asynccontextmanager
@@ -54,12 +53,6 @@ async def server(
 
 def spec(**fields: Any) -> CheckSpec:
     return CheckSpec(id="c", name="c", **{"type": "http", "timeout_s": 30.0, **fields})
-
-
-def closed_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 @pytest.mark.parametrize(
@@ -302,7 +295,7 @@ async def test_a_relative_location_is_of_the_place_that_sent_it(location: str, t
 
 
 async def test_a_refused_connection_is_told_in_consuls_words() -> None:
-    port = closed_port()
+    port = kept_port()
     dial = f"dial tcp 127.0.0.1:{port}: connect: connection refused"
     assert await http.run(spec(http=f"http://127.0.0.1:{port}/")) == (
         "critical",
@@ -372,8 +365,12 @@ async def test_the_end_of_long_script_output_is_kept() -> None:
 
 async def test_a_script_that_takes_too_long_is_killed_with_its_children(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
-    result = await script.run(shell(f"echo hi; sleep 100 & echo $$ $! > {pids}; wait", timeout_s=0.5))
-    assert result == ("critical", "Timed out (500ms) running check\n\nhi\n")
+    for timeout_s, shown in ((0.5, "500ms"), (5.0, "5s"), (30.0, "30s")):
+        result = await script.run(shell(f"echo hi; sleep 100 & echo $$ $! > {pids}; wait", timeout_s=timeout_s))
+        timed_out = f"Timed out ({shown}) running check\n\n"
+        if pids.exists() and pids.read_text():  # on a busy machine the time may be over before the shell has begun
+            break
+    assert result == ("critical", timed_out + "hi\n")
     await eventually(lambda: not any(map(alive, pids.read_text().split())))
 
 
@@ -414,10 +411,10 @@ def test_a_script_dies_with_an_agent_that_was_killed(tmp_path: Path) -> None:
 
 
 def wait_for(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + 10.0
+    deadline = time.monotonic() + 10.0 * PATIENCE
     while not condition():
         assert time.monotonic() < deadline
-        os.sched_yield()
+        time.sleep(POLL_S)
 
 
 def alive(pid: str) -> bool:

@@ -13,6 +13,7 @@ from rostra.agent.cluster.place import KEPT, Place, located, measure_s
 from rostra.agent.cluster.servers import ServerAddress
 from rostra.wire.coordinate import Coordinate, round_trip_s
 from rostra.wire.errors import NoLeader
+from tests.support.ports import kept_port
 
 #: Milliseconds between the servers of three sites.
 SITES = {"a": (0.1, 20, 50), "b": (20, 0.1, 60), "c": (50, 60, 0.1)}
@@ -38,8 +39,8 @@ def test_a_node_stays_where_it_was_until_it_has_moved() -> None:
 
 
 async def test_the_way_to_a_server_is_that_of_one_packet() -> None:
-    server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0)
-    port = server.sockets[0].getsockname()[1]
+    port = kept_port()
+    server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", port)
     async with server:
         assert 0 < await measure_s(ServerAddress(host="127.0.0.1", port=port)) < 1
     assert await measure_s(ServerAddress(host="127.0.0.1", port=port)) == math.inf

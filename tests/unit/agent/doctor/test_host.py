@@ -11,7 +11,6 @@ import pytest
 from rostra.agent.config import load
 from rostra.agent.doctor import host
 from rostra.agent.doctor.facts import Listener
-from tests.support.processes import free_port
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
@@ -52,7 +51,7 @@ def test_the_disk_is_measured_and_nothing_stays_on_it(tmp_path: Path) -> None:
 
 
 def test_a_name_server_that_is_not_there_is_told() -> None:
-    address = f"127.0.0.1:{free_port('127.0.0.1')}"
+    address = "127.0.0.1:1"  # no socket gets this port by chance
     config = load(["-dev", f"-recursor={address}", "-dns-port=-1"])
     assert host.ask_recursors(config) == {address: "connection refused"}
     assert host.ask_agent_dns(config) == {}

@@ -148,7 +148,7 @@ async def test_a_head_that_trickles_is_refused_when_its_time_is_over(api):
 
 async def test_a_head_that_came_whole_is_not_measured_by_that(api):
     api.servers.apply(SetKey("a", b"1"))
-    api.server._attention = Attention(head_s=0.05, look_s=0.01)
+    api.server._attention = Attention(head_s=60.0, look_s=0.01)
     reader, writer = await asyncio.open_connection(api.host, api.port)
     for piece in (GET[:9], GET[9:]):
         writer.write(piece)

@@ -62,7 +62,7 @@ async def test_a_registered_sidecar_gets_a_process_that_knows_its_agent(tmp_path
     async with world(tmp_path) as w:
         await w.register()
         await eventually(lambda: w.starts() == ["web-sidecar-proxy http://127.0.0.1:8500"])
-        assert set(w.processes.pids()) == {"web-sidecar-proxy"}
+        assert set(await eventually(w.processes.pids)) == {"web-sidecar-proxy"}
 
 
 async def test_a_sidecar_that_the_user_runs_is_left_to_them(tmp_path: Path) -> None:
@@ -79,8 +79,7 @@ async def test_a_deregistered_sidecar_loses_its_process(tmp_path: Path) -> None:
         await w.register()
         pid = (await eventually(w.processes.pids))["web-sidecar-proxy"]
         await w.local.deregister_service("web")
-        await eventually(lambda: not alive(pid))
-        assert not w.processes.pids()
+        await eventually(lambda: not alive(pid) and not w.processes.pids())
 
 
 async def test_a_process_that_ends_is_started_again(tmp_path: Path) -> None:
@@ -105,6 +104,6 @@ async def test_the_end_of_the_agent_ends_even_a_stubborn_process(tmp_path: Path)
     async with world(tmp_path) as w:
         await w.register("a")
         await w.register("b")
-        await eventually(lambda: len(w.starts()) == 2)
+        await eventually(lambda: len(w.starts()) == len(w.processes.pids()) == 2)
         pids = list(w.processes.pids().values())
     assert not any(map(alive, pids))

@@ -20,6 +20,7 @@ from rostra.agent.registration import local as local_module
 from rostra.agent.registration.local import LocalAgent
 from rostra.runtime import log
 from rostra.wire.errors import BadRequest, Conflict, Denied, NotFound
+from tests.support.ports import kept_port
 from tests.support.waiting import eventually
 
 
@@ -363,8 +364,8 @@ async def test_a_sidecar_that_passed_has_time_to_listen_again_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     check_id = "service:web-sidecar-proxy:1"
-    with socket.create_server(("127.0.0.1", 0)) as proxy:
-        port = proxy.getsockname()[1]
+    port = kept_port()
+    with socket.create_server(("127.0.0.1", port)):
         async with agent(tmp_path, sidecar_ports=(port, port)) as local:
             await local.register_service(with_sidecar("web"))
             await eventually(lambda: local.checks[check_id].row.status == "passing")

@@ -152,6 +152,7 @@ async def test_the_node_and_its_services_appear_in_the_catalog() -> None:
 async def test_a_catalog_that_agrees_is_not_written_to() -> None:
     async with world() as w:
         await w.local.register_service({"Name": "web", "Connect": {"SidecarService": {}}})
+        await eventually(lambda: w.local.checks["service:web-sidecar-proxy:1"].row.output)  # that is a change, too
         assert not await w.sync.settled(within_s=5.0)
         written = len(w.servers.written)
         w.sync.trigger()

@@ -44,6 +44,13 @@ class PatientDisk(DirectoryDisk):
             done(work(), None)
 
 
+@pytest.fixture(autouse=True)
+def _core_clock_stands(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Or a stall of 50 ms between two lines would bring a heartbeat, and one of 0.3 s the end of a leadership."""
+    now = library.monotonicTime()
+    monkeypatch.setattr(library, "monotonicTime", lambda: now)
+
+
 class Server(Transport):  # type: ignore[misc]
     """The core, its guard and a clock; what it says is in `sent`."""
 
@@ -621,11 +628,7 @@ def test_an_offer_of_leadership_is_taken_at_once_or_never() -> None:
     assert server.core.term() == 5, "the offer was for that election only"
 
 
-def test_who_loses_the_link_to_the_leader_campaigns_when_loyalty_is_over_and_never_later_than_before(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    now = library.monotonicTime()
-    monkeypatch.setattr(library, "monotonicTime", lambda: now)
+def test_who_loses_the_link_to_the_leader_campaigns_when_loyalty_is_over_and_never_later_than_before() -> None:
     server = Server()
     server.append("b", 1, 1, 0)
     server.core.campaign_in(0.6)

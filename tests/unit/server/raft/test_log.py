@@ -258,14 +258,14 @@ async def test_a_follower_writes_before_it_applies_and_still_applies_when_append
 ) -> None:
     raft = await machine.start(tmp_path, ["b", "c"])
     peer = Peer(raft, "b")
-    writer: Any = raft._journal._writer
-    write, applied_when_written = writer.write, []
+    start_sync, applied_when_written = raft._journal.start_sync, []
 
-    def watched(offset: int, data: bytes) -> None:
-        applied_when_written.append(len(machine.applied))
-        write(offset, data)
+    def watched() -> bool:  # on the loop: the thread that writes may get its turn much later
+        if is_begun := start_sync():
+            applied_when_written.append(len(machine.applied))
+        return is_begun
 
-    writer.write = watched
+    raft._journal.start_sync = watched  # type: ignore[method-assign]
     for index in range(2, 22):  # each tells that the one before is committed
         about = {"prevLogIdx": index - 1, "prevLogTerm": 3 if index > 2 else 0, "commit_index": index - 1}
         peer.say(type="append_entries", term=3, r=index, entries=[(b"\0\x91\xc4\x01x", index, 3)], **about)

@@ -221,9 +221,10 @@ async def test_at_its_bound_the_log_takes_nothing_more_until_a_snapshot_has_made
     raft = await machine.start(tmp_path, limits=SMALL)
     make_room = full_for_snapshots(raft)
     waiting = await fill(raft)
-    assert raft._journal.log_bytes < SMALL.log_bytes_max + 2000
     assert raft._journal.first_index == 1
     await eventually(lambda: "the log is full" in told.getvalue())
+    assert not waiting.done()
+    assert raft._journal.log_bytes < SMALL.log_bytes_max + 2000
     make_room()
     await until_taken(raft)
     assert await waiting == len(machine.applied)
@@ -313,13 +314,10 @@ def full_for_snapshots(raft: RaftLog) -> Callable[[], None]:
 async def fill(raft: RaftLog) -> asyncio.Future[Any]:
     """Write until a write has to wait; that one."""
     for _ in range(200):
-        write = raft.propose(b"x" * 500)
-        for _ in range(100):
-            if write.done():
-                break
-            await asyncio.sleep(0.001)
-        else:
+        has_room, write = raft._snapshots.has_room, raft.propose(b"x" * 500)
+        if not has_room:
             return write
+        await write
     raise AssertionError("nothing ever waits")
 
 

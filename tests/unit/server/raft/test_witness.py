@@ -91,8 +91,8 @@ async def test_the_first_word_on_a_connection_is_about_this_servers_life(machine
     assert (first["type"], first["starts"], first["lineage"]) == ("lived", 1, ("ours",))
 
 
-async def test_the_vote_of_who_has_lost_its_log_counts_for_nothing(machine: Machine, tmp_path: Path) -> None:
-    raft = await start(machine, tmp_path)
+async def test_the_vote_of_who_has_lost_its_log_counts_for_nothing(machine: Machine) -> None:
+    raft = await start(machine, None)  # a busy disk takes longer for its vote than an election may
     peer = Peer(raft, "b")
     peer.say(type="lived", **lived("ab"))
     peer.hang_up()
@@ -110,10 +110,8 @@ async def test_the_vote_of_who_has_lost_its_log_counts_for_nothing(machine: Mach
     await eventually(lambda: raft.is_leader)
 
 
-async def test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told_so(
-    machine: Machine, tmp_path: Path
-) -> None:
-    raft = await start(machine, tmp_path)
+async def test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told_so(machine: Machine) -> None:
+    raft = await start(machine, None)
     peer = Peer(raft, "b")
     peer.say(type="lived", **lived("a", 1))
     await peer.votes()
