@@ -55,6 +55,7 @@ def install() -> None:
 def steady() -> Iterator[None]:
     """On the running loop. Timers of uvloop stay real ones, and only what it says of the time is steady."""
     loop = asyncio.get_running_loop()
+    ticking: asyncio.TimerHandle
 
     def tick() -> None:
         nonlocal ticking
