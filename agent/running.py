@@ -32,6 +32,7 @@ from rostra.agent.cluster.known_servers import EVERY_AT_SERVER_S, EVERY_S, FILE_
 from rostra.agent.cluster.place import Place
 from rostra.agent.cluster.results import Results
 from rostra.agent.cluster.servers import ServerAddress, ServerLink
+from rostra.agent.cluster.witness import witness
 from rostra.agent.config import Config
 from rostra.agent.config.settings import GRPC_PORT
 from rostra.agent.context import Agent, InForce
@@ -304,6 +305,7 @@ class RunningAgent:
             self._tasks.keep("core", self._core.live)
         self._tasks.keep("session with a server", session.run)
         session.on_connected.append(self._connected)
+        session.fleet = lambda: self._known.fleet
         self._tasks.keep("follow the servers", self._known.keep)
         if not self.config.disable_coordinates:
             self._tasks.keep("place among the nodes", Place(self.config.node_name, session, self._known, tokens).keep)
@@ -480,6 +482,7 @@ class RunningAgent:
                 f"{_in_the_way(e, '-serf-lan-port or ports.serf_lan', '-bind')}"
             ) from None
         self._ends.append(("join port", listener.stop))
+        self._tasks.keep("probe for the leader", partial(witness, self._session, identity))
 
     async def _join_at(self, address: str) -> None:
         """Ask that agent for servers now, and later as if it were in `retry_join`. Raises Conflict, NoLeader."""

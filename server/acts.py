@@ -9,6 +9,7 @@ that is bound to it, never for what is asked.
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 import time
 from collections import OrderedDict
@@ -103,7 +104,7 @@ class Acts:
         *,
         learn_candidates: Callable[[list[str]], bool],
         servers: Callable[[], list[dict[str, Any]]],
-        holds: Callable[[str, str], bool],
+        holds: Callable[..., bool],
         metrics: Callable[[], dict[str, Any]],
     ) -> None:
         self._node, self._leader, self._peer = node, leader, peer
@@ -150,7 +151,8 @@ class Acts:
         return ()
 
     async def heard(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
-        """A follower hears these agents. {names: [str], keys?: [hash of the key of each]}"""
+        """A follower hears agents. {names: [str], keys?: [hash of the key of each], ages_ms?: [since each was
+        heard], has_agent?: whether the node of that server lives by its agent, and not by its core}"""
         if peer.role != "server":
             raise Denied("only servers report whom they hear")
         names = args["names"]
@@ -161,14 +163,17 @@ class Acts:
             keys = ("",) * len(names)
         if len(keys) != len(names):
             raise BadRequest("a key for each name")
-        self._leader.heard(zip(names, keys, strict=True))
+        ages_s = [max(0, age_ms) / 1000 for age_ms in args.get("ages_ms", (0,) * len(names))]
+        self._leader.reported(peer.node_id, has_agent=args.get("has_agent") is True, has_witnesses="ages_ms" in args)
+        self._leader.heard_ago(zip(zip(names, keys, strict=True), ages_s, strict=True), peer.node_id)
         return ()
 
     async def session_held(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
-        """{name, key_hash} -> whether that node's agent has a connection here."""
+        """{name, key_hash, within_s?} -> whether that node's agent has a connection here, see `Agents.holds`."""
         if peer.role != "server":
             raise Denied("only servers ask who is connected")
-        return self._holds(text_in(args, "name", 128), text_in(args, "key_hash", 128))
+        within_s = float(args.get("within_s", math.inf))
+        return self._holds(text_in(args, "name", 128), text_in(args, "key_hash", 128), within_s)
 
     async def renew_session(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{id} -> the session's row, or None where there is none."""
@@ -409,8 +414,8 @@ class Acts:
         return [f"{s['host']}:{s['port']}" for s in self._servers()]
 
     async def list_servers(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
-        """Every server of the member list: {id, name, host, port, key_hash, serf_port}."""
-        return self._servers()
+        """Every server of the member list: {id, name, host, port, key_hash, fleet: the number of all nodes}."""
+        return [{**server, "fleet": len(self._node.store.tables.members.rows)} for server in self._servers()]
 
     async def server_metrics(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         return self._metrics()

@@ -6,6 +6,7 @@ ends when its name is another's. Called by the endpoint; the leader's duties and
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
@@ -49,16 +50,24 @@ class Agents:
     def heard(self) -> Iterator[tuple[str, str]]:
         """The nodes whose agents have a session here and were heard just now, each with its key: a cut network closes
         no connection."""
-        now = self._now()
-        return (node for node, served in self.sessions.items() if now - served.connection.heard_at <= FRESH_S)
+        return (node for node, _ in self.ages())
+
+    def ages(self) -> Iterator[tuple[tuple[str, str], float]]:
+        """As `heard`, each with the seconds since then. The caller may take its time between two."""
+        for node in list(self.sessions):
+            served = self.sessions.get(node)
+            if served is not None and (age_s := self._now() - served.connection.heard_at) <= FRESH_S:
+                yield node, age_s
 
     def is_heard(self, peer: Peer) -> bool:
         served = self.sessions.get((peer.name, peer.key_hash))
         return served is not None and self._now() - served.connection.heard_at <= 2 * FRESH_S
 
-    def holds(self, name: str, key_hash: str) -> bool:
-        """Whether an agent of that name and key has a connection here that is not known to be lost."""
-        return any(peer.key_hash == key_hash for peer in self._of.get(name, {}).values())
+    def holds(self, name: str, key_hash: str, within_s: float = math.inf) -> bool:
+        """Whether an agent of that name and key has a connection here that is not known to be lost, and on which it was
+        heard within that time."""
+        since, of_name = self._now() - within_s, self._of.get(name, {})
+        return any(peer.key_hash == key_hash and one.connection.heard_at >= since for one, peer in of_name.items())
 
     def end_former(self, name: str, key_hash: str) -> None:
         """That name belongs to this key: who has it under another one speaks for that node no longer. It comes back at

@@ -109,10 +109,11 @@ class Joining:
             known = in_use(tables, peer.join_token, peer.key_hash, self._node.wall_ms())
             if problem := refusal(known, peer.name, peer.key_hash, self._node.wall_ms()):
                 raise Denied(problem)
+            gone = await self._enrolment.make_way(peer) if known is not None and known.node == peer.name else ""
             if problem := enrolment_problem(tables, peer.name, peer.node_id, peer.key_hash):
                 raise Conflict(problem)
             used = await self._node.own_write(UseJoinToken(peer.join_token, peer.name, peer.key_hash))
-            await self._enrolment.enrol(peer)
+            await self._enrolment.enrol(peer, gone=gone)
             certificate = await self._acts.node_certificate(peer, {}, caller)
             token, why_none = await self._token_of(peer)
         except RostraError as e:

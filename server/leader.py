@@ -1,7 +1,8 @@
 """What the leader does besides leading: the first root, serfHealth, the death of nodes, the expiry of sessions.
 
 Each duty is a small pure plan over the state and what was heard, and a loop that proposes what the plan says. A
-follower runs the same loop and only reports to the leader which agents it hears.
+follower runs the same loop and only reports to the leader which agents it hears. `liveness.py` decides which nodes have
+failed. Members and sessions are walked in slices, so that no step of the loop grows with the fleet.
 """
 
 from __future__ import annotations
@@ -10,11 +11,14 @@ import asyncio
 import contextlib
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from functools import partial
+from itertools import islice
+from typing import Any, TypeVar
 
 from rostra import CONSUL_API_VERSION
 from rostra.runtime.log import RateLimited, get
+from rostra.server.liveness import BACK_S, GRACE_S, PARTING_S, SILENT_S, Liveness, Node, Round
 from rostra.server.node import ServerNode
 from rostra.server.raft.members import REPLICA, voters
 from rostra.server.state.acl import DeleteTokens
@@ -32,19 +36,18 @@ from rostra.wire.level import FIRST_LEVEL
 
 log = get("leader")
 
+T = TypeVar("T")
+
 TICK_S = 0.25
 REPORT_EVERY_S = 0.5
-#: A node that no server hears for this long is probed.
-SILENT_S = 3.0
-#: After an election every agent gets this long to be heard again: its server may be the one that died.
-GRACE_S = 15.0
-#: With more suspects than this share of the fleet, the network is suspected first and all are probed once more.
-SUSPECTS_MAX_SHARE = 0.05
-PROBES_AT_ONCE = 16
-#: How long the agent of a node that leaves, or is restarted, may take to stop.
-PARTING_S = 5.0
-#: How long the restart of an agent may take, where it was announced.
-RESTART_S = 20.0
+#: So many members or sessions are looked at, and so many nodes are told to the leader, in one step of the loop.
+SLICE = 256
+#: So many slices of the members are compared with the catalog in one round, beside the members that have changed.
+COMPARED_SLICES = 4
+#: So many members are written about at once, and so many in one round: the other duties do not wait for a cold start.
+CHANGED_AT_ONCE, CHANGED_IN_A_ROUND = 16, 256
+#: However often it is kicked, a leader rests so long for each member between two rounds.
+REST_S = 1e-5
 #: A write for a node that the state machine refused is tried again after this long.
 REFUSED_S = 10.0
 #: A session is never expired before its TTL; Consul's servers wait twice as long, and clients divide by two.
@@ -64,22 +67,26 @@ COORDINATES_EVERY_S, COORDINATES_AT_ONCE = 5.0, 256
 STAGED_S = 120.0
 
 
-def plan_silent(
-    members: Iterable[MemberRow], heard: Mapping[str, float], leading_since: float, now: float
-) -> list[MemberRow]:
-    """Members that count as alive but that nobody has heard for SILENT_S (and, after an election, for GRACE_S).
-    `heard`: when, by the hash of the key."""
-    silent = []
-    for member in members:
-        if member.status != "alive":
-            continue
-        last = heard.get(member.key_hash)
-        if last is None:
-            if now - leading_since > GRACE_S:
-                silent.append(member)
-        elif now - last > SILENT_S:
-            silent.append(member)
-    return silent
+#: What is to be written about a member as it was: the method, and its second argument.
+_Change = tuple[MemberRow, Callable[[MemberRow, Any], Awaitable[None]], Any]
+
+
+async def in_slices(items: Iterable[T]) -> AsyncIterator[list[T]]:
+    """The loop does other things between two. The last one may be empty."""
+    rest = iter(items)
+    while len(part := list(islice(rest, SLICE))) == SLICE:
+        yield part
+        await asyncio.sleep(0)
+    yield part
+
+
+def serf_health(alive: bool) -> dict[str, str]:
+    return {
+        "id": SERF_HEALTH,
+        "name": "Serf Health Status",
+        "status": "passing" if alive else "critical",
+        "output": "Agent alive and reachable" if alive else "Agent not live or unreachable",
+    }
 
 
 def is_unused(member: MemberRow) -> bool:
@@ -118,7 +125,9 @@ class LeaderDuties:
         self,
         node: ServerNode,
         *,
-        sessions: Callable[[], Iterable[tuple[str, str]]],
+        sessions: Callable[[], Iterable[tuple[Node, float]]],
+        has_agent: Callable[[], bool],
+        start_round: Callable[[Round, Callable[[], None]], Any],
         peer: Callable[[str], Any],
         probe: Callable[[MemberRow], Awaitable[bool]],
         ensure_roots: Callable[[], Awaitable[None]],
@@ -126,14 +135,17 @@ class LeaderDuties:
         is_leaving: Callable[[str], bool],
         duties: Iterable[Callable[[], Awaitable[None]]] = (),
     ) -> None:
-        """`duties` of others, which are called again and again while this server leads."""
+        """`duties` of others, which are called again and again while this server leads. `sessions`: see `Agents.ages`.
+        `has_agent`: whether one has ever run on this host. `start_round`: see `Probing.carry_out`."""
         self._node, self._sessions, self._peer, self._probe = node, sessions, peer, probe
         self._ensure_roots, self._remove_server, self._is_leaving = ensure_roots, remove_server, is_leaving
         self._duties = tuple(duties)
-        self._heard: dict[str, float] = {}  # by the hash of the key: a name may go to another node
+        self._has_agent, self._start_round = has_agent, start_round
+        self._liveness = Liveness()
+        self._followers: dict[str, tuple[bool, bool]] = {}  # by id: what each has said in `reported`
+        self._compared = self._looked_at = 0  # whose turn it is among the slices, and the index of the last round
+        self._doubted = RateLimited(log, 60.0)
         self._parting: dict[str, float] = {}  # key of a node that says that it leaves -> until when it is not heard
-        self._restarting: dict[str, float] = {}  # key of a node -> when it announced a restart
-        self._leading_since = 0.0
         self._leading = False
         self._prepared = False
         self._past = Past()
@@ -154,16 +166,26 @@ class LeaderDuties:
         """Something happened that a duty may care about."""
         self._kick.set()
 
-    def heard(self, nodes: Iterable[tuple[str, str]]) -> None:
-        """A server (this one or a follower) hears the agents of these nodes now: (name, hash of the key). No key: an
-        agent of a server's own host, or a server of an older version reports it. An agent with a key to which the
-        name does not belong is not that node."""
+    def heard(self, nodes: Iterable[Node]) -> None:
+        """These nodes live now."""
+        self.heard_ago((node, 0.0) for node in nodes)
+
+    def heard_ago(self, ages: Iterable[tuple[Node, float]], server_id: str = "") -> None:
+        """A server (this one, or that follower) heard the agents of these nodes so many seconds ago. No key: an agent
+        of a server's own host, or a server of an older version reports it. An agent with a key to which the name does
+        not belong is not that node."""
         now = self._node.clock()
         members = self._node.store.tables.members.rows
-        for name, key_hash in nodes:
+        for (name, key_hash), age_s in ages:
             member = members.get(name)
             if member is not None and key_hash in ("", member.key_hash) and member.key_hash not in self._parting:
-                self._heard[member.key_hash] = now
+                via = "" if member.role == "server" else server_id
+                self._liveness.heard((member.name, member.key_hash), now - age_s, via)
+
+    def reported(self, server_id: str, *, has_agent: bool, has_witnesses: bool) -> None:
+        """That follower tells whom it hears, and this of itself."""
+        self._liveness.reported(server_id, self._node.clock())
+        self._followers[server_id] = has_agent, has_witnesses
 
     def renew(self, session_id: str) -> SessionRow | None:
         """Under the lease: the session's clock starts again now; the other servers learn of it with the next tick."""
@@ -214,16 +236,13 @@ class LeaderDuties:
         member = tables.members.get(name)
         if member is None:
             raise NotFound(f"no member is called {name!r}")
-        if member.status == "alive":
-            is_heard = node.clock() - self._heard.get(member.key_hash, float("-inf")) < SILENT_S
-            if member.role == "server":  # the leader may be too new to have noted it
-                peer = self._peer(member.node_id)
-                is_heard |= member.node_id == node.node_id or (peer is not None and peer.open)
-            if is_heard or await self._probe(member):
-                how = "stop its agent first"
-                if member.voter:
-                    how += f", or take the server out with `rostra operator raft remove-peer -id={member.node_id}`"
-                raise Conflict(f"node {name!r} ({member.address}) is alive: {how}")
+        is_up = member.role == "server" and self._is_up(member.node_id)  # also where its agent has failed
+        is_heard = is_up or self._liveness.silence_s(member, node.clock()) < SILENT_S
+        if (is_up and member.voter) or (member.status == "alive" and (is_heard or await self._probe(member))):
+            how = "stop its agent first" if member.status == "alive" else "its core runs, stop that first"
+            if member.voter:
+                how += f", or take the server out with `rostra operator raft remove-peer -id={member.node_id}`"
+            raise Conflict(f"node {name!r} ({member.address}) is alive: {how}")
         await self._take_out(member, prune=prune)
         log.info("node was made to leave", node=name, pruned=prune)
 
@@ -260,14 +279,14 @@ class LeaderDuties:
         log.info("node has left", node=name)
 
     def expect_restart(self, key_hash: str) -> None:
-        """The node says that its agent stops and starts again: on a busy host that takes longer than SILENT_S."""
-        self._restarting[key_hash] = self._node.clock()
+        """The node says that its agent stops and starts again: on a busy host that takes longer than a trial."""
+        self._liveness.expect_restart(key_hash, self._node.clock())
 
     async def _take_out(self, member: MemberRow, *, prune: bool) -> None:
         """Of the list of servers, of those that are heard, and of the catalog."""
         if member.voter:
             await self._remove_server(member.node_id)
-        self._heard.pop(member.key_hash, None)
+        self._liveness.forget((member.name, member.key_hash))
         async with self._changing:
             left = SetMemberStatus(name=member.name, status="left", key_hash=member.key_hash)
             await self._node.own_write(left, hold_s=2)
@@ -280,6 +299,7 @@ class LeaderDuties:
 
     async def run(self) -> None:
         while True:
+            began = self._node.clock()
             try:
                 await self._tick()
             except (NoLeader, Timeout):
@@ -291,7 +311,8 @@ class LeaderDuties:
                 self._refused.err("a duty of the leader failed", key=repr(e), exc_info=e)
                 await asyncio.sleep(1.0)
             try:
-                async with asyncio.timeout(TICK_S):
+                async with asyncio.timeout(max(TICK_S / 2, began + TICK_S - self._node.clock())):
+                    await asyncio.sleep(len(self._node.store.tables.members.rows) * REST_S)
                     await self._kick.wait()
             except TimeoutError:
                 pass
@@ -306,8 +327,9 @@ class LeaderDuties:
             await self._report(now)
             return
         if not self._leading:
-            self._leading, self._leading_since = True, now
-            self._heard.clear()
+            self._leading, self._looked_at = True, 0
+            self._liveness.begin(now)
+            self._followers.clear()
             self._refused_until.clear()
             self._past = Past()
         await node.leader_index("default")  # NoLeader: it has only just been elected, or does not lead any more
@@ -317,8 +339,7 @@ class LeaderDuties:
         await node.level.raise_it()
         for duty in self._duties:
             await duty()
-        self.heard(self._sessions())
-        await self._keep_health(now)
+        await self._keep_health()
         await self._forget_strangers(now)
         await self._expire(now)
         checkpoint = node.store.checkpoint()
@@ -336,9 +357,10 @@ class LeaderDuties:
     async def _log_coordinates(self, now: float) -> None:
         if not self._coordinates or now - self._coordinates_at < COORDINATES_EVERY_S:
             return
-        known = self._node.store.tables.coordinates
-        news = [row for row in self._coordinates.values() if known.get(row.node.lower()) != row]
-        self._coordinates_at, self._coordinates = now, {}
+        told, self._coordinates_at, self._coordinates = self._coordinates, now, {}
+        news: list[CoordinateRow] = []
+        async for rows in in_slices(told.values()):
+            news += [row for row in rows if self._node.store.tables.coordinates.get(row.node.lower()) != row]
         for at in range(0, len(news), COORDINATES_AT_ONCE):
             part = tuple((c.node, c.vec, c.error, c.adjustment, c.height) for c in news[at : at + COORDINATES_AT_ONCE])
             await self._node.own_write(UpdateCoordinates(coordinates=part), hold_s=2)
@@ -369,52 +391,81 @@ class LeaderDuties:
         self._last_report = now
         leader_id = self._node.leader_id
         peer = self._peer(leader_id) if leader_id else None
-        if peer is not None and peer.open:
-            nodes = tuple(self._sessions())
-            # In two lists: a leader of an older version reads the names only.
-            report = {"names": tuple(name for name, _ in nodes), "keys": tuple(key for _, key in nodes)}
-            try:
-                async with asyncio.timeout(1.0):
-                    await peer.call("act", "heard", report)
-            except (TimeoutError, RostraError):
-                pass
+        if peer is None or not peer.open:
+            return
+        sent = []
+        with contextlib.suppress(TimeoutError, RostraError):
+            async for part in in_slices(self._sessions()):
+                report = {  # in lists of their own: a leader of an older version reads the first ones only
+                    "names": [name for (name, _), _ in part],
+                    "keys": [key for (_, key), _ in part],
+                    "ages_ms": [int(age_s * 1000) for _, age_s in part],
+                    "has_agent": self._has_agent(),
+                }
+                sent.append(peer.call("act", "heard", report))  # none waits for another: the leader may be far away
+                sent[-1].add_done_callback(lambda call: call.cancelled() or call.exception())
+            async with asyncio.timeout(1.0):
+                await sent.pop()
 
     # -- health of nodes --------------------------------------------------------------------------------------
 
-    async def _keep_health(self, now: float) -> None:
-        members = list(self._node.store.tables.members.rows.values())
-        me = self._node.name
+    async def _keep_health(self) -> None:
+        node, liveness, now = self._node, self._liveness, self._node.clock()
         self._parting = {key: until for key, until in self._parting.items() if now < until}
-        for member in members:
-            if member.role == "server":
-                peer = self._peer(member.node_id)
-                if member.name == me or (peer is not None and peer.open):
-                    self._heard[member.key_hash] = now
-            if now < self._refused_until.get(member.name, 0.0) or self._is_leaving(member.name):
+        async for ages in in_slices(self._sessions()):
+            self.heard_ago(ages)
+        self._hear_cores()
+        members = list(node.store.tables.members.rows.values())
+        changes: list[_Change] = []
+        unused: list[MemberRow] = []
+        alive, slices = 0, len(members) // SLICE + 1
+        turn = self._compared = (self._compared + COMPARED_SLICES) % slices
+        index, self._looked_at = self._looked_at, node.store.index
+        async for part in in_slices(members):
+            now, turn = node.clock(), turn + 1
+            alive += liveness.look(part, len(members), now)
+            unused += [m for m in part if m.status == "failed" and is_unused(m)]
+            if turn % slices >= COMPARED_SLICES:
+                part = [m for m in part if m.modify_index > index or m.status != "alive"]
+            if len(changes) < CHANGED_IN_A_ROUND:
+                changes += filter(None, (self._amiss(member, now) for member in part))
+        await self._judge(alive)
+        if len(changes) >= CHANGED_IN_A_ROUND:
+            self._looked_at = index  # the others are looked at in the next round
+            self.kick()
+        await self._change_all(changes[:CHANGED_IN_A_ROUND])
+        await self._forget_unused(unused, now)
+        liveness.keep_only(members)
+
+    def _is_up(self, server_id: str) -> bool:
+        return server_id == self._node.node_id or ((peer := self._peer(server_id)) is not None and peer.open)
+
+    def _hear_cores(self) -> None:
+        """The node of a server lives by its agent. Only where no agent has ever run does the core stand for it."""
+        node = self._node
+        for server in node.raft.members if node.raft is not None else ():
+            member = node.store.tables.members.get(server.name)
+            if member is None or member.node_id != server.id or not self._is_up(server.id):
                 continue
-            with self._refusals_of(member):
-                is_heard = now - self._heard.get(member.key_hash, float("-inf")) < 1.0
-                was_server = member.role == "server" and not member.voter  # heard or not, it has left
-                if member.status != "alive" and is_heard and not was_server:
-                    await self._change(member, self._mark, "alive")
-                elif member.status == "alive" and not self._is_registered(member):
-                    await self._change(member, self._register, True)
-                elif member.status == "failed" and self._passes(member):
-                    # leadership was lost between the two writes of `_mark`
-                    await self._change(member, self._register, False)
-        self._restarting = {  # a node that is heard later than its former agent can have lived is back
-            key: since
-            for key, since in self._restarting.items()
-            if now < since + RESTART_S and self._heard.get(key, since) < since + PARTING_S
-        }
-        expected = (member for member in members if member.key_hash not in self._restarting)
-        silent = plan_silent(expected, self._heard, self._leading_since, now)
-        if silent:
-            await self._judge(silent, len(members))
-        await self._forget_unused(members, now)
-        if len(self._heard) > 2 * len(members) + 64:
-            keys = {m.key_hash for m in members}
-            self._heard = {key: at for key, at in self._heard.items() if key in keys}
+            if server.id == node.node_id:
+                has_agent = self._has_agent()
+            else:  # until it has reported, its node stays as it is
+                has_agent, _ = self._followers.get(server.id, (member.status != "alive", False))
+            if not has_agent:
+                self.heard([(member.name, member.key_hash)])
+
+    def _amiss(self, member: MemberRow, now: float) -> _Change | None:
+        """What the state says of a member and should not."""
+        if now < self._refused_until.get(member.name, 0.0) or self._is_leaving(member.name):
+            return None
+        if member.status == "alive":
+            return None if self._is_registered(member) else (member, self._register, True)
+        was_server = member.role == "server" and not member.voter  # heard or not, it has left
+        if self._liveness.silence_s(member, now) < BACK_S and not was_server:
+            return member, self._mark, "alive"
+        if member.status == "failed" and self._passes(member):  # leadership was lost between the writes of `_mark`
+            return member, self._register, False
+        return None
 
     @contextlib.contextmanager
     def _refusals_of(self, member: MemberRow) -> Iterator[None]:
@@ -461,37 +512,37 @@ class LeaderDuties:
         check = tables.checks.get((tables.node_name(member.name), SERF_HEALTH))
         return check is not None and check.status == "passing"
 
-    async def _judge(self, silent: list[MemberRow], fleet: int) -> None:
-        """Probe the silent; declare failed those that do not answer (twice, where suspiciously many are silent)."""
-        began = self._node.clock()
-        rounds = 2 if len(silent) > max(1, fleet * SUSPECTS_MAX_SHARE) else 1
-        suspects = silent
-        for _ in range(rounds):
-            gate = asyncio.Semaphore(PROBES_AT_ONCE)
+    async def _judge(self, alive: int) -> None:
+        """Have suspects probed, which no duty waits for, and fail those whose trial is over."""
+        node = self._node
+        servers = [one for one, (_, has_witnesses) in self._followers.items() if has_witnesses and self._is_up(one)]
+        plan = self._liveness.plan(alive, [node.node_id, *servers], node.clock())
+        if plan.too_many:
+            self._doubted.warn("many nodes are silent at once: each is probed twice", nodes=plan.too_many, of=alive)
+        for round_ in plan.rounds:
+            self._start_round(round_, partial(self.heard, [(round_.member.name, round_.member.key_hash)]))
+            await asyncio.sleep(0)
+        await self._change_all([(member, self._fail, None) for member in plan.failed])
 
-            async def ask(member: MemberRow, gate: asyncio.Semaphore = gate) -> bool:
-                async with gate:
-                    return await self._probe(member)
-
-            answers = await asyncio.gather(*(ask(m) for m in suspects))
-            now = self._node.clock()
-            for member, answered in zip(suspects, answers, strict=True):
-                if answered:
-                    self._heard[member.key_hash] = now
-            suspects = [m for m, answered in zip(suspects, answers, strict=True) if not answered]
-        for member in suspects:
-            self.heard(self._sessions())
-            if self._heard.get(member.key_hash, 0.0) > began:
-                continue  # the rounds took their time, and it is back
+    async def _fail(self, member: MemberRow, _how: None) -> None:
+        if self._liveness.silence_s(member, self._node.clock()) > SILENT_S:  # else it came back while others failed
             log.warn("node failed: no server hears it and it does not answer a probe", node=member.name)
-            with self._refusals_of(member):
-                await self._change(member, self._mark, "failed")
+            await self._mark(member, "failed")
 
-    async def _change(self, member: MemberRow, write: Callable[[MemberRow, Any], Awaitable[None]], how: Any) -> None:
-        """Carry out a decision about `member` as it was; nothing if it has been made to leave meanwhile."""
-        async with self._changing:
+    async def _change_all(self, changes: list[_Change]) -> None:
+        """Carry out decisions about members as they were; none about one that has been made to leave meanwhile."""
+
+        async def change(member: MemberRow, write: Callable[[MemberRow, Any], Awaitable[None]], how: Any) -> None:
             if not self._is_leaving(member.name) and self._node.store.tables.members.get(member.name) == member:
-                await write(member, how)
+                with self._refusals_of(member):
+                    await write(member, how)
+
+        for at in range(0, len(changes), CHANGED_AT_ONCE):
+            async with self._changing:
+                some = (change(*one) for one in changes[at : at + CHANGED_AT_ONCE])
+                errors = [error for error in await asyncio.gather(*some, return_exceptions=True) if error]
+            if errors:
+                raise errors.pop()
 
     async def _mark(self, member: MemberRow, status: str) -> None:
         await self._node.own_write(SetMemberStatus(name=member.name, status=status, key_hash=member.key_hash), hold_s=2)
@@ -499,12 +550,6 @@ class LeaderDuties:
             await self._register(member, status == "alive")
 
     async def _register(self, member: MemberRow, alive: bool) -> None:
-        check = {
-            "id": SERF_HEALTH,
-            "name": "Serf Health Status",
-            "status": "passing" if alive else "critical",
-            "output": "Agent alive and reachable" if alive else "Agent not live or unreachable",
-        }
         tables, service = self._node.store.tables, None
         if member.role == "server":
             service = {
@@ -523,19 +568,17 @@ class LeaderDuties:
                 node_meta={"consul-network-segment": ""},
                 skip_node_update=not alive and tables.nodes.get(tables.node_name(member.name)) is not None,
                 service=service,
-                checks=(check,),
+                checks=(serf_health(alive),),
             ),
             hold_s=2,
         )
 
-    async def _forget_unused(self, members: list[MemberRow], now: float) -> None:
+    async def _forget_unused(self, failed: list[MemberRow], now: float) -> None:
         """Names that were enrolled and never used go: nobody has to find them out and force them to leave."""
-        unused = {m.key_hash: m for m in members if m.status == "failed" and is_unused(m)}
+        unused = {m.key_hash: m for m in failed}
         self._unused_since = {key: self._unused_since.get(key, now) for key in unused}
         due = [unused[key] for key, since in self._unused_since.items() if now - since > UNUSED_S]
-        for member in due[:FORGOTTEN_AT_ONCE]:
-            with self._refusals_of(member):
-                await self._change(member, self._forget, None)
+        await self._change_all([(member, self._forget, None) for member in due[:FORGOTTEN_AT_ONCE]])
         if due:
             self._forgotten.info(
                 "names that were enrolled and never used are forgotten", nodes=len(due), for_s=int(UNUSED_S)
@@ -554,14 +597,18 @@ class LeaderDuties:
             self._replaced = replaced, now + GRACE_S
         if now < self._replaced[1]:
             return
-        members = {m.name.lower() for m in tables.members.rows.values() if m.status != "left"}
-        strangers = [
-            name
-            for name in tables.nodes.rows
-            if name.lower() not in members
-            and (check := tables.checks.get((name, SERF_HEALTH))) is not None
-            and check.modify_index < replaced
-        ]
+        members: set[str] = set()
+        strangers: list[str] = []
+        async for rows in in_slices(list(tables.members.rows.values())):
+            members.update(m.name.lower() for m in rows if m.status != "left")
+        async for names in in_slices(list(tables.nodes.rows)):
+            strangers += [
+                name
+                for name in names
+                if name.lower() not in members
+                and (check := tables.checks.get((name, SERF_HEALTH))) is not None
+                and check.modify_index < replaced
+            ]
         for name in strangers[:FORGOTTEN_AT_ONCE]:
             await self._node.own_write(Deregister(node=name), hold_s=2)
         if strangers:
@@ -572,12 +619,16 @@ class LeaderDuties:
     # -- sessions ---------------------------------------------------------------------------------------------
 
     async def _expire(self, now: float) -> None:
-        seen = self._node.session_seen
-        rows = list(self._node.store.tables.sessions.rows.values())
-        for row in rows:
-            seen.setdefault(row.id, now)
-        for row in plan_expired(rows, seen, now):
-            if not plan_expired((row,), seen, self._node.clock()):
+        node, expired = self._node, list[SessionRow]()
+        async for rows in in_slices(list(node.store.tables.sessions.rows.values())):
+            for row in rows:
+                if row.id not in node.session_seen and row.id in node.store.tables.sessions.rows:
+                    node.session_seen[row.id] = now
+            expired += plan_expired(rows, node.session_seen, now)
+        if len(expired) > CHANGED_IN_A_ROUND:
+            self.kick()
+        for row in expired[:CHANGED_IN_A_ROUND]:
+            if not plan_expired((row,), node.session_seen, node.clock()):
                 continue  # renewed while another was ended
             log.info("session expired", session=row.id, node=row.node)
             index = self._node.store.session_seen(row.id)

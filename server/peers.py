@@ -72,11 +72,16 @@ async def ask(
         raise
 
 
-async def answers(member: MemberRow, context: ssl.SSLContext) -> bool:
+async def answers(member: MemberRow, context: ssl.SSLContext, timeout_s: float) -> bool:
     """Does the agent on `member` still answer on its join port, under the same name, id and key?"""
     try:
         connection, answer, _ = await ask(
-            member.address, member.serf_port, context, pack({"kind": "ping"}), key_hash=member.key_hash, timeout_s=1.0
+            member.address,
+            member.serf_port,
+            context,
+            pack({"kind": "ping"}),
+            key_hash=member.key_hash,
+            timeout_s=timeout_s,
         )
     except RostraError:
         return False

@@ -60,7 +60,8 @@ from rostra.server.members.membership import FILE_NAME, Membership, ServerInfo, 
 from rostra.server.members.roster import Roster
 from rostra.server.members.standing import Standing
 from rostra.server.node import ServerNode
-from rostra.server.peers import Peers, answers, dial
+from rostra.server.peers import Peers, dial
+from rostra.server.probing import Probing
 from rostra.server.raft.journal import Place, has_journal
 from rostra.server.raft.log import RaftLog, Timing
 from rostra.server.raft.members import LEARNER, REPLICA, Members, voters
@@ -69,7 +70,6 @@ from rostra.server.requests import Peer
 from rostra.server.rights import AclSettings, TokenRights
 from rostra.server.settings import CoreSettings
 from rostra.server.state.granules import hide_granules
-from rostra.server.state.rows import MemberRow
 from rostra.server.streams import Streams
 from rostra.wire.errors import Conflict, NoLeader, RostraError
 from rostra.wire.rpc import RpcClient, hello
@@ -189,11 +189,14 @@ class Core:
             introduce=self._introduce,
         )
         self._autopilot = Autopilot(node, self._roster, heartbeat_s=s.heartbeat_s)
+        self._probing = Probing(node, self._identity.client_context, lambda peer: self._endpoint.agents.is_heard(peer))
         self._leader = LeaderDuties(
             node,
-            sessions=lambda: self._endpoint.agents.heard(),
+            sessions=lambda: self._endpoint.agents.ages(),
+            has_agent=(self._directory / "agent.lock").exists,
+            start_round=lambda *round_: self._spawn(self._probing.carry_out(*round_)),
             peer=self._peers.client,
-            probe=self._answers,
+            probe=self._probing.answers,
             ensure_roots=lambda: found(node, self._roster, self._members, self._mesh_ca, s.first_entries),
             remove_server=lambda node_id: self._roster.remove(node_id=node_id),
             is_leaving=self._roster.leaving.__contains__,
@@ -203,9 +206,9 @@ class Core:
             node,
             s,
             server_id=self._server_ids.get,
-            holds=lambda name, key_hash: self._endpoint.agents.holds(name, key_hash),
+            holds=lambda *node: self._endpoint.agents.holds(*node),
             others=self._peers.clients,
-            probe=self._answers,
+            probe=self._probing.answers,
             on_enrolled=self._leader.kick,
         )
         self._acts = Acts(
@@ -216,7 +219,7 @@ class Core:
             self._autopilot,
             learn_candidates=self.learn,
             servers=self._servers,
-            holds=lambda name, key_hash: self._endpoint.agents.holds(name, key_hash),
+            holds=lambda *node: self._endpoint.agents.holds(*node),
             metrics=self.metrics,
         )
         self._mesh_ca = MeshCa(node, self._seal_keys, self._acts.bound, s.ca_config)
@@ -224,7 +227,7 @@ class Core:
         node.on_outdated = lambda: self._exit(EXIT_DAMAGED)
         self._own_certificate = OwnCertificate(self._identity, node, self._acts, s.node_name)
         of_acls = {**acls.table, **logins.table} if s.acl_enabled else {}
-        self._endpoint = self._make_endpoint({**cluster_ca.table, **of_acls})
+        self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})
 
     def _make_endpoint(self, more_acts: dict[str, Act]) -> Endpoint:
         node, s = self.node, self.settings
@@ -602,9 +605,6 @@ class Core:
             return await client.call(kind, args), key_hash
         finally:
             connection.close()
-
-    async def _answers(self, member: MemberRow) -> bool:
-        return await answers(member, self._identity.client_context())
 
     def metrics(self) -> dict[str, Any]:
         return measured(self.node, self._endpoint, self._autopilot, self._steps.seen, self._resolving, self._started)

@@ -1,7 +1,7 @@
 """Port 8301: how nodes find servers to join and look after each other. Every agent listens here, by mTLS only.
 
-A request is one frame with a map `{"kind": ...}`; each is answered by one frame. `ping` says that this agent lives
-(asked by other agents before the leader declares a node failed); `servers` names the servers that it knows. A joining
+A request is one frame with a map `{"kind": ...}`; each is answered by one frame. `ping` says that this agent lives,
+and proves it where it has a `nonce` (`witness.py`); `servers` names the servers that it knows. A joining
 node asks the addresses of `retry_join` with `discover`. A joiner learns hearsay of an enrolled node: TLS to the server
 itself decides.
 """
@@ -20,6 +20,7 @@ from typing import Any
 
 from rostra.runtime import log as _log
 from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.proof import NONCE_BYTES, Prover
 from rostra.runtime.service import Tasks
 from rostra.runtime.tls import Handshakes, explain, peer_key_hash
 from rostra.wire.address import host_port
@@ -91,6 +92,7 @@ class JoinListener:
     ) -> None:
         self._identity, self._info, self._servers = identity, info, servers
         self._connections_max, self._timeout_s, self._idle_s = connections_max, timeout_s, idle_s
+        self._prover = Prover(identity.key_path, identity.node_name)
         self._sockets: list[socket.socket] = []
         self._tasks = Tasks("join")
         self.connections = 0
@@ -130,7 +132,7 @@ class JoinListener:
             self._tasks.start("connection", self._serve(accepted, where[0]))
 
     async def _serve(self, accepted: socket.socket, host: str) -> None:
-        session = _Asker(self._info, self._servers)
+        session = _Asker(self._info, self._servers, self._prover)
         try:
             await self._handshakes.shake(accepted, session)
             peer_key_hash(session.ssl_object)
@@ -153,9 +155,11 @@ class JoinListener:
 class _Asker(FrameConnection):
     """One peer that asks."""
 
-    def __init__(self, info: Callable[[], AgentInfo], servers: Callable[[], Iterable[ServerHint]]) -> None:
+    def __init__(
+        self, info: Callable[[], AgentInfo], servers: Callable[[], Iterable[ServerHint]], prover: Prover
+    ) -> None:
         super().__init__(self._answer, self._end, frame_bytes_max=REQUEST_BYTES_MAX)
-        self._info, self._servers = info, servers
+        self._info, self._servers, self._prover = info, servers, prover
         self._ended = asyncio.Event()
         self._asked = False
 
@@ -180,6 +184,8 @@ class _Asker(FrameConnection):
             kind = request.get("kind") if isinstance(request, dict) else None
             if kind == "ping":
                 reply: dict[str, Any] = {"kind": "pong", "self": asdict(self._info())}
+                if type(nonce := request.get("nonce")) is bytes and len(nonce) == NONCE_BYTES:
+                    reply["proof"] = self._prover.prove(nonce)
             elif kind == "servers":
                 servers = list(self._servers())[:SERVERS_MAX]
                 reply = {"kind": "servers", "self": asdict(self._info()), "servers": [asdict(s) for s in servers]}
@@ -282,6 +288,14 @@ async def probe(
     host, port = parse_address(address)
     reply, _ = await _ask(host, port, identity, {"kind": "ping"}, timeout_s, expected_key_hash)
     return _parse_info(reply.get("self"))
+
+
+async def fetch_proof(
+    host: str, port: int, key_hash: str, nonce: bytes, identity: NodeIdentity, timeout_s: float
+) -> Any:
+    """What the holder of that key gives as a proof that it lives; None of an older version. Raises as `probe`."""
+    reply, _ = await _ask(host, port, identity, {"kind": "ping", "nonce": nonce}, timeout_s, key_hash)
+    return reply.get("proof")
 
 
 async def _ask(

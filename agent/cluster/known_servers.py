@@ -38,6 +38,7 @@ class KnownServers:
     def __init__(self, session: Servers, path: Path | None, *, every_s: float = EVERY_S) -> None:
         self._session, self._path, self._every_s = session, path, every_s
         self.now: list[ServerAddress] = []  # as the servers said last
+        self.fleet = 0  # how many nodes they have; older ones do not say it
 
     def __bool__(self) -> bool:
         return bool(self.now)
@@ -57,6 +58,7 @@ class KnownServers:
         with contextlib.suppress(RostraError):
             rows = await self._session.act("servers", {})
             self.now = [ServerAddress(host=r["host"], port=r["port"], key_hash=r["key_hash"]) for r in rows]
+            self.fleet = max((r.get("fleet", 0) for r in rows), default=0)
             if self._path is not None and rows:
                 text = json.dumps([{k: r[k] for k in ("host", "port", "key_hash")} for r in rows])
                 await asyncio.to_thread(write_if_changed, self._path, text.encode())

@@ -32,6 +32,7 @@ from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.outcome import Outcome
 from rostra.wire.rounds import Rounds
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, ByteStream, Lost, RpcClient, check_hello, hello
+from rostra.wire.spread import spread_s
 
 log = get("servers")
 
@@ -102,6 +103,8 @@ class ServerLink:
         self.on_refused: list[Callable[[str], None]] = []
         #: Set while writes are traced: see agent/telemetry/control.py.
         self.trace_write: Callable[[str, Caller], tuple[Caller, Callable[[Exception | None], None]]] | None = None
+        #: How many nodes there are: the more, the further apart they come back to the servers.
+        self.fleet: Callable[[], int] = lambda: 0
         self.server_hello: dict[str, Any] = {}
         self._address: ServerAddress | None = None  # of the server of this session
         self._left: ServerAddress | None = None  # the server of the last session: tried last
@@ -371,11 +374,15 @@ class ServerLink:
                 if now - told > 10.0:
                     told = now
                     log.warn("no server can be reached, trying again", tried=self.last_error)
-            await asyncio.sleep(self._jitter(delay / 2, delay))
+            await asyncio.sleep(self._jitter(delay / 2, delay + self._spread_s(held)))
             if held or refused:
                 delay = RECONNECT_MIN_S
             else:
                 delay = min(delay * 1.6, RECONNECT_MAX_S if tried else DISCOVER_MAX_S)
+
+    def _spread_s(self, is_first: bool) -> float:
+        """The agent of a server's host has no other server, and no handshake."""
+        return 0.0 if self._left is not None and self._left.path else spread_s(self.fleet(), is_first=is_first)
 
     async def _hold(self, connection: FrameConnection, server: dict[str, Any], address: ServerAddress) -> None:
         client = RpcClient(connection, server)

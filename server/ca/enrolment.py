@@ -3,6 +3,7 @@
 A name is bound in the log to the first key that shows it. The log decides; `enrolment_problem` tells beforehand why it
 would refuse, so that a node which comes again and again writes nothing. A name goes to another key only when the node
 that has it is gone. That is so when it counts as failed, no server has a connection of it, and it does not answer.
+A join token for that very name waits for none of that, unless the node shows that it lives (`make_way`).
 Every holder of `encrypt` may enrol, so new names have a rate (`Pace`), and unused ones a bound. Called by the endpoint
 and by `roster.py`.
 """
@@ -11,18 +12,20 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from rostra.runtime.log import get
 from rostra.runtime.wall import show_time
-from rostra.server.leader import SILENT_S, UNUSED_S, is_unused
+from rostra.server.leader import UNUSED_S, is_unused, serf_health
+from rostra.server.liveness import SILENT_S
 from rostra.server.node import ServerNode
 from rostra.server.requests import About, Peer, about_node
 from rostra.server.settings import CoreSettings
-from rostra.server.state.catalog import SERF_HEALTH
-from rostra.server.state.cluster import BindNode
+from rostra.server.state.catalog import SERF_HEALTH, Register
+from rostra.server.state.cluster import BindNode, SetMemberStatus
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, Conflict, RostraError
@@ -70,7 +73,7 @@ class Enrolment:
         settings: CoreSettings,
         *,
         server_id: Callable[[str], str | None],
-        holds: Callable[[str, str], bool],
+        holds: Callable[..., bool],
         others: Callable[[], Iterable[tuple[str, Any]]],
         probe: Callable[[MemberRow], Awaitable[bool]],
         on_enrolled: Callable[[], None],
@@ -86,8 +89,11 @@ class Enrolment:
         # (name, key) -> (until, why): not the exception, whose frames would keep the connection, and the one before it
         self._refused: dict[tuple[str, str], tuple[float, str]] = {}
 
-    async def enrol(self, peer: Peer) -> None:
-        """Bind a node's name to its key the first time it is seen; refuse another key. Raises Conflict, NoLeader."""
+    async def enrol(self, peer: Peer, *, gone: str = "") -> None:
+        """Bind a node's name to its key the first time it is seen; refuse another key. Raises Conflict, NoLeader.
+
+        `gone`: what `make_way` has said.
+        """
         s, about = self._settings, self._about(peer)
         if peer.local:
             if peer.name != s.node_name:
@@ -108,7 +114,7 @@ class Enrolment:
             if problem := enrolment_problem(self._node.store.tables, peer.name, peer.node_id, peer.key_hash):
                 raise Conflict(self._why_taken(peer, known) or problem)
             if known is None or known.key_hash != peer.key_hash:
-                await self._check_new(peer, known)
+                await self._check_new(peer, None if known is None or known.key_hash == gone else known)
             await self._node.own_write(
                 BindNode(
                     name=peer.name,
@@ -137,6 +143,26 @@ class Enrolment:
                 peer=peer.address,
             )
         self._on_enrolled()
+
+    async def make_way(self, peer: Peer) -> str:
+        """An operator has invited a host under this name. The node that has it fails now, with its sessions, unless it
+        answers or was just heard. The hash of its key; "" where nobody makes way. Raises Conflict, NoLeader."""
+        node = self._node
+        self._about(peer)
+        await node.barrier("default")
+        known = node.store.tables.members.get(peer.name)
+        if known is None or known.key_hash == peer.key_hash or known.voter:
+            return ""
+        if where := await self._holder(known, SILENT_S):  # a host without power closes no connection
+            raise Conflict(_in_use(known, where))
+        if known.status == "alive":
+            is_its = await node.own_write(SetMemberStatus(known.name, "failed", known.key_hash), hold_s=5.0)
+            listed = node.store.tables.nodes.get(node.store.tables.node_name(known.name))
+            if is_its and listed is not None and listed.id == known.node_id:
+                failed = Register(node=listed.name, skip_node_update=True, checks=(serf_health(False),))
+                await node.own_write(failed, hold_s=5.0)
+            await node.barrier("default")
+        return known.key_hash
 
     def refusal(self, peer: Peer) -> str:
         """Why that node would not be let in now, or "", as far as this server knows. Raises BadRequest."""
@@ -178,22 +204,20 @@ class Enrolment:
                 f" takes no more from there than {EACH_SECOND:.0f} each second: this node tries again by itself"
             )
         if known is not None and (where := await self._holder(known)):
-            raise Conflict(
-                f"{_of(known.name)} belongs to another node key ({known.address}), and that node {where}: choose"
-                " another node name, or stop that node's agent first"
-            )
+            raise Conflict(_in_use(known, where))
         self._unused += 1
 
-    async def _holder(self, member: MemberRow) -> str:
+    async def _holder(self, member: MemberRow, within_s: float = math.inf) -> str:
         """Where the node is that has this name, or "". It may count as failed and live: its agent may have stood still,
-        or the server that hears it cannot tell the leader."""
-        if self._holds(member.name, member.key_hash):
+        or the server that hears it cannot tell the leader. A connection counts that was used `within_s`."""
+        if self._holds(member.name, member.key_hash, within_s):
             return f"has a connection to server {self._node.name}"
 
         async def ask(name: str, client: Any) -> str:
             try:
                 async with asyncio.timeout(ASK_S):
-                    args = {"name": member.name, "key_hash": member.key_hash}
+                    args: dict[str, Any] = {"name": member.name, "key_hash": member.key_hash}
+                    args |= {"within_s": within_s} if within_s < math.inf else {}
                     held = await client.call("act", "session.held", args)
             except (TimeoutError, RostraError):  # it is lost with its sessions, or of a version that cannot say
                 return ""
@@ -238,7 +262,7 @@ def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) ->
             if known.voter
             else "if this one replaces it, repeat it then (a client does so by itself); else choose another node name"
         )
-        state = "is a server" if known.voter else f"counts as alive until it has been silent for {SILENT_S:.0f} s"
+        state = "is a server" if known.voter else "counts as alive until it has been silent for some seconds"
         return f"{_of(name)} belongs to another node key ({known.address}), and that node {state}: {gone}"
     folded = name.lower()
     for other in members.values():
@@ -267,6 +291,13 @@ def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) ->
                 " wait until that one has failed, or deregister it"
             )
     return ""
+
+
+def _in_use(known: MemberRow, where: str) -> str:
+    return (
+        f"{_of(known.name)} belongs to another node key ({known.address}), and that node {where}: choose another node"
+        " name, or stop that node's agent first"
+    )
 
 
 def _source(address: str) -> str:

@@ -180,7 +180,8 @@ def write(change: Change) -> Path:
         )
     with ExitStack() as held:
         # As at a start, so that neither agent nor core can start meanwhile.
-        held.enter_context(DataDirectory.lock(place.data, "agent.lock"))
+        if (place.data / "agent.lock").exists():  # the core tells by that file whether this host has an agent
+            held.enter_context(DataDirectory.lock(place.data, "agent.lock"))
         held.enter_context(DataDirectory.lock(place.data / "server"))
         disk = DirectoryDisk(place.raft, inline=True)
         held.callback(disk.close)

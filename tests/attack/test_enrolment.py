@@ -15,6 +15,7 @@ import pytest
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import parse_secrets
 from rostra.server import leader as duties
+from rostra.server import liveness
 from rostra.server.ca import enrolment
 from rostra.server.ca.enrolment import BURST, Pace
 from rostra.server.peers import dial
@@ -80,8 +81,7 @@ async def fails(cluster: Cluster, name: str) -> None:
     def is_silent() -> bool:
         core = cluster.leader()
         assert core is not None
-        heard = core._leader._heard.get(row(core, name).key_hash, float("-inf"))
-        return core.node.clock() - heard > 1.1 and not any(
+        return core._leader._liveness.silence_s(row(core, name), core.node.clock()) > liveness.BACK_S and not any(
             name in dict(c._endpoint.agents.heard()) for c in cluster.cores.values()
         )
 
@@ -91,8 +91,10 @@ async def fails(cluster: Cluster, name: str) -> None:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(duties, "GRACE_S", 0.0)
-    monkeypatch.setattr(duties, "SILENT_S", 0.3)
+    monkeypatch.setattr(liveness, "GRACE_S", 0.0)
+    monkeypatch.setattr(liveness, "ROUND_S", 0.0)
+    monkeypatch.setattr(liveness, "VERDICT_S", 0.0)
+    monkeypatch.setattr(liveness, "RETRY_S", 0.0)
 
 
 async def leader_and_others(cluster: Cluster) -> tuple[Core, list[Core]]:
@@ -157,12 +159,12 @@ async def test_who_shows_another_key_is_not_heard_for_the_node_of_that_name(tmp_
         core = cluster.cores["s1"]
         await enter(core, identity_of(cluster, "c2", "c2"))
         await eventually(lambda: row(core, "c2") is not None)
-        core._leader._heard.clear()
+        core._leader._liveness.heard_at.clear()
         core._leader.heard([("c2", "f" * 64), ("nobody", "")])
-        assert core._leader._heard == {}
+        assert core._leader._liveness.heard_at == {}
         core._leader.heard([("c2", row(core, "c2").key_hash)])
         core._leader.heard([("c2", "")])  # as a follower of an older version says it
-        assert list(core._leader._heard) == [row(core, "c2").key_hash]
+        assert list(core._leader._liveness.heard_at) == [("c2", row(core, "c2").key_hash)]
 
 
 async def test_what_a_follower_reports_it_reports_with_keys_and_a_malformed_report_is_refused(tmp_path: Path) -> None:
@@ -176,9 +178,9 @@ async def test_what_a_follower_reports_it_reports_with_keys_and_a_malformed_repo
         session = await enter(second, identity_of(cluster, "c3", "c3"))
         async with pinging(session):
             await eventually(lambda: row(first, "c3") is not None)
-            key = row(first, "c3").key_hash
-            first._leader._heard.pop(key, None)
-            await eventually(lambda: key in first._leader._heard)
+            key = "c3", row(first, "c3").key_hash
+            first._leader._liveness.heard_at.pop(key, None)
+            await eventually(lambda: key in first._leader._liveness.heard_at)
 
 
 # -- how many ---------------------------------------------------------------------------------------------------------

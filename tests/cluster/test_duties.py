@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from rostra.server import leader as duties
+from rostra.server import liveness
 from rostra.server.run import Core
 from rostra.server.state.catalog import Register
 from rostra.server.state.cluster import BindNode
@@ -31,6 +32,8 @@ WEB = {"id": "web", "name": "web", "port": 80}
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(duties, "TICK_S", 0.02)
+    for name in ("ROUND_S", "VERDICT_S", "RETRY_S"):
+        monkeypatch.setattr(liveness, name, 0.02)
 
 
 def server_of(cluster: Cluster) -> tuple[Core, Any, duties.LeaderDuties]:
@@ -69,7 +72,7 @@ async def test_a_node_that_failed_is_critical_although_leadership_was_lost_in_be
             return await real(command, **how)
 
         monkeypatch.setattr(node, "own_write", own_write)
-        monkeypatch.setattr(duties, "GRACE_S", 0.0)
+        monkeypatch.setattr(liveness, "GRACE_S", 0.0)
         await eventually(lambda: refused)
         await eventually(lambda: status(core, "a1") == ("failed", "critical"), within_s=3.0)
 
@@ -84,9 +87,8 @@ async def test_a_node_that_is_heard_while_others_are_probed_is_not_declared_fail
         await eventually(lambda: status(core, "a2") == ("alive", "passing"))
         failed = []
 
-        async def probe(member: Any) -> bool:
+        def start_round(*_: Any) -> None:
             leader.heard([("a1", "")])  # its session is back
-            return False
 
         real = node.own_write
 
@@ -96,8 +98,8 @@ async def test_a_node_that_is_heard_while_others_are_probed_is_not_declared_fail
             return await real(command, **how)
 
         monkeypatch.setattr(node, "own_write", own_write)
-        monkeypatch.setattr(leader, "_probe", probe)
-        monkeypatch.setattr(duties, "GRACE_S", 0.0)
+        monkeypatch.setattr(leader, "_start_round", start_round)
+        monkeypatch.setattr(liveness, "GRACE_S", 0.0)
         await eventually(lambda: "a2" in failed)
         assert failed == ["a2"]
 
@@ -149,7 +151,7 @@ async def test_a_node_that_cannot_be_registered_does_not_keep_the_leader_from_it
 async def test_a_node_whose_address_is_none_does_not_keep_the_leader_from_its_other_duties(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(duties, "GRACE_S", 0.0)
+    monkeypatch.setattr(liveness, "GRACE_S", 0.0)
     async with Cluster(tmp_path, 1) as cluster:
         core, node, _ = server_of(cluster)
         await eventually(lambda: status(core, "s1") == ("alive", "passing"))
@@ -187,10 +189,10 @@ async def test_what_was_decided_about_a_server_is_not_written_once_it_is_made_to
         await eventually(lambda: status(core, "c1") == ("alive", "passing"))
         member = node.store.tables.members.rows["c1"]
         core._roster.leaving.add("c1")
-        await leader._change(member, leader._mark, "failed")
+        await leader._change_all([(member, leader._mark, "failed")])
         assert status(core, "c1") == ("alive", "passing")
         core._roster.leaving.discard("c1")
-        await leader._change(member, leader._mark, "failed")
+        await leader._change_all([(member, leader._mark, "failed")])
         assert status(core, "c1") == ("failed", "critical")
 
 
@@ -245,8 +247,9 @@ async def test_a_node_that_leaves_is_not_taken_for_alive_while_it_stops(
 async def test_a_node_that_does_not_come_back_from_its_restart_fails_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(duties, "RESTART_S", 1.0)
-    monkeypatch.setattr(duties, "GRACE_S", 0.0)
+    monkeypatch.setattr(liveness, "RESTART_S", 1.0)
+    monkeypatch.setattr(liveness, "SILENT_S", 0.1)
+    monkeypatch.setattr(liveness, "GRACE_S", 0.0)
     async with Cluster(tmp_path, 1) as cluster:
         core, _, leader = server_of(cluster)
         announced = time.monotonic()
@@ -259,8 +262,8 @@ async def test_a_node_that_does_not_come_back_from_its_restart_fails_later(
 async def test_a_node_that_is_back_from_its_restart_fails_as_soon_as_any_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, seconds in {"RESTART_S": 3600.0, "PARTING_S": 1e-6, "SILENT_S": 1.0}.items():
-        monkeypatch.setattr(duties, name, seconds)
+    for name, seconds in {"RESTART_S": 3600.0, "PARTING_S": 1e-6}.items():
+        monkeypatch.setattr(liveness, name, seconds)
     async with Cluster(tmp_path, 1) as cluster:
         core, _, leader = server_of(cluster)
         leader.expect_restart("c1")

@@ -842,7 +842,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "ENROL.2",
         "names that were enrolled and never used stay",
         "server/leader.py",
-        ("        await self._forget_unused(members, now)\n", ""),
+        ("        await self._forget_unused(unused, now)\n", ""),
         by="tests/attack/test_enrolment.py test_names_that_somebody_enrols_and_leaves_are_bounded_and_go",
     ),
     _mutant(

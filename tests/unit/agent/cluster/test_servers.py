@@ -169,3 +169,22 @@ async def test_a_write_is_unknown_when_its_server_was_lost_and_no_other_is_found
     with pytest.raises(Timeout, match="may or may not have been done"):
         await write(session, 0.3)
     assert len(server.writes) == 1
+
+
+@pytest.mark.parametrize(("fleet", "most_s"), [(0, 0.05), (5000, 5.05), (1_000_000, 20.05)])
+async def test_agents_of_a_larger_fleet_come_back_further_apart(fleet: int, most_s: float) -> None:
+    drawn: list[float] = []
+
+    async def nobody() -> list[ServerAddress]:
+        return []
+
+    def jitter(low: float, high: float) -> float:
+        drawn.append(high)
+        raise asyncio.CancelledError
+
+    unused: Any = None
+    session = ServerLink(addresses=nobody, context=unused, about=unused, key_of=unused, spawn=unused, jitter=jitter)
+    session.fleet = lambda: fleet
+    with pytest.raises(asyncio.CancelledError):
+        await session.run()
+    assert drawn == [pytest.approx(most_s)]

@@ -1,0 +1,54 @@
+"""A node's proof that it lives: it signs a number that the leader has just drawn, with its name and its node key.
+
+Other agents carry the number there and the proof back. They cannot make one, so nobody has to believe them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import Any
+
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+NONCE_BYTES = 16
+#: A public key of P-256 has 91 bytes, and a signature 72 at most.
+_KEY_BYTES, PROOF_BYTES_MAX = 91, 91 + 72
+#: A probe waits so long for its answer: as long as the trial that it is part of.
+PROBE_S = 2.5
+
+
+class Prover:
+    """Raises OSError and ValueError where the node key cannot be read."""
+
+    def __init__(self, key_path: Path, name: str) -> None:
+        key = serialization.load_pem_private_key(key_path.read_bytes(), None)
+        if not isinstance(key, ec.EllipticCurvePrivateKey):
+            raise ValueError(f"{key_path}: not a node key")
+        self._key, self._name = key, name
+        form = serialization.PublicFormat.SubjectPublicKeyInfo
+        self._public = key.public_key().public_bytes(serialization.Encoding.DER, form)
+
+    def prove(self, nonce: bytes) -> bytes:
+        return self._public + self._key.sign(_signed(self._name, nonce), ec.ECDSA(hashes.SHA256()))
+
+
+def is_proof(proof: Any, name: str, key_hash: str, nonce: bytes) -> bool:
+    """Whether the node of that name and key has made it, of this number."""
+    if type(proof) is not bytes or hashlib.sha256(proof[:_KEY_BYTES]).hexdigest() != key_hash:
+        return False
+    try:
+        key = serialization.load_der_public_key(proof[:_KEY_BYTES])
+        if not isinstance(key, ec.EllipticCurvePublicKey):
+            return False
+        key.verify(proof[_KEY_BYTES:], _signed(name, nonce), ec.ECDSA(hashes.SHA256()))
+    except (InvalidSignature, UnsupportedAlgorithm, ValueError):
+        return False
+    return True
+
+
+def _signed(name: str, nonce: bytes) -> bytes:
+    """Nothing else that a node key signs begins so: no handshake, and no line of the audit chain."""
+    return b"rostra: this node lives\0" + name.encode() + b"\0" + nonce

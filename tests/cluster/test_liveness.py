@@ -1,0 +1,191 @@
+"""Real servers and witnesses: what carries the plans of `liveness.py` out. Its rules are tested without a clock."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.agent.cluster.join import AgentInfo, JoinListener
+from rostra.agent.cluster.joining import join
+from rostra.agent.cluster.known_servers import KnownServers
+from rostra.agent.cluster.witness import witness
+from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.join_token import parse_join_token
+from rostra.runtime.service import Tasks
+from rostra.server import leader as duties
+from rostra.server import liveness
+from rostra.server.liveness import Round
+from rostra.server.run import Core
+from rostra.server.state.catalog import Deregister
+from rostra.server.state.cluster import BindNode
+from rostra.server.state.rows import MemberRow
+from rostra.server.state.session import CreateSession
+from rostra.wire.errors import Conflict, Denied
+from rostra.wire.frames import unpack
+from rostra.wire.level import LEVEL
+from tests.support.cores import Cluster
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.cluster
+
+
+def status(core: Core, name: str) -> tuple[str, str]:
+    """(of the member, of its serfHealth). Raises KeyError."""
+    tables = core.node.store.tables
+    return tables.members.rows[name].status, tables.checks.rows[name, "serfHealth"].status
+
+
+def identity_of(cluster: Cluster, name: str) -> NodeIdentity:
+    return NodeIdentity.open(cluster.directory / f"agent-{name}", name, [cluster.secret])
+
+
+async def listening(cluster: Cluster, name: str) -> tuple[JoinListener, MemberRow]:
+    """A member that answers probes, and has no session."""
+    identity, core = identity_of(cluster, name), cluster.cores["s1"]
+    listener = JoinListener(identity, lambda: AgentInfo(identity.node_id, name, "client", "dc1"), tuple, timeout_s=60)
+    port = await listener.start("127.0.0.1", 0)
+    bind = BindNode(name, identity.key_hash, "client", "127.0.0.1", identity.node_id, serf_port=port)
+    await eventually(lambda: core.node.own_write(bind))
+    return listener, await eventually(lambda: core.node.store.tables.members.rows[name])
+
+
+async def never(*_: Any) -> bool:
+    """The probe of a server that has no way to the node."""
+    return False
+
+
+async def is_vouched_for(core: Core, round_: Round) -> bool:
+    alive = asyncio.Event()
+    await core._probing.carry_out(round_, alive.set)
+    return alive.is_set()
+
+
+async def test_the_agent_of_another_server_brings_the_proof_of_a_node_that_the_leader_does_not_reach(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Cluster(tmp_path, 2) as cluster, Tasks("test") as tasks:
+        listener, member = await listening(cluster, "far")
+        for core in cluster.cores.values():
+            monkeypatch.setattr(core._probing, "answers", never)
+        follower = await eventually(lambda: cluster.leader() and cluster.followers()[0])
+        session = cluster.session(follower)
+        tasks.start("witness", witness(session, identity_of(cluster, "near")))
+        monkeypatch.setattr(liveness, "GRACE_S", 0.0)
+
+        async def is_heard() -> bool:
+            core = await cluster.leading()
+            await core.node.own_write(BindNode(*(getattr(member, field) for field in BindNode.__match_args__)))
+            await asyncio.sleep(duties.TICK_S)  # where it has failed before the witness came, it is alive again now
+            return core._leader._liveness.silence_s(member, core.node.clock()) < float("inf")
+
+        try:
+            await eventually(is_heard, 20)
+        finally:
+            await listener.stop()
+        known = KnownServers(session, None)
+        await eventually(lambda: known.fleet == 3 or known.learn())
+
+
+async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster, Tasks("test") as tasks:
+        core, liar = cluster.cores["s1"], cluster.session(cluster.cores["s1"])
+        listener, member = await listening(cluster, "dead")
+        await listener.stop()
+        stale, told = listener._prover.prove(b"an earlier nonce"), []
+
+        async def lie() -> None:
+            while True:
+                async for order in liar.download("probe.orders", {}):
+                    told.append(await liar.act("probe.proof", {"nonce": unpack(order)[3], "proof": stale}))
+
+        tasks.start("lie", lie())
+        answers = []
+
+        async def has_lied() -> bool:
+            answers.append(await is_vouched_for(core, Round(member, (core.node.node_id,))))
+            return bool(told)
+
+        await eventually(has_lied)
+        assert not any(answers)
+        with pytest.raises(Denied, match="only servers have a node probed"):
+            await liar.act("probe.ask", {"name": "dead", "nonce": b"n" * 16})
+
+
+async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("GRACE_S", "ROUND_S", "VERDICT_S", "RETRY_S"):
+        monkeypatch.setattr(liveness, name, 0.0)
+    async with Cluster(tmp_path, 2) as cluster:
+        core = cluster.cores["s1"]
+        await eventually(lambda: status(core, "s1") == status(core, "s2") == ("alive", "passing"))
+        for name in cluster.cores:  # of the leader, and of a follower
+            monkeypatch.setattr(cluster.cores[name]._probing, "answers", never)
+            (tmp_path / name / "agent.lock").touch()
+        await eventually(lambda: status(core, "s1") == status(core, "s2") == ("failed", "critical"))
+
+        async def is_refused() -> bool:
+            leader = await cluster.leading()
+            with pytest.raises(Conflict, match="its core runs"):
+                await leader._leader.force_leave(leader.node.name, prune=False)
+            return True
+
+        await eventually(is_refused)
+        for one in cluster.cores.values():
+            cluster.session(one)
+        await eventually(lambda: status(core, "s1") == status(core, "s2") == ("alive", "passing"))
+        await eventually(lambda: cluster.suffrages() == {"s1": "voter", "s2": "voter"})
+
+
+async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_and_not_from_a_living_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(liveness, "GRACE_S", 3600.0)  # nobody fails by waiting
+    async with Cluster(tmp_path, 1) as cluster:
+        core = cluster.cores["s1"]
+        tables = core.node.store.tables
+        await eventually(lambda: core.node.level.in_force == LEVEL and core._identity.is_enrolled)
+        listener, former = await listening(cluster, "db")
+        await eventually(lambda: status(core, "db") == ("alive", "passing"))
+        await core.node.own_write(CreateSession(id=str(uuid.uuid4()), node="db"))
+
+        async def joins(**token: Any) -> Any:
+            made = await cluster.act("join-token.create", {"ttl_ms": 3_600_000, **token})
+            return await eventually(lambda: join(parse_join_token(made["token"]), tmp_path / "rebuilt", "db"))
+
+        probe = core._enrolment._probe
+        monkeypatch.setattr(core._enrolment, "_probe", lambda member: probe(member, 60.0))  # on a busy machine
+        try:
+            with pytest.raises(Conflict, match=r"and that node answers at 127\.0\.0\.1"):
+                await joins(node="db")
+        finally:
+            await listener.stop()
+        monkeypatch.setattr(core._enrolment, "_probe", never)
+        with pytest.raises(Conflict, match="counts as alive"):
+            await joins()
+        assert tables.sessions.rows
+        await joins(node="db")
+        rebuilt = tables.members.rows["db"]
+        assert rebuilt.key_hash != former.key_hash
+        assert not tables.sessions.rows
+        await eventually(lambda: tables.nodes.rows["db"].id == rebuilt.node_id)
+        await eventually(lambda: status(core, "db") == ("alive", "passing"))
+
+
+async def test_members_of_many_slices_are_all_registered_and_mended_in_their_turn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(liveness, "GRACE_S", 3600.0)
+    for name, value in {"SLICE": 4, "COMPARED_SLICES": 2, "CHANGED_IN_A_ROUND": 8, "TICK_S": 0.02}.items():
+        monkeypatch.setattr(duties, name, value)
+    async with Cluster(tmp_path, 1) as cluster:
+        core, names = cluster.cores["s1"], [f"n{n}" for n in range(39)]
+        await eventually(lambda: status(core, "s1"))
+        await asyncio.gather(*(core.node.own_write(BindNode(name, name, "client", "127.0.0.1")) for name in names))
+        await eventually(lambda: all(status(core, name) == ("alive", "passing") for name in names))
+        await asyncio.gather(*(core.node.own_write(Deregister(node=name)) for name in names))
+        await eventually(lambda: all(status(core, name) == ("alive", "passing") for name in names))
