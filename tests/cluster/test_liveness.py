@@ -157,8 +157,7 @@ async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_a
             made = await cluster.act("join-token.create", {"ttl_ms": 3_600_000, **token})
             return await eventually(lambda: join(parse_join_token(made["token"]), tmp_path / "rebuilt", "db"))
 
-        probe = core._enrolment._probe
-        monkeypatch.setattr(core._enrolment, "_probe", lambda member: probe(member, 60.0))  # on a busy machine
+        monkeypatch.setattr(core._enrolment, "_probe", lambda member: core._probing.answers(member, 60.0))
         try:
             with pytest.raises(Conflict, match=r"and that node answers at 127\.0\.0\.1"):
                 await joins(node="db")
