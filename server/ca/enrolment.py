@@ -155,7 +155,7 @@ class Enrolment:
             return ""
         if where := await self._holder(known, SILENT_S):  # a host without power closes no connection
             raise Conflict(_in_use(known, where))
-        if known.status == "alive":
+        if known.status != "left":  # of one that has just failed, the catalog may not know yet
             is_its = await node.own_write(SetMemberStatus(known.name, "failed", known.key_hash), hold_s=5.0)
             listed = node.store.tables.nodes.get(node.store.tables.node_name(known.name))
             if is_its and listed is not None and listed.id == known.node_id:

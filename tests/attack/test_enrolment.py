@@ -7,12 +7,15 @@ import contextlib
 import json
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from rostra.agent.cluster.joining import join
 from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.join_token import parse_join_token
 from rostra.runtime.secret import parse_secrets
 from rostra.server import leader as duties
 from rostra.server import liveness
@@ -21,6 +24,7 @@ from rostra.server.ca.enrolment import BURST, Pace
 from rostra.server.peers import dial
 from rostra.server.run import Core
 from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError
+from rostra.wire.level import LEVEL
 from rostra.wire.rpc import RpcClient, hello
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
@@ -152,6 +156,20 @@ async def test_a_name_that_goes_to_another_key_takes_the_session_of_the_old_one_
         await eventually(lambda: not first._endpoint.agents.holds("c2", thief.key_hash))
         await comes_in(second, victim)
         await eventually(lambda: row(second, "c2").key_hash == victim.key_hash)
+
+
+async def test_a_join_token_for_the_name_does_not_wait_for_the_end_of_a_silent_connection(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 2) as cluster:
+        cores = cluster.cores.values()
+        await eventually(lambda: all(c.node.level.in_force == LEVEL and c._identity.is_enrolled for c in cores))
+        former = identity_of(cluster, "c2", "former")
+        sessions = [await eventually(partial(enter, core, former)) for core in cores]  # then it lost power
+        await fails(cluster, "c2")
+        made = await cluster.act("join-token.create", {"ttl_ms": 3_600_000, "node": "c2"})
+        await eventually(lambda: not any(c._endpoint.agents.holds("c2", former.key_hash, 2.0) for c in cores))
+        await eventually(lambda: join(parse_join_token(made["token"]), tmp_path / "rebuilt", "c2"))
+        await eventually(lambda: all(row(core, "c2").key_hash != former.key_hash for core in cores))
+        await eventually(lambda: not any(session.open for session in sessions))
 
 
 async def test_who_shows_another_key_is_not_heard_for_the_node_of_that_name(tmp_path: Path) -> None:
