@@ -127,7 +127,7 @@ class LeaderDuties:
         *,
         sessions: Callable[[], Iterable[tuple[Node, float]]],
         has_agent: Callable[[], bool],
-        start_round: Callable[[Round, Callable[[], None]], Any],
+        start_round: Callable[[Round, Callable[[], None], Callable[[], None]], Any],
         peer: Callable[[str], Any],
         probe: Callable[[MemberRow], Awaitable[bool]],
         ensure_roots: Callable[[], Awaitable[None]],
@@ -161,6 +161,11 @@ class LeaderDuties:
         self._unused_since: dict[str, float] = {}  # by the hash of the key
         self._refused, self._forgotten = RateLimited(log, 60.0), RateLimited(log, 60.0)
         self._refused_until: dict[str, float] = {}  # of members
+
+    @property
+    def suspects(self) -> int:
+        """Nodes that are silent and have not failed yet. Only a leader knows of any."""
+        return self._liveness.suspects if self._leading else 0
 
     def kick(self) -> None:
         """Something happened that a duty may care about."""
@@ -451,7 +456,9 @@ class LeaderDuties:
                 has_agent = self._has_agent()
             else:  # until it has reported, its node stays as it is
                 has_agent, _ = self._followers.get(server.id, (member.status != "alive", False))
-            if not has_agent:
+            if has_agent:
+                self._liveness.host_is_up((member.name, member.key_hash))
+            else:
                 self.heard([(member.name, member.key_hash)])
 
     def _amiss(self, member: MemberRow, now: float) -> _Change | None:
@@ -520,7 +527,8 @@ class LeaderDuties:
         if plan.too_many:
             self._doubted.warn("many nodes are silent at once: each is probed twice", nodes=plan.too_many, of=alive)
         for round_ in plan.rounds:
-            self._start_round(round_, partial(self.heard, [(round_.member.name, round_.member.key_hash)]))
+            suspect = round_.member.name, round_.member.key_hash
+            self._start_round(round_, partial(self.heard, [suspect]), partial(self._liveness.host_is_up, suspect))
             await asyncio.sleep(0)
         await self._change_all([(member, self._fail, None) for member in plan.failed])
 
@@ -528,6 +536,7 @@ class LeaderDuties:
         if self._liveness.silence_s(member, self._node.clock()) > SILENT_S:  # else it came back while others failed
             log.warn("node failed: no server hears it and it does not answer a probe", node=member.name)
             await self._mark(member, "failed")
+            self._node.counts["nodes_failed"] += 1
 
     async def _change_all(self, changes: list[_Change]) -> None:
         """Carry out decisions about members as they were; none about one that has been made to leave meanwhile."""

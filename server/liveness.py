@@ -4,6 +4,8 @@ Pure: the caller gives the time, tells what servers have heard, and carries the 
 In each round it shows all members to `look`, in slices of any size, and then asks for one `plan`.
 
     heard --silent--> suspect --its turn--> on trial --ROUNDS of probes, no answer--> failed
+
+A trial is repeated once where its verdict is in doubt: many are silent, the host is up, or the leader has stood still.
 """
 
 from __future__ import annotations
@@ -26,10 +28,13 @@ BACK_S = 1.5
 ROUNDS, ROUND_S, VERDICT_S = 4, 0.45, 0.7
 #: So many other agents probe in each round, beside the leader.
 WITNESSES = 3
-#: Of all trials together: each round may cost the leader a handshake.
-ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE = 200.0, 50.0
+#: Of all trials together: each round may cost the leader a handshake. A leader that plans only twice a second keeps
+#: the rate.
+ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE = 200.0, 100.0
 #: With more suspects than this share of the fleet it is rather the network: each has a second trial, so much later.
 SUSPECTS_MAX_SHARE, RETRY_S = 0.05, 2.0
+#: A leader whose plans are further apart has stood still. Its probes were late, and their answers may lie unread.
+STALL_S = 1.0
 #: After an election every agent gets this long to be heard again: its server may be the one that died.
 GRACE_S = 15.0
 #: The agents of a server that reports no more get this long to find another one. Both times grow with the fleet.
@@ -46,10 +51,14 @@ Node = tuple[str, str]
 
 
 class Round(NamedTuple):
-    """The leader probes `member`. So does one agent for each server id in `through`."""
+    """The leader probes `member`. So does one agent for each server id in `through`.
+
+    `is_late`: the verdict is near, so it matters whether the host is up.
+    """
 
     member: MemberRow
     through: tuple[str, ...]
+    is_late: bool = False
 
 
 class Plan(NamedTuple):
@@ -66,6 +75,11 @@ class _Suspect:
     since: float
     rounds: int = 0
     due: float = 0.0  # its next round, or its verdict
+    is_host_up: bool = False
+
+    @property
+    def is_late(self) -> bool:
+        return ROUNDS - 1 <= self.rounds <= ROUNDS
 
 
 class Liveness:
@@ -84,7 +98,7 @@ class Liveness:
         self._reported: dict[str, tuple[float, float]] = {}  # by follower: its last report, and the last before a gap
         self._waiting: dict[Node, _Suspect] = {}  # the first to be suspect is the first on trial
         self._trials: dict[Node, _Suspect] = {}
-        self._too_many_at = -math.inf
+        self._doubted_at, self._planned_at = -math.inf, now
         self._allowance = Allowance(ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE)
         self._turn = 0
 
@@ -99,6 +113,11 @@ class Liveness:
         """It was alive then. `server`: the follower that has its session, unless they share a host and its fate."""
         if at > self.heard_at.get(node, -math.inf):
             self.heard_at[node], self._via[node] = at, server
+
+    def host_is_up(self, node: Node) -> None:
+        """Its agent may be starved or restarting. Early in a trial that is no news: a lost connection lingers."""
+        if (suspect := self._trials.get(node)) is not None and suspect.is_late:
+            suspect.is_host_up = True
 
     def expect_restart(self, key_hash: str, now: float) -> None:
         self._restarting[key_hash] = now
@@ -115,6 +134,10 @@ class Liveness:
 
     def silence_s(self, member: MemberRow, now: float) -> float:
         return now - self.heard_at.get((member.name, member.key_hash), -math.inf)
+
+    @property
+    def suspects(self) -> int:
+        return len(self._waiting) + len(self._trials)
 
     # -- what follows -----------------------------------------------------------------------------------------
 
@@ -151,14 +174,14 @@ class Liveness:
     def plan(self, alive: int, servers: Sequence[str], now: float) -> Plan:
         """What to do now. `alive`: what `look` has counted. `servers`: ids of those that can have an agent probe."""
         self._restarting = {key: since for key, since in self._restarting.items() if now < since + RESTART_S}
-        suspects = len(self._waiting) + len(self._trials)
-        too_many = suspects if suspects > max(1, alive * SUSPECTS_MAX_SHARE) else 0
-        if too_many:
-            self._too_many_at = now
+        too_many = self.suspects if self.suspects > max(1, alive * SUSPECTS_MAX_SHARE) else 0
+        if too_many or now - self._planned_at > STALL_S:
+            self._doubted_at = now
+        self._planned_at = now
         plan = Plan([], [], too_many)
         # Trials that have begun come first. Else none would end while more nodes fall silent.
         for node, suspect in list(self._trials.items()):
-            is_doubted = self._too_many_at >= suspect.since
+            is_doubted = suspect.is_host_up or self._doubted_at >= suspect.since
             if self.silence_s(suspect.member, now) <= SILENT_S:
                 del self._trials[node]
             elif now < suspect.due + (RETRY_S if is_doubted and suspect.rounds == ROUNDS else 0.0):
@@ -179,7 +202,7 @@ class Liveness:
         suspect.due = now + (ROUND_S if suspect.rounds % ROUNDS else VERDICT_S)
         first, self._turn = self._turn, self._turn + WITNESSES
         through = tuple(servers[n % len(servers)] for n in range(first, self._turn)) if servers else ()
-        return Round(suspect.member, through)
+        return Round(suspect.member, through, suspect.is_late)
 
 
 class Allowance:

@@ -117,6 +117,9 @@ class ServerNode:
             "barriers": 0,
             "barrier_rounds": 0,
             "watches_opened": 0,
+            "probe_rounds": 0,
+            "probe_rounds_answered": 0,
+            "nodes_failed": 0,
         }
 
     # -- the log calls ----------------------------------------------------------------------------------------

@@ -48,14 +48,16 @@ class Probing:
         """Whether it answers this server."""
         return await answers(member, self._context(), timeout_s)
 
-    async def carry_out(self, round_: Round, alive: Callable[[], None]) -> None:
-        """`alive` is called once, as soon as the suspect has answered somebody."""
+    async def carry_out(self, round_: Round, alive: Callable[[], None], host_is_up: Callable[[], None]) -> None:
+        """`alive` is called once, as soon as the suspect has answered somebody. `host_is_up`: its port is open."""
         member, has_answered = round_.member, False
+        self._node.counts["probe_rounds"] += 1
 
         def answered() -> None:
             nonlocal has_answered
             if not has_answered:
                 has_answered = True
+                self._node.counts["probe_rounds_answered"] += 1
                 alive()
 
         async def own() -> None:
@@ -70,7 +72,11 @@ class Probing:
                 if not has_answered and is_proof(proof, member.name, member.key_hash, nonce):
                     answered()
 
-        await asyncio.gather(own(), *map(through, round_.through))
+        async def knock() -> None:
+            if round_.is_late and await _is_open(member):
+                host_is_up()
+
+        await asyncio.gather(own(), knock(), *map(through, round_.through))
 
     async def _through(self, server_id: str, member: MemberRow, nonce: bytes) -> Any:
         if server_id == self._node.node_id:
@@ -127,3 +133,15 @@ class Probing:
         if (awaited := self._awaited.get((peer.name, args["nonce"]))) and not awaited.done():
             awaited.set_result(proof)
         return ()
+
+
+async def _is_open(member: MemberRow) -> bool:
+    """The kernel takes a connection for an agent that stands still. It refuses one for an agent that has died."""
+    try:
+        async with asyncio.timeout(PROBE_S):
+            loop = asyncio.get_running_loop()
+            transport, _ = await loop.create_connection(asyncio.Protocol, member.address, member.serf_port)
+    except (OSError, TimeoutError, ValueError, OverflowError):  # the last two: no address at all
+        return False
+    transport.abort()
+    return True

@@ -607,7 +607,8 @@ class Core:
             connection.close()
 
     def metrics(self) -> dict[str, Any]:
-        return measured(self.node, self._endpoint, self._autopilot, self._steps.seen, self._resolving, self._started)
+        found = measured(self.node, self._endpoint, self._autopilot, self._steps.seen, self._resolving, self._started)
+        return found | {"suspects": self._leader.suspects}
 
 
 def remove_stale(where: Path) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import uuid
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +26,7 @@ from rostra.server.state.catalog import Deregister
 from rostra.server.state.cluster import BindNode
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.session import CreateSession
-from rostra.wire.errors import Conflict, Denied
+from rostra.wire.errors import Conflict, Denied, NoLeader, Timeout
 from rostra.wire.frames import unpack
 from rostra.wire.level import LEVEL
 from tests.support.cores import Cluster
@@ -60,7 +62,7 @@ async def never(*_: Any) -> bool:
 
 async def is_vouched_for(core: Core, round_: Round) -> bool:
     alive = asyncio.Event()
-    await core._probing.carry_out(round_, alive.set)
+    await core._probing.carry_out(round_, alive.set, lambda: None)
     return alive.is_set()
 
 
@@ -99,8 +101,9 @@ async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path
 
         async def lie() -> None:
             while True:
-                async for order in liar.download("probe.orders", {}):
-                    told.append(await liar.act("probe.proof", {"nonce": unpack(order)[3], "proof": stale}))
+                with suppress(NoLeader, Timeout):  # on a busy machine it loses its session
+                    async for order in liar.download("probe.orders", {}):
+                        told.append(await liar.act("probe.proof", {"nonce": unpack(order)[3], "proof": stale}))
 
         tasks.start("lie", lie())
         answers = []
@@ -115,6 +118,27 @@ async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path
             await liar.act("probe.ask", {"name": "dead", "nonce": b"n" * 16})
 
 
+async def test_the_port_of_an_agent_that_stands_still_tells_that_its_host_is_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        core, told = cluster.cores["s1"], list[str]()
+        monkeypatch.setattr(core._probing, "answers", never)
+
+        async def probed(port: socket.socket) -> list[str]:
+            member = MemberRow("slow", "i", "client", "127.0.0.1", "k", serf_port=port.getsockname()[1])
+            await core._probing.carry_out(
+                Round(member, (), True), lambda: told.append("alive"), lambda: told.append("up")
+            )
+            return told
+
+        with socket.socket() as port:
+            port.bind(("127.0.0.1", 0))
+            assert await probed(port) == []
+            port.listen()  # and nobody accepts
+            assert await eventually(lambda: probed(port)) == ["up"]
+
+
 async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -127,6 +151,8 @@ async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
             monkeypatch.setattr(cluster.cores[name]._probing, "answers", never)
             (tmp_path / name / "agent.lock").touch()
         await eventually(lambda: status(core, "s1") == status(core, "s2") == ("failed", "critical"))
+
+        await eventually(lambda: any(one.metrics()["counts"]["probe_rounds"] for one in cluster.cores.values()))
 
         async def is_refused() -> bool:
             leader = await cluster.leading()

@@ -26,6 +26,7 @@ class Fleet:
         self.sessions = {name: SERVERS[n % 3] for n, name in enumerate(self.members)}
         self.servers = list(SERVERS)
         self.answers: Callable[[str, str], bool] = lambda name, through: False
+        self.hosts_up: set[str] = set()  # whose agents do not answer
         self.failed: dict[str, float] = {}
         self.rounds: list[tuple[float, Round]] = []
         self.now, self.liveness = 1000.0, Liveness()
@@ -37,9 +38,9 @@ class Fleet:
             del self.sessions[name]
         return self.now
 
-    def run(self, seconds: float) -> None:
-        for _ in range(round(seconds / TICK_S)):
-            self.now += TICK_S
+    def run(self, seconds: float, tick_s: float = TICK_S) -> None:
+        for _ in range(round(seconds / tick_s)):
+            self.now += tick_s
             if self.now % 0.5 == 0:
                 self._report()
             alive = self.liveness.look(self.members.values(), len(self.members), self.now)
@@ -48,6 +49,8 @@ class Fleet:
                 self.rounds.append((self.now, one))
                 if any(self.answers(one.member.name, through) for through in ("", *one.through)):
                     self.liveness.heard((one.member.name, one.member.key_hash), self.now)
+                elif one.is_late and one.member.name in self.hosts_up:
+                    self.liveness.host_is_up((one.member.name, one.member.key_hash))
             for member in plan.failed:
                 self.members[member.name] = member._replace(status="failed")
                 self.failed[member.name] = self.now
@@ -105,6 +108,42 @@ def test_a_node_that_is_heard_in_the_last_moment_of_its_trial_does_not_fail() ->
     fleet.run(10)
     assert len(fleet.rounds) == liveness.ROUNDS
     assert not fleet.failed
+
+
+def test_an_agent_may_stand_still_for_eight_seconds_on_a_host_that_is_up_and_not_for_ten() -> None:
+    fleet = Fleet(30)
+    fleet.hosts_up.add("n1")
+    fleet.cut("n1")
+    fleet.run(8)
+    assert not fleet.failed
+    fleet.run(2)
+    assert list(fleet.failed) == ["n1"]
+
+
+def test_a_host_that_seemed_up_only_as_the_trial_began_gets_no_second_one() -> None:
+    fleet = Fleet(30)
+    fleet.cut("n1")
+    fleet.run(2.75)
+    fleet.liveness.host_is_up(("n1", "k1"))  # the connection to its core has not timed out yet
+    fleet.run(1.75)
+    assert list(fleet.failed) == ["n1"]
+
+
+def test_a_leader_that_stood_still_itself_tries_once_more() -> None:
+    fleet = Fleet(30)
+    fleet.cut("n1")
+    fleet.run(4)
+    fleet.run(3, tick_s=3)  # the answers to its probes may lie unread
+    assert not fleet.failed
+    fleet.run(3)
+    assert list(fleet.failed) == ["n1"]
+
+
+def test_a_leader_that_is_busy_keeps_the_rate_of_its_probes() -> None:
+    fleet, names = Fleet(2500), [f"n{n}" for n in range(100)]
+    fleet.cut(*names)
+    fleet.run(5, tick_s=0.5)
+    assert fleet.failed.keys() == set(names)
 
 
 @pytest.mark.parametrize(("silent", "trials"), [(5, 1), (6, 2)])
@@ -215,7 +254,8 @@ def test_where_a_third_of_the_fleet_is_cut_off_probes_keep_their_cap_and_each_fa
     fleet.run(35)
     assert fleet.failed.keys() == set(names)
     assert max(Counter(at for at, _ in fleet.rounds).values()) <= liveness.ROUNDS_AT_ONCE
-    assert max(Counter(int(at) for at, _ in fleet.rounds).values()) <= liveness.ROUNDS_EACH_SECOND
+    _, *later = Counter(int(at) for at, _ in fleet.rounds).values()
+    assert max(later) <= liveness.ROUNDS_EACH_SECOND
     assert set(Counter(one.member.name for _, one in fleet.rounds).values()) == {2 * liveness.ROUNDS}
 
 
