@@ -113,7 +113,7 @@ class Endpoint:
         server_key: Callable[[str], str | None],
         stranger_key: Callable[[str], str | None] = lambda key_hash: None,
         enrol: Callable[[Peer], Awaitable[None]],
-        refusal: Callable[[Peer], str] = lambda peer: "",
+        refusal: Callable[[Peer], Awaitable[str]] = lambda peer: asyncio.sleep(0, ""),
         accept_raft: Callable[[str, FrameConnection], None],
         bootstrap: Callable[[str, dict[str, Any], Peer], dict[str, Any]],
         acts: dict[str, Act],
@@ -367,7 +367,7 @@ class Endpoint:
         elif protocol == "knock":
             # It only asks whether it would be let in: nothing is written, and no node counts as alive by it.
             peer.about = message
-            answer = {"at_ms": self._node.wall_ms(), "refusal": self._refusal(peer)}
+            answer = {"refusal": await self._refusal(peer), "at_ms": self._node.wall_ms()}
             connection.send(hello("ok", **self._about(), **answer))
             connection.close()
         elif protocol == "rpc":

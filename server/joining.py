@@ -128,15 +128,17 @@ class Joining:
         answer = {"servers": self._servers(), "token": token, "role": role, "datacenter": self._node.datacenter}
         return {**certificate, **answer}
 
-    def refusal(self, peer: Peer) -> str:
+    async def refusal(self, peer: Peer) -> str:
         """Why that node would not be let in now, or "". Nothing is written, and no token used up. Raises BadRequest."""
         if not peer.join_token:
-            return self._enrolment.refusal(peer)
+            return await self._enrolment.refusal(peer)
         if not self._pace.takes(peer.address, time.monotonic()):
             return TOO_MANY.format(peer.address)
         now_ms = self._node.wall_ms()
         known = in_use(self._node.store.tables, peer.join_token, peer.key_hash, now_ms)
-        problem = refusal(known, peer.name, peer.key_hash, now_ms) or self._enrolment.refusal(peer)
+        is_invited = known is not None and known.node == peer.name
+        problem = refusal(known, peer.name, peer.key_hash, now_ms)
+        problem = problem or await self._enrolment.refusal(peer, is_invited=is_invited)
         self._note(peer, f"asked whether it would be let in: {problem or 'yes'}")
         return problem
 

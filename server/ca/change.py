@@ -13,6 +13,7 @@ from rostra.runtime.log import get
 from rostra.server.acts import operator_read, operator_write
 from rostra.server.ca.issue import create_cluster_ca
 from rostra.server.endpoint import Act
+from rostra.server.leader import in_slices
 from rostra.server.node import ServerNode
 from rostra.server.requests import Peer
 from rostra.server.state.cluster_ca import (
@@ -46,8 +47,11 @@ class ClusterCa:
         """The leader does this from time to time. Raises as a write does."""
         tables = self._node.store.tables
         row = tables.cluster_ca.get("")
-        if row is None or not (row.next_pem or row.former_pem) or awaited(tables):
+        if row is None or not (row.next_pem or row.former_pem):
             return
+        async for some in in_slices(list(tables.members.rows.values())):
+            if awaited(tables, some):
+                return
         is_used = bool(row.former_pem)
         await self._node.own_write(GoOnWithClusterCa(is_used), hold_s=2)
         done = "the former cluster CA is trusted no more" if is_used else "the new cluster CA issues the certificates"
@@ -60,7 +64,8 @@ class ClusterCa:
         """
         await self._node.barrier("default")
         tables = self._node.store.tables
-        row, waits_for = tables.cluster_ca.get("") or ClusterCaRow(), awaited(tables)
+        row, members = tables.cluster_ca.get("") or ClusterCaRow(), list(tables.members.rows.values())
+        waits_for = [one async for some in in_slices(members) for one in awaited(tables, some)]
         return {
             "ca": hash_of(trust_of(tables).ca_pem),
             "step": "known" if row.next_pem else "used" if row.former_pem else "",

@@ -150,11 +150,10 @@ class Enrolment:
         node = self._node
         self._about(peer)
         await node.barrier("default")
-        known = node.store.tables.members.get(peer.name)
-        if known is None or known.key_hash == peer.key_hash or known.voter:
+        if (known := self._in_the_way(peer)) is None:
             return ""
-        if where := await self._holder(known, SILENT_S):  # a host without power closes no connection
-            raise Conflict(_in_use(known, where))
+        if problem := await self._why_it_stays(known, peer):
+            raise Conflict(problem)
         if known.status != "left":  # of one that has just failed, the catalog may not know yet
             is_its = await node.own_write(SetMemberStatus(known.name, "failed", known.key_hash), hold_s=5.0)
             listed = node.store.tables.nodes.get(node.store.tables.node_name(known.name))
@@ -164,9 +163,24 @@ class Enrolment:
             await node.barrier("default")
         return known.key_hash
 
-    def refusal(self, peer: Peer) -> str:
-        """Why that node would not be let in now, or "", as far as this server knows. Raises BadRequest."""
+    def _in_the_way(self, peer: Peer) -> MemberRow | None:
+        known = self._node.store.tables.members.get(peer.name)
+        return None if known is None or known.key_hash == peer.key_hash or known.voter else known
+
+    async def _why_it_stays(self, known: MemberRow, peer: Peer) -> str:
+        """No node fails for one that is refused anyway."""
+        if where := await self._holder(known, SILENT_S):  # a host without power closes no connection
+            return _in_use(known, where)
+        return _clash(self._node.store.tables, peer.name, peer.node_id, peer.key_hash)
+
+    async def refusal(self, peer: Peer, *, is_invited: bool = False) -> str:
+        """Why that node would not be let in now, or "", as far as this server knows. Raises BadRequest.
+
+        `is_invited`: it has a join token for this very name.
+        """
         self._about(peer)
+        if is_invited and (former := self._in_the_way(peer)) is not None:
+            return await self._why_it_stays(former, peer)
         tables = self._node.store.tables
         known = tables.members.get(peer.name)
         if known is not None and known.key_hash == peer.key_hash and known.status == "alive":
@@ -253,8 +267,7 @@ class Enrolment:
 
 def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
     """Why a node may not have its name and node id at present, or "". The log decides; this spares it the refusals."""
-    members = tables.members.rows
-    known = members.get(name)
+    known = tables.members.get(name)
     if known is not None and known.key_hash != key_hash and (known.voter or known.status == "alive"):
         gone = (
             f"if that server is gone for good, run `rostra operator raft remove-peer -id={known.node_id}` first;"
@@ -264,11 +277,15 @@ def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) ->
         )
         state = "is a server" if known.voter else "counts as alive until it has been silent for some seconds"
         return f"{_of(name)} belongs to another node key ({known.address}), and that node {state}: {gone}"
-    folded = name.lower()
-    for other in members.values():
+    return _clash(tables, name, node_id, key_hash) or _listed_problem(tables, name, node_id)
+
+
+def _clash(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
+    """What a living node of another name has in common with this one, or ""."""
+    for other in tables.members_like(name, key_hash, node_id):
         if other.name == name or not (other.voter or other.status == "alive"):
             continue
-        if other.name.lower() == folded:
+        if other.name.lower() == name.lower():
             return f"{_of(name)} differs only by case from that of node {other.name} ({other.address})"
         if other.key_hash == key_hash:
             return (
@@ -281,6 +298,10 @@ def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) ->
                 f"{_of(name)} has the node id {node_id} of node {other.name} ({other.address}), which is"
                 " alive: remove the file node-id in one's data directory, or give it another -node-id"
             )
+    return ""
+
+
+def _listed_problem(tables: Tables, name: str, node_id: str) -> str:
     listed = tables.nodes.get(tables.node_name(name))
     if listed is not None and listed.id and listed.id != node_id:
         # The leader could not register it under this id, see `catalog.Register`.

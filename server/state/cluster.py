@@ -291,8 +291,10 @@ class ClusterResource(
             "cluster", ClusterRow, self._cluster_changed, key=lambda _: "", stays=True
         )  # one row
         self.members: Table[str, MemberRow] = Table(
-            "members", MemberRow, key=lambda row: row.name, ordered=True, stays=True
+            "members", MemberRow, self._member_changed, key=lambda row: row.name, ordered=True, stays=True
         )
+        #: Names of members by their name in lower case, the hash of their key, and their id.
+        self._marked: dict[str, tuple[str, ...]] = {}
         #: Private keys, which no query reads. Those of the mesh's roots go where the roots go.
         self.secrets: Table[str, str] = Table("secrets", stays=lambda name: name.startswith(CLUSTER_CA_KEY), part="ca")
 
@@ -301,6 +303,19 @@ class ClusterResource(
         """In force, see `wire/level.py`."""
         row = self.cluster.rows.get("")
         return row.level if row is not None else FIRST_LEVEL
+
+    def members_like(self, name: str, key_hash: str, node_id: str) -> list[MemberRow]:
+        """All that have this name in any case, this key or this id. One whose name is this id, say, is among them."""
+        names = {one for mark in (name.lower(), key_hash, node_id) for one in self._marked.get(mark, ())}
+        return [row for row in map(self.members.get, sorted(names)) if row is not None]
+
+    def _member_changed(self, name: str, old: MemberRow | None, new: MemberRow | None) -> None:
+        before, after = ({name.lower(), row.key_hash, row.node_id} - {""} if row else set() for row in (old, new))
+        for mark in before - after:
+            if others := tuple(one for one in self._marked.pop(mark) if one != name):
+                self._marked[mark] = others
+        for mark in after - before:
+            self._marked[mark] = tuple(sorted((*self._marked.get(mark, ()), name)))
 
     def _cluster_changed(self, key: str, old: ClusterRow | None, new: ClusterRow | None) -> None:
         for table in self.all:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
@@ -60,10 +61,10 @@ def _der(pem: str) -> bytes:
     return base64.b64decode("".join(pem.strip().split("\n")[1:-1]))
 
 
-def awaited(tables: Tables) -> list[MemberRow]:
-    """The nodes for which the next step of a change waits."""
+def awaited(tables: Tables, among: Iterable[MemberRow]) -> list[MemberRow]:
+    """Those of these nodes for which the next step of a change waits."""
     row = tables.cluster_ca.get("") or ClusterCaRow()
-    members = [member for member in tables.members.rows.values() if member.status != "left"]
+    members = [member for member in among if member.status != "left"]
     if row.next_pem:
         wanted = hash_of(row.next_pem)
         return [member for member in members if wanted not in member.anchors]

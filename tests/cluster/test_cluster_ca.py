@@ -99,7 +99,7 @@ async def test_a_change_waits_for_a_node_that_is_away_until_it_is_made_to_leave(
             await eventually(lambda: tables.members.rows["c1"].issuer != "")
             session = cluster.session(core)
         await session.act("cluster-ca.rotate", {})
-        await eventually(lambda: [member.name for member in awaited(tables)] == ["c1"])
+        await eventually(lambda: [member.name for member in awaited(tables, tables.members.rows.values())] == ["c1"])
         await eventually(lambda: tables.members.rows["c1"].status == "failed", 20)
         await session.act("member.force-leave", {"name": "c1", "prune": False})
         await eventually(lambda: _is_done(core))

@@ -21,6 +21,7 @@ from rostra.runtime.service import Tasks
 from rostra.server import leader as duties
 from rostra.server import liveness
 from rostra.server.liveness import Round
+from rostra.server.requests import Peer
 from rostra.server.run import Core
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.cluster import BindNode
@@ -183,15 +184,24 @@ async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_a
             made = await cluster.act("join-token.create", {"ttl_ms": 3_600_000, **token})
             return await eventually(lambda: join(parse_join_token(made["token"]), tmp_path / "rebuilt", "db"))
 
+        async def knocks(**token: Any) -> str:
+            """What `doctor` is told."""
+            made = await cluster.act("join-token.create", {"ttl_ms": 3_600_000, **token})
+            peer = Peer("key", "127.0.0.1", name="db", node_id="id", join_token=made["id"])
+            return await core._endpoint._refusal(peer)
+
         monkeypatch.setattr(core._enrolment, "_probe", lambda member: core._probing.answers(member, 60.0))
         try:
             with pytest.raises(Conflict, match=r"and that node answers at 127\.0\.0\.1"):
                 await joins(node="db")
+            assert "and that node answers at" in await knocks(node="db")
         finally:
             await listener.stop()
         monkeypatch.setattr(core._enrolment, "_probe", never)
         with pytest.raises(Conflict, match="counts as alive"):
             await joins()
+        assert "counts as alive" in await knocks()
+        assert await knocks(node="db") == ""
         assert tables.sessions.rows
         await joins(node="db")
         rebuilt = tables.members.rows["db"]

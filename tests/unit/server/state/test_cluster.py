@@ -279,3 +279,17 @@ def test_the_state_hash_of_another_server_is_reported_when_it_differs(log, monke
 def test_an_empty_store_belongs_to_no_cluster():
     assert Store().cluster_id == ""
     assert Store().index == 1
+
+
+def test_members_are_found_by_name_in_any_case_by_key_and_by_id_while_they_have_them(log):
+    def like(*marks):
+        return [one.name for one in log.store.tables.members_like(*marks)]
+
+    for name, key_hash, node_id in (("Web", "k1", "i1"), ("db", "k2", "i2"), ("copy", "k2", "i3")):
+        log.do(BindNode(name, key_hash, "client", "10.0.0.1", node_id))
+    assert like("wEB", "k9", "i9") == ["Web"]
+    assert like("new", "k2", "i1") == ["Web", "copy", "db"]
+    log.do(BindNode("Web", "k1", "client", "10.0.0.1", "i4"))
+    log.do(ForgetNode("db"))
+    assert like("db", "k2", "i1") == ["copy"]
+    assert like("new", "k9", "i4") == ["Web"]
