@@ -109,10 +109,11 @@ class Joining:
             known = in_use(tables, peer.join_token, peer.key_hash, self._node.wall_ms())
             if problem := refusal(known, peer.name, peer.key_hash, self._node.wall_ms()):
                 raise Denied(problem)
+            gone = await self._enrolment.make_way(peer) if known is not None and known.node == peer.name else ""
             if problem := enrolment_problem(tables, peer.name, peer.node_id, peer.key_hash):
                 raise Conflict(problem)
             used = await self._node.own_write(UseJoinToken(peer.join_token, peer.name, peer.key_hash))
-            await self._enrolment.enrol(peer)
+            await self._enrolment.enrol(peer, gone=gone)
             certificate = await self._acts.node_certificate(peer, {}, caller)
             token, why_none = await self._token_of(peer)
         except RostraError as e:
@@ -127,15 +128,17 @@ class Joining:
         answer = {"servers": self._servers(), "token": token, "role": role, "datacenter": self._node.datacenter}
         return {**certificate, **answer}
 
-    def refusal(self, peer: Peer) -> str:
+    async def refusal(self, peer: Peer) -> str:
         """Why that node would not be let in now, or "". Nothing is written, and no token used up. Raises BadRequest."""
         if not peer.join_token:
-            return self._enrolment.refusal(peer)
+            return await self._enrolment.refusal(peer)
         if not self._pace.takes(peer.address, time.monotonic()):
             return TOO_MANY.format(peer.address)
         now_ms = self._node.wall_ms()
         known = in_use(self._node.store.tables, peer.join_token, peer.key_hash, now_ms)
-        problem = refusal(known, peer.name, peer.key_hash, now_ms) or self._enrolment.refusal(peer)
+        is_invited = known is not None and known.node == peer.name
+        problem = refusal(known, peer.name, peer.key_hash, now_ms)
+        problem = problem or await self._enrolment.refusal(peer, is_invited=is_invited)
         self._note(peer, f"asked whether it would be let in: {problem or 'yes'}")
         return problem
 

@@ -7,19 +7,24 @@ import contextlib
 import json
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from rostra.agent.cluster.joining import join
 from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.join_token import parse_join_token
 from rostra.runtime.secret import parse_secrets
 from rostra.server import leader as duties
+from rostra.server import liveness
 from rostra.server.ca import enrolment
 from rostra.server.ca.enrolment import BURST, Pace
 from rostra.server.peers import dial
 from rostra.server.run import Core
 from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError
+from rostra.wire.level import LEVEL
 from rostra.wire.rpc import RpcClient, hello
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
@@ -80,8 +85,7 @@ async def fails(cluster: Cluster, name: str) -> None:
     def is_silent() -> bool:
         core = cluster.leader()
         assert core is not None
-        heard = core._leader._heard.get(row(core, name).key_hash, float("-inf"))
-        return core.node.clock() - heard > 1.1 and not any(
+        return core._leader._liveness.silence_s(row(core, name), core.node.clock()) > liveness.BACK_S and not any(
             name in dict(c._endpoint.agents.heard()) for c in cluster.cores.values()
         )
 
@@ -91,8 +95,10 @@ async def fails(cluster: Cluster, name: str) -> None:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(duties, "GRACE_S", 0.0)
-    monkeypatch.setattr(duties, "SILENT_S", 0.3)
+    monkeypatch.setattr(liveness, "GRACE_S", 0.0)
+    monkeypatch.setattr(liveness, "ROUND_S", 0.0)
+    monkeypatch.setattr(liveness, "VERDICT_S", 0.0)
+    monkeypatch.setattr(liveness, "RETRY_S", 0.0)
 
 
 async def leader_and_others(cluster: Cluster) -> tuple[Core, list[Core]]:
@@ -152,17 +158,31 @@ async def test_a_name_that_goes_to_another_key_takes_the_session_of_the_old_one_
         await eventually(lambda: row(second, "c2").key_hash == victim.key_hash)
 
 
+async def test_a_join_token_for_the_name_does_not_wait_for_the_end_of_a_silent_connection(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 2) as cluster:
+        cores = cluster.cores.values()
+        await eventually(lambda: all(c.node.level.in_force == LEVEL and c._identity.is_enrolled for c in cores))
+        former = identity_of(cluster, "c2", "former")
+        sessions = [await eventually(partial(enter, core, former)) for core in cores]  # then it lost power
+        await fails(cluster, "c2")
+        made = await cluster.act("join-token.create", {"ttl_ms": 3_600_000, "node": "c2"})
+        await eventually(lambda: not any(c._endpoint.agents.holds("c2", former.key_hash, 2.0) for c in cores))
+        await eventually(lambda: join(parse_join_token(made["token"]), tmp_path / "rebuilt", "c2"))
+        await eventually(lambda: all(row(core, "c2").key_hash != former.key_hash for core in cores))
+        await eventually(lambda: not any(session.open for session in sessions))
+
+
 async def test_who_shows_another_key_is_not_heard_for_the_node_of_that_name(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         core = cluster.cores["s1"]
         await enter(core, identity_of(cluster, "c2", "c2"))
         await eventually(lambda: row(core, "c2") is not None)
-        core._leader._heard.clear()
+        core._leader._liveness.heard_at.clear()
         core._leader.heard([("c2", "f" * 64), ("nobody", "")])
-        assert core._leader._heard == {}
+        assert core._leader._liveness.heard_at == {}
         core._leader.heard([("c2", row(core, "c2").key_hash)])
         core._leader.heard([("c2", "")])  # as a follower of an older version says it
-        assert list(core._leader._heard) == [row(core, "c2").key_hash]
+        assert list(core._leader._liveness.heard_at) == [("c2", row(core, "c2").key_hash)]
 
 
 async def test_what_a_follower_reports_it_reports_with_keys_and_a_malformed_report_is_refused(tmp_path: Path) -> None:
@@ -175,9 +195,9 @@ async def test_what_a_follower_reports_it_reports_with_keys_and_a_malformed_repo
         session = await enter(second, identity_of(cluster, "c3", "c3"))
         async with pinging(session):
             await eventually(lambda: row(first, "c3") is not None)
-            key = row(first, "c3").key_hash
-            first._leader._heard.pop(key, None)
-            await eventually(lambda: key in first._leader._heard)
+            key = "c3", row(first, "c3").key_hash
+            first._leader._liveness.heard_at.pop(key, None)
+            await eventually(lambda: key in first._leader._liveness.heard_at)
 
 
 # -- how many ---------------------------------------------------------------------------------------------------------
