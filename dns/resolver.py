@@ -1,9 +1,9 @@
 """Packet in, packet out, no sockets: finds the plan for a question and keeps what was encoded for it.
 
 Three layers, each forgotten the moment its service changes. `hot`: whole replies by the packet's bytes without the id,
-all that the busiest queries touch. Rotations: 16 encoded orders per (name, type, room), for every spelling, all flags
-and EDNS options. They are drawn anew every second, so that no order outlives its fairness. Watched: the live views. A
-name that nobody registered is refused from memory and remembered nowhere: a flood of them costs nothing.
+all that the busiest queries touch. Rotations: encoded orders per (name, type, room), for every spelling, all flags and
+EDNS options. Each instance stands first in one of them, and they are drawn anew every second. Watched: the live views.
+A name that nobody registered is refused from memory and remembered nowhere: a flood of them costs nothing.
 """
 
 from __future__ import annotations
@@ -68,7 +68,10 @@ from rostra.dns.message import (
 from rostra.dns.name import Kind, Lookup, parse_name
 from rostra.dns.source import Instance, LiveRows, QueriesView, ServiceView, Source
 
+#: Orders of instances whose weights differ, each drawn by itself; and the fewest to which `ROUND_BYTES_MAX` cuts.
 ROTATIONS = 16
+#: Of the orders of one plan in one second, with what it costs to keep each.
+ROUND_BYTES_MAX, _ORDER_BYTES = 256 << 10, 100
 #: Sizes that replies are encoded for; a client's own size is rounded down to one of them.
 SIZE_CLASSES = (4096, 2048, 1452, 1400, 1232, 1024, 512)
 SERVERS_SERVICE = "consul"
@@ -128,11 +131,16 @@ _Limits = tuple[int, int, int]
 
 
 class _Rotation:
-    """The encoded orders of one plan. Each has `take` records at most, of the `most` that there were to take."""
+    """The encoded orders of one plan. Each has `take` records at most, of the `most` that there were to take.
+
+    A *round* is one shuffle, begun once at each of its records: in it all are named, and stand first, equally often.
+    """
 
     __slots__ = (
+        "_dealt",
         "_next",
-        "_rest",
+        "_shuffled",
+        "_step",
         "_weighted",
         "hot_keys",
         "made",
@@ -152,13 +160,16 @@ class _Rotation:
         self.most = min(len(plan.records), 1 if plan.one_only else most)
         self.offset = 12 + len(key.name) + 4
         self.size = 0
-        self.wanted = ROTATIONS if len(plan.records) > 1 and not (plan.each_matters or plan.is_ordered) else 1
         self.hot_keys: list[bytes] = []
         self.watched = watched
         self.made: list[tuple[Sections, bool]] = []
         self._next = 0
-        self._rest: Sequence[Record] = ()
+        self._shuffled: list[Record] = []
+        self._dealt = 0  # orders of this shuffle
+        self._step = 1  # records that a reply holds
         self._weighted = len({r.weight for r in plan.records}) > 1
+        is_shuffled = len(plan.records) > 1 and not (plan.each_matters or plan.is_ordered)
+        self.wanted = 1 if not is_shuffled else ROTATIONS if self._weighted else len(plan.records)
 
     def draw(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
         """One encoded order, and whether `take` cut the number of records. Encodes at most one more."""
@@ -175,7 +186,9 @@ class _Rotation:
         if self.wanted == 1:
             return 0
         freed, self.size = self.size, 0
-        self.made.clear()
+        self.made = []
+        if self._dealt >= len(self._shuffled):  # else the round goes on: rare questions have their share, too
+            self._shuffled, self._dealt = [], 0
         return freed
 
     def _encode(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
@@ -183,9 +196,10 @@ class _Rotation:
         order = self._order(chance)
         chosen = order[: self.take]
         sections = assemble(chosen, plan.authority, plan.additional, self.offset, room, plan.lead, plan.extras)
-        used, rest = max(sections.counts[0] - len(plan.lead), 0), len(self._rest)
-        # Where a reply holds a part of the instances, the next one goes on where it ended: all get their turn.
-        self._rest = () if self._weighted or used == len(order) else order[used : rest if used < rest else None]
+        if not self._dealt:
+            self._step = max(sections.counts[0] - len(plan.lead), 1)
+            self.wanted = min(self.wanted, max(ROTATIONS, ROUND_BYTES_MAX // (len(sections.tail) + _ORDER_BYTES)))
+        self._dealt += 1
         self.size += len(sections.tail)
         return sections, len(chosen) < self.most
 
@@ -196,11 +210,13 @@ class _Rotation:
         if self._weighted:
             # Weighted sampling without replacement (Efraimidis, Spirakis): the earlier, the likelier by weight.
             return sorted(records, key=lambda r: -math.log(1 - chance()) / (r.weight or 1e-9))
-        fresh = sorted(records, key=lambda _: chance())
-        if not self._rest:
-            return fresh
-        first = {id(r) for r in self._rest}
-        return [*self._rest, *(r for r in fresh if id(r) not in first)]
+        if not self._shuffled:
+            self._shuffled = sorted(records, key=lambda _: chance())
+        # A reply goes on where the last one ended. Where that has been a beginning before, it begins one further on.
+        size, n = len(records), self._dealt % len(records)
+        at = (n * self._step + n * math.gcd(size, self._step) // size) % size
+        order = self._shuffled[at : at + self.take]
+        return order + self._shuffled[: min(at, self.take - len(order))]
 
 
 class Resolver:
@@ -322,7 +338,7 @@ class Resolver:
                 self._forget(key)  # its SOA carries the time
             else:
                 self._kept_bytes -= rotation.renew()
-        if self._now % 60 == 0:
+        if self._now % 60 == 0 and not self._source.age_s:  # without servers, what is let go cannot be had again
             for watched_key, watched in list(self._watched.items()):
                 if self._now - watched.used > self._idle_ticks:
                     self._unwatch(watched_key, watched)
@@ -575,8 +591,9 @@ class Resolver:
         return encode_reply(query, rcode, flags, sections)
 
     def _keep_hot(self, hot_key: bytes, query: Query, rotation: _Rotation) -> None:
-        replies = [self._encode(query, rotation.plan.rcode, s, is_cut, False) for s, is_cut in rotation.made]
-        self._hot_bytes += sum(map(len, replies)) + len(hot_key) + 200
+        # Each is encoded when it is drawn first: a thousand at once would hold up the loop.
+        replies = (self._encode(query, rotation.plan.rcode, s, is_cut, False) for s, is_cut in rotation.made)
+        self._hot_bytes += rotation.size + len(rotation.made) * len(hot_key) + 600
         if self._hot_bytes > self._hot_bytes_max:
             self.hot.clear()
             self._hot_bytes = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 from typing import Any
 
@@ -11,8 +12,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from rostra.dns.answer import DnsConfig
+from rostra.dns.message import read_answers
 from rostra.dns.resolver import Forward, Wait
 from rostra.dns.source import Instance
+from tests.support.dns_floods import query
 from tests.unit.dns.conftest import FakeQuery
 
 
@@ -279,6 +282,64 @@ def test_every_instance_gets_its_turn_where_a_reply_holds_only_some(catalog: Any
     asker = asking(catalog)
     seen = Counter(a for _ in range(16) for a in asker.answers("big.service.consul"))
     assert set(seen.values()) == {1}
+
+
+@pytest.mark.parametrize(
+    ("size", "qtype", "edns", "a_second"),
+    [
+        (3, "A", None, 10_000),
+        (10, "SRV", 4096, 10_000),
+        (100, "A", None, 10_000),
+        (100, "A", None, 7),
+        (100, "A", 4096, 2500),
+        (100, "SRV", 1232, 10_000),
+        (1000, "A", None, 10_000),
+    ],
+)
+def test_of_10_000_answers_each_instance_has_its_share_and_stands_first_as_often_as_any(
+    size: int, qtype: str, edns: int | None, a_second: int, catalog: Any, asking: Any
+) -> None:
+    catalog.set("big", [Instance(f"n{n:04}", "dc1", f"10.0.{n >> 8}.{n & 255}") for n in range(size)])
+    asker = asking(catalog, chance=random.Random(size).random)
+    packet, replies = asker.packet("big.service.consul", qtype, edns=edns), Counter[bytes]()
+    for n in range(1, 10_001):
+        draw = asker.resolver.hot.get(packet[2:])  # as the socket does
+        replies[packet[:2] + draw() if draw else asker.raw(packet)] += 1
+        if not n % a_second:
+            asker.resolver.tick()
+    named, first = Counter[bytes](), Counter[bytes]()
+    for reply, times in replies.items():
+        found = [record.rdata for record in read_answers(reply)]
+        first[found[0]] += times
+        named.update(dict.fromkeys(found, times))
+    for counted in (named, first):
+        share = counted.total() / size
+        assert len(counted) == size
+        assert 0.8 * share <= min(counted.values()) <= max(counted.values()) <= 1.2 * share
+
+
+def test_1000_names_are_all_kept_and_answered_from_their_bytes(catalog: Any, asking: Any) -> None:
+    for n in range(1000):
+        catalog.set(f"s{n}", many(3))
+    asker = asking(catalog)
+    packets = [query(f"s{n}.service.consul") for n in range(1000)]
+    for _ in range(2):
+        asker.resolver.tick()
+        for packet in 3 * packets:
+            asker.raw(packet)
+        assert len(asker.resolver.hot) == 1000
+    assert len(catalog.asked) == 1000
+
+
+def test_no_watch_is_let_go_while_no_server_could_give_it_again(catalog: Any, asking: Any) -> None:
+    catalog.set("rare", many(1))
+    asker = asking(catalog)
+    asker.ask("rare.service.consul")
+    for age_s, is_held in ((1.0, True), (0.0, False)):
+        catalog.age_s = age_s
+        for _ in range(700):
+            asker.resolver.tick()
+        assert bool(catalog.services["rare"].callbacks) == is_held
 
 
 def test_orders_are_drawn_anew_every_second(catalog: Any, asking: Any) -> None:
