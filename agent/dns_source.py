@@ -8,8 +8,10 @@ not converted again, and the first conversion of a large service is done in slic
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import random
 import socket
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +19,8 @@ from rostra.agent.definitions.definition import SIDECAR_SUFFIX
 from rostra.agent.near import CLIENTS_NODE, OWN_NODE, Nearness
 from rostra.agent.queries import chooser, definitions_in
 from rostra.dns.answer import DnsConfig
-from rostra.dns.source import AddressesView, Instance, Node, NodesView, PreparedQuery, QueriesView, Status
+from rostra.dns.message import Subnet
+from rostra.dns.source import AddressesView, Instance, Node, PreparedQuery, QueriesView, Status
 from rostra.mesh.virtual import virtual_address
 from rostra.server.state.catalog import Nodes, ServiceAddresses, ServiceNames
 from rostra.server.state.coordinate import Coordinates
@@ -34,6 +37,8 @@ if TYPE_CHECKING:
     from rostra.agent.config.settings import Config
 
 SLICE_ROWS = 100
+#: Nodes from which distances are remembered.
+ORIGINS_MAX = 256
 
 
 def dns_config(config: Config) -> DnsConfig:
@@ -52,6 +57,10 @@ def dns_config(config: Config) -> DnsConfig:
         a_record_limit=config.dns_a_record_limit,
         udp_answer_limit=config.dns_udp_answer_limit,
         recursors=config.recursors,
+        recursor_timeout_s=config.dns_recursor_timeout_s,
+        is_recursor_random=config.dns_recursor_strategy == "random",
+        trusted_networks=config.dns_trusted_networks,
+        rate_limit=config.dns_rate_limit,
         truncation_flag="always" if config.dns_enable_truncate else "size",
     )
 
@@ -68,7 +77,7 @@ class CatalogSource:
         self._names = results.live(ServiceNames(), token=token)
         nodes = results.live(Nodes(), token=token)
         self._spelling = _Spelling(self._names)
-        self.nodes: NodesView = _Nodes(nodes, datacenter)
+        self.nodes = _Nodes(nodes, datacenter)
         self._removers = [live.on_change(_nothing) for live in (self._names, nodes)]  # held: they are always in use
 
     def close(self) -> None:
@@ -90,7 +99,7 @@ class CatalogSource:
 
     @property
     def queries(self) -> QueriesView:
-        return _Queries(self._results, self._node, self._token)
+        return _Queries(self._results, self._node, self._token, self.nodes)
 
     def connect(self, name: str) -> _Service | None:
         return self._of_mesh(name, ConnectInstances(name))
@@ -180,6 +189,7 @@ class _Nodes(_Watched):
         self._datacenter = datacenter
         self._spelling = _Spelling(live)
         self._by_address: dict[bytes, str] = {}
+        self._addresses: list[tuple[int, bytes]] = []  # with their sizes, in order; made when it is asked for
         self._above: set[str] = set()  # "b.c" for a node "a.b.c"
 
     def get(self, name: str) -> Node | None:
@@ -198,7 +208,7 @@ class _Nodes(_Watched):
             return
         rows = [read_row(NodeRow, row) for row in self._live.rows.values()]
         self._by_address = {pack_address(row.address): row.name.lower() for row in rows}
-        self._above = set()
+        self._addresses, self._above = [], set()
         for name in (row.name.lower() for row in rows if "." in row.name):
             while "." in name:
                 name = name.partition(".")[2]
@@ -209,6 +219,16 @@ class _Nodes(_Watched):
         self._update()
         name = self._by_address.get(ip)
         return self.get(name) if name else None
+
+    def within(self, subnet: Subnet) -> str:
+        """The name of the node with the lowest address there; "" where there is none."""
+        self._update()
+        addresses = self._addresses = self._addresses or sorted((len(ip), ip) for ip in self._by_address)
+        size = len(subnet.ip)
+        number, rest = int.from_bytes(subnet.ip, "big"), (1 << 8 * size - subnet.bits) - 1
+        at = bisect_left(addresses, (size, (number & ~rest).to_bytes(size, "big")))
+        is_there = at < len(addresses) and addresses[at] <= (size, (number | rest).to_bytes(size, "big"))
+        return self._by_address[addresses[at][1]] if is_there else ""
 
 
 class _Addresses(_Watched):
@@ -233,24 +253,27 @@ class _Addresses(_Watched):
 class _Queries(_Watched):
     """All prepared queries."""
 
-    def __init__(self, results: Results, node: str, token: str) -> None:
+    def __init__(self, results: Results, node: str, token: str, nodes: _Nodes) -> None:
         super().__init__(results.live(QueriesToRun(), token=token))
-        self._results, self._node, self._token = results, node, token
+        self._results, self._node, self._token, self._nodes = results, node, token, nodes
         self._distances_of, self._distances = -1, dict[str, Nearness]()
 
-    def find(self, name: str) -> PreparedQuery | None:
+    def find(self, name: str, client: Subnet | None = None) -> PreparedQuery | None:
         try:
             row = definitions_in(self._live).find(name)
         except BadRequest:  # the id of a template
             return None
-        return None if row is None else _Query(row, self._nearness)
+        return None if row is None else _Query(row, lambda node: self._nearness(node, client))
 
-    def _nearness(self, node: str) -> Nearness:
-        """Of clients the agent knows no more than that they ask here. The first answer may come before coordinates."""
+    def _nearness(self, node: str, client: Subnet | None) -> Nearness:
+        """A client is at a node of its subnet; without one it is here. The first answer may come before coordinates."""
         coordinates = self._results.live(Coordinates(), token=self._token)
-        if self._distances_of != (version := coordinates.version):
+        if self._distances_of != (version := coordinates.version) or len(self._distances) >= ORIGINS_MAX:
             self._distances_of, self._distances = version, {}
-        node = self._node if node in (OWN_NODE, CLIENTS_NODE) else node
+        if node == CLIENTS_NODE and client is not None and not ipaddress.ip_address(client.ip).is_loopback:
+            node = self._nodes.within(client)
+        elif node in (OWN_NODE, CLIENTS_NODE):
+            node = self._node
         near = self._distances.get(node) or Nearness(node, coordinates.rows)
         if near:  # it remembers each distance, which takes longer than all else of an answer
             self._distances[node] = near
@@ -262,6 +285,7 @@ class _Query:
 
     def __init__(self, row: QueryRow, nearness: Callable[[str], Nearness]) -> None:
         self.service, self.is_connect, self.is_ordered = row.service.lower(), row.connect, bool(row.near)
+        self.is_for_client = row.near == CLIENTS_NODE
         self.ttl_s = _ttl_s(row.dns_ttl)
         self._row, self._nearness = row, nearness
 

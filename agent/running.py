@@ -40,6 +40,7 @@ from rostra.agent.dns_source import CatalogSource, dns_config
 from rostra.agent.flows.host import HostFlows
 from rostra.agent.handlers import Handlers
 from rostra.agent.http.app import HttpServer
+from rostra.agent.http.dns import in_lines
 from rostra.agent.mesh.ads_ports import AdsPorts
 from rostra.agent.mesh.bundles import tell_bundles
 from rostra.agent.mesh.connections import obey_servers
@@ -328,7 +329,8 @@ class RunningAgent:
         tokens = agent.tokens
         source, token = self._dns_source(agent), tokens.dns
         hosts = config.dns_addrs or config.client_addrs
-        dns = DnsServer(dns_config(config), source, hosts=hosts, port=config.dns_port, count=agent.metrics.count)
+        count, explain = agent.metrics.count, partial(in_lines, agent)
+        dns = DnsServer(dns_config(config), source, hosts=hosts, port=config.dns_port, count=count, explain=explain)
         dns.measure(agent.metrics)
 
         def follow_token() -> None:

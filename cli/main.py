@@ -25,6 +25,7 @@ NOUNS = {
     "connect": "Interact with the service mesh",
     "connections": "Shows and ends open connections of the mesh",
     "debug": "Saves what helps to find out what is wrong",
+    "dns": "Has the resolver of this host ask the agent, and explains names",
     "doctor": "Says what is wrong on this host, and how to mend it",
     "event": "Fire a new event",
     "explain": "Says why an instance is found, or is not",

@@ -65,6 +65,10 @@ class DnsConfig:
     edns_bytes_max: int = 4096
     truncation_flag: TruncationFlag = "size"
     recursors: tuple[str, ...] = ()
+    recursor_timeout_s: float = 2.0
+    is_recursor_random: bool = False
+    trusted_networks: tuple[str, ...] = ()  # none: the private ones; all others are strangers, see `strangers.py`
+    rate_limit: int = 0
 
     @property
     def zones(self) -> tuple[Labels, ...]:
@@ -94,6 +98,7 @@ class AnswerPlan(NamedTuple):
     """`records` in any order: the resolver shuffles and cuts them. `one_only`: a CNAME admits no second record, and its
     `target` says where it leads. `lead` stands before them, `extras` in Additional, if there is room. `each_matters`:
     the number of answers is not limited, for none stands for the others. `is_ordered`: the first are the best.
+    `is_for_client`: they are so for the subnet that the question names.
 
     `is_lasting`: the answer is about something that exists, so it may be kept until that changes. Answers about other
     names are never remembered: random ones would fill the cache.
@@ -109,6 +114,7 @@ class AnswerPlan(NamedTuple):
     extras: tuple[bytes, ...] = ()
     each_matters: bool = False
     is_ordered: bool = False
+    is_for_client: bool = False
 
 
 @lru_cache(maxsize=16)
@@ -154,7 +160,9 @@ def plan_query(
         return plan_nothing(NXDOMAIN, soa)
     ttl_s = config.ttl_of(query.service) if query.ttl_s is None else query.ttl_s
     plan = _plan_instances(chosen, zone, qtype, ttl_s, config, soa)
-    return plan._replace(is_ordered=True, is_lasting=False) if query.is_ordered else plan
+    if not query.is_ordered:
+        return plan
+    return plan._replace(is_ordered=True, is_lasting=False, is_for_client=query.is_for_client)
 
 
 def _plan_instances(
@@ -300,6 +308,11 @@ def plan_apex(lookup: Lookup, qtype: int, servers: Sequence[Instance], config: D
     if qtype == TYPE_NS and ns:
         return AnswerPlan(records=list(ns.values()))
     return plan_nothing(NOERROR, soa)
+
+
+def plan_texts(lines: Sequence[str]) -> AnswerPlan:
+    """One TXT record for each."""
+    return AnswerPlan(records=[Record(owner_is_question(TYPE_TXT, 0, encode_txt(t))) for t in lines], each_matters=True)
 
 
 def plan_reverse(node: Node | None, service: str, config: DnsConfig) -> AnswerPlan | None:

@@ -23,6 +23,7 @@ CLASS_IN, CLASS_ANY = 1, 255
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 1, 2, 3, 4, 5, 16
 
 FLAG_QR, FLAG_AA, FLAG_TC, FLAG_RD, FLAG_RA, FLAG_CD = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080, 0x0010
+FLAG_AD = 0x0020
 UDP_PLAIN_BYTES_MAX = 512
 TCP_BYTES_MAX = 65535
 NAME_BYTES_MAX = 255
@@ -40,6 +41,13 @@ _POINTER_MAX = 0x3FFF
 _RECORDS_MAX = 8  # in a query: one OPT, perhaps a TSIG
 #: So many records of a recursor's answer are read: the addresses of a service are fewer.
 ANSWERS_MAX = 256
+
+
+class Subnet(NamedTuple):
+    """A packed address, of which so many bits count."""
+
+    ip: bytes
+    bits: int
 
 
 class Query(NamedTuple):
@@ -63,6 +71,19 @@ class Query(NamedTuple):
     @property
     def labels(self) -> tuple[str, ...]:
         return labels_of(self.name)
+
+    @property
+    def client(self) -> Subnet | None:
+        """For whom a resolver asks, where it says so."""
+        option = self.subnet
+        if not option or not option[6]:
+            return None
+        return Subnet(option[8:].ljust(4 if option[5] == 1 else 16, b"\0"), option[6])
+
+    def for_its_client(self) -> Query:
+        """The same, whose reply says that it holds for that subnet alone."""
+        option = self.subnet
+        return self._replace(subnet=option[:7] + option[6:7] + option[8:]) if option else self
 
 
 def labels_of(name: bytes) -> tuple[str, ...]:
@@ -120,7 +141,7 @@ def parse_query(packet: bytes) -> Query | bytes | None:
 
 
 def _echo_subnet(options: bytes) -> bytes | None:
-    """What is answered to a client's subnet: the same with scope 0, for our answers do not depend on it.
+    """What is answered to a client's subnet: the same with scope 0, for most answers do not depend on it.
 
     Empty where there is none; None where the options cannot be read (RFC 7871 §7.2.1, §7.1.1).
     """
@@ -361,6 +382,15 @@ def encode_query(name: bytes, qtype: int) -> bytes:
     question = DNSQuestion([label.encode("latin-1") for label in labels_of(name)], qtype)
     asked = DNSRecord(DNSHeader(id=0, rd=1), q=question, ar=[EDNS0(udp_len=EDNS_ADVERTISED_BYTES)])
     return bytes(asked.pack())
+
+
+def encode_again(query: Query) -> bytes:
+    """A client's question for a recursor, without an id, and without what differs between clients who ask the same."""
+    opt = b""
+    if query.edns_bytes is not None:
+        opt = b"\0" + _RECORD.pack(TYPE_OPT, query.edns_bytes, 0x8000 if query.edns_do else 0, len(query.subnet))
+    header = _HEADER.pack(query.flags & (FLAG_RD | FLAG_AD | FLAG_CD), 1, 0, 0, bool(opt))
+    return header + query.name + query.question[-4:] + opt + query.subnet
 
 
 def is_truncated(packet: bytes) -> bool:

@@ -1,42 +1,62 @@
-"""Other people's names, asked of the configured recursors in order. Small on purpose: no cache.
+"""Other people's names, asked of the configured recursors, one after the other. Small on purpose: no cache.
 
-A client's query is passed on as it is. Names behind our own answers (`alias.py`) are asked for in a query of ours. Each
-goes out under a fresh random id from a fresh random port. An answer counts only if it comes from that recursor with
-that id and that question (RFC 5452). The number of queries under way is bounded. Answers keep the client's own id.
+Each question goes out under a fresh random id from a fresh random port. An answer counts only if it comes from that
+recursor with that id and that question. Clients who ask the same wait for one exchange, so a forger has one id to guess
+(RFC 5452). For the same reason a question that a recursor hands back to us goes round no further. The number of
+queries under way is bounded. Answers keep the client's own id and spelling.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
+import time
 from collections.abc import Sequence
 from typing import Any
 
 from rostra.dns.alias import Ask
-from rostra.dns.message import Found, Query, encode_query, is_truncated, parse_query, read_answers
+from rostra.dns.message import (
+    NAME_BYTES_MAX,
+    NOTIMP,
+    REFUSED,
+    SERVFAIL,
+    TYPE_A,
+    Found,
+    Query,
+    encode_again,
+    encode_labels,
+    encode_query,
+    is_truncated,
+    parse_query,
+    read_answers,
+)
+from rostra.runtime import log as logging
+from rostra.wire.address import host_port, parse_recursor
 
 IN_FLIGHT_MAX = 256
 TIMEOUT_S = 2.0
+#: So often a recursor that was silent is tried for a loop.
+PROBE_EVERY_S = 60.0
+#: With these a recursor says nothing about the name: the next one may know it.
+_FAILURES = (SERVFAIL, NOTIMP, REFUSED)
 
-
-def parse_recursor(text: str) -> tuple[str, int]:
-    """`8.8.8.8`, `8.8.8.8:5353`, `fd00::1`, `[fd00::1]:53` → (host, port). Raises ValueError."""
-    if text.startswith("["):
-        host, _, rest = text[1:].partition("]")
-        return host, int(rest[1:]) if rest else 53
-    if text.count(":") == 1:
-        host, _, port = text.partition(":")
-        return host, int(port)
-    return text, 53
+Address = tuple[str, int]
 
 
 class Recursor:
     """`ask` gives the recursor's answer, or None where none of them answered in time."""
 
-    def __init__(self, recursors: Sequence[str], *, timeout_s: float = TIMEOUT_S) -> None:
+    def __init__(self, recursors: Sequence[str], *, timeout_s: float = TIMEOUT_S, is_random: bool = False) -> None:
         self._recursors = [parse_recursor(r) for r in recursors]
         self._timeout_s = timeout_s
+        self._is_random = is_random
+        self._log = logging.RateLimited(logging.get("dns"))
         self._in_flight = 0
+        self._under_way: dict[tuple[bytes, bool], asyncio.Future[bytes | None]] = {}
+        self._silent: dict[Address, bytes] = {}  # and the name that it was asked for
+        self._probed_at: dict[Address, float] = {}
+        self._probes: dict[bytes, Address] = {}
 
     @property
     def has_room(self) -> bool:
@@ -46,19 +66,61 @@ class Recursor:
         self._recursors = []
 
     async def ask(self, packet: bytes, *, tcp: bool) -> bytes | None:
+        query = parse_query(packet)
+        if not isinstance(query, Query):
+            return None
+        if looping := self._probes.get(query.name):
+            self._log.err(
+                "a recursor hands our questions back to us: name one in recursors that does not ask this agent",
+                key=looping[0],
+                recursor=host_port(*looping),
+            )
+            return None
         self._in_flight += 1
         try:
-            for address in self._recursors:
-                question = secrets.token_bytes(2) + packet[2:]
-                try:
-                    async with asyncio.timeout(self._timeout_s):
-                        answer = await (_ask_tcp if tcp else _ask_udp)(address, question)
-                except (OSError, TimeoutError, asyncio.IncompleteReadError):
-                    continue
-                return packet[:2] + answer[2:]
-            return None
+            answer = await self._ask_once(query, tcp)
         finally:
             self._in_flight -= 1
+        return answer and packet[:2] + answer[2:12] + query.question + answer[12 + len(query.question) :]
+
+    async def _ask_once(self, query: Query, tcp: bool) -> bytes | None:
+        question, answer = encode_again(query), None
+        if (first := self._under_way.get((question, tcp))) is not None:
+            return await asyncio.shield(first)
+        first = self._under_way[question, tcp] = asyncio.get_running_loop().create_future()
+        try:
+            order = self._recursors
+            for address in secrets.SystemRandom().sample(order, len(order)) if self._is_random else order:
+                answer = await self._exchange(address, query.name, question, tcp) or answer
+                if answer is not None and answer[3] & 15 not in _FAILURES:
+                    break
+            return answer
+        finally:
+            del self._under_way[question, tcp]
+            first.set_result(answer)
+
+    async def _exchange(self, address: Address, name: bytes, question: bytes, tcp: bool) -> bytes | None:
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                return await (_ask_tcp if tcp else _ask_udp)(address, secrets.token_bytes(2) + question)
+        except TimeoutError:
+            self._silent[address] = name
+        except (OSError, asyncio.IncompleteReadError):
+            pass
+        return None
+
+    async def find_loops(self) -> None:
+        """Ask those that were silent for a name that nobody else knows. Where it arrives at `ask`, the log says so."""
+        while self._silent:
+            address, name = self._silent.popitem()
+            probe, now = encode_labels((secrets.token_hex(8),)) + name, time.monotonic()
+            if len(probe) > NAME_BYTES_MAX or now - self._probed_at.get(address, -math.inf) < PROBE_EVERY_S:
+                continue
+            self._probed_at[address], self._probes[probe] = now, address
+            try:
+                await self._exchange(address, name, encode_query(probe, TYPE_A)[2:], False)
+            finally:
+                del self._probes[probe]
 
     async def look_up(self, ask: Ask) -> list[Found]:
         """The records of an answer to a question of ours; none where nobody gave one."""

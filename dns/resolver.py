@@ -31,6 +31,7 @@ from rostra.dns.answer import (
     plan_reverse,
     plan_servers,
     plan_service,
+    plan_texts,
 )
 from rostra.dns.message import (
     BADVERS,
@@ -56,10 +57,12 @@ from rostra.dns.message import (
     TYPE_NS,
     TYPE_PTR,
     TYPE_SOA,
+    TYPE_TXT,
     UDP_PLAIN_BYTES_MAX,
     Query,
     Record,
     Sections,
+    Subnet,
     assemble,
     encode_reply,
     labels_of,
@@ -82,6 +85,7 @@ _WatchKey = tuple[Kind, str]
 _ADDRESSES, _QUERIES = (Kind.ADDRESS, ""), (Kind.QUERY, "")
 #: Answers from knowledge older than this are counted as stale.
 STALE_AFTER_S = 5.0
+_EXPLAIN = b"\x08_explain"
 
 Draw = Callable[[], bytes]
 Count = Callable[[str, int], None]
@@ -101,6 +105,12 @@ class Look(NamedTuple):
     """The answer depends on what recursors say to these: resolve again when it is known."""
 
     asks: tuple[Ask, ...]
+
+
+class Explain(NamedTuple):
+    """TXT of `_explain.NAME`: have this name explained, and `tell` the lines."""
+
+    name: bytes
 
 
 @dataclass(slots=True, eq=False)
@@ -256,6 +266,11 @@ class Resolver:
 
     # -- what the shell calls -----------------------------------------------------------------------------------
 
+    @property
+    def age_s(self) -> float:
+        """Of what answers are made from; 0 while a server is connected."""
+        return self._source.age_s
+
     def follow(self, config: DnsConfig) -> None:
         """Answer by this configuration from now on. Raises ValueError where it has no domain."""
         self._zones = config.zones
@@ -277,7 +292,7 @@ class Resolver:
 
     def resolve(
         self, packet: bytes, *, tcp: bool = False, known: Known | None = None, may_ask: bool = True
-    ) -> bytes | Wait | Look | Forward | None:
+    ) -> bytes | Wait | Look | Forward | Explain | None:
         """The reply; or what it waits for; or None where no reply is due.
 
         `known` is what recursors said to the `Look` before; without `may_ask` the reply does without more of it.
@@ -297,7 +312,9 @@ class Resolver:
         key = _Key(query.name, query.qtype, room)
         rotation = self._kept.get(key)
         if rotation is None:
-            planned = self._plan(query.name, query.labels, query.qtype)
+            if query.qtype == TYPE_TXT and may_ask and query.name.startswith(_EXPLAIN) and self._is_ours(query.name):
+                return Explain(query.name[len(_EXPLAIN) :])
+            planned = self._plan(query.name, query.labels, query.qtype, query.client if query.subnet else None)
             if planned is None and self._config.recursors and query.flags & FLAG_RD:
                 return Forward()
             if planned is None or isinstance(planned, int):
@@ -309,6 +326,8 @@ class Resolver:
             led = self._lead_on(query, planned, known, may_ask and bool(self._config.recursors))
             if not isinstance(led, _Planned):
                 return led
+            if planned.plan.is_for_client:
+                query = query.for_its_client()
             rotation = self._keep(key, limits, led)
         else:
             for watched in rotation.watched:
@@ -327,6 +346,13 @@ class Resolver:
         """SERVFAIL for a query whose wait was in vain."""
         query = parse_query(packet)
         return self._refuse(packet, query, SERVFAIL) if isinstance(query, Query) else query
+
+    def tell(self, packet: bytes, lines: Sequence[str], *, tcp: bool) -> bytes:
+        """The reply to a query for which `resolve` gave an `Explain`."""
+        query = cast(Query, parse_query(packet))
+        room = self._limits(query, tcp)[0]
+        sections = assemble(plan_texts(lines).records, (), (), 12 + len(query.question), room)
+        return packet[:2] + self._encode(query, NOERROR, sections, False, tcp)
 
     def tick(self) -> None:
         """Renew the orders, report the counts, let go of what nobody asks for any more."""
@@ -392,7 +418,9 @@ class Resolver:
                 each.keys.add(key)
         return rotation
 
-    def _plan(self, name: bytes, labels: Sequence[str], qtype: int) -> _Planned | Wait | int | None:
+    def _plan(
+        self, name: bytes, labels: Sequence[str], qtype: int, client: Subnet | None = None
+    ) -> _Planned | Wait | int | None:
         """What a question is answered with; a wait; the rcode of a refusal; None where it is not ours."""
         config, source = self._config, self._source
         lookup = parse_name(tuple(labels), qtype, self._zones, config.datacenter)
@@ -419,7 +447,7 @@ class Resolver:
             has_below = node is None and source.nodes.has_below(lookup.name)
             return _Planned(plan_node(node, qtype, config, soa, has_below=has_below), (nodes,))
         if kind is Kind.QUERY:
-            return self._plan_query(lookup, qtype, soa)
+            return self._plan_query(lookup, qtype, soa, client)
         of_servers = kind is Kind.APEX or kind is Kind.SERVERS
         key = (Kind.SERVICE, SERVERS_SERVICE) if of_servers else (kind, lookup.name)
         watched = self._watch(key)
@@ -434,11 +462,11 @@ class Resolver:
             return SERVFAIL
         return _Planned(plan_service(lookup, qtype, instances, config, soa), (watched,) if watched is not None else ())
 
-    def _plan_query(self, lookup: Lookup, qtype: int, soa: bytes) -> _Planned | Wait | int:
+    def _plan_query(self, lookup: Lookup, qtype: int, soa: bytes, client: Subnet | None) -> _Planned | Wait | int:
         queries = self._watch(_QUERIES)
         if not isinstance(queries, _Watched):
             return queries or SERVFAIL
-        query = cast(QueriesView, queries.view).find(lookup.name)
+        query = cast(QueriesView, queries.view).find(lookup.name, client)
         if query is None:
             return _Planned(plan_nothing(NXDOMAIN, soa))
         key = (Kind.CONNECT if query.is_connect else Kind.SERVICE, query.service)

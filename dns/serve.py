@@ -12,7 +12,10 @@ import asyncio
 import errno
 import socket
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from time import perf_counter
 from typing import Any
 
@@ -20,14 +23,15 @@ from rostra.dns.alias import Ask
 from rostra.dns.answer import DnsConfig
 from rostra.dns.message import Found
 from rostra.dns.recurse import Recursor
-from rostra.dns.resolver import Count, Draw, Look, Resolver, Wait
+from rostra.dns.resolver import Count, Draw, Explain, Look, Resolver, Wait
 from rostra.dns.source import LiveRows, Source
+from rostra.dns.strangers import AMPLIFICATION_MAX, Strangers, over_tcp
 from rostra.runtime import log as logging
 from rostra.runtime import notify
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.service import Tasks
 from rostra.wire.address import host_port
-from rostra.wire.errors import Conflict
+from rostra.wire.errors import Conflict, RostraError
 from rostra.wire.turns import Turns, turns
 
 #: Of the answers of one second that wait for nothing. Timing all of a flood would slow it down.
@@ -42,6 +46,8 @@ READY_TIMEOUT_S = 2.0
 #: For all that recursors are asked about one query, and how often: a client does not wait longer either.
 LOOK_TIMEOUT_S = 3.0
 LOOKS_MAX = 6
+#: An explanation costs as much as hundreds of answers: so many are begun in a second, and so many are under way.
+EXPLAINED_MAX, EXPLAINING_MAX = 20, 4
 TCP_CONNECTIONS_MAX = 512
 TCP_IDLE_S = 10.0
 TCP_QUERY_BYTES_MAX = 4096
@@ -52,7 +58,12 @@ UDP_BUFFER_BYTES = 4 << 20
 LINE_BYTES_MAX = 2 << 20
 _KEPT_BYTES = 300
 
+#: 127.0.0.53:53, where systemd-resolved listens, as the kernel's table of sockets has it.
+_RESOLVED = ": 3500007F:0035 "
+
 Reply = Callable[[bytes], None]
+#: Lines about a name in wire form. Raises RostraError.
+Explainer = Callable[[bytes], Awaitable[Sequence[str]]]
 
 
 class DnsServer:
@@ -66,6 +77,7 @@ class DnsServer:
         hosts: Sequence[str] = ("127.0.0.1",),
         port: int = 8600,
         count: Count | None = None,
+        explain: Explainer | None = None,
         tcp_idle_s: float = TCP_IDLE_S,
     ) -> None:
         self.resolver = Resolver(config, source, count=count)
@@ -76,7 +88,11 @@ class DnsServer:
         self.tcp_idle_s = tcp_idle_s
         self.connections: set[_TcpConnection] = set()
         self._hosts = tuple(hosts)
-        self._recursor = Recursor(config.recursors) if config.recursors else None
+        self.strangers = Strangers(config.trusted_networks, config.rate_limit)
+        self.limited = 0  # datagrams of strangers that were sent to TCP
+        self._recursor = _recursor_of(config)
+        self._explain = explain
+        self._explained = self._explaining = 0
         self._parked: dict[int, list[tuple[bytes, Reply, bool]]] = {}
         self._parked_count = 0
         self._line: deque[tuple[bytes, Reply]] = deque()
@@ -92,11 +108,13 @@ class DnsServer:
         metrics.also_as("dns.ptr_query", self.of_addresses)
         for name in ("queries", "nxdomain", "stale_queries", "dropped_queries"):
             metrics.count(f"dns.{name}", 0)  # a number that begins above 0 would hide its first rise
+        metrics.total("dns.limited_queries", lambda: self.limited)
+        metrics.gauge("dns.age_seconds", lambda: self.resolver.age_s)
 
     def follow(self, config: DnsConfig) -> None:
         """Answer by this configuration from now on."""
         self.resolver.follow(config)
-        self._recursor = Recursor(config.recursors) if config.recursors else None
+        self._recursor = _recursor_of(config)
 
     async def start(self) -> None:
         """Bind and serve. Raises Conflict with a line for the operator where an address cannot be had."""
@@ -107,7 +125,8 @@ class DnsServer:
         try:
             while pairs:
                 udp, tcp = pairs[0]
-                transport, _ = await loop.create_datagram_endpoint(lambda: _UdpProtocol(self), sock=udp)
+                protocol = _OpenUdpProtocol if self.strangers.can_reach(udp.getsockname()[0]) else _UdpProtocol
+                transport, _ = await loop.create_datagram_endpoint(partial(protocol, self), sock=udp)
                 self._udp.append(transport)
                 self._tcp.append(await loop.create_server(lambda: _TcpConnection(self), sock=tcp, backlog=256))
                 pairs.pop(0)
@@ -150,6 +169,8 @@ class DnsServer:
                 self._park(found.view, packet, reply, tcp)
             elif isinstance(found, Look):
                 self._look(found, packet, reply, tcp)
+            elif isinstance(found, Explain):
+                self._begin_to_tell(found.name, packet, reply, tcp)
             else:
                 self._forward(packet, reply, tcp)
         except Exception:
@@ -263,6 +284,26 @@ class DnsServer:
             self._fail(packet, reply)
         else:
             reply(answer)
+        await recursor.find_loops()
+
+    def _begin_to_tell(self, name: bytes, packet: bytes, reply: Reply, tcp: bool) -> None:
+        if self._explain is None or self._explained >= EXPLAINED_MAX or self._explaining >= EXPLAINING_MAX:
+            self._fail(packet, reply)
+            return
+        self._explained += 1
+        self._explaining += 1
+        self._tasks.start("explain", self._tell(self._explain, name, packet, reply, tcp))
+
+    async def _tell(self, explain: Explainer, name: bytes, packet: bytes, reply: Reply, tcp: bool) -> None:
+        try:
+            await self.turns.turn()
+            reply(self.resolver.tell(packet, await explain(name), tcp=tcp))
+        except Exception as e:
+            if not isinstance(e, RostraError):
+                log.err("DNS query failed", query=packet[:300].hex(), exc_info=True)
+            self._fail(packet, reply)
+        finally:
+            self._explaining -= 1
 
     def _fail(self, packet: bytes, reply: Reply) -> None:
         answer = self.resolver.fail(packet)
@@ -271,7 +312,8 @@ class DnsServer:
 
     def _tick(self) -> None:
         self.of_names.add_instants(self.resolver.hot_hits + self._untimed)
-        self._timed = self._untimed = 0
+        self._timed = self._untimed = self._explained = 0
+        self.strangers.tick()
         loop = asyncio.get_running_loop()
         self._ticker = loop.call_later(1.0, self._tick)
         try:
@@ -281,6 +323,12 @@ class DnsServer:
         now = loop.time()
         for connection in list(self.connections):
             connection.close_if_idle(now, self.tcp_idle_s)
+
+
+def _recursor_of(config: DnsConfig) -> Recursor | None:
+    if not config.recursors:
+        return None
+    return Recursor(config.recursors, timeout_s=config.recursor_timeout_s, is_random=config.is_recursor_random)
 
 
 class _UdpProtocol(asyncio.DatagramProtocol):
@@ -321,6 +369,30 @@ class _UdpProtocol(asyncio.DatagramProtocol):
 
     def error_received(self, exc: Exception) -> None:
         pass  # an ICMP error about somebody's closed port
+
+
+class _OpenUdpProtocol(_UdpProtocol):
+    """At an address that strangers can reach. Other sockets do not look at who asks."""
+
+    def datagram_received(self, data: bytes, addr: Any) -> None:
+        strangers = self._server.strangers
+        if strangers.is_trusted(addr[0]):
+            _UdpProtocol.datagram_received(self, data, addr)
+        elif strangers.admits(addr[0]):
+            self._server.receive(data, partial(self._reply_if_small, data, addr))
+        else:
+            self._send_to_tcp(data, addr)
+
+    def _reply_if_small(self, data: bytes, addr: Any, reply: bytes) -> None:
+        if len(reply) <= AMPLIFICATION_MAX * len(data):
+            self._reply(reply, addr)
+        else:
+            self._send_to_tcp(data, addr)
+
+    def _send_to_tcp(self, data: bytes, addr: Any) -> None:
+        self._server.limited += 1
+        if reply := over_tcp(data):
+            self._reply(reply, addr)
 
 
 class _TcpConnection(asyncio.Protocol):
@@ -492,13 +564,29 @@ def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
         bound = port or (udp.getsockname()[1] if transport == "tcp" else 0)
         udp.close()
         tcp.close()
-        what_to_do = {
-            errno.EACCES: "a port below 1024 needs CAP_NET_BIND_SERVICE",
-            errno.EADDRNOTAVAIL: "choose another address with -client or addresses.dns",
-        }.get(e.errno or 0, "choose another port with -dns-port or ports.dns (-1 turns DNS off)")
         where = f"{host_port(host, bound)}/{transport}"
-        raise Conflict(f"DNS cannot listen on {where}: {e.strerror}; {what_to_do}") from e
+        raise Conflict(f"DNS cannot listen on {where}: {e.strerror}; {way_out(e.errno, port, _udp_sockets())}") from e
     return udp, tcp
+
+
+def way_out(error: int | None, port: int, udp_sockets: str) -> str:
+    """What an operator does about a port that cannot be had. `udp_sockets`: the kernel's table of them."""
+    if error == errno.EACCES:
+        return "a port below 1024 needs CAP_NET_BIND_SERVICE: give it by AmbientCapabilities= in the agent's unit"
+    if error == errno.EADDRNOTAVAIL:
+        return "choose another address with -client or addresses.dns"
+    if error == errno.EADDRINUSE and port == 53 and _RESOLVED in udp_sockets:
+        return (
+            "systemd-resolved has 127.0.0.53:53: leave ports.dns at 8600 and run `rostra dns setup -apply`,"
+            " or name single addresses in addresses.dns"
+        )
+    return "choose another port with -dns-port or ports.dns (-1 turns DNS off)"
+
+
+def _udp_sockets() -> str:
+    with suppress(OSError):
+        return Path("/proc/net/udp").read_text(encoding="ascii")
+    return ""
 
 
 def _close_all(pairs: Sequence[tuple[socket.socket, socket.socket]]) -> None:

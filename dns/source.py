@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, Protocol
 
+from rostra.dns.message import Subnet
 from rostra.wire.address import pack_address
 
 Status = Literal["passing", "warning", "critical"]
@@ -117,14 +118,15 @@ class PreparedQuery(Protocol):
     is_connect: bool  # what accepts connections of the mesh for it
     ttl_s: int | None  # None: as for the service
     is_ordered: bool  # `choose` gives the nearest first, and anew each time
+    is_for_client: bool  # nearest to whoever asks
 
     def choose(self, instances: Sequence[Instance]) -> Sequence[Instance]:
         """Those of the service's instances with which it is answered."""
 
 
 class QueriesView(LiveRows, Protocol):
-    def find(self, name: str) -> PreparedQuery | None:
-        """The prepared query of this lower-case name."""
+    def find(self, name: str, client: Subnet | None = None) -> PreparedQuery | None:
+        """The prepared query of this lower-case name. `client`: for whom it is asked, where not for this host."""
 
 
 class Source(Protocol):

@@ -9,6 +9,17 @@ def host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def parse_recursor(text: str) -> tuple[str, int]:
+    """`8.8.8.8`, `8.8.8.8:5353`, `fd00::1`, `[fd00::1]:53` → (host, port). Raises ValueError."""
+    if text.startswith("["):
+        host, _, rest = text[1:].partition("]")
+        return host, int(rest[1:]) if rest else 53
+    if text.count(":") == 1:
+        host, _, port = text.partition(":")
+        return host, int(port)
+    return text, 53
+
+
 def pack_address(host: str) -> bytes:
     """4 or 16 bytes of an IP address; none where `host` is a name."""
     try:

@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from rostra.agent.config.found import Found
 from rostra.agent.definitions.values import ANY_ADDRESS
-from rostra.wire.address import is_address
+from rostra.wire.address import is_address, pack_address, parse_recursor
 
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 #: What every answer begins with must not end it, nor begin another one.
@@ -198,7 +198,7 @@ def _settle_rest(found: Found) -> None:
         found.complain("retry_interval_s", "cannot be 0")
     if len(v["check_targets"]) > 256:
         found.complain("check_targets", f"has {len(v['check_targets'])} networks; the limit is 256")
-    for name in ("allow_write_http_from", "check_targets"):
+    for name in ("allow_write_http_from", "check_targets", "dns_trusted_networks"):
         for network in v[name]:
             import ipaddress
 
@@ -206,7 +206,9 @@ def _settle_rest(found: Found) -> None:
                 ipaddress.ip_network(network, strict=False)
             except ValueError:
                 found.complain(name, f'"{network}" is not a network such as 10.0.0.0/8')
-    for name in ("dns_udp_answer_limit", "dns_a_record_limit"):
+    if not 0 < v["dns_recursor_timeout_s"] <= 30:
+        found.complain("dns_recursor_timeout_s", "must be more than 0s and at most 30s")
+    for name in ("dns_udp_answer_limit", "dns_a_record_limit", "dns_rate_limit"):
         if v[name] < 0:
             found.complain(name, f"cannot be {v[name]}; 0 or more")
     for name in ("dns_soa_refresh_s", "dns_soa_retry_s", "dns_soa_expire_s", "dns_soa_min_ttl_s"):
@@ -221,9 +223,20 @@ def _settle_rest(found: Found) -> None:
         is_port = colon and port.isdecimal() and 0 < int(port) < 65536
         if not is_address(plain) and not (is_port and is_address(host.strip("[]"))):
             found.complain("recursors", f'"{recursor}" is not an address or address:port')
+        elif _is_own_dns(recursor, v["dns_addrs"], v["dns_port"]):
+            found.complain("recursors", f'"{recursor}" is this agent\'s own DNS: name a server that knows other names')
     for name, value in v["http_response_headers"].items():
         if not _HEADER.fullmatch(f"{name}: {value}"):
             found.complain("http_response_headers", f"{name!a} and its value make no line of HTTP")
+
+
+def _is_own_dns(recursor: str, hosts: Sequence[str], port: int) -> bool:
+    host, its_port = parse_recursor(recursor)
+    if its_port != port:
+        return False
+    if ("::" if ":" in host else "0.0.0.0") in hosts:
+        hosts = [host] if _is_local(host) else host_addresses()
+    return pack_address(host) in map(pack_address, hosts)
 
 
 def _is_domain(text: str) -> bool:

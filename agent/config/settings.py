@@ -201,6 +201,14 @@ class Config:
     # DNS
     recursors: tuple[str, ...] = reloadable((), TEXTS, "recursors", "recursor",
         "Upstream DNS server for other names. Repeatable.")
+    dns_recursor_strategy: str = reloadable("sequential", one_of("sequential", "random"),
+        "dns_config.recursor_strategy", "", "In which order recursors are asked.")
+    dns_recursor_timeout_s: float = reloadable(2.0, DURATION, "dns_config.recursor_timeout", "",
+        "How long a recursor may be silent before the next is asked.")
+    dns_trusted_networks: tuple[str, ...] = setting((), TEXTS, "dns_config.trusted_networks", "",
+        "Networks (CIDR) whose DNS clients are not limited; default: loopback and the private ones.")
+    dns_rate_limit: int = setting(100, WHOLE, "dns_config.rate_limit", "",
+        "Answers a second over UDP to each other /24 or /56; 0 is no limit.")
     dns_node_ttl_s: float = reloadable(0.0, DURATION, "dns_config.node_ttl", "", "TTL of node answers.")
     dns_service_ttl_s: dict[str, float] = reloadable({}, DURATIONS, "dns_config.service_ttl", "",
         "TTL of service answers, by name or prefix*.")
@@ -340,7 +348,7 @@ UNUSED: tuple[str, ...] = tuple(  # one word each, as prose: a list would be 170
     disable_host_node_id disable_http_unprintable_char_filter disable_keyring_file
     disable_update_check discovery_max_stale dns_config.allow_stale dns_config.cache_max_age
     dns_config.disable_compression dns_config.enable_additional_node_meta_txt dns_config.max_stale
-    dns_config.prefer_namespace dns_config.recursor_strategy dns_config.recursor_timeout dns_config.use_cache
+    dns_config.prefer_namespace dns_config.use_cache
     enable_acl_replication enable_agent_tls_for_checks enable_central_service_config enable_debug enable_syslog
     encrypt_verify_incoming encrypt_verify_outgoing experiments gossip_lan.* gossip_wan.* http_config.max_header_bytes
     http_config.use_cache leave_drain_time license_path limits.http_max_header_bytes

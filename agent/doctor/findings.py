@@ -602,7 +602,7 @@ TESTS = (
     Test(
         "resolver",
         "applications of this host resolve names of the cluster",
-        "have the resolver in `/etc/resolv.conf` forward the domain to the agent's DNS port",
+        "`rostra dns setup -apply` has the resolver in `/etc/resolv.conf` ask the agent",
         _resolver,
         ("dns", "port-closed", *_NO_ANSWER),
     ),

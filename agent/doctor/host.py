@@ -19,7 +19,7 @@ from pathlib import Path
 
 from rostra.agent.config import Config
 from rostra.agent.doctor.facts import Certificate, Disk, File, Listener, Port, Process, User
-from rostra.wire.address import host_port
+from rostra.wire.address import host_port, parse_recursor
 
 #: Of a data directory; where one file is wrong, so are others.
 FILES_MAX = 5000
@@ -258,26 +258,32 @@ def _owners(sockets: set[str]) -> dict[str, tuple[int, str]]:
 
 def ask_agent_dns(config: Config) -> dict[str, str]:
     """What went wrong with a question over UDP, by address; "" where it was answered."""
-    found = {}
-    for host in config.dns_addrs if config.dns_port > 0 else ():
-        where = host_port(_reached(host), config.dns_port)
-        reply = _ask(_reached(host), config.dns_port, _KNOWN_LABEL + config.domain, _TYPE_A)
-        is_right = isinstance(reply, bytes) and socket.inet_aton(KNOWN_ADDRESS) in reply
-        found[where] = reply if isinstance(reply, str) else "" if is_right else "another program answers there"
-    return found
+    hosts = map(_reached, config.dns_addrs if config.dns_port > 0 else ())
+    return {host_port(host, config.dns_port): agent_dns_problem(host, config.dns_port, config.domain) for host in hosts}
+
+
+def agent_dns_problem(host: str, port: int, domain: str) -> str:
+    reply = _ask(host, port, _KNOWN_LABEL + domain, _TYPE_A)
+    if isinstance(reply, str):
+        return reply
+    return "" if socket.inet_aton(KNOWN_ADDRESS) in reply else "another program answers there"
+
+
+def resolver_problem(domain: str) -> str:
+    """The same question as an application asks it."""
+    os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:2")  # else it may take ten seconds
+    try:
+        answers = {str(where[0]) for *_, where in socket.getaddrinfo(f"{_KNOWN_LABEL}{domain}.", None, socket.AF_INET)}
+    except OSError as e:
+        return (e.strerror or str(e)).lower()
+    return "" if answers == {KNOWN_ADDRESS} else f"it gives {', '.join(answers)}"
 
 
 def ask_resolver(config: Config) -> str | None:
-    """The same question as an application asks it. None where this host is not set up for such names."""
-    name = f"{_KNOWN_LABEL}{config.domain}."
-    os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:2")  # else it may take ten seconds
-    try:
-        answers = {str(where[0]) for *_, where in socket.getaddrinfo(name, None, socket.AF_INET)}
-        if answers == {KNOWN_ADDRESS}:
-            return ""
-        why = f"it gives {', '.join(answers)}"
-    except OSError as e:
-        why = (e.strerror or str(e)).lower()
+    """What is wrong with it. None where this host is not set up for such names."""
+    why = resolver_problem(config.domain)
+    if not why:
+        return ""
     if config.dns_port != 53 and not _is_forwarded(config.domain):
         return None
     return f"the resolver of this host does not find names below {config.domain}: {why}"
@@ -298,10 +304,7 @@ def ask_recursors(config: Config) -> dict[str, str]:
     """As `ask_agent_dns`: who are the servers of the root?"""
     found = {}
     for recursor in config.recursors:
-        host, colon, number = recursor.rpartition(":")
-        is_bare = (recursor.count(":") > 1 and not recursor.startswith("[")) or not colon
-        place = (recursor.strip("[]"), 53) if is_bare or recursor.endswith("]") else (host.strip("[]"), int(number))
-        reply = _ask(*place, ".", _TYPE_NS)
+        reply = _ask(*parse_recursor(recursor), ".", _TYPE_NS)
         found[recursor] = reply if isinstance(reply, str) else ""
     return found
 

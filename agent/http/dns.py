@@ -2,6 +2,7 @@
 
 A resolver of its own answers, with the configuration of the one behind the DNS port and from the same watches. Then the
 functions that chose the instances are asked again: about each one alone, with one of its checks, without any.
+TXT of `_explain.NAME` says the same in lines.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.wire.errors import BadRequest, NoLeader
 
 READY_S = 2.0
+#: Instances that TXT records tell of, and characters about each.
+LINES_MAX, LINE_CHARS_MAX = 200, 255
 
 _MEANINGS = {
     Kind.SERVICE: "instances of the service {0.name}",
@@ -52,12 +55,31 @@ async def explain(request: Request, agent: Agent) -> Response:
     Better: Consul has no such answer.
     """
     text = request.require("name", "Missing name").lower().rstrip(".")
+    return json_response(await _explained(agent, text, request.query.get("type") or "A", request.token))
+
+
+async def in_lines(agent: Agent, name: bytes) -> list[str]:
+    """For `_explain.NAME`, by the rights of the agent's DNS. What is out comes first, since not all may fit."""
+    text = ".".join(labels_of(name))
+    told = await _explained(agent, text, "SRV" if text.startswith("_") else "ANY", agent.tokens.dns)
+    found = sorted(told["Candidates"], key=lambda one: one["In"])
+    count = sum(one["In"] for one in found)
+    head = f"{told['Rcode']}: {told['Meaning']}" + (f"; {count} in, {len(found) - count} out" if found else "")
+    lines = [head, f"from {told['Source']['Text']}"]
+    for one in found[:LINES_MAX]:
+        # Behind a colon stands what a check or an operator said, which is not for those who ask without a token.
+        why = "; ".join(reason["Text"].partition(": ")[0] for reason in one["Why"])
+        lines.append(f"{'in' if one['In'] else 'out'} {one['Node']}/{one['ServiceID']}: {why}"[:LINE_CHARS_MAX])
+    return lines + ([f"and {len(found) - LINES_MAX} more"] if len(found) > LINES_MAX else [])
+
+
+async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str, Any]:
     try:
         name = encode_host(text)
-        qtype = type_of(request.query.get("type") or "A")
+        qtype = type_of(kind)
     except ValueError as e:
         raise BadRequest(str(e)) from None
-    config, token = dns_config(agent.config), request.token
+    config = dns_config(agent.config)
     if not await agent.results.live(ServiceNames(), token=token).ready(READY_S):
         raise NoLeader
     source = CatalogSource(agent.results, node=agent.node_name, datacenter=agent.datacenter, token=token)
@@ -70,7 +92,7 @@ async def explain(request: Request, agent: Agent) -> Response:
         )
         shown = {
             "Name": text + ".",
-            "Type": request.query.get("type").upper() or "A",
+            "Type": kind.upper(),
             "Meaning": _MEANINGS[lookup.kind].format(lookup) + (f" with the tag {lookup.tag}" if lookup.tag else ""),
             "Rcode": rcode,
             "Answer": answer,
@@ -81,7 +103,7 @@ async def explain(request: Request, agent: Agent) -> Response:
     finally:
         resolver.close()
         source.close()
-    return json_response(shown)
+    return shown
 
 
 async def _ask(resolver: Resolver, packet: bytes) -> tuple[str, list[dict[str, Any]]]:

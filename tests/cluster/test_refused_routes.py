@@ -19,6 +19,7 @@ from rostra.agent.cluster.results import Results
 from rostra.agent.context import Agent
 from rostra.agent.dns_source import CatalogSource
 from rostra.agent.http.app import HttpServer, all_routes
+from rostra.agent.http.dns import in_lines
 from rostra.agent.http.permissions import anybody, at_servers, once_read, row_by_row
 from rostra.agent.mesh.envoys import Envoys
 from rostra.agent.mesh.leaf import Leaves
@@ -27,6 +28,7 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.rights import Known
 from rostra.cli import main as cli
 from rostra.dns.answer import DnsConfig
+from rostra.dns.message import encode_host
 from rostra.dns.serve import DnsServer
 from rostra.server.state.catalog import Register
 from rostra.server.state.config_entry import ChangeEntries
@@ -79,6 +81,7 @@ ARGUMENTS = {
     "config delete": ["-kind=service-defaults", f"-name={MARK}-web"],
     "config list": ["-kind=service-defaults"],
     "config read": ["-kind=service-defaults", f"-name={MARK}-web"],
+    "dns explain": [f"{MARK}-web.service.consul"],
     "event": ["-name=x"],
     "explain dns": [f"{MARK}-web.service.consul"],
     "explain service": [f"{MARK}-web"],
@@ -252,6 +255,10 @@ async def test_no_question_to_dns_gets_anything(tmp_path: Path) -> None:
                     assert bool(records) == (token == "owner"), (name, kind, str(reply))
                     if not token:
                         assert MARK not in "".join(map(str, reply.auth))
+                agent = Agent(world.results.servers, world.results)
+                agent.tokens.dns = token
+                lines = await in_lines(agent, encode_host(f"{MARK}-web.service.consul"))
+                assert (f"{MARK}-node" in "".join(lines)) == (token == "owner")
             finally:
                 await server.stop()
                 source.close()

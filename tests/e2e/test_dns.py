@@ -88,6 +88,13 @@ def test_a_name_that_is_not_there_is_nxdomain_with_the_soa(agent: Agent, name: s
     assert re.search(r"^consul\.\s+0\s+IN\s+SOA\s", text, re.MULTILINE)
 
 
+def test_a_name_is_explained_by_txt_records_and_by_the_command_and_its_age_is_a_metric(agent: Agent) -> None:
+    wanted = '"out dns-node/web-1: it lacks the tag v2"'
+    eventually("it is explained", lambda: wanted in agent.dig("_explain.v2.web.service.consul", "TXT"))
+    assert "it lacks the tag v2" in agent.said("dns", "explain", "v2.web.service.consul")
+    assert "dns_age_seconds" in agent.api.get("/v1/agent/metrics?format=prometheus").text
+
+
 def test_another_datacenter_is_not_answered_with_our_instances(agent: Agent) -> None:
     text = dig(agent.host, agent.ports.dns, "web.service.dc9.consul")
     assert _status(text) in ("NXDOMAIN", "SERVFAIL")

@@ -643,6 +643,10 @@ def test_a_definition_is_refused_with_its_place_before_anything_starts(text: str
         ('recursors = ["::"]', "cannot be 0.0.0.0, :: or [::]"),
         ('recursors = ["[::]:53"]', "cannot be 0.0.0.0, :: or [::]"),
         ('recursors = ["0.0.0.0:53"]', "cannot be 0.0.0.0, :: or [::]"),
+        ('recursors = ["127.0.0.1:8600"]', '"127.0.0.1:8600" is this agent\'s own DNS'),
+        ('recursors = ["127.0.0.53"] ports { dns = 53 } addresses { dns = "0.0.0.0" }', "is this agent's own DNS"),
+        ('dns_config { recursor_timeout = "0s" }', "dns_config.recursor_timeout: must be more than 0s"),
+        ('dns_config { trusted_networks = ["lan"] }', '"lan" is not a network'),
         ('node_meta { "consul-x" = "y" }', "reserved for internal use"),
     ],
 )

@@ -249,3 +249,31 @@ async def test_a_prepared_query_with_near_names_the_nearest_first(dns: Dns) -> N
     assert await found("q0") == await found("q1") == ["1", "3", "2", "4"]
     assert await found("q2") == ["2", "3", "1", "4"]
     assert sorted(await found("q3")) == ["1", "2", "3", "4"]
+
+
+async def test_near_ip_is_near_the_subnet_that_a_resolver_asks_for_and_the_reply_says_so(dns: Dns) -> None:
+    for node in ("n1", "n2", "n259"):  # the last is 10.0.1.3
+        dns.register(node, "web")
+    vectors = {"n1": 0.0, "n2": 0.3, "n259": 0.1}
+    dns.servers.apply(UpdateCoordinates(tuple((node, (at, *7 * (0.0,)), 0, 0, 0) for node, at in vectors.items())))
+    for number, near in enumerate(("_ip", "_agent")):
+        dns.servers.apply(SetQuery(str(number), {"name": f"q{number}", "service": "web", "near": near}))
+    await eventually(lambda: dns.source.service("web") and dns.source.nodes.get("n259"))
+    await dns.ask("q0.query.consul")
+    await dns.results.live(Coordinates()).ready(30.0)
+
+    def found(name: str, bits: int, *address: int, family: int = 1) -> tuple[str, int]:
+        """The last digits of the addresses, and the scope."""
+        asked = dnslib.DNSRecord.question(f"{name}.query.consul")
+        asked.add_ar(dnslib.EDNS0(udp_len=1232, opts=[dnslib.EDNSOption(8, bytes((0, family, bits, 0, *address)))]))
+        reply = dnslib.DNSRecord.parse(dns.resolver.resolve(bytes(asked.pack())))
+        echo = reply.ar[0].rdata[0].data
+        assert (*echo[:3], *echo[4:]) == (0, family, bits, *address)
+        return "".join(str(rr.rdata)[-1] for rr in reply.rr), echo[3]
+
+    assert found("q0", 32, 10, 0, 0, 2) == ("231", 32)
+    assert found("q0", 24, 10, 0, 1) == ("312", 24)
+    assert found("q0", 32, 127, 0, 0, 1) == ("132", 32)
+    assert found("q0", 0) == found("q1", 32, 10, 0, 0, 2) == ("132", 0)
+    for nowhere in (found("q0", 24, 10, 0, 2), found("q0", 32, 10, 0, 0, 2, family=2)):
+        assert sorted(nowhere[0]) == ["1", "2", "3"]

@@ -24,6 +24,7 @@ class FakeQuery:
     ttl_s: int | None = None
     is_connect: bool = False
     is_ordered: bool = False
+    is_for_client: bool = False
 
     def choose(self, instances: Sequence[Instance]) -> Sequence[Instance]:
         return [i for i in instances if not self.tag or self.tag in i.tags]
@@ -64,7 +65,7 @@ class FakeView:
     def service_at(self, ip: bytes) -> str:
         return self.services.get(ip, "")
 
-    def find(self, name: str) -> FakeQuery | None:
+    def find(self, name: str, client: Any = None) -> FakeQuery | None:
         return self.queries.get(name)
 
     def by_address(self, ip: bytes) -> Node | None:
@@ -126,7 +127,9 @@ class Asker:
 
     def __init__(self, catalog: FakeCatalog, **config: Any) -> None:
         self.counts: dict[str, int] = {}
-        options = {k: config.pop(k) for k in list(config) if k in ("watched_max", "kept_max", "hot_bytes_max", "chance")}
+        options = {
+            k: config.pop(k) for k in list(config) if k in ("watched_max", "kept_max", "hot_bytes_max", "chance")
+        }
         self.resolver = Resolver(
             DnsConfig(**config), catalog, count=self._count, clock=lambda: 1_700_000_000.0, **options
         )

@@ -1,13 +1,20 @@
-"""Recursors' addresses, and which answers of theirs count."""
+"""Recursors' addresses, in which order they are asked, which answers of theirs count, and loops."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 from typing import Any
 
 import dnslib
 import pytest
 
-from rostra.dns.recurse import is_answer_to, parse_recursor
+from rostra.dns.recurse import Recursor, is_answer_to
+from rostra.runtime import log
+from rostra.wire.address import parse_recursor
+from tests.support.dns_floods import query
+from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize(
@@ -48,3 +55,80 @@ def test_an_answer_that_repeats_no_question_or_one_of_another_type_does_not_coun
     shouted = dnslib.DNSRecord.question("WWW.example.com", "A").reply()
     shouted.header.id = question.header.id
     assert is_answer_to(asked, bytes(shouted.pack()))
+
+
+class Upstream(asyncio.DatagramProtocol):
+    """Answers all with `rcode`; with None it is silent."""
+
+    def __init__(self, rcode: int | None) -> None:
+        self.rcode = rcode
+        self.asked: list[tuple[bytes, Any]] = []
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport, self.address = transport, f"127.0.0.1:{transport.get_extra_info('sockname')[1]}"
+
+    def datagram_received(self, data: bytes, addr: Any) -> None:
+        self.asked.append((data, addr))
+        if self.rcode is not None:
+            self.transport.sendto(data[:2] + bytes((0x81, self.rcode)) + data[4:], addr)
+
+
+@contextlib.asynccontextmanager
+async def upstreams(*rcodes: int | None) -> AsyncIterator[list[Upstream]]:
+    found = [Upstream(rcode) for rcode in rcodes]
+    for one in found:
+        await asyncio.get_running_loop().create_datagram_endpoint(lambda one=one: one, local_addr=("127.0.0.1", 0))  # type: ignore[misc]
+    yield found
+    for one in found:
+        one.transport.close()
+
+
+@pytest.mark.parametrize(
+    ("rcodes", "rcode", "asked"), [((2, 5, 0), 0, [1, 1, 1]), ((3, 0), 3, [1, 0]), ((2, 5), 5, [1, 1])]
+)
+async def test_the_next_recursor_is_asked_where_one_says_nothing_about_the_name(
+    rcodes: tuple[int, ...], rcode: int, asked: list[int]
+) -> None:
+    async with upstreams(*rcodes) as found:
+        answer = await Recursor([one.address for one in found], timeout_s=60).ask(query("a.example"), tcp=False)
+        assert answer is not None
+        assert (answer[3], [len(one.asked) for one in found]) == (rcode, asked)
+
+
+async def test_at_random_each_recursor_is_the_first_at_times() -> None:
+    async with upstreams(0, 0) as found:
+        recursor = Recursor([one.address for one in found], timeout_s=60, is_random=True)
+        for _ in range(60):
+            await recursor.ask(query("a.example"), tcp=False)
+        assert all(one.asked for one in found)
+
+
+async def test_clients_who_ask_the_same_share_one_exchange_and_each_gets_its_id_and_spelling() -> None:
+    cookie = b"\0\x0c\0\x0a\0\x08" + 8 * b"c"
+    packets = [query(name, qid=n, edns=1232) for n, name in enumerate(("a.example", "A.eXample"))]
+    async with upstreams(0) as (upstream,):
+        recursor = Recursor([upstream.address], timeout_s=60)
+        answers = await asyncio.gather(*(recursor.ask(p, tcp=False) for p in (packets[0][:-2] + cookie, packets[1])))
+        assert answers == [packet[:2] + b"\x81\0" + packet[4:] for packet in packets]
+        assert len(upstream.asked) == 1
+
+
+async def test_a_recursor_that_hands_questions_back_is_asked_once_and_named_in_the_log() -> None:
+    lines: list[str] = []
+    leave = log.follow(lines.append, "err")
+    async with upstreams(None) as (upstream,):
+        recursor = Recursor([upstream.address], timeout_s=0.01)
+        assert await asyncio.gather(*(recursor.ask(query("a.example"), tcp=False) for _ in range(2))) == [None, None]
+        recursor._timeout_s = 60  # the probe waits for this test
+        probing = asyncio.create_task(recursor.find_loops())
+
+        def probes() -> list[bytes]:
+            return [data for data, _ in upstream.asked if data[12] == 16]
+
+        await eventually(probes)
+        assert len(upstream.asked) <= 2
+        assert await recursor.ask(probes()[0], tcp=False) is None
+        probing.cancel()
+        await asyncio.gather(probing, return_exceptions=True)
+    await eventually(lambda: any("hands our questions back" in line and upstream.address in line for line in lines))
+    leave()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import shutil
 import socket
 import struct
@@ -16,9 +17,9 @@ import uvloop
 
 from rostra.dns import serve
 from rostra.dns.answer import DnsConfig
-from rostra.dns.serve import DnsServer
+from rostra.dns.serve import DnsServer, way_out
 from rostra.dns.source import Instance
-from rostra.wire.errors import Conflict
+from rostra.wire.errors import Conflict, NoLeader
 from rostra.wire.turns import SLICE_S, TURN_S, Turns
 
 both_loops = pytest.mark.parametrize(
@@ -449,6 +450,53 @@ async def test_a_port_in_use_is_named_with_the_way_out(catalog: Any, kind: Any) 
         with pytest.raises(Conflict, match=rf"127\.0\.0\.1:{port}/(udp|tcp): Address already in use.*-dns-port") as e:
             await server.start()
         assert "ports.dns" in e.value.message
+
+
+def test_port_53_is_named_with_who_has_it_or_what_it_needs() -> None:
+    resolved = "  sl  local_address rem_address\n 1234: 3500007F:0035 00000000:0000 07\n"
+    assert "systemd-resolved has 127.0.0.53:53" in way_out(errno.EADDRINUSE, 53, resolved)
+    assert "-dns-port" in way_out(errno.EADDRINUSE, 8600, resolved)
+    assert "-dns-port" in way_out(errno.EADDRINUSE, 53, " 1234: 0100007F:0035 3500007F:0035 01\n")
+    assert "CAP_NET_BIND_SERVICE" in way_out(errno.EACCES, 53, resolved)
+
+
+async def test_a_stranger_is_sent_to_tcp_for_what_is_large_or_beyond_its_rate(web: Any) -> None:
+    web.set("big", [Instance(f"n{n}", "dc1", f"10.0.0.{n}") for n in range(20)])
+    async with serving(web, trusted_networks=("10.0.0.0/8",), rate_limit=2, udp_answer_limit=0) as server:
+        server.strangers.tick = lambda: None  # type: ignore[method-assign]  # it is one second, however long it takes
+        client, replies = await UdpClient.connect(server), []
+        for name, qtype in (("web", "A"), ("big", "SRV"), ("web", "A")):
+            client.send(question(f"{name}.service.consul", qtype))
+            replies.append(await client.next())
+        assert [(len(reply.rr), reply.header.tc) for reply in replies] == [(2, 0), (0, 1), (0, 1)]
+        assert server.limited == 2
+        reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+        writer.write(framed(question("big.service.consul", "SRV")))
+        assert len((await read_framed(reader)).rr) == 20
+        writer.close()
+        client.close()
+
+
+async def test_few_explanations_are_under_way_and_one_that_fails_is_servfail(web: Any) -> None:
+    may_end = asyncio.Event()
+
+    async def explain(name: bytes) -> list[str]:
+        await may_end.wait()
+        if name.startswith(b"\x04lost"):
+            raise NoLeader
+        return [f"{n:0100}" for n in range(10)]
+
+    server = DnsServer(DnsConfig(), web, port=0, explain=explain)
+    await server.start()
+    client = await UdpClient.connect(server)
+    for name in ("lost", *serve.EXPLAINING_MAX * ["web"]):
+        client.send(question(f"_explain.{name}.service.consul", "TXT"))
+    assert (await client.next()).header.rcode == 2
+    may_end.set()
+    replies = [await client.next() for _ in range(serve.EXPLAINING_MAX)]
+    assert sorted((r.header.rcode, r.header.tc, len(r.rr)) for r in replies) == [*3 * [(0, 1, 4)], (2, 0, 0)]
+    client.close()
+    await server.stop()
 
 
 async def test_one_port_serves_several_addresses(web: Any) -> None:

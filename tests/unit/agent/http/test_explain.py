@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any
 from urllib.parse import urlencode
@@ -19,9 +21,12 @@ from rostra.agent.dns_source import CatalogSource, dns_config
 from rostra.agent.http import catalog, dns, health
 from rostra.agent.http.app import all_routes
 from rostra.agent.http.routing import Request, Router, load_json
+from rostra.dns.answer import plan_texts
+from rostra.dns.message import encode_host
 from rostra.dns.resolver import Resolver, Wait
 from rostra.server.state.catalog import Register
 from rostra.server.state.query import SetQuery
+from rostra.wire.errors import BadRequest
 from rostra.wire.turns import Turns
 from tests.support.store_servers import StoreServers
 from tests.support.waiting import eventually
@@ -241,6 +246,30 @@ async def test_a_check_that_keeps_an_instance_out_is_named_with_what_it_says(api
         "the node has no rack, and rack:a is asked for",
     ]
     assert isinstance((await api.get("/v1/health/service/web?explain=false")).json, list)
+
+
+async def test_txt_records_say_what_is_out_and_why_but_not_what_checks_have_put_out(api, monkeypatch):
+    for node, status in (("n1", "passing"), ("n2", "critical")):
+        checks = (check("c", status, service_id="w", output="password"),)
+        api.servers.apply(Register(node, f"10.0.0.{node[1]}", service={"id": "w", "name": "web"}, checks=checks))
+    assert await dns.in_lines(api.agent, encode_host("web.service.consul")) == [
+        "NOERROR: instances of the service web; 1 in, 1 out",
+        "from this agent's memory, which the servers keep up to date",
+        "out n2/w: check c is critical",
+        "in n1/w: its check passes",
+    ]
+    monkeypatch.setattr(dns, "LINES_MAX", 1)
+    lines = await dns.in_lines(api.agent, encode_host("_web._tcp.consul"))
+    assert lines[2:] == ["out n2/w: check c is critical", "and 1 more"]
+
+
+async def test_a_name_of_any_bytes_is_explained_or_refused(api):
+    api.servers.apply(Register("n1", "10.0.0.1", service={"id": "w", "name": "web"}))
+    labels = [bytes((n,)) for n in (0, 10, 32, 46, 65, 92, 95, 127, 128, 181, 223, 255)] + [63 * b"\xff", 63 * b"a"]
+    for label, rest in itertools.product(labels, ("web.service.consul", "query.consul", "node.consul", "consul")):
+        for times in (1, 3):
+            with contextlib.suppress(BadRequest):
+                plan_texts(await dns.in_lines(api.agent, times * (bytes((len(label),)) + label) + encode_host(rest)))
 
 
 async def test_an_explanation_says_how_old_its_source_may_be(api):

@@ -1,0 +1,78 @@
+"""What strangers get over UDP, whose address anybody can forge: so many answers a second, and none that is large. Pure.
+
+A stranger is a client outside the trusted networks. Beyond a limit it is told to come back over TCP, by a reply that is
+no longer than its question. So an honest one loses no answer, and a forger gains nothing by asking us.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Sequence
+
+from rostra.dns.message import FLAG_TC, NOERROR, NOTHING, Query, encode_reply, parse_query
+from rostra.wire.address import pack_address
+
+#: Those that the Internet does not route: trusted unless others are named.
+PRIVATE_NETWORKS = (
+    *("127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16"),
+    *("::1/128", "fc00::/7", "fe80::/10"),
+)
+#: A datagram to a stranger is at most so many times as long as its question.
+AMPLIFICATION_MAX = 10
+#: Networks that are counted in one second; further ones are beyond the limit.
+PREFIXES_MAX = 65_536
+TRUSTED_KEPT_MAX = 4096
+#: By the bytes of an address, those of its network: /24 and /56.
+_PREFIX_BYTES = {4: 3, 16: 7}
+
+
+class Strangers:
+    """`rate`: answers a second to one network, 0 for any number. `tick` wants to be called once a second."""
+
+    def __init__(self, trusted: Sequence[str], rate: int) -> None:
+        networks = [ipaddress.ip_network(text, strict=False) for text in trusted or PRIVATE_NETWORKS]
+        self._ranges = [(n.max_prefixlen // 8, n.network_address.packed, n.broadcast_address.packed) for n in networks]
+        self._rate = rate
+        self._trusted: set[str] = set()
+        self._answered: dict[bytes, int] = {}
+
+    def can_reach(self, host: str) -> bool:
+        """Whether one may ask at this address of ours: only loopback asks at loopback."""
+        ends = ("::1",) if ":" in host else ("127.0.0.0", "127.255.255.255")
+        return not (host == "::1" or host.startswith("127.")) or not all(map(self.is_trusted, ends))
+
+    def is_trusted(self, client: str) -> bool:
+        if client in self._trusted:
+            return True
+        ip = _packed(client)
+        if not any(len(ip) == size and first <= ip <= last for size, first, last in self._ranges):
+            return False
+        if len(self._trusted) >= TRUSTED_KEPT_MAX:
+            self._trusted.clear()
+        self._trusted.add(client)
+        return True
+
+    def admits(self, client: str) -> bool:
+        """Whether the network of this stranger gets one more answer in this second."""
+        if not self._rate:
+            return True
+        ip = _packed(client)
+        prefix = ip[: _PREFIX_BYTES.get(len(ip), 0)]
+        answered = self._answered.get(prefix, 0)
+        if answered >= self._rate or (not answered and len(self._answered) >= PREFIXES_MAX):
+            return False
+        self._answered[prefix] = answered + 1
+        return True
+
+    def tick(self) -> None:
+        self._answered.clear()
+
+
+def over_tcp(packet: bytes) -> bytes | None:
+    """The reply that has a client ask again over TCP; for a packet that is no question, the usual one."""
+    query = parse_query(packet)
+    return packet[:2] + encode_reply(query, NOERROR, FLAG_TC, NOTHING) if isinstance(query, Query) else query
+
+
+def _packed(client: str) -> bytes:
+    return pack_address(client.partition("%")[0])
