@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 
-.PHONY: compiled demo test unit lab attack fuzz-http fuzz-api sim torture mutants check check-ansible docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
+.PHONY: compiled demo test unit lab attack fuzz-http fuzz-api fuzz-dns sim torture mutants check check-ansible docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
 
 demo: compiled  ## the whole product on this machine, step by step, each step verified
 	@$(VENV)/bin/python deploy/local/demo.py
@@ -25,6 +25,9 @@ fuzz-http: venv  ## N=20000 requests in every odd but lawful form, on asyncio an
 
 fuzz-api: venv  ## N=100000 requests of every kind, most of them wrong, to every route; SEED=
 	@$(VENV)/bin/python -m tests.fuzz.api -n $(or $(N),100000) $(if $(SEED),--seed $(SEED))
+
+fuzz-dns: venv  ## N=100000 mutated DNS packets over UDP and TCP: no crash, no hang, amplification of 10 at most; SEED=
+	@$(VENV)/bin/python -m tests.fuzz.dns -n $(or $(N),100000) $(if $(SEED),--seed $(SEED))
 
 torture: venv  ## real processes, MINUTES=10 of kill -9, stops, partitions, torn tails, full and slow disks; SEED=, SERVERS=3,5
 	@$(VENV)/bin/python -m tests.torture --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(SERVERS),--servers $(SERVERS))

@@ -20,21 +20,12 @@ import pytest
 from rostra.dns.alias import Ask
 from rostra.dns.message import encode_host
 from rostra.dns.recurse import Recursor
-from tests.support.dns_floods import AAAA, ANY, SRV, TXT, A, encode_name, framed, query
+from tests.fuzz.dns import assert_whole, fuzz, mutated, target
+from tests.support.dns_floods import SRV, A, encode_name, framed, query
 from tests.support.floods import metric
 from tests.support.processes import Agent, Processes, eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
-
-NAMES = [
-    "web.service.consul",
-    "_web._tcp.service.consul",
-    "packets.node.consul",
-    "consul",
-    "1.0.0.10.in-addr.arpa",
-    "x",
-]
-TYPES = [A, TXT, AAAA, SRV, ANY, 2, 5, 6, 12, 15, 252]
 
 
 @pytest.fixture(scope="module")
@@ -50,57 +41,6 @@ def _seed() -> int:
     seed = int(os.environ.get("ROSTRA_SEED") or time.time_ns() % 1_000_000_007)
     print(f"ROSTRA_SEED={seed}")
     return seed
-
-
-def mutated(chance: random.Random) -> bytes:
-    """A query with some of its bytes changed, cut, doubled or exchanged for those of another one."""
-    packet = bytearray(
-        query(chance.choice(NAMES), chance.choice(TYPES), edns=chance.choice((0, 0, 512, 1232, 4096, 65535)))
-    )
-    if chance.random() < 0.3:
-        size = chance.randrange(20)
-        option = chance.choice((8, 10, 3)).to_bytes(2, "big") + size.to_bytes(2, "big") + chance.randbytes(size)
-        packet += b"\0\0\x29\x10\0\0\0\0\0" + len(option).to_bytes(2, "big") + option
-        packet[11] = chance.choice((1, 2, 9))
-    for _ in range(chance.choice((0, 1, 1, 2, 4, 16))):
-        at = chance.randrange(len(packet))
-        match chance.randrange(5):
-            case 0:
-                packet[at] = chance.randrange(256)
-            case 1:
-                packet[at] ^= 1 << chance.randrange(8)
-            case 2:
-                del packet[at : at + chance.randrange(1, 8)]
-            case 3:
-                packet[at:at] = chance.randbytes(chance.randrange(1, 64))
-            case 4:
-                packet[at : at + 2] = b"\xc0" + bytes([chance.randrange(64)])
-        if not packet:
-            return b""
-    return bytes(packet)
-
-
-def assert_whole(reply: bytes) -> None:
-    """Its counts are those of what follows, to the last byte. (dnslib refuses labels of other bytes than text.)"""
-    questions, *records = (int.from_bytes(reply[at : at + 2], "big") for at in (4, 6, 8, 10))
-    at = 12
-
-    def skip_name() -> int:
-        here = at
-        while reply[here]:
-            if reply[here] >= 0xC0:
-                assert (reply[here] & 0x3F) << 8 | reply[here + 1] < here
-                return here + 2
-            assert reply[here] < 64
-            here += 1 + reply[here]
-        return here + 1
-
-    for _ in range(questions):
-        at = skip_name() + 4
-    for _ in range(sum(records)):
-        at = skip_name()
-        at += 10 + int.from_bytes(reply[at + 8 : at + 10], "big")
-    assert at == len(reply)
 
 
 def _probe(udp: socket.socket, probe: bytes) -> None:
@@ -150,10 +90,9 @@ def test_no_mutated_packet_stops_the_agent_or_gets_a_reply_that_cannot_be_read(a
     _attack(agent, 4000)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_no_mutated_packet_of_500_000_stops_the_agent(agent: Agent) -> None:
-    _attack(agent, 500_000)
+def test_no_mutated_packet_gets_a_stranger_more_than_ten_times_its_size(module_processes: Processes) -> None:
+    """`make fuzz-dns` is the long form."""
+    assert fuzz(target(module_processes), _seed(), 1500).packets == 1500
 
 
 def _ask_names(agent: Agent, count: int) -> None:
