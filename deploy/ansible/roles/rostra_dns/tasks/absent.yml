@@ -5,10 +5,17 @@
     state: absent
   register: rostra_dns_removed
 
-- name: Have it read its configuration, if it runs, {{ rostra_dns_other.key }} # noqa: command-instead-of-module no-handler
+- name: See whether it runs, {{ rostra_dns_other.key }} # noqa: command-instead-of-module no-handler
   ansible.builtin.command:
-    argv: [systemctl, try-restart, "{{ rostra_dns_other.key }}"]
-  register: rostra_dns_restarted
-  changed_when: true
-  failed_when: rostra_dns_restarted.rc not in [0, 5] # 5: it is not installed any more
+    argv: [systemctl, is-active, "{{ rostra_dns_other.key }}"] # it may be masked, or gone
+  register: rostra_dns_active
+  changed_when: false
+  failed_when: false
+  check_mode: false
   when: rostra_dns_removed is changed
+
+- name: Have it read its configuration, {{ rostra_dns_other.key }} # noqa: no-handler
+  ansible.builtin.systemd_service:
+    name: "{{ rostra_dns_other.key }}"
+    state: restarted
+  when: rostra_dns_removed is changed and rostra_dns_active.rc == 0

@@ -9,5 +9,7 @@
   loop_control:
     loop_var: rostra_dns_other
     label: "{{ rostra_dns_other.key }}"
+  when: rostra_dns_state == 'absent' or rostra_dns_told.rc == 0
   vars:
-    rostra_dns_chosen: "{{ (rostra_dns_told.stdout | from_json).Resolver if rostra_dns_state == 'present' else '' }}"
+    rostra_dns_chosen: >-
+      {{ (rostra_dns_told.stdout | from_json).Resolver if rostra_dns_state == 'present' and rostra_dns_told.rc == 0 else '' }}

@@ -7,8 +7,20 @@
   environment:
     PATH: /usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
   register: rostra_dns_told
-  changed_when: rostra_dns_told.rc == 0 and (rostra_dns_told.stdout | from_json).Changed
+  changed_when: (rostra_dns_told.stdout | from_json).Changed if rostra_dns_told.rc == 0 else ansible_check_mode
+  failed_when: false
   check_mode: false
+
+- name: Say why it was not told
+  ansible.builtin.assert:
+    that: rostra_dns_told.rc == 0 or (ansible_check_mode and rostra_dns_lacks_command)
+    quiet: true
+    fail_msg: >-
+      {{ inventory_hostname }}: {{ 'it has no Rostra with `rostra dns setup`: run the play site, or upgrade, first'
+      if rostra_dns_lacks_command else rostra_dns_told.stderr | default('') }}
+  vars:
+    # 2: there is no such program; 127: it has no such command. A check may come before the installation.
+    rostra_dns_lacks_command: "{{ rostra_dns_told.rc in [2, 127] }}"
 
 - name: Ask for the servers # the agent's token for DNS has to see them
   ansible.builtin.command:
