@@ -7,6 +7,7 @@ answered. A file stays only where an application finds a name by it: else the re
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 import subprocess
 import time
@@ -89,6 +90,8 @@ class Host:
         from rostra.runtime.files import write_durably
 
         place = self.root / file[1:]
+        if not Path(os.path.realpath(place.parent)).is_relative_to(os.path.realpath(self.root)):
+            raise Failed(f"{place} is not written: a link leads out of {self.root}")
         try:
             if text is None:
                 place.unlink(missing_ok=True)
@@ -213,10 +216,13 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
         is_restarted = True
         host.run("systemctl", "restart", name)
         _prove(host, name, target.domains, time.monotonic() + within_s)
-    except BaseException:
+    except BaseException as first:
         host.write(resolver.file, before)
-        if is_restarted and before != text:
-            host.run("systemctl", "restart", name)
+        try:
+            if is_restarted and before != text:
+                host.run("systemctl", "restart", name)
+        except Failed as e:
+            raise Failed(f"{first} Its file is as before, but {name} may be down now ({e})".lstrip()) from None
         raise
     return True
 

@@ -118,6 +118,30 @@ def test_a_file_that_does_not_help_or_is_refused_is_taken_back(tmp_path: Path) -
     assert (host.read(file), len(host.restarted_with)) == ("former", 2)
 
 
+def test_a_resolver_that_does_not_come_back_is_named_beside_what_went_wrong_first(tmp_path: Path) -> None:
+    class Broken(Booted):
+        def run(self, *argv: str) -> str:
+            if argv[1] == "restart" and self.restarted_with:
+                raise Failed("start limit hit")
+            return super().run(*argv)
+
+    host = Broken(tmp_path, "dnsmasq")
+    host.is_asked = False
+    with pytest.raises(Failed, match=r"do not find names .* dnsmasq may be down now \(start limit hit\)"):
+        apply(host, "dnsmasq", TARGET, within_s=0)
+    assert host.read(RESOLVERS["dnsmasq"].file) is None
+
+
+def test_no_link_of_an_image_leads_the_file_out_of_it(rostra_cli: Any, tmp_path: Path) -> None:
+    image, outside = tmp_path / "image", tmp_path / "outside"
+    image.mkdir()
+    outside.mkdir()
+    (image / "etc").symlink_to(outside)
+    done = rostra_cli("dns", "setup", *GIVEN, "-apply", "-resolver=dnsmasq", f"-root={image}")
+    assert "a link leads out of" in done.err
+    assert not list(outside.iterdir())
+
+
 def test_resolved_is_not_told_to_ask_the_agent_beside_other_servers(tmp_path: Path) -> None:
     host = Booted(tmp_path, RESOLVED)
     host.servers = "9.9.9.9"
