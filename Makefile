@@ -26,7 +26,7 @@ fuzz-http: venv  ## N=20000 requests in every odd but lawful form, on asyncio an
 fuzz-api: venv  ## N=100000 requests of every kind, most of them wrong, to every route; SEED=
 	@$(VENV)/bin/python -m tests.fuzz.api -n $(or $(N),100000) $(if $(SEED),--seed $(SEED))
 
-fuzz-dns: venv  ## N=100000 mutated DNS packets over UDP and TCP: no crash, no hang, amplification of 10 at most; SEED=
+fuzz-dns: venv  ## N=100000 mutated DNS packets over UDP and TCP: no crash, no hang, amplification of 10 at most for strangers; SEED=
 	@$(VENV)/bin/python -m tests.fuzz.dns -n $(or $(N),100000) $(if $(SEED),--seed $(SEED))
 
 torture: venv  ## real processes, MINUTES=10 of kill -9, stops, partitions, torn tails, full and slow disks; SEED=, SERVERS=3,5

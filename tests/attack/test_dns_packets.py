@@ -91,8 +91,8 @@ def test_no_mutated_packet_stops_the_agent_or_gets_a_reply_that_cannot_be_read(a
 
 
 def test_no_mutated_packet_gets_a_stranger_more_than_ten_times_its_size(module_processes: Processes) -> None:
-    """`make fuzz-dns` is the long form."""
-    assert fuzz(target(module_processes), _seed(), 1500).packets == 1500
+    """`make fuzz-dns` is the long form, with a new seed each time."""
+    assert fuzz(target(module_processes), 17, 1500).packets == 1500
 
 
 def _ask_names(agent: Agent, count: int) -> None:

@@ -187,7 +187,8 @@ def main() -> int:
         memory = psutil.Process(agent.process.pid).memory_info
         before, seen = memory().rss, fuzz(agent, args.seed, args.n)
         print(f"{seen.packets} packets, {seen.replies} replies, {seen.answers} with records: no crash, no hang")
-        print(f"amplification at most {seen.amplification:.1f} (bar 10); {seen.trusted_amplification:.1f} if trusted")
+        print(f"amplification outside dns_config.trusted_networks: at most {seen.amplification:.1f} (bar 10)")
+        print(f"inside (by default all private addresses), not limited, not judged: {seen.trusted_amplification:.1f}")
         print(f"the agent had {before >> 20} MB, and has {memory().rss >> 20}")
     return 0
 
