@@ -3,7 +3,7 @@
 Each question goes out under a fresh random id from a fresh random port. An answer counts only if it comes from that
 recursor with that id and that question. Clients who ask the same wait for one exchange, so a forger has one id to guess
 (RFC 5452). For the same reason a question that a recursor hands back to us goes round no further. The number of
-queries under way is bounded. Answers keep the client's own id and spelling.
+queries under way is bounded. Answers keep the client's own id and spelling. A dead recursor is asked last.
 """
 
 from __future__ import annotations
@@ -38,6 +38,9 @@ IN_FLIGHT_MAX = 256
 TIMEOUT_S = 2.0
 #: So often a recursor that was silent is tried for a loop.
 PROBE_EVERY_S = 60.0
+#: So often one that was silent is asked for `localhost`, which it knows by itself (RFC 6761).
+CHECK_EVERY_S = 5.0
+_LOCALHOST = b"\x09localhost\0"
 #: With these a recursor says nothing about the name: the next one may know it.
 _FAILURES = (SERVFAIL, NOTIMP, REFUSED)
 
@@ -55,6 +58,9 @@ class Recursor:
         self._in_flight = 0
         self._under_way: dict[tuple[bytes, bool], asyncio.Future[bytes | None]] = {}
         self._silent: dict[Address, bytes] = {}  # and the name that it was asked for
+        self._doubted: set[Address] = set()  # silent once
+        self._dead: set[Address] = set()  # silent about localhost, too
+        self._checked_at: dict[Address, float] = {}
         self._probed_at: dict[Address, float] = {}
         self._probes: dict[bytes, Address] = {}
 
@@ -90,7 +96,8 @@ class Recursor:
         first = self._under_way[question, tcp] = asyncio.get_running_loop().create_future()
         try:
             order = self._recursors
-            for address in secrets.SystemRandom().sample(order, len(order)) if self._is_random else order:
+            order = secrets.SystemRandom().sample(order, len(order)) if self._is_random else order
+            for address in sorted(order, key=self._dead.__contains__):
                 answer = await self._exchange(address, query.name, question, tcp) or answer
                 if answer is not None and answer[3] & 15 not in _FAILURES:
                     break
@@ -105,9 +112,31 @@ class Recursor:
                 return await (_ask_tcp if tcp else _ask_udp)(address, secrets.token_bytes(2) + question)
         except TimeoutError:
             self._silent[address] = name
+            self._doubted.add(address)
         except (OSError, asyncio.IncompleteReadError):
             pass
         return None
+
+    async def find_dead(self) -> None:
+        """Ask those that were silent whether they live. A slow name proves nothing: any client can ask for one."""
+        now = time.monotonic()
+        due = [one for one in self._doubted if now - self._checked_at.get(one, -math.inf) >= CHECK_EVERY_S]
+        if due and len(self._recursors) > 1:
+            self._checked_at.update(dict.fromkeys(due, now))
+            await asyncio.gather(*map(self._check, due))
+
+    async def _check(self, address: Address) -> None:
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                await _ask_udp(address, secrets.token_bytes(2) + encode_query(_LOCALHOST, TYPE_A)[2:])
+        except OSError:  # a timeout is one
+            if address not in self._dead:
+                self._log.warn("a recursor is silent: it is asked last", key=address[0], recursor=host_port(*address))
+            self._dead.add(address)
+            self._doubted.add(address)
+        else:
+            self._dead.discard(address)
+            self._doubted.discard(address)
 
     async def find_loops(self) -> None:
         """Ask those that were silent for a name that nobody else knows. Where it arrives at `ask`, the log says so."""

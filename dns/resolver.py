@@ -11,10 +11,11 @@ from __future__ import annotations
 import math
 import random
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import cycle
+from itertools import accumulate, count, cycle
 from typing import NamedTuple, cast
 
 from rostra.dns.alias import Ask, Known, Step, Trail, follow, place, spell_out
@@ -71,8 +72,10 @@ from rostra.dns.message import (
 from rostra.dns.name import Kind, Lookup, parse_name
 from rostra.dns.source import Instance, LiveRows, QueriesView, ServiceView, Source
 
-#: Orders of instances whose weights differ, each drawn by itself; and the fewest to which `ROUND_BYTES_MAX` cuts.
+#: The fewest orders to which `ROUND_BYTES_MAX` cuts.
 ROTATIONS = 16
+#: Where weights differ, a round has at most so many orders for each record.
+_WEIGHED_MAX = 64
 #: Of the orders of one plan in one second, with what it costs to keep each.
 ROUND_BYTES_MAX, _ORDER_BYTES = 256 << 10, 100
 #: Sizes that replies are encoded for; a client's own size is rounded down to one of them.
@@ -140,6 +143,28 @@ class _Key(NamedTuple):
 _Limits = tuple[int, int, int]
 
 
+class _Wheel:
+    """A round where weights differ: each record has an arc by its weight, and each order begins at another place."""
+
+    def __init__(self, records: Sequence[Record], orders: int, chance: Callable[[], float]) -> None:
+        # Weighted sampling without replacement (Efraimidis, Spirakis): the earlier, the likelier by weight.
+        self._records = sorted(records, key=lambda r: -math.log(1 - chance()) / (r.weight or 1e-9))
+        self._ends = list(accumulate(r.weight for r in self._records))
+        self._orders, self._start = orders, int(chance() * self._ends[-1])
+        # Steps of the golden ratio spread a part of a round evenly, too.
+        self._stride = next(n for n in count(round(orders * 0.618)) if math.gcd(n, orders) == 1)
+
+    def order(self, number: int, spokes: int, take: int) -> list[Record]:
+        """First those at `spokes` even distances around the wheel, then the others."""
+        whole = self._ends[-1]
+        at = self._start + number * self._stride % self._orders * whole // self._orders
+        hit = dict.fromkeys(bisect_right(self._ends, (at + n * whole // spokes) % whole) for n in range(spokes))
+        others = self._records[:take]
+        for index in sorted(hit, reverse=True):
+            del others[index : index + 1]
+        return [self._records[index] for index in hit] + others
+
+
 class _Rotation:
     """The encoded orders of one plan. Each has `take` records at most, of the `most` that there were to take.
 
@@ -149,9 +174,11 @@ class _Rotation:
     __slots__ = (
         "_dealt",
         "_next",
+        "_round",
         "_shuffled",
         "_step",
         "_weighted",
+        "_wheel",
         "hot_keys",
         "made",
         "most",
@@ -177,9 +204,14 @@ class _Rotation:
         self._shuffled: list[Record] = []
         self._dealt = 0  # orders of this shuffle
         self._step = 1  # records that a reply holds
-        self._weighted = len({r.weight for r in plan.records}) > 1
+        self._wheel: _Wheel | None = None
+        weights = [r.weight for r in plan.records]
+        self._weighted = len(set(weights)) > 1
+        self._round = len(weights)  # orders
+        if self._weighted:
+            self._round = max(self._round, min(sum(weights) // math.gcd(*weights), _WEIGHED_MAX * self._round))
         is_shuffled = len(plan.records) > 1 and not (plan.each_matters or plan.is_ordered)
-        self.wanted = 1 if not is_shuffled else ROTATIONS if self._weighted else len(plan.records)
+        self.wanted = self._round if is_shuffled else 1
 
     def draw(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
         """One encoded order, and whether `take` cut the number of records. Encodes at most one more."""
@@ -197,8 +229,8 @@ class _Rotation:
             return 0
         freed, self.size = self.size, 0
         self.made = []
-        if self._dealt >= len(self._shuffled):  # else the round goes on: rare questions have their share, too
-            self._shuffled, self._dealt = [], 0
+        if self._dealt >= self._round:  # else the round goes on: rare questions have their share, too
+            self._shuffled, self._wheel, self._dealt = [], None, 0
         return freed
 
     def _encode(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
@@ -218,8 +250,8 @@ class _Rotation:
         if self.wanted == 1:
             return records
         if self._weighted:
-            # Weighted sampling without replacement (Efraimidis, Spirakis): the earlier, the likelier by weight.
-            return sorted(records, key=lambda r: -math.log(1 - chance()) / (r.weight or 1e-9))
+            self._wheel = self._wheel or _Wheel(records, self._round, chance)
+            return self._wheel.order(self._dealt, self._step, self.take)
         if not self._shuffled:
             self._shuffled = sorted(records, key=lambda _: chance())
         # A reply goes on where the last one ended. Where that has been a beginning before, it begins one further on.

@@ -258,6 +258,7 @@ class DnsServer:
         except Exception:
             log.err("DNS query failed", query=packet[:300].hex(), exc_info=True)
         self._reply_with(known, packet, reply, tcp)
+        await recursor.find_dead()
 
     def _reply_with(self, known: dict[Ask, list[Found]], packet: bytes, reply: Reply, tcp: bool) -> None:
         """The best answer that can be had now: at least the alias itself."""
@@ -284,6 +285,7 @@ class DnsServer:
             self._fail(packet, reply)
         else:
             reply(answer)
+        await recursor.find_dead()
         await recursor.find_loops()
 
     def _begin_to_tell(self, name: bytes, packet: bytes, reply: Reply, tcp: bool) -> None:

@@ -103,6 +103,33 @@ async def test_at_random_each_recursor_is_the_first_at_times() -> None:
         assert all(one.asked for one in found)
 
 
+async def test_a_dead_recursor_is_asked_last_until_it_answers_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rostra.dns.recurse.CHECK_EVERY_S", 0.0)
+    async with upstreams(None, None) as (first, second):
+        recursor = Recursor([first.address, second.address], timeout_s=0.01)
+
+        async def rcode() -> int:
+            answer = await recursor.ask(query("b.example"), tcp=False)
+            assert answer is not None
+            return answer[3]
+
+        assert await recursor.ask(query("a.example"), tcp=False) is None
+        first.rcode, second.rcode, recursor._timeout_s = 0, 3, 60
+        assert await rcode() == 0  # one slow name, which anybody can ask for, changes no order
+        first.rcode, second.rcode, recursor._timeout_s = None, None, 0.01
+        await recursor.find_dead()
+        first.rcode, second.rcode, recursor._timeout_s = None, 3, 60
+        checking = asyncio.create_task(recursor.find_dead())
+        await eventually(lambda: len(recursor._dead) == 1)
+        assert await rcode() == 3
+        assert sum(b"\1b" in data[12:] for data, _ in first.asked) == 1
+        checking.cancel()
+        await asyncio.gather(checking, return_exceptions=True)
+        first.rcode = 0
+        await recursor.find_dead()
+        assert await rcode() == 0
+
+
 async def test_clients_who_ask_the_same_share_one_exchange_and_each_gets_its_id_and_spelling() -> None:
     cookie = b"\0\x0c\0\x0a\0\x08" + 8 * b"c"
     packets = [query(name, qid=n, edns=1232) for n, name in enumerate(("a.example", "A.eXample"))]

@@ -284,6 +284,23 @@ def test_every_instance_gets_its_turn_where_a_reply_holds_only_some(catalog: Any
     assert set(seen.values()) == {1}
 
 
+def _shares(asker: Any, qtype: str, edns: int | None, a_second: int) -> tuple[Counter[bytes], Counter[bytes]]:
+    """How often 10,000 answers about `big` name each record, and how often it stands first."""
+    packet, replies = asker.packet("big.service.consul", qtype, edns=edns), Counter[bytes]()
+    for n in range(1, 10_001):
+        draw = asker.resolver.hot.get(packet[2:])  # as the socket does
+        replies[packet[:2] + draw() if draw else asker.raw(packet)] += 1
+        if not n % a_second:
+            asker.resolver.tick()
+    named, first = Counter[bytes](), Counter[bytes]()
+    for reply, times in replies.items():
+        found = [record.rdata for record in read_answers(reply)]
+        assert len(set(found)) == len(found)
+        first[found[0]] += times
+        named.update(dict.fromkeys(found, times))
+    return named, first
+
+
 @pytest.mark.parametrize(
     ("size", "qtype", "edns", "a_second"),
     [
@@ -300,22 +317,33 @@ def test_of_10_000_answers_each_instance_has_its_share_and_stands_first_as_often
     size: int, qtype: str, edns: int | None, a_second: int, catalog: Any, asking: Any
 ) -> None:
     catalog.set("big", [Instance(f"n{n:04}", "dc1", f"10.0.{n >> 8}.{n & 255}") for n in range(size)])
-    asker = asking(catalog, chance=random.Random(size).random)
-    packet, replies = asker.packet("big.service.consul", qtype, edns=edns), Counter[bytes]()
-    for n in range(1, 10_001):
-        draw = asker.resolver.hot.get(packet[2:])  # as the socket does
-        replies[packet[:2] + draw() if draw else asker.raw(packet)] += 1
-        if not n % a_second:
-            asker.resolver.tick()
-    named, first = Counter[bytes](), Counter[bytes]()
-    for reply, times in replies.items():
-        found = [record.rdata for record in read_answers(reply)]
-        first[found[0]] += times
-        named.update(dict.fromkeys(found, times))
+    named, first = _shares(asking(catalog, chance=random.Random(size).random), qtype, edns, a_second)
     for counted in (named, first):
         share = counted.total() / size
         assert len(counted) == size
         assert 0.8 * share <= min(counted.values()) <= max(counted.values()) <= 1.2 * share
+
+
+@pytest.mark.parametrize(
+    ("weights", "edns", "a_second"),
+    [
+        (50 * [1, 3], None, 10_000),
+        (50 * [1, 3], None, 7),
+        ([10, *19 * [100]], None, 10_000),
+        ([*range(1, 11)], 4096, 10_000),
+        ([0, 5], None, 10_000),
+    ],
+)
+def test_of_10_000_answers_each_instance_has_the_share_of_its_weight(
+    weights: list[int], edns: int | None, a_second: int, catalog: Any, asking: Any
+) -> None:
+    catalog.set("big", [Instance(f"n{n}", "dc1", f"10.0.0.{n}", weight_passing=w) for n, w in enumerate(weights)])
+    named, first = _shares(asking(catalog, chance=random.Random(1).random), "A", edns, a_second)
+    has_all = named.total() == 10_000 * len(weights)
+    assert has_all == (len(weights) <= 10)
+    for counted in (first,) if has_all else (first, named):
+        for n, weight in enumerate(weights):
+            assert counted[bytes((10, 0, 0, n))] == pytest.approx(counted.total() * weight / sum(weights), rel=0.2)
 
 
 def test_1000_names_are_all_kept_and_answered_from_their_bytes(catalog: Any, asking: Any) -> None:
