@@ -1,9 +1,9 @@
 """Packet in, packet out, no sockets: finds the plan for a question and keeps what was encoded for it.
 
 Three layers, each forgotten the moment its service changes. `hot`: whole replies by the packet's bytes without the id,
-all that the busiest queries touch. Rotations: 16 encoded orders per (name, type, room), for every spelling, all flags
-and EDNS options. They are drawn anew every second, so that no order outlives its fairness. Watched: the live views. A
-name that nobody registered is refused from memory and remembered nowhere: a flood of them costs nothing.
+all that the busiest queries touch. Rotations: encoded orders per (name, type, room), for every spelling, all flags and
+EDNS options. Each instance stands first in one of them, and they are drawn anew every second. Watched: the live views.
+A name that nobody registered is refused from memory and remembered nowhere: a flood of them costs nothing.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ from __future__ import annotations
 import math
 import random
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import cycle
+from itertools import accumulate, count, cycle
 from typing import NamedTuple, cast
 
 from rostra.dns.alias import Ask, Known, Step, Trail, follow, place, spell_out
@@ -31,6 +32,7 @@ from rostra.dns.answer import (
     plan_reverse,
     plan_servers,
     plan_service,
+    plan_texts,
 )
 from rostra.dns.message import (
     BADVERS,
@@ -56,10 +58,12 @@ from rostra.dns.message import (
     TYPE_NS,
     TYPE_PTR,
     TYPE_SOA,
+    TYPE_TXT,
     UDP_PLAIN_BYTES_MAX,
     Query,
     Record,
     Sections,
+    Subnet,
     assemble,
     encode_reply,
     labels_of,
@@ -68,7 +72,12 @@ from rostra.dns.message import (
 from rostra.dns.name import Kind, Lookup, parse_name
 from rostra.dns.source import Instance, LiveRows, QueriesView, ServiceView, Source
 
+#: The fewest orders to which `ROUND_BYTES_MAX` cuts.
 ROTATIONS = 16
+#: Where weights differ, a round has at most so many orders for each record.
+_WEIGHED_MAX = 64
+#: Of the orders of one plan in one second, with what it costs to keep each.
+ROUND_BYTES_MAX, _ORDER_BYTES = 256 << 10, 100
 #: Sizes that replies are encoded for; a client's own size is rounded down to one of them.
 SIZE_CLASSES = (4096, 2048, 1452, 1400, 1232, 1024, 512)
 SERVERS_SERVICE = "consul"
@@ -79,6 +88,7 @@ _WatchKey = tuple[Kind, str]
 _ADDRESSES, _QUERIES = (Kind.ADDRESS, ""), (Kind.QUERY, "")
 #: Answers from knowledge older than this are counted as stale.
 STALE_AFTER_S = 5.0
+_EXPLAIN = b"\x08_explain"
 
 Draw = Callable[[], bytes]
 Count = Callable[[str, int], None]
@@ -98,6 +108,12 @@ class Look(NamedTuple):
     """The answer depends on what recursors say to these: resolve again when it is known."""
 
     asks: tuple[Ask, ...]
+
+
+class Explain(NamedTuple):
+    """TXT of `_explain.NAME`: have this name explained, and `tell` the lines."""
+
+    name: bytes
 
 
 @dataclass(slots=True, eq=False)
@@ -127,13 +143,42 @@ class _Key(NamedTuple):
 _Limits = tuple[int, int, int]
 
 
+class _Wheel:
+    """A round where weights differ: each record has an arc by its weight, and each order begins at another place."""
+
+    def __init__(self, records: Sequence[Record], orders: int, chance: Callable[[], float]) -> None:
+        # Weighted sampling without replacement (Efraimidis, Spirakis): the earlier, the likelier by weight.
+        self._records = sorted(records, key=lambda r: -math.log(1 - chance()) / (r.weight or 1e-9))
+        self._ends = list(accumulate(r.weight for r in self._records))
+        self._orders, self._start = orders, int(chance() * self._ends[-1])
+        # Steps of the golden ratio spread a part of a round evenly, too.
+        self._stride = next(n for n in count(round(orders * 0.618)) if math.gcd(n, orders) == 1)
+
+    def order(self, number: int, spokes: int, take: int) -> list[Record]:
+        """First those at `spokes` even distances around the wheel, then the others."""
+        whole = self._ends[-1]
+        at = self._start + number * self._stride % self._orders * whole // self._orders
+        hit = dict.fromkeys(bisect_right(self._ends, (at + n * whole // spokes) % whole) for n in range(spokes))
+        others = self._records[:take]
+        for index in sorted(hit, reverse=True):
+            del others[index : index + 1]
+        return [self._records[index] for index in hit] + others
+
+
 class _Rotation:
-    """The encoded orders of one plan. Each has `take` records at most, of the `most` that there were to take."""
+    """The encoded orders of one plan. Each has `take` records at most, of the `most` that there were to take.
+
+    A *round* is one shuffle, begun once at each of its records: in it all are named, and stand first, equally often.
+    """
 
     __slots__ = (
+        "_dealt",
         "_next",
-        "_rest",
+        "_round",
+        "_shuffled",
+        "_step",
         "_weighted",
+        "_wheel",
         "hot_keys",
         "made",
         "most",
@@ -152,13 +197,21 @@ class _Rotation:
         self.most = min(len(plan.records), 1 if plan.one_only else most)
         self.offset = 12 + len(key.name) + 4
         self.size = 0
-        self.wanted = ROTATIONS if len(plan.records) > 1 and not (plan.each_matters or plan.is_ordered) else 1
         self.hot_keys: list[bytes] = []
         self.watched = watched
         self.made: list[tuple[Sections, bool]] = []
         self._next = 0
-        self._rest: Sequence[Record] = ()
-        self._weighted = len({r.weight for r in plan.records}) > 1
+        self._shuffled: list[Record] = []
+        self._dealt = 0  # orders of this shuffle
+        self._step = 1  # records that a reply holds
+        self._wheel: _Wheel | None = None
+        weights = [r.weight for r in plan.records]
+        self._weighted = len(set(weights)) > 1
+        self._round = len(weights)  # orders
+        if self._weighted:
+            self._round = max(self._round, min(sum(weights) // math.gcd(*weights), _WEIGHED_MAX * self._round))
+        is_shuffled = len(plan.records) > 1 and not (plan.each_matters or plan.is_ordered)
+        self.wanted = self._round if is_shuffled else 1
 
     def draw(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
         """One encoded order, and whether `take` cut the number of records. Encodes at most one more."""
@@ -175,7 +228,9 @@ class _Rotation:
         if self.wanted == 1:
             return 0
         freed, self.size = self.size, 0
-        self.made.clear()
+        self.made = []
+        if self._dealt >= self._round:  # else the round goes on: rare questions have their share, too
+            self._shuffled, self._wheel, self._dealt = [], None, 0
         return freed
 
     def _encode(self, room: int, chance: Callable[[], float]) -> tuple[Sections, bool]:
@@ -183,9 +238,10 @@ class _Rotation:
         order = self._order(chance)
         chosen = order[: self.take]
         sections = assemble(chosen, plan.authority, plan.additional, self.offset, room, plan.lead, plan.extras)
-        used, rest = max(sections.counts[0] - len(plan.lead), 0), len(self._rest)
-        # Where a reply holds a part of the instances, the next one goes on where it ended: all get their turn.
-        self._rest = () if self._weighted or used == len(order) else order[used : rest if used < rest else None]
+        if not self._dealt:
+            self._step = max(sections.counts[0] - len(plan.lead), 1)
+            self.wanted = min(self.wanted, max(ROTATIONS, ROUND_BYTES_MAX // (len(sections.tail) + _ORDER_BYTES)))
+        self._dealt += 1
         self.size += len(sections.tail)
         return sections, len(chosen) < self.most
 
@@ -194,13 +250,15 @@ class _Rotation:
         if self.wanted == 1:
             return records
         if self._weighted:
-            # Weighted sampling without replacement (Efraimidis, Spirakis): the earlier, the likelier by weight.
-            return sorted(records, key=lambda r: -math.log(1 - chance()) / (r.weight or 1e-9))
-        fresh = sorted(records, key=lambda _: chance())
-        if not self._rest:
-            return fresh
-        first = {id(r) for r in self._rest}
-        return [*self._rest, *(r for r in fresh if id(r) not in first)]
+            self._wheel = self._wheel or _Wheel(records, self._round, chance)
+            return self._wheel.order(self._dealt, self._step, self.take)
+        if not self._shuffled:
+            self._shuffled = sorted(records, key=lambda _: chance())
+        # A reply goes on where the last one ended. Where that has been a beginning before, it begins one further on.
+        size, n = len(records), self._dealt % len(records)
+        at = (n * self._step + n * math.gcd(size, self._step) // size) % size
+        order = self._shuffled[at : at + self.take]
+        return order + self._shuffled[: min(at, self.take - len(order))]
 
 
 class Resolver:
@@ -240,6 +298,11 @@ class Resolver:
 
     # -- what the shell calls -----------------------------------------------------------------------------------
 
+    @property
+    def age_s(self) -> float:
+        """Of what answers are made from; 0 while a server is connected."""
+        return self._source.age_s
+
     def follow(self, config: DnsConfig) -> None:
         """Answer by this configuration from now on. Raises ValueError where it has no domain."""
         self._zones = config.zones
@@ -261,7 +324,7 @@ class Resolver:
 
     def resolve(
         self, packet: bytes, *, tcp: bool = False, known: Known | None = None, may_ask: bool = True
-    ) -> bytes | Wait | Look | Forward | None:
+    ) -> bytes | Wait | Look | Forward | Explain | None:
         """The reply; or what it waits for; or None where no reply is due.
 
         `known` is what recursors said to the `Look` before; without `may_ask` the reply does without more of it.
@@ -281,7 +344,9 @@ class Resolver:
         key = _Key(query.name, query.qtype, room)
         rotation = self._kept.get(key)
         if rotation is None:
-            planned = self._plan(query.name, query.labels, query.qtype)
+            if query.qtype == TYPE_TXT and may_ask and query.name.startswith(_EXPLAIN) and self._is_ours(query.name):
+                return Explain(query.name[len(_EXPLAIN) :])
+            planned = self._plan(query.name, query.labels, query.qtype, query.client if query.subnet else None)
             if planned is None and self._config.recursors and query.flags & FLAG_RD:
                 return Forward()
             if planned is None or isinstance(planned, int):
@@ -293,6 +358,8 @@ class Resolver:
             led = self._lead_on(query, planned, known, may_ask and bool(self._config.recursors))
             if not isinstance(led, _Planned):
                 return led
+            if planned.plan.is_for_client:
+                query = query.for_its_client()
             rotation = self._keep(key, limits, led)
         else:
             for watched in rotation.watched:
@@ -312,6 +379,13 @@ class Resolver:
         query = parse_query(packet)
         return self._refuse(packet, query, SERVFAIL) if isinstance(query, Query) else query
 
+    def tell(self, packet: bytes, lines: Sequence[str], *, tcp: bool) -> bytes:
+        """The reply to a query for which `resolve` gave an `Explain`."""
+        query = cast(Query, parse_query(packet))
+        room = self._limits(query, tcp)[0]
+        sections = assemble(plan_texts(lines).records, (), (), 12 + len(query.question), room)
+        return packet[:2] + self._encode(query, NOERROR, sections, False, tcp)
+
     def tick(self) -> None:
         """Renew the orders, report the counts, let go of what nobody asks for any more."""
         self._now += 1
@@ -322,7 +396,7 @@ class Resolver:
                 self._forget(key)  # its SOA carries the time
             else:
                 self._kept_bytes -= rotation.renew()
-        if self._now % 60 == 0:
+        if self._now % 60 == 0 and not self._source.age_s:  # without servers, what is let go cannot be had again
             for watched_key, watched in list(self._watched.items()):
                 if self._now - watched.used > self._idle_ticks:
                     self._unwatch(watched_key, watched)
@@ -376,7 +450,9 @@ class Resolver:
                 each.keys.add(key)
         return rotation
 
-    def _plan(self, name: bytes, labels: Sequence[str], qtype: int) -> _Planned | Wait | int | None:
+    def _plan(
+        self, name: bytes, labels: Sequence[str], qtype: int, client: Subnet | None = None
+    ) -> _Planned | Wait | int | None:
         """What a question is answered with; a wait; the rcode of a refusal; None where it is not ours."""
         config, source = self._config, self._source
         lookup = parse_name(tuple(labels), qtype, self._zones, config.datacenter)
@@ -403,7 +479,7 @@ class Resolver:
             has_below = node is None and source.nodes.has_below(lookup.name)
             return _Planned(plan_node(node, qtype, config, soa, has_below=has_below), (nodes,))
         if kind is Kind.QUERY:
-            return self._plan_query(lookup, qtype, soa)
+            return self._plan_query(lookup, qtype, soa, client)
         of_servers = kind is Kind.APEX or kind is Kind.SERVERS
         key = (Kind.SERVICE, SERVERS_SERVICE) if of_servers else (kind, lookup.name)
         watched = self._watch(key)
@@ -418,11 +494,11 @@ class Resolver:
             return SERVFAIL
         return _Planned(plan_service(lookup, qtype, instances, config, soa), (watched,) if watched is not None else ())
 
-    def _plan_query(self, lookup: Lookup, qtype: int, soa: bytes) -> _Planned | Wait | int:
+    def _plan_query(self, lookup: Lookup, qtype: int, soa: bytes, client: Subnet | None) -> _Planned | Wait | int:
         queries = self._watch(_QUERIES)
         if not isinstance(queries, _Watched):
             return queries or SERVFAIL
-        query = cast(QueriesView, queries.view).find(lookup.name)
+        query = cast(QueriesView, queries.view).find(lookup.name, client)
         if query is None:
             return _Planned(plan_nothing(NXDOMAIN, soa))
         key = (Kind.CONNECT if query.is_connect else Kind.SERVICE, query.service)
@@ -575,8 +651,9 @@ class Resolver:
         return encode_reply(query, rcode, flags, sections)
 
     def _keep_hot(self, hot_key: bytes, query: Query, rotation: _Rotation) -> None:
-        replies = [self._encode(query, rotation.plan.rcode, s, is_cut, False) for s, is_cut in rotation.made]
-        self._hot_bytes += sum(map(len, replies)) + len(hot_key) + 200
+        # Each is encoded when it is drawn first: a thousand at once would hold up the loop.
+        replies = (self._encode(query, rotation.plan.rcode, s, is_cut, False) for s, is_cut in rotation.made)
+        self._hot_bytes += rotation.size + len(rotation.made) * len(hot_key) + 600
         if self._hot_bytes > self._hot_bytes_max:
             self.hot.clear()
             self._hot_bytes = 0

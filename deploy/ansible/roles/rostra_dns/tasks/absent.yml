@@ -1,12 +1,21 @@
 ---
 - name: Remove what it was told, {{ rostra_dns_other.key }}
   ansible.builtin.file:
-    path: "{{ rostra_dns_other.value.file }}"
+    path: "{{ rostra_dns_other.value }}"
     state: absent
   register: rostra_dns_removed
 
-- name: Have it read its configuration, {{ rostra_dns_other.key }}
+- name: See whether it runs, {{ rostra_dns_other.key }} # noqa: command-instead-of-module no-handler
+  ansible.builtin.command:
+    argv: [systemctl, is-active, "{{ rostra_dns_other.key }}"] # it may be masked, or gone
+  register: rostra_dns_active
+  changed_when: false
+  failed_when: false
+  check_mode: false
+  when: rostra_dns_removed is changed
+
+- name: Have it read its configuration, {{ rostra_dns_other.key }} # noqa: no-handler
   ansible.builtin.systemd_service:
     name: "{{ rostra_dns_other.key }}"
     state: restarted
-  when: rostra_dns_removed is changed and rostra_dns_other.key in rostra_dns_running
+  when: rostra_dns_removed is changed and rostra_dns_active.rc == 0
