@@ -86,6 +86,8 @@ async def measure_host(agent: Agent, found: Metrics) -> None:
         labels = {"check": check.row.id, "service": check.row.service_name}
         found.gauge("check.status", STATUSES.get(check.row.status, 2), labels)
         found.count("check.changes", check.changes, labels)
+        if score := round(check.flaps.score(asyncio.get_running_loop().time()), 1):
+            found.gauge("check.flap_score", score, labels)
     async for service in _in_turns(agent.local.services.values()):
         if service.row.kind in PROXIES:
             labels, leaf = {"proxy": service.row.id}, leaf_of(agent.envoys, service.row.id)

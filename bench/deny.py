@@ -130,7 +130,12 @@ def register(web: Node, api: Node) -> None:
         {
             "Name": "api",
             "Port": BACKEND,
-            "Check": {"HTTP": f"http://{api.address}:{HEALTH}/", "Interval": f"{INTERVAL_S:g}s", "Timeout": "1s"},
+            "Check": {
+                "HTTP": f"http://{api.address}:{HEALTH}/",
+                "Interval": f"{INTERVAL_S:g}s",
+                "Timeout": "1s",
+                "DisableFlapDamping": True,
+            },
             "Connect": sidecar(api),
         },
     )

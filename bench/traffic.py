@@ -131,7 +131,7 @@ def units_of(fleet: Fleet, ends: ExitStack) -> list[subprocess.Popen[bytes]]:
 
 
 def register(node: Node, name: str, port: int, version: str = "", **proxy: Any) -> None:
-    check = {"CheckID": name, "Name": "up", "TTL": "1h", "Status": "passing"}
+    check = {"CheckID": name, "Name": "up", "TTL": "1h", "Status": "passing", "DisableFlapDamping": True}
     sidecar = {"SidecarService": {"Checks": [check], "Proxy": {"LocalServiceAddress": node.address, **proxy}}}
     node.put(
         "/v1/agent/service/register", {"Name": name, "Port": port, "Meta": {"version": version}, "Connect": sidecar}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rostra.cli import cluster_ca
+from rostra.cli import cluster_ca, guard
 from rostra.cli.api import ApiError, path
 from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
 from rostra.cli.errors import Failed, failing
@@ -254,7 +254,9 @@ def _say_table(title: str, head: list[str], rows: list[list[Any]], shows_datacen
     say(f"\n{title}\n{columns(lines if shows_datacenter else [line[1:] for line in lines])}")
 
 
-COMMANDS = cluster_ca.COMMANDS | {
+COMMANDS = {
+    **cluster_ca.COMMANDS,
+    **guard.COMMANDS,
     "raft list-peers": Command(
         "operator raft list-peers [options]",
         "Display the servers, and those that wait to be let in",

@@ -19,6 +19,7 @@ from rostra.server.state.authority import SECRETS, signing_key_name
 from rostra.server.state.capture import CHUNK_ROWS, FORMAT, Dump, Loader
 from rostra.server.state.config_entry import checked, source_of
 from rostra.server.state.given import service_fields
+from rostra.server.state.guard import SetGuard
 from rostra.server.state.intention import SetIntention
 from rostra.server.state.operator import SetAutopilot
 from rostra.server.state.rows import CaRow, IntentionRow, RootRow, SessionRow
@@ -32,7 +33,7 @@ from rostra.wire.level import width_at
 #: Above what any state reaches: JSON's numbers are exact up to there.
 INDEX_MAX = 1 << 53
 #: Tables whose rows are of a node, and where they name it.
-_OF_NODES = {"services": 0, "checks": 0, "sessions": 1}
+_OF_NODES = {"services": 0, "checks": 0, "sessions": 1, "losses": 0}
 #: What a session's row may have behind its fields, see `SessionRow`.
 _TAIL = (tuple, str, int)
 #: Made once: tables hold each other, and a core collects no cycles.
@@ -152,6 +153,8 @@ class DumpReader:
             problems = _of_entry(row[0] | sources)
         elif table == "autopilot":
             problems = SetAutopilot(*row[:6]).problems()
+        elif table == "guard":
+            problems = SetGuard(*row[:3]).problems()
         elif table == "roots":
             self._roots.append(RootRow(*row))
         elif table == "ca":

@@ -51,7 +51,7 @@ def measured(
             "gauges": _of_state(node) | {name: raft[name.removeprefix("raft.")] for name in _GAUGES if raft},
             "counters": {name: raft[ours] for name, ours in _COUNTERS.items() if raft}
             | {"rpc.query": node.counts["reads"], "rpc.request": node.counts["reads"] + node.counts["writes"]}
-            | {"raft.barrier": node.counts["barrier_rounds"]},
+            | {"raft.barrier": node.counts["barrier_rounds"], "guard.trips": node.tables.guard_trips.get("", 0)},
             "timers": {name: plain(one) for name, one in (node.timers | {"acl.ResolveToken": resolving}).items()},
             "by_kind": {
                 "state.config_entries": {kind: len(keys) for kind, keys in node.tables.entries_of_kind.items()}
@@ -74,6 +74,7 @@ def _of_state(node: ServerNode) -> dict[str, float]:
         "state.services": len(tables.service_names),
         "state.service_instances": len(tables.services.rows),
         "state.kv_entries": len(tables.kv.rows),
+        "guard.held": len(tables.held),
         "session_ttl.active": len(tables.sessions.rows),
         **(_of_ca(active, node.wall_ms()) if active is not None else {}),
     }

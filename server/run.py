@@ -47,6 +47,7 @@ from rostra.server.connections import Connections
 from rostra.server.endpoint import Act, Endpoint
 from rostra.server.flows import Flows
 from rostra.server.glance import Glance
+from rostra.server.guard import keep_guard
 from rostra.server.joining import Joining
 from rostra.server.leader import LeaderDuties
 from rostra.server.listeners import listen, socket_path
@@ -445,6 +446,7 @@ class Core:
         gc.collect()
         gc.freeze()
         gc.disable()
+        self._tasks.keep("guard", lambda: keep_guard(self.node))
         self._tasks.keep("audit trail", self._audit.keep)
         self._tasks.keep("leader duties", self._leader.run)
         self._tasks.keep("autopilot", self._autopilot.run)

@@ -11,11 +11,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rostra.agent.checks.spec import CheckSpec
-from rostra.server.state.rows import CheckRow
+from rostra.server.state.rows import CheckRow, is_maintenance
 
 PASSING, WARNING, CRITICAL, MAINTENANCE = "passing", "warning", "critical", "maintenance"
-NODE_MAINTENANCE = "_node_maintenance"
-SERVICE_MAINTENANCE = "_service_maintenance:"
 _ORDER = {PASSING: 0, WARNING: 1, CRITICAL: 2, MAINTENANCE: 3}
 
 
@@ -82,7 +80,3 @@ def aggregate(checks: Iterable[CheckRow]) -> str:
         if _ORDER.get(status, 2) > _ORDER[worst]:
             worst = status if status in _ORDER else CRITICAL
     return worst
-
-
-def is_maintenance(check_id: str) -> bool:
-    return check_id == NODE_MAINTENANCE or check_id.startswith(SERVICE_MAINTENANCE)

@@ -46,5 +46,6 @@ class CheckSpec:
     success_before_passing: int = 0
     failures_before_warning: int = 0
     failures_before_critical: int = 0
+    disable_flap_damping: bool = False
     deregister_after_s: float = 0.0  # 0: never
     output_bytes_max: int = OUTPUT_BYTES_MAX

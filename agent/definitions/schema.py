@@ -129,6 +129,7 @@ CHECK = Table(
         failures_before_critical="bad results in a row until it is critical",
         output_max_size="bytes of output that are kept; at most 4096",
     ),
+    fields(Type.SWITCH, disable_flap_damping="every change counts at once, however often it flaps"),
     fields(
         Type.TEXT,
         http="URL that is asked: 2xx passes, 429 warns, all else is critical",

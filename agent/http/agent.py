@@ -239,7 +239,8 @@ async def service(request: Request, agent: Agent) -> Response:
 async def checks(request: Request, agent: Agent) -> Response:
     """The checks of this agent, by id."""
     local, is_meant = agent.local, meant(request, CHECK_FIELDS)
-    rows = (local.checks[i].row for i in sorted(local.checks))
+    now = asyncio.get_running_loop().time()
+    rows = (local.checks[i].shown(now) for i in sorted(local.checks))
     can = request.can  # whoever reads a service sees its checks, here as in Consul
     shown = {
         row.id: check_json(row)

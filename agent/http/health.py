@@ -16,8 +16,8 @@ from rostra.agent.http.declared import read_parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import ReadOptions, answer, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json
-from rostra.agent.http.rules import Among, InState, NodeWith, pairs, rules_for
-from rostra.agent.http.shapes import CHECK_FIELDS, INSTANCE_FIELDS, Json, Shape, check_json, instance_json
+from rostra.agent.http.rules import Among, InState, NodeWith, guarded, pairs, rules_for
+from rostra.agent.http.shapes import CHECK_FIELDS, INSTANCE_FIELDS, Json, Shape, check_json, guard_header, instance_json
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
@@ -31,7 +31,8 @@ def named_instance(row: Row) -> Json:
     """An instance, as explanations name it."""
     node, service, checks = row
     status = aggregate([read_row(CheckRow, check) for check in checks])
-    return {"Node": node[_NAME], "ServiceID": service[_ID], "Status": status}
+    named = {"Node": node[_NAME], "ServiceID": service[_ID], "Status": status}
+    return {**named, "Guarded": True} if guarded(checks) else named
 
 
 def _named_check(key: Key, row: Row, shown: Json) -> Json:
@@ -64,7 +65,9 @@ async def connect(request: Request, agent: Agent) -> Response:
 async def _answer_instances(of: Callable[[str], Any], request: Request, agent: Agent) -> Response:
     name, query = request.require("service", "Missing service name"), request.query
     view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")))
-    return await answer(request, agent, of(name), view, cacheable=True)
+    response = await answer(request, agent, of(name), view, cacheable=True)
+    response.headers |= guard_header(response.body)
+    return response
 
 
 async def ingress(request: Request, agent: Agent) -> Response:

@@ -22,7 +22,7 @@ from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import at_servers, row_by_row
 from rostra.agent.http.reads import CONSISTENCY, ReadOptions, answer, consistency_headers, read_options
 from rostra.agent.http.routing import JSON_TYPE, TEXT_TYPE, Request, Response, Route, dump_json, json_response
-from rostra.agent.http.shapes import Shape, as_array, instance_json
+from rostra.agent.http.shapes import Shape, as_array, guard_header, instance_json
 from rostra.agent.near import CLIENTS_NODE, OWN_NODE, apart, nearest_first, nearness, pieces_in
 from rostra.agent.queries import check, chooser, definitions_in
 from rostra.runtime.flags import BOOLEANS
@@ -182,7 +182,11 @@ async def execute(request: Request, agent: Agent) -> Response:
     head = {"Service": query.service if request.can.service_read(query.service) else ""}
     tail = {"DNS": {"TTL": query.dns_ttl}, "Datacenter": agent.datacenter, "Failovers": 0, **_about(options, barrier)}
     body = dump_json(head)[:-1] + b',"Nodes":' + as_array(chosen[: limit or None]) + b"," + dump_json(tail)[1:]
-    headers = {"Content-Type": JSON_TYPE, **consistency_headers(options.mode, 1, barrier)}
+    headers = {
+        "Content-Type": JSON_TYPE,
+        **consistency_headers(options.mode, 1, barrier),
+        **guard_header(rendered.body),
+    }
     if options.cached:
         headers["X-Cache"] = "HIT" if hit else "MISS"
     return Response(200, body, headers)

@@ -9,15 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from rostra.agent.checks.check import is_maintenance
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.server.state.catalog import SERF_HEALTH
-from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
+from rostra.server.state.rows import FLAP_SCORE, GUARDED, CheckRow, NodeRow, ServiceRow, is_maintenance, read_row
 
 #: Of a check's output, whose first line says what is wrong.
 OUTPUT_CHARS_SHOWN = 200
 
-_STATUS = CheckRow._fields.index("status")
+_STATUS, _DEFINITION = CheckRow._fields.index("status"), CheckRow._fields.index("definition")
 _SERVICE_TAGS, _NODE_META = ServiceRow._fields.index("tags"), NodeRow._fields.index("meta")
 
 
@@ -80,8 +79,17 @@ class Passing(NamedTuple):
         return about_check(found)
 
     def consent(self, row: Row) -> Reason:
+        if held := guarded(row[2]):
+            check = read_row(CheckRow, held[0])
+            failing = about_check(check._replace(status=check.definition[GUARDED])).text
+            return Reason("guard", f"the guard holds it in, for too many instances have failed at once, but {failing}")
         many = len(row[2])
         return Reason("passing", f"its {many} checks pass" if many > 1 else "its check passes" if many else "no checks")
+
+
+def guarded(checks: Sequence[Row]) -> list[Row]:
+    """Those of an instance's checks that fail, and that the guard shows as passing."""
+    return [check for check in checks if GUARDED in check[_DEFINITION]]
 
 
 def about_check(row: Row) -> Reason:
@@ -94,6 +102,9 @@ def about_check(row: Row) -> Reason:
     if check.id == SERF_HEALTH and not check.service_id:
         return Reason("node", f"node {check.node} has failed{said}")
     whose = "" if check.service_id else f" of node {check.node}"
+    if score := check.definition.get(FLAP_SCORE):
+        held = f"is held {check.status} until it is calm"
+        return Reason("flapping", f"check {check.id}{whose} flaps (score {score}), and {held}{said}")
     return Reason("check", f"check {check.id}{whose} is {check.status}{said}")
 
 

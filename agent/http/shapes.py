@@ -19,10 +19,21 @@ import orjson
 from rostra.agent.cluster.results import Rendering
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.definitions.schema import api_name
-from rostra.agent.http.rules import Rule, keep_by
+from rostra.agent.http.rules import Rule, guarded, keep_by
 from rostra.mesh.kinds.intentions import open_connections
 from rostra.runtime.filter import ByName, Each, Fields, Kind, Test
-from rostra.server.state.rows import CheckRow, IntentionRow, KVRow, NodeRow, RootRow, ServiceRow, read_row, session_row
+from rostra.server.state.rows import (
+    FLAP_SCORE,
+    GUARDED,
+    CheckRow,
+    IntentionRow,
+    KVRow,
+    NodeRow,
+    RootRow,
+    ServiceRow,
+    read_row,
+    session_row,
+)
 from rostra.wire.durations import format_duration
 
 Json = dict[str, Any]
@@ -186,7 +197,7 @@ def catalog_service_json(node_row: Row, service_row: Row) -> Json:
 
 def check_json(row: Row) -> Json:
     c = read_row(CheckRow, row)
-    return {
+    shown = {
         "Node": c.node,
         "CheckID": c.id,
         "Name": c.name,
@@ -201,12 +212,30 @@ def check_json(row: Row) -> Json:
         "CreateIndex": c.create_index,
         "ModifyIndex": c.modify_index,
     }
+    if c.definition:  # Consul has no such fields, so only a check that is held has them
+        shown["Definition"] = rest = dict(c.definition)
+        shown |= {name: rest.pop(key) for key, name in _OF_HELD.items() if key in rest}
+    return shown
+
+
+_OF_HELD = {FLAP_SCORE: "FlapScore", GUARDED: "GuardedStatus"}
 
 
 def instance_json(row: Row) -> Json:
     """A row of `health.service`: node, service and its checks."""
     node, service, checks = row
-    return {"Node": node_json(node), "Service": service_json(service), "Checks": [check_json(c) for c in checks]}
+    shown = {"Node": node_json(node), "Service": service_json(service), "Checks": [check_json(c) for c in checks]}
+    return {**shown, "Guarded": True} if guarded(checks) else shown
+
+
+def guard_header(body: bytes) -> dict[str, str]:
+    """Of an answer that has instances."""
+    return {"X-Rostra-Guarded": "true"} if _has_guarded(body) else {}
+
+
+@lru_cache(4)  # all who wait for one change get the same body, and it is searched once
+def _has_guarded(body: bytes) -> bool:
+    return b'"Guarded":true' in body
 
 
 def tagged_json(addresses: dict[str, dict[str, Any]]) -> Json:

@@ -4,7 +4,7 @@ The agent is the authority for its node: `agent/registration/sync.py` makes the 
 `checks`. Changes come from HTTP (`agent/http/agent.py`), from configuration files and from the checks themselves.
 Changes by callers are made whole, also where the caller goes away, and one at a time for each service and check. They
 are on disk before they are visible, and `on_change` announces them. A check keeps its status over re-registration and
-restarts; a change of output alone is announced at most once per `check_update_interval_s`.
+restarts; a change of output alone is announced at most once per `check_update_interval_s`. One that flaps is held.
 """
 
 from __future__ import annotations
@@ -23,17 +23,8 @@ from weakref import WeakValueDictionary
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.agent.checks import kinds
 from rostra.agent.checks.alias import alias_result, follow
-from rostra.agent.checks.check import (
-    CRITICAL,
-    NODE_MAINTENANCE,
-    PASSING,
-    SERVICE_MAINTENANCE,
-    Result,
-    Thresholds,
-    cap_reported,
-    expired_output,
-    is_maintenance,
-)
+from rostra.agent.checks.check import CRITICAL, PASSING, Result, Thresholds, cap_reported, expired_output
+from rostra.agent.checks.flaps import Flaps
 from rostra.agent.checks.periodic import Deadline, run_periodically
 from rostra.agent.checks.spec import OUTPUT_BYTES_MAX, CheckSpec
 from rostra.agent.definitions.definition import (
@@ -54,7 +45,7 @@ from rostra.agent.registration.registered import LocalCheck, LocalService, maint
 from rostra.agent.registration.rights import ask
 from rostra.runtime import log as _log
 from rostra.runtime.service import AGAIN_MAX_S, Tasks
-from rostra.server.state.rows import CheckRow, ServiceRow
+from rostra.server.state.rows import NODE_MAINTENANCE, SERVICE_MAINTENANCE, CheckRow, ServiceRow, is_maintenance
 from rostra.wire.address import host_port
 from rostra.wire.errors import BadRequest, NotFound
 from rostra.wire.targets import ANYWHERE, Targets
@@ -451,10 +442,13 @@ class LocalAgent:
             row = row._replace(status=kept["status"], output=kept["output"])
         else:
             kept = None
-        check = LocalCheck(row, spec, spec.token, from_file, Thresholds.of(spec))
-        if row.status == CRITICAL:
-            check.critical_since = time.monotonic()
+        check = LocalCheck(row, spec, spec.token, from_file, Thresholds.of(spec), Flaps(row.status))
         self.checks[spec.id] = check
+        if before is not None and before.spec is not None:
+            check.flaps, check.row = before.flaps, row._replace(definition=before.row.definition)
+            if before.row.definition:  # a hold goes on, unless the new definition switches it off
+                self._set(check, check.flaps.status, row.output)
+        check.critical_since = time.monotonic() if check.flaps.status == CRITICAL else None
         self._start_check(check, spec, kept)
 
     def _start_check(self, check: LocalCheck, spec: CheckSpec, kept: Mapping[str, Any] | None) -> None:
@@ -492,9 +486,7 @@ class LocalAgent:
         check.stop = lambda: None
         if check.task is not None:
             check.task.cancel()
-        if check.output_timer is not None:
-            check.output_timer.cancel()
-            check.output_timer = None
+        check.end_timers()
 
     def _drop_check(self, check: LocalCheck) -> list[tuple[str, str]]:
         """Ends it. The files that are to be removed."""
@@ -550,18 +542,18 @@ class LocalAgent:
         """The only place where a check changes. A new status is announced now, a new output alone perhaps later."""
         if self.checks.get(check.row.id) is not check:
             return  # a probe that was under way when its check went
-        output = "" if self.discard_output else cap_reported(output, self.output_bytes_max, remark_bytes=REMARK_BYTES)
+        shown = "" if self.discard_output else cap_reported(output, self.output_bytes_max, remark_bytes=REMARK_BYTES)
         row, loop = check.row, asyncio.get_running_loop()
-        if status == row.status and output == row.output:
+        check.row = check.after(status, shown, loop.time())
+        is_news = check.row.status != row.status or check.row.definition != row.definition
+        if is_news or row.definition:
+            check.end_timers()
+        if check.row.definition:  # it is held, and this result counts then unless another one comes
+            check.hold_timer = loop.call_at(check.flaps.held_until, self._set, check, status, output)
+        if check.row is row:
             return
-        check.row = row._replace(status=status, output=output)
-        if status != row.status:
-            check.changes += 1
+        if is_news:
             self._tell_status(check, was=row.status)
-            check.critical_since = time.monotonic() if status == CRITICAL else None
-            if check.output_timer is not None:
-                check.output_timer.cancel()
-                check.output_timer = None
             check.quiet_until = loop.time() + self.check_update_interval_s
             self._keep_state(check)
             self._refresh_aliases({row.service_id} if row.service_id else None)
@@ -577,7 +569,8 @@ class LocalAgent:
         row = check.row
         level, service = "info" if row.status == PASSING else "warn", {"service": row.service_id}
         fields = {"check": row.id, **(service if row.service_id else {}), "status": row.status, "was": was}
-        self._statuses.write(level, "check changed", f"{row.id} {row.status}", fields)
+        event = "check flaps, and is held until it is calm" if row.definition else "check changed"
+        self._statuses.write(level, event, f"{row.id} {row.status} {event}", fields)
 
     def _announce_output(self, check: LocalCheck) -> None:
         check.output_timer = None
@@ -637,20 +630,8 @@ class LocalAgent:
         )
 
     def _keep_state(self, check: LocalCheck) -> None:
-        spec = check.spec
-        if spec is None or self.checks.get(check.row.id) is not check:
-            return
-        row = check.row
-        kept: dict[str, Any] = {
-            "id": row.id,
-            "service_id": row.service_id,
-            "type": row.type,
-            "status": row.status,
-            "output": row.output,
-        }
-        if check.ttl is not None and row.status != CRITICAL:
-            kept["expires_at"] = self.wall() + check.ttl.ttl_s
-        self._files.save_soon(row.id, kept)
+        if check.spec is not None and self.checks.get(check.row.id) is check:
+            self._files.save_soon(check.row.id, check.to_keep(self.wall()))
 
     def _restore(self, what: str, kept: dict[str, Any], restore: Callable[[dict[str, Any]], None]) -> None:
         try:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 from rostra.agent.checks.check import CRITICAL, PASSING, Thresholds
+from rostra.agent.checks.flaps import Flaps
+from rostra.agent.checks.kinds import ALIAS
 from rostra.agent.checks.periodic import Deadline
 from rostra.agent.checks.spec import CheckSpec
-from rostra.server.state.rows import CheckRow, ServiceRow
+from rostra.server.state.rows import FLAP_SCORE, CheckRow, ServiceRow
 
 _NO_REASON = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 
@@ -32,13 +36,54 @@ class LocalCheck:
     token: str = ""
     from_file: int = 0
     thresholds: Thresholds = field(default_factory=Thresholds)
-    critical_since: float | None = None  # monotonic
-    changes: int = 0  # of its status
+    flaps: Flaps = field(default_factory=Flaps)
+    critical_since: float | None = None  # monotonic; by what it finds, and not by a hold
+    changes: int = 0  # of what it finds
     ttl: Deadline | None = None
     task: asyncio.Task[None] | None = None
     stop: Callable[[], None] = lambda: None
     quiet_until: float = 0.0  # an output-only change before this time waits
     output_timer: asyncio.TimerHandle | None = None
+    hold_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def is_damped(self) -> bool:
+        """An alias is as calm as the checks that it copies."""
+        return self.spec is not None and not self.spec.disable_flap_damping and self.spec.type != ALIAS.name
+
+    def after(self, status: str, output: str, now: float) -> CheckRow:
+        """Counts a result, and gives the row that follows from it. A held row changes only for the worse."""
+        row, flaps = self.row, self.flaps
+        if status != flaps.status:
+            self.changes += 1
+            self.critical_since = time.monotonic() if status == CRITICAL else None
+        worst = flaps.observe(status, now)
+        if not (flaps.is_held(now) and self.is_damped):
+            is_same = status == row.status and output == row.output and not row.definition
+            return row if is_same else row._replace(status=status, output=output, definition={})
+        if worst == row.status and row.definition:
+            return row
+        return row._replace(status=worst, output=output, definition={FLAP_SCORE: round(flaps.score(now), 1)})
+
+    def shown(self, now: float) -> CheckRow:
+        """The catalog has the score with which a hold began; this has the present one."""
+        row = self.row
+        return row._replace(definition={FLAP_SCORE: round(self.flaps.score(now), 1)}) if row.definition else row
+
+    def end_timers(self) -> None:
+        for timer in filter(None, (self.output_timer, self.hold_timer)):
+            timer.cancel()
+        self.output_timer = self.hold_timer = None
+
+    def to_keep(self, wall: float) -> dict[str, Any]:
+        """What the next run of the agent begins with. It knows no score, so it gets what the check has found."""
+        row = self.row
+        if self.flaps.status != row.status:
+            row = row._replace(status=self.flaps.status, output="")
+        kept: dict[str, Any] = {name: getattr(row, name) for name in ("id", "service_id", "type", "status", "output")}
+        if self.ttl is not None and row.status != CRITICAL:
+            kept["expires_at"] = wall + self.ttl.ttl_s
+        return kept
 
 
 def maintenance_row(node: str, what: str, check_id: str, reason: str) -> CheckRow:

@@ -112,6 +112,21 @@ tests:
           - {labels: '{alertname="RostraGatewayCertificateEnds",node="web-1"}', value: 1}
           - {labels: '{alertname="RostraCheckFlaps",node="web-1"}', value: 1}
 
+  # a hold between two scrapes is told, and one that lasts; an old one is not, nor a server that replays its log
+  - interval: 1m
+    input_series:
+      - {series: 'consul_guard_trips{node="s1",dc="short"}', values: 0x45 1x14}
+      - {series: 'consul_guard_held{node="s1",dc="long"}', values: 4x60}
+      - {series: 'consul_guard_trips{node="s1",dc="old"}', values: 0x5 1x54}
+      - {series: 'consul_guard_trips{node="s2",dc="old"}', values: 0x5 1x40 0 1x12}
+      - {series: 'consul_guard_held{node="s1",dc="old"}', values: 0x60}
+    promql_expr_test:
+      - expr: count by (alertname, dc) (ALERTS{alertstate="firing"})
+        eval_time: 50m
+        exp_samples:
+          - {labels: '{alertname="RostraGuardHolds",dc="short"}', value: 1}
+          - {labels: '{alertname="RostraGuardHolds",dc="long"}', value: 1}
+
   # lasting trouble in the mesh is told; a rare failure, a single denial and an old loss are not
   - interval: 1m
     input_series:

@@ -18,6 +18,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.server.state.coordinate import forget_coordinate
 from rostra.server.state.given import canonical, check_fields, service_fields
 from rostra.server.state.lock import Ending
+from rostra.server.state.losses import check_changed, forget_loss
 from rostra.server.state.resource import Pair, Resource, Table, add, discard, move, take
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
 from rostra.server.state.session import end_session, end_sessions_of_check
@@ -501,6 +502,8 @@ def put_service(tx: Tx, fields: dict[str, Any]) -> None:
         pair = (one.node, one.id)
         checks += tables.checks_for(pair)
         touch_instance(tx, one)
+        if pair != key or one.name.lower() != row.name.lower():
+            forget_loss(tx, pair)
         if pair != key:  # the same service, spelled otherwise
             touch_service(tx, one)
             if one.address:
@@ -539,6 +542,7 @@ def put_check(tx: Tx, fields: dict[str, Any]) -> None:
         touch_check(tx, old)
     tx.put(tables.checks, key, row)
     touch_check(tx, row)
+    check_changed(tx, old, row)
     if row.status == "critical":
         end_sessions_of_check(tx, row.node, row.id, "check-critical")
 
@@ -559,6 +563,7 @@ def remove_check(tx: Tx, node: str, check_id: str) -> None:
     row = tx.tables.checks.rows[(node, check_id)]
     touch_check(tx, row)
     tx.delete(tx.tables.checks, (node, check_id))
+    check_changed(tx, row, None)
     end_sessions_of_check(tx, node, check_id, "check-gone")
 
 
@@ -573,6 +578,7 @@ def remove_service(tx: Tx, node: str, service_id: str) -> None:
     touch_service(tx, row)
     if row.address:
         tx.touch("table:service-addresses", (node, service_id))
+    forget_loss(tx, (node, service_id))
     tx.delete(tables.services, (node, service_id))
     if before != _tags_under(tables, row.name, row.tags):
         tx.touch("table:service-names", row.name)

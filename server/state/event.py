@@ -50,14 +50,17 @@ class FireEvent:
         filters = (self.node_filter, self.service_filter, self.tag_filter)
         if len(self.payload) + sum(map(len, (self.name, *filters))) > EVENT_SIZE_MAX:
             raise BadRequest(f"user event exceeds configured limit of {EVENT_SIZE_MAX} bytes before encoding")
-        events = tx.tables.events
-        row = EventRow(self.id, self.name, self.payload, *filters, tx.index)
-        tx.put(events, _order(row), row)
-        tx.touch("table:events", _order(row))
-        if len(events.rows) > EVENTS_KEPT:
-            oldest = next(iter(events.order or ()))
-            tx.delete(events, oldest)
-            tx.touch("table:events", oldest)
+        add_event(tx, EventRow(self.id, self.name, self.payload, *filters, tx.index))
+
+
+def add_event(tx: Tx, row: EventRow) -> None:
+    events = tx.tables.events
+    tx.put(events, _order(row), row)
+    tx.touch("table:events", _order(row))
+    if len(events.rows) > EVENTS_KEPT:
+        oldest = next(iter(events.order or ()))
+        tx.delete(events, oldest)
+        tx.touch("table:events", oldest)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,4 +88,9 @@ class EventResource(Resource, commands=(FireEvent,), queries=(Events,)):
 
 
 def _order(row: EventRow) -> str:
-    return f"{row.create_index:020}"
+    return order_of(row.create_index)
+
+
+def order_of(index: int) -> str:
+    """The key of the event that was fired at this index."""
+    return f"{index:020}"

@@ -2,6 +2,7 @@
 
 An instance's row is (NodeRow, ServiceRow, checks of the node then checks of the service). Catalog and health endpoints,
 DNS and proxies all derive their answers from it. The agent filters by status or tag, so that one watch serves them all.
+An instance that the guard holds is shown as passing (`losses.py`).
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.catalog import mesh_destination, note_odd, other_spellings
+from rostra.server.state.losses import as_last_good
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
 from rostra.server.state.transaction import OpenToAll, Tables, View
@@ -183,4 +185,5 @@ def sees_check(can: Authorizer, row: CheckRow) -> bool:
 
 def _instance(tables: Tables, key: Pair, service: ServiceRow) -> Instance:
     node = key[0]
-    return tables.nodes.rows[node], service, tables.checks_for((node, "")) + tables.checks_for(key)
+    checks = tables.checks_for((node, "")) + tables.checks_for(key)
+    return tables.nodes.rows[node], service, as_last_good(checks) if key in tables.held else checks

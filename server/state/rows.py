@@ -73,6 +73,16 @@ class CheckRow(NamedTuple):
     modify_index: int = 0
 
 
+#: Keys of a check's `definition`, which every version stores and passes on. Its agent sets the first while the check
+#: flaps. The second is in answers only: the true status of a check that the guard shows as passing.
+FLAP_SCORE, GUARDED = "FlapScore", "Guarded"
+NODE_MAINTENANCE, SERVICE_MAINTENANCE = "_node_maintenance", "_service_maintenance:"
+
+
+def is_maintenance(check_id: str) -> bool:
+    return check_id == NODE_MAINTENANCE or check_id.startswith(SERVICE_MAINTENANCE)
+
+
 class KVRow(NamedTuple):
     key: str
     value: bytes

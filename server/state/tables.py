@@ -13,6 +13,7 @@ from rostra.server.state.config_entry import ConfigEntryResource
 from rostra.server.state.coordinate import CoordinateResource
 from rostra.server.state.event import EventResource
 from rostra.server.state.gateway import GatewayResource
+from rostra.server.state.guard import GuardResource
 from rostra.server.state.health import HealthResource
 from rostra.server.state.intention import IntentionResource
 from rostra.server.state.join_token import JoinTokenResource
@@ -49,5 +50,6 @@ class Tables(
     ConfigEntryResource,
     GatewayResource,
     AuthorityResource,
+    GuardResource,
 ):
     """All that is replicated, and what follows from it."""

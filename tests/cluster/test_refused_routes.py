@@ -98,6 +98,7 @@ ARGUMENTS = {
     "kv put": [f"{MARK}/key", "x"],
     "maint": ["-enable"],
     "operator autopilot set-config": ["-cleanup-dead-servers=false"],
+    "operator guard set-config": ["-percent=10"],
     "operator raft add-peer": [f"{MARK}-node"],
     "operator raft remove-peer": [f"{MARK}-node"],
     "query delete": [f"{MARK}-query"],
@@ -144,6 +145,7 @@ class Refusing(NamedTuple):
                 tables.entries,
                 tables.sessions,
                 tables.autopilot,
+                tables.guard,
                 tables.events,
                 tables.prepared_queries,
             )

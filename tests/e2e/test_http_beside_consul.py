@@ -338,7 +338,7 @@ ONLY_OURS = re.compile(
     "/v1/(acl/(explain|oidc|templated-polic|who-can)"
     "|agent/(connect/(prox|envoy|flows)|dns|leave|metrics/(certificates|proxies|stream)|version)"
     "|connect/ca/(chain|csr|health|rotation|status)|connect/(connections|flows|traffic)"
-    "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|join|node|raft/transfer-leader|revoked|usage)).*"
+    "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|guard|join|node|raft/transfer-leader|revoked|usage)).*"
     "|/v1/internal/page/|/v1/connect/intentions/(explain|lint)"
     "|POST /v1/operator/raft/peer|PUT /v1/agent/service/register/preview|/v1/config/(apply|schema)"
 )

@@ -297,6 +297,22 @@ def test_a_failing_check_reaches_the_list_of_services_and_the_last_changes(tab: 
     tab.sees("critical", "queue", within='[aria-label="Changes in the last hour"] tr')
 
 
+def test_a_check_that_flaps_and_an_instance_that_the_guard_holds_say_so(tab: Visit, shop: Shop) -> None:
+    api, ids = shop.api, [f"herd-{n}" for n in range(4)]
+    api.done("/v1/operator/guard", {"Window": "1h"})
+    for one in ids:
+        check = {"CheckID": one, "TTL": "1h", "Status": "passing"}
+        api.done("/v1/agent/service/register", {"Name": "herd", "ID": one, "Check": check})
+    eventually("all pass", lambda: len(api.get("/v1/health/service/herd?passing").json()) == len(ids), 20)
+    for how in 8 * ("fail", "pass"):
+        api.done(f"/v1/agent/check/{how}/{ids[0]}")
+    for one in ids[1:]:
+        api.done(f"/v1/agent/check/fail/{one}")
+    tab.open("services?name=herd", "the guard holds 1 of them", "guarded", "flaps")
+    for one in ids:
+        api.done(f"/v1/agent/service/deregister/{one}")
+
+
 def test_a_key_that_another_has_changed_shows_both_values_and_keeps_its_flags(tab: Visit, shop: Shop) -> None:
     path = f"/v1/kv/shop/motto?flags={2**64 - 1}"
     shop.api.done(path, b"first")

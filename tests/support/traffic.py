@@ -144,7 +144,7 @@ def calling(at: At, pause_s: float = 0.005, method: str = "GET") -> Iterator[Cou
 
 def serve(agent: Agent, name: str, app: Any, version: str = "v1", **proxy: Any) -> At:
     """Registers an instance, whose id and check have the name of its application. Where its sidecar listens."""
-    check = {"CheckID": app.name, "Name": "up", "TTL": "1h", "Status": "passing"}
+    check = {"CheckID": app.name, "Name": "up", "TTL": "1h", "Status": "passing", "DisableFlapDamping": True}
     port = free_port(agent.host)
     sidecar = {"Port": port, "Checks": [check], "Proxy": {"LocalServiceAddress": app.host, **proxy}}
     service = {"ID": app.name, "Name": name, "Port": app.port, "Meta": {"version": version}}

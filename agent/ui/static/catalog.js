@@ -2,15 +2,21 @@
 
 import { useRef } from "./vendor/hooks.js";
 import { useLive } from "./api.js";
-import { badge, code, nodeLink, serviceLink } from "./parts.js";
+import { badge, code, html, nodeLink, serviceLink, toned } from "./parts.js";
 
 const RANKS = { passing: 0, warning: 1, critical: 2 };
 const worse = (a = "passing", b = "passing") => (RANKS[a] >= RANKS[b] ? a : b);
 export const worst = (checks = []) => checks.map((check) => check.Status).reduce(worse, "passing");
 export const worstFirst = (rows) => rows?.toSorted((a, b) => RANKS[b.Status] - RANKS[a.Status]);
 
+/** The true status of a check or an instance, and what keeps answers from following it. */
+export function health(status, { GuardedStatus, FlapScore }) {
+  const held = [GuardedStatus && "guarded", FlapScore && `flaps ${FlapScore}`].filter(Boolean);
+  return html`${badge(GuardedStatus ?? status)}${held.map((word) => html` ${toned("warn", word)}`)}`;
+}
+
 export const CHECKS = [
-  ["Status", "Status", badge],
+  ["Status", "Status", health],
   ["Service", "ServiceName", serviceLink],
   ["Node", "Node", nodeLink],
   ["Check", "Name"],

@@ -4,7 +4,7 @@ import { h } from "../vendor/preact.js";
 import { useEffect, useState } from "../vendor/hooks.js";
 import { to } from "../address.js";
 import { part, useLive } from "../api.js";
-import { CHECKS, useServices, worst, worstFirst } from "../catalog.js";
+import { CHECKS, health, useServices, worst, worstFirst } from "../catalog.js";
 import {
   Card, Heading, Loaded, Tabs, Tile, badge, counted, html, lines, link, nodeLink, pairs, serviceLink, tags,
 } from "../parts.js";
@@ -42,12 +42,16 @@ function Services() {
 function Service({ name, tab = "instances" }) {
   const instances = useLive(`health/service/${part(name)}`);
   const flow = useFlows({ destination: name, by: "destination" }).rows?.[0];
-  const passing = instances.data?.filter((one) => worst(one.Checks) === "passing").length;
+  const passing = instances.data?.filter((one) => worst(one.Checks) === "passing" && !one.Guarded).length;
+  const held = instances.data?.filter((one) => one.Guarded).length;
   return html`
     <${Heading} title=${name} above=${link(to("services"), "Services")}>
       <a class="button" href=${to("topology", { service: name })}>Topology around it</a>
       <a class="button" href=${to("intentions", { intentions: name })}>Its intentions</a>
     <//>
+    ${held > 0 && html`
+      <p class="note warn" role="status">Too many instances have failed at once: the guard holds ${held} of them in
+        answers for one window. <span class="mono">rostra operator guard release</span> takes them out now.</p>`}
     <div class="tiles">
       <${Tile} label="Passing" value=${passing} note="of ${counted(instances.data?.length ?? 0, "instance")}" />
       <${Tile} label="Rate" value=${rate(flow?.Rate)} note="in the last 5 minutes" />
@@ -68,10 +72,12 @@ function Instances({ name, instances }) {
     Node: Node.Node,
     Address: `${Service.Address || Node.Address}:${Service.Port}`,
     Status: worst(Checks),
+    GuardedStatus: Checks.find((check) => check.GuardedStatus)?.GuardedStatus,
+    FlapScore: Checks.find((check) => check.FlapScore)?.FlapScore,
   }));
   const columns = [
     ["Instance", "ID"],
-    ["Health", "Status", badge],
+    ["Health", "Status", health],
     ["Node", "Node", nodeLink],
     ["Address"],
     ["With ?passing", (one) => one.Why && (one.In ? "in" : "out"), badge],

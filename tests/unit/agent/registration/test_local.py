@@ -14,6 +14,7 @@ import pytest
 
 from rostra.acl.rights import Rights
 from rostra.acl.rules import Grant
+from rostra.agent.checks import flaps
 from rostra.agent.definitions.definition import Scripts, ScriptsDisabled
 from rostra.agent.mesh.sidecar_ports import port_is_busy_here
 from rostra.agent.registration import local as local_module
@@ -510,3 +511,51 @@ async def test_a_service_whose_checks_are_replaced_is_never_seen_without_one(tmp
             seen.add(frozenset(local.checks))
             await asyncio.sleep(0)
         assert seen | {frozenset(local.checks)} <= {frozenset({"a"}), frozenset({"b"})}
+
+
+async def flap(local: LocalAgent, check_id: str, times: int = 50) -> None:
+    for n in range(times):
+        for status in ("critical", "passing"):
+            await local.set_ttl_status(check_id, status, f"{status} {n}")
+
+
+async def test_a_check_that_flaps_is_held_with_its_alias_unless_that_is_switched_off() -> None:
+    async with agent(check_update_interval_s=0.0) as local:
+        check = {"ID": "c", "Name": "c", "ServiceID": "web", "TTL": "1h", "DeregisterCriticalServiceAfter": "1m"}
+        await local.register_service({"Name": "web"})
+        await local.register_service({"Name": "side", "Check": {"CheckID": "alias", "AliasService": "web"}})
+        await local.register_check(check)
+        await flap(local, "c")
+        announced: list[None] = []
+        local.on_change(lambda: announced.append(None))
+        await flap(local, "c")
+        assert (statuses(local), announced) == ({"c": "critical", "alias": "critical"}, [])
+        assert local.checks["c"].critical_since is None  # so its service stays
+        await local.register_check(check | {"Notes": "another definition"})
+        await local.set_ttl_status("c", "passing")
+        assert statuses(local) == {"c": "critical", "alias": "critical"}
+        await local.register_check(check | {"DisableFlapDamping": True})
+        assert statuses(local) == {"c": "passing", "alias": "passing"}
+        await flap(local, "c")
+        assert statuses(local) == {"c": "passing", "alias": "passing"}
+
+
+async def test_a_hold_ends_without_another_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with agent() as local:
+        await local.register_check({"Name": "c", "TTL": "1h"})
+        await flap(local, "c")
+        await local.set_ttl_status("c", "critical")
+        assert local.checks["c"].row.definition
+        await local.set_ttl_status("c", "passing")
+        monkeypatch.setattr(flaps, "FREE_AT", flaps.SCORE_MAX * 0.999)  # the next hold takes a fifth of a second
+        await flap(local, "c", 1)
+        await eventually(lambda: statuses(local) == {"c": "passing"})
+        assert (output(local, "c"), local.checks["c"].row.definition) == ("passing 0", {})
+
+
+async def test_a_restart_ends_a_hold(tmp_path: Path) -> None:
+    async with agent(tmp_path) as local:
+        await local.register_check({"Name": "c", "TTL": "1h"})
+        await flap(local, "c", 10)
+    async with agent(tmp_path) as local:
+        assert statuses(local) == {"c": "passing"}

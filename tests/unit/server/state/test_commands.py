@@ -46,6 +46,8 @@ EDGE = {
     "intention.set",
     "intention.delete",
     "operator.autopilot",
+    "guard.set",
+    "guard.release",
     "event.fire",
     "query.set",
     "query.delete",

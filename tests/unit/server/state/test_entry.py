@@ -21,6 +21,7 @@ from rostra.server.state import (
     config_entry,
     coordinate,
     event,
+    guard,
     intention,
     join_token,
     kv,
@@ -109,6 +110,9 @@ SAMPLES = {
             {"name": "geo-", "template": "name_prefix_match", "service": "${name.suffix}", "tags": ("v1", "!old")},
         ),
         query.DeleteQuery(NODE_ID),
+        guard.SetGuard(25, 2, 30_000),
+        guard.ReleaseGuard("web"),
+        guard.AgeLosses(7),
         coordinate.UpdateCoordinates((("s1", (0.01, *7 * (0.0,)), 1.5, -0.0001, 1e-05),)),
         event.FireEvent(NODE_ID, "deploy", b"\x00v2", "^web", "api", "v1"),
         txn.transact(

@@ -55,6 +55,14 @@ groups:
           description: What is new in the latest one is off until all servers know it.
           action: Finish the upgrade, with `ansible-playbook rostra.rostra.upgrade`.
 
+      - alert: RostraGuardHolds
+        expr: min by (dc) (increase(consul_guard_trips[10m])) > 0 or min by (dc) (consul_guard_held) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "a service of {{ $labels.dc }} has lost too many instances at once"
+          description: The guard holds failing instances in answers, or has done so within 10 minutes. After its window they go out.
+          action: "`rostra operator guard status` names those that are held, and the events `rostra:guard` the services. Where the checks are right, `rostra operator guard release`."
+
       - alert: RostraDefect
         expr: increase(consul_server_counts_internal_errors[1h]) > 0
         labels: {severity: warning}
@@ -128,7 +136,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "check {{ $labels.check }} of {{ $labels.node }} flaps"
-          description: "It has changed {{ $value | humanize }} times in 30 minutes. Each change moves traffic."
+          description: "It has changed {{ $value | humanize }} times in 30 minutes. It moves traffic, or is held out until it is calm."
           action: Mend the service, or set `failures_before_critical` and `success_before_passing` of the check.
 
       - alert: RostraProxyWithoutConfiguration

@@ -1,0 +1,39 @@
+"""The guard of a whole cluster: a hold outlives its leader, and the next one ends it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.server.state.guard import SetGuard
+from rostra.wire.level import LEVEL
+from tests.support.cores import Cluster
+from tests.support.waiting import eventually
+from tests.unit.server.state.test_guard import instance, report
+
+pytestmark = pytest.mark.cluster
+
+
+async def test_all_servers_hold_the_same_and_the_next_leader_ends_it(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+
+        async def write(command: Any) -> None:
+            """Each of these may be repeated."""
+
+            async def attempt() -> bool:
+                return bool(await (await cluster.leading()).node.own_write(command))
+
+            await eventually(attempt)
+
+        def all_hold(*keys: tuple[str, str]) -> bool:
+            return all(core.node.tables.held == set(keys) for core in cluster.cores.values())
+
+        await eventually(lambda: {core.node.level.in_force for core in cluster.cores.values()} == {LEVEL})
+        for command in (SetGuard(window_ms=3_600_000), *map(instance, range(4)), *map(report, range(4))):
+            await write(command)
+        await eventually(lambda: all_hold(("n3", "i")))
+        await cluster.stop((await cluster.leading()).node.name)
+        await write(SetGuard(window_ms=1000))
+        await eventually(all_hold)
