@@ -93,13 +93,13 @@ def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
         by_service.setdefault(tables.services.rows[key].name.lower(), []).append(key)
     tripped = []
     for name, failed in by_service.items():
+        registered = len(tables.instances_of[name])
+        if settings.allows(registered) >= registered:
+            continue  # it may lose all, so the leader need not end any loss
         out, held = tables.lost[name, False], tables.lost[name, True]
         # The share is of those that served within the window: instances that are long dead make no room.
-        passing = len(tables.instances_of[name]) - len(tables.down.get(name, ()))
-        instances = passing + out + held + len(failed)
-        allowed = settings.allows(instances)
-        if allowed >= instances and not out and not held:
-            continue  # it may lose all, so the leader need not end any loss
+        passing = registered - len(tables.down.get(name, ()))
+        allowed = settings.allows(passing + out + held + len(failed))
         for number, key in enumerate(failed, out + 1):
             tx.put(tables.losses, key, LossRow(*key, name, number > allowed, tx.index))
             if number > allowed:
