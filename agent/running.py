@@ -189,6 +189,7 @@ class RunningAgent:
             check_update_interval_s=config.check_update_interval_s,
             output_bytes_max=config.check_output_bytes_max,
             discard_output=config.discard_check_output,
+            disable_flap_damping=config.disable_flap_damping,
         )
         address = config.advertise_addr or config.bind_addr
         about = AboutNode(
@@ -352,6 +353,7 @@ class RunningAgent:
         agent.tokens.follow(config)
         local, sync = agent.local, agent.sync
         local.check_update_interval_s = config.check_update_interval_s
+        local.disable_flap_damping = config.disable_flap_damping
         local.limit(Targets(config.check_targets))
         local.output_bytes_max, local.discard_output = config.check_output_bytes_max, config.discard_check_output
         assert sync is not None

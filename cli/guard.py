@@ -60,7 +60,7 @@ COMMANDS = {
         _release,
         reach="agent",
         takes=1,
-        text="Without a name, those of all services. A sidecar is a service of its own.",
+        text="With a name, those of that service and its sidecars; without, those of all services.",
     ),
     "guard set-config": Command(
         "operator guard set-config [options]",

@@ -24,6 +24,7 @@ class Flaps:
     status: str = CRITICAL  # the last one that it found
     held_until: float = -math.inf
     _worst: str = CRITICAL  # since the hold began
+    _worst_at: float = 0.0  # the check had that status until then
     _score: float = 0.0
     _scored_at: float = 0.0
 
@@ -36,8 +37,12 @@ class Flaps:
     def observe(self, status: str, now: float) -> str:
         """The status that counts, now that the check has found `status`."""
         was_held, has_fallen = self.is_held(now), _rank(status) > _rank(self.status)
+        if self.status == self._worst:
+            self._worst_at = now
         self.status = status
-        if not was_held or _rank(status) > _rank(self._worst):
+        # Warnings can keep a hold for ever, and must not keep an old failure with it.
+        is_past = has_fallen and now - self._worst_at >= HALF_LIFE_S
+        if not was_held or is_past or _rank(status) > _rank(self._worst):
             self._worst = status
         if has_fallen:
             self._score, self._scored_at = min(SCORE_MAX, self.score(now) + 1), now

@@ -232,6 +232,8 @@ class Config:
         "Longest check output that is kept, in bytes.")
     discard_check_output: bool = reloadable(False, SWITCH, "discard_check_output", "",
         "Keep no check output at all.")
+    disable_flap_damping: bool = reloadable(False, SWITCH, "disable_flap_damping", "",
+        "Hold no check of this agent, however often it flaps.")
     disable_remote_exec: bool = reloadable(True, SWITCH, "disable_remote_exec", "",
         "Run nothing that 'rostra exec' asks for.")
     proxy_shared: bool | None = setting(None, SWITCH, "proxy.shared", "",

@@ -20,7 +20,7 @@ from rostra.agent.http.shapes import Shape, api_names, as_array
 from rostra.server.state.cluster import Members
 from rostra.server.state.health import AilingChecks
 from rostra.server.state.recent import Change
-from rostra.server.state.rows import FLAP_SCORE, CheckRow, MemberRow, read_row
+from rostra.server.state.rows import CheckRow, MemberRow, flap_score, read_row
 from rostra.wire.turns import turns
 
 _OUTPUT_CHARS_MAX = 200
@@ -28,9 +28,9 @@ _OUTPUT_CHARS_MAX = 200
 
 def _problem(key: Key, row: Row) -> dict[str, Any]:
     check = read_row(CheckRow, row)
-    shown = {"Node": check.node, "ServiceID": check.service_id, "ServiceName": check.service_name}
-    if FLAP_SCORE in check.definition:
-        shown["FlapScore"] = check.definition[FLAP_SCORE]
+    shown: dict[str, Any] = {"Node": check.node, "ServiceID": check.service_id, "ServiceName": check.service_name}
+    if score := flap_score(check.definition):
+        shown["FlapScore"] = score
     return shown | {"Name": check.name or check.id, "Status": check.status, "Output": check.output[:_OUTPUT_CHARS_MAX]}
 
 

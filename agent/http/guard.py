@@ -49,7 +49,7 @@ async def configure(request: Request, agent: Agent) -> Response:
 
 
 async def release(request: Request, agent: Agent) -> Response:
-    """Takes the instances that the guard holds out of answers now. Here `service` is a name: only those of it."""
+    """Takes the instances that the guard holds out of answers now. Here `service` is a name: it and its sidecars."""
     released = await write(agent.servers, ReleaseGuard(request.query.get("service")), request.caller)
     return json_response({"Released": released})
 

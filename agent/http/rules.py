@@ -11,7 +11,16 @@ from typing import Any, NamedTuple, Protocol
 
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.server.state.catalog import SERF_HEALTH
-from rostra.server.state.rows import FLAP_SCORE, GUARDED, CheckRow, NodeRow, ServiceRow, is_maintenance, read_row
+from rostra.server.state.rows import (
+    GUARDED,
+    CheckRow,
+    NodeRow,
+    ServiceRow,
+    flap_score,
+    guarded_status,
+    is_maintenance,
+    read_row,
+)
 
 #: Of a check's output, whose first line says what is wrong.
 OUTPUT_CHARS_SHOWN = 200
@@ -89,7 +98,7 @@ class Passing(NamedTuple):
 
 def guarded(checks: Sequence[Row]) -> list[Row]:
     """Those of an instance's checks that fail, and that the guard shows as passing."""
-    return [check for check in checks if GUARDED in check[_DEFINITION]]
+    return [check for check in checks if check[_DEFINITION] and guarded_status(check[_DEFINITION])]
 
 
 def about_check(row: Row) -> Reason:
@@ -102,7 +111,7 @@ def about_check(row: Row) -> Reason:
     if check.id == SERF_HEALTH and not check.service_id:
         return Reason("node", f"node {check.node} has failed{said}")
     whose = "" if check.service_id else f" of node {check.node}"
-    if score := check.definition.get(FLAP_SCORE):
+    if score := flap_score(check.definition):
         held = f"is held {check.status} until it is calm"
         return Reason("flapping", f"check {check.id}{whose} flaps (score {score}), and {held}{said}")
     return Reason("check", f"check {check.id}{whose} is {check.status}{said}")

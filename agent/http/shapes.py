@@ -31,6 +31,8 @@ from rostra.server.state.rows import (
     NodeRow,
     RootRow,
     ServiceRow,
+    flap_score,
+    guarded_status,
     read_row,
     session_row,
 )
@@ -213,12 +215,10 @@ def check_json(row: Row) -> Json:
         "ModifyIndex": c.modify_index,
     }
     if c.definition:  # Consul has no such fields, so only a check that is held has them
-        shown["Definition"] = rest = dict(c.definition)
-        shown |= {name: rest.pop(key) for key, name in _OF_HELD.items() if key in rest}
+        shown["Definition"] = {key: value for key, value in c.definition.items() if key not in (FLAP_SCORE, GUARDED)}
+        marks = {"FlapScore": flap_score(c.definition), "GuardedStatus": guarded_status(c.definition)}
+        shown |= {name: value for name, value in marks.items() if value}
     return shown
-
-
-_OF_HELD = {FLAP_SCORE: "FlapScore", GUARDED: "GuardedStatus"}
 
 
 def instance_json(row: Row) -> Json:

@@ -97,6 +97,7 @@ class LocalAgent:
     check_update_interval_s: float = CHECK_UPDATE_INTERVAL_S
     output_bytes_max: int = OUTPUT_BYTES_MAX
     discard_output: bool = False
+    disable_flap_damping: bool = False
     random: Callable[[], float] = _random.random
     port_is_busy: Callable[[str, int], bool] = port_is_busy_here
     wall: Callable[[], float] = time.time
@@ -544,7 +545,7 @@ class LocalAgent:
             return  # a probe that was under way when its check went
         shown = "" if self.discard_output else cap_reported(output, self.output_bytes_max, remark_bytes=REMARK_BYTES)
         row, loop = check.row, asyncio.get_running_loop()
-        check.row = check.after(status, shown, loop.time())
+        check.row = check.after(status, shown, loop.time(), may_hold=not self.disable_flap_damping)
         is_news = check.row.status != row.status or check.row.definition != row.definition
         if is_news or row.definition:
             check.end_timers()

@@ -51,14 +51,14 @@ class LocalCheck:
         """An alias is as calm as the checks that it copies."""
         return self.spec is not None and not self.spec.disable_flap_damping and self.spec.type != ALIAS.name
 
-    def after(self, status: str, output: str, now: float) -> CheckRow:
+    def after(self, status: str, output: str, now: float, *, may_hold: bool = True) -> CheckRow:
         """Counts a result, and gives the row that follows from it. A held row changes only for the worse."""
         row, flaps = self.row, self.flaps
         if status != flaps.status:
             self.changes += 1
             self.critical_since = time.monotonic() if status == CRITICAL else None
         worst = flaps.observe(status, now)
-        if not (flaps.is_held(now) and self.is_damped):
+        if not (may_hold and flaps.is_held(now) and self.is_damped):
             is_same = status == row.status and output == row.output and not row.definition
             return row if is_same else row._replace(status=status, output=output, definition={})
         if worst == row.status and row.definition:

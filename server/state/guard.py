@@ -72,7 +72,10 @@ class SetGuard:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseGuard:
-    """The operator believes the checks: held instances go out, and the window begins anew. "": of all services."""
+    """The operator believes the checks: held instances go out, and the window begins anew.
+
+    `service`: those of this one and of its sidecars, which the mesh finds in its place. "": of all services.
+    """
 
     kind: ClassVar[str] = "guard.release"
     since: ClassVar[int] = GUARD_SINCE
@@ -85,8 +88,9 @@ class ReleaseGuard:
         """How many were held."""
         tables, name = tx.tables, self.service.lower()
         if tx.left is None:
-            keys = sorted(key for key, loss in tables.losses.rows.items() if name in ("", loss.service))
-            tx.left = keys, tables.lost[name, True] if name else len(tables.held)
+            meant = {*tables.instances_of.get(name, ()), *tables.meshed_for.get(name, ())}
+            keys = sorted(tables.losses.rows.keys() & meant if name else tables.losses.rows)
+            tx.left = keys, len(tables.held.intersection(keys))
         keys, held = tx.left
         for key in keys[-PART_LOSSES:]:
             loss = tx.delete(tables.losses, key)

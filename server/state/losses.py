@@ -56,9 +56,10 @@ def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
             _lose(tx, [key for key in tables.checked_by(new) if tables.ailments_of(key) == 1])
     elif tables.losses.rows:
         for check in filter(None, (old, new)):
-            is_meant = check is new and check.status != "passing" and is_maintenance(check.id)
+            fails = check is new and check.status != "passing"
+            is_meant, is_added = fails and is_maintenance(check.id), fails and old is None
             for key in tables.checked_by(check):
-                if is_meant or not tables.ailments_of(key):
+                if is_meant or (is_added and key in tables.held) or not tables.ailments_of(key):
                     forget_loss(tx, key)
 
 

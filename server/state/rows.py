@@ -79,6 +79,18 @@ FLAP_SCORE, GUARDED = "FlapScore", "Guarded"
 NODE_MAINTENANCE, SERVICE_MAINTENANCE = "_node_maintenance", "_service_maintenance:"
 
 
+def flap_score(definition: dict[str, Any]) -> float | None:
+    """The score of a check that is held. An agent can write anything there, so readers take numbers only."""
+    score = definition.get(FLAP_SCORE)
+    return score if type(score) is float else None
+
+
+def guarded_status(definition: dict[str, Any]) -> str | None:
+    """As `flap_score`, of the other mark."""
+    status = definition.get(GUARDED)
+    return status if status in ("warning", "critical") else None
+
+
 def is_maintenance(check_id: str) -> bool:
     return check_id == NODE_MAINTENANCE or check_id.startswith(SERVICE_MAINTENANCE)
 

@@ -43,6 +43,13 @@ def test_a_check_that_only_warns_is_held_as_a_warning_until_it_gets_worse() -> N
     assert fail(flaps, 1) == "critical"
 
 
+def test_one_failure_does_not_keep_a_check_critical_that_goes_on_to_warn() -> None:
+    flaps = Flaps("passing")
+    fail(flaps, 6, status="warning")
+    assert fail(flaps, 1) == "critical"
+    assert [fail(flaps, 1, 20.0 * n, "warning") for n in range(1, 9)] == 5 * ["critical"] + 3 * ["warning"]
+
+
 def test_a_check_that_fails_every_forty_seconds_is_never_held() -> None:
     flaps = Flaps("passing")
     assert {fail(flaps, 1, now=40.0 * n) for n in range(200)} == {"passing"}

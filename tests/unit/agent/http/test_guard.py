@@ -77,3 +77,11 @@ async def test_a_check_that_flaps_shows_its_score(api: Api) -> None:
     ((why,),) = [one["Why"] for one in (await api.get(PASSING + "&explain")).json["Candidates"]]
     text = "check c flaps (score 5.5), and is held critical until it is calm: refused"
     assert why == {"Rule": "flapping", "Text": text}
+
+
+async def test_marks_that_an_agent_makes_up_reach_no_answer(api: Api) -> None:
+    odd = {"toString": 1}  # the page could not print it
+    report(api, "critical", 1, definition={"FlapScore": odd, "Guarded": odd})
+    for path in ("/v1/health/service/web", "/v1/internal/page/problems", PASSING + "&explain"):
+        answer = await api.get(path)
+        assert (answer.status, "toString" in answer.text, "Guarded" in answer.text) == (200, False, False)

@@ -540,6 +540,16 @@ async def test_a_check_that_flaps_is_held_with_its_alias_unless_that_is_switched
         assert statuses(local) == {"c": "passing", "alias": "passing"}
 
 
+async def test_the_agents_own_switch_ends_a_hold_with_the_next_result() -> None:
+    async with agent() as local:
+        await local.register_check({"Name": "c", "TTL": "1h"})
+        await flap(local, "c")
+        assert statuses(local) == {"c": "critical"}
+        local.disable_flap_damping = True
+        await flap(local, "c")
+        assert (statuses(local), local.checks["c"].hold_timer) == ({"c": "passing"}, None)
+
+
 async def test_a_hold_ends_without_another_result(monkeypatch: pytest.MonkeyPatch) -> None:
     async with agent() as local:
         await local.register_check({"Name": "c", "TTL": "1h"})

@@ -86,6 +86,22 @@ def test_what_is_done_on_purpose_counts_at_once(log: Log, command: Any, failing:
     assert (served(log), log.store.tables.held) == (set(), set())
 
 
+def test_a_check_that_is_registered_as_failing_ends_a_hold_and_makes_no_room(log: Log) -> None:
+    outage(log, 6, 5)
+    do(log, [report(0, check="new"), report(3, check="new"), report(5)])
+    assert served(log) == {4, 5}
+
+
+def test_the_release_of_a_service_is_that_of_its_sidecars_too(log: Log) -> None:
+    sidecar = {"id": "p", "name": "side", "kind": "connect-proxy", "port": 1}
+    sidecar["proxy"] = {"destination_service_name": "Web"}
+    do(log, [Register(f"n{n}", "10.0.0.1", service=sidecar) for n in range(4)])
+    do(log, [instance(n, name, name) for n in range(4) for name in ("web", "db")])
+    do(log, [report(n, check="up", of="") for n in range(4)])
+    assert log.do(ReleaseGuard("web")) == 2
+    assert (served(log, ConnectInstances("web")), log.store.tables.held) == (set(), {("n3", "db")})
+
+
 def test_nothing_is_held_while_a_server_of_the_first_release_may_apply_the_log(early_log: Log) -> None:
     outage(early_log, 12, 8)
     assert (served(early_log), early_log.store.tables.losses.rows) == ({8, 9, 10, 11}, {})
