@@ -102,6 +102,7 @@ ARGUMENTS = {
     "kv put": [f"{MARK}/key", "x"],
     "maint": ["-enable"],
     "operator autopilot set-config": ["-cleanup-dead-servers=false"],
+    "operator guard set-config": ["-percent=10"],
     "operator raft add-peer": [f"{MARK}-node"],
     "operator raft remove-peer": [f"{MARK}-node"],
     "query delete": [f"{MARK}-query"],
@@ -148,6 +149,7 @@ class Refusing(NamedTuple):
                 tables.entries,
                 tables.sessions,
                 tables.autopilot,
+                tables.guard,
                 tables.events,
                 tables.prepared_queries,
             )
