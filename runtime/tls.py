@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from rostra.runtime.enrolment_ca import JOIN_NAME, LAPSED_S, split_pem
+from rostra.runtime.tls_layer import Buffers, TlsLayer
 
 NODE_URI = "rostra://node/"
 
@@ -242,6 +243,7 @@ class Handshakes:
     ) -> None:
         self._context, self._timeout_s = context, timeout_s
         self._places = asyncio.Semaphore(at_once)
+        self._buffers = Buffers()
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # files and members need descriptors too
         most = strangers_max if soft == resource.RLIM_INFINITY else max(64, soft // 4)
         self._strangers_max = min(strangers_max, most)
@@ -275,19 +277,28 @@ class Handshakes:
                     self._dawdling[accepted] = limit
                     if len(self._dawdling) > DAWDLERS_MAX:
                         _end_oldest(self._dawdling)
-                    await loop.connect_accepted_socket(
-                        lambda: protocol,
-                        accepted,
-                        ssl=self._context(),
-                        ssl_handshake_timeout=self._timeout_s,
-                        ssl_shutdown_timeout=1.0,
-                    )
+                    await self._shake(accepted, protocol)
         except BaseException:
             accepted.close()
             raise
         finally:
             self._pending.pop(accepted, None)
             self._dawdling.pop(accepted, None)
+
+    async def _shake(self, accepted: socket.socket, protocol: asyncio.Protocol) -> None:
+        loop = asyncio.get_running_loop()
+        shaken: asyncio.Future[None] = loop.create_future()
+        layer = TlsLayer(self._context(), self._buffers, protocol, shaken)
+        try:
+            await loop.connect_accepted_socket(lambda: layer, accepted)
+            await shaken
+        except BaseException:
+            if not shaken.cancel() and not shaken.cancelled():
+                shaken.exception()  # it counts as seen
+            layer.abort()
+            raise
+        finally:
+            del shaken  # it holds its exception, whose traceback holds this frame
 
 
 def _end_oldest(limits: dict[socket.socket, asyncio.Timeout]) -> None:

@@ -1,0 +1,155 @@
+"""TLS for accepted connections that costs little while they rest: a server holds one for each agent.
+
+The loops' own TLS gives each connection 256 KiB to read into, and two buffers that stay as large as they ever were.
+Here all connections of a door share two buffers. Each is empty again before the loop goes on, so nothing of one
+connection can reach another. Half a record waits inside OpenSSL, and bytes to be sent in the plain transport below.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from typing import Any
+
+#: A peer that does not end its side after ours is cut off then.
+CLOSING_S = 1.0
+#: The most that a record holds, and how much is encrypted before it is handed on.
+_RECORD_BYTES, _WRITE_BYTES = 16 << 10, 256 << 10
+
+
+class Buffers:
+    """Of all connections of one door, on one loop."""
+
+    def __init__(self) -> None:
+        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+
+
+class TlsLayer(asyncio.Protocol):
+    """The protocol of a plain transport, and the transport of `above` once `shaken` is done.
+
+    It tells `above` of no flow control: that asks `get_write_buffer_size`.
+    """
+
+    __slots__ = ("_above", "_below", "_buffers", "_error", "_is_closing", "_is_open", "_shaken", "_tls")
+
+    def __init__(
+        self, context: ssl.SSLContext, buffers: Buffers, above: asyncio.Protocol, shaken: asyncio.Future[None]
+    ) -> None:
+        self._tls = context.wrap_bio(buffers.incoming, buffers.outgoing, server_side=True)
+        self._buffers = buffers
+        self._above: Any = above
+        self._below: Any = None
+        self._shaken: asyncio.Future[None] | None = shaken
+        self._is_open = self._is_closing = False
+        self._error: Exception | None = None
+
+    # -- as a protocol ------------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._below = transport
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_closing:
+            return
+        incoming, was_open = self._buffers.incoming, self._is_open
+        plain: list[bytes] = []
+        is_ended = False
+        incoming.write(data)
+        try:
+            if not was_open:
+                self._tls.do_handshake()
+                self._is_open = True
+            while incoming.pending and not is_ended:
+                plain.append(self._tls.read(_RECORD_BYTES))
+                is_ended = not plain[-1]
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLZeroReturnError:
+            is_ended = True
+        except ssl.SSLError as e:
+            self._error = e.with_traceback(None)  # that holds this frame, and a core collects no cycles
+        finally:
+            if incoming.pending:
+                incoming.read()
+            self._hand_on()
+        if self._is_open and not was_open:
+            self._above.connection_made(self)
+            self._settle(None)
+        if plain and plain[0]:
+            self._above.data_received(b"".join(plain))
+        if self._error is not None:
+            self.abort()
+        elif is_ended:
+            self.close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        above, error = self._above, self._error or exc
+        self._above = self._error = None
+        self._is_closing = True
+        if self._is_open:
+            above.connection_lost(error)
+        else:
+            self._settle(error or ConnectionResetError())
+
+    def _settle(self, error: Exception | None) -> None:
+        shaken, self._shaken = self._shaken, None
+        if shaken is None or shaken.done():
+            return
+        if error is None:
+            shaken.set_result(None)
+        else:
+            shaken.set_exception(error)
+
+    def _hand_on(self) -> None:
+        if (data := self._buffers.outgoing.read()) and not self._below.is_closing():
+            self._below.write(data)
+
+    # -- as a transport -----------------------------------------------------------------------------------------
+
+    def write(self, data: bytes) -> None:
+        if self._is_closing:
+            return
+        try:
+            for at in range(0, len(data), _WRITE_BYTES):
+                try:
+                    self._tls.write(data[at : at + _WRITE_BYTES])
+                finally:
+                    self._hand_on()
+        except ssl.SSLError as e:
+            self._error = e.with_traceback(None)
+            self.abort()
+
+    def close(self) -> None:
+        """What the peer still sends is read and dropped: a reset could take our last words from it."""
+        if self.is_closing():
+            return
+        self._is_closing = True
+        with contextlib.suppress(ssl.SSLError):  # it would like to wait for the peer's end
+            self._tls.unwrap()
+        self._hand_on()
+        if not self._below.is_closing():
+            self._below.resume_reading()
+            with contextlib.suppress(OSError):
+                self._below.write_eof()
+            asyncio.get_running_loop().call_later(CLOSING_S, self._below.abort)
+
+    def abort(self) -> None:
+        self._is_closing = True
+        if self._below is not None:
+            self._below.abort()
+
+    def is_closing(self) -> bool:
+        return self._is_closing or bool(self._below.is_closing())
+
+    def pause_reading(self) -> None:
+        self._below.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._below.resume_reading()
+
+    def get_write_buffer_size(self) -> int:
+        return int(self._below.get_write_buffer_size())
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._tls if name == "ssl_object" else self._below.get_extra_info(name, default)

@@ -1,0 +1,108 @@
+"""Connections that share their buffers: each gets its own bytes, however they are cut and whatever the others send."""
+
+import asyncio
+import contextlib
+import os
+import random
+import ssl
+
+import pytest
+
+from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.secret import Secret
+from rostra.runtime.tls_layer import Buffers, TlsLayer
+
+
+class Link(asyncio.Protocol):
+    """A peer, the plain transport to it, and the protocol above the layer."""
+
+    def __init__(self, identity, buffers):
+        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.peer = identity.client_context().wrap_bio(self.incoming, self.outgoing)
+        self.shaken = asyncio.get_running_loop().create_future()
+        self.layer = TlsLayer(identity.server_context(), buffers, self, self.shaken)
+        self.layer.connection_made(self)  # type: ignore[arg-type]
+        self.write, self.got, self.ended = self.incoming.write, b"", ""
+
+    def shake(self):
+        with contextlib.suppress(ssl.SSLWantReadError):
+            self.peer.do_handshake()
+        self.layer.data_received(self.outgoing.read())
+
+    def read(self):
+        data = b""
+        while self.incoming.pending:
+            data += self.peer.read(1 << 20)
+        return data
+
+    def data_received(self, data):
+        self.got += data
+        self.layer.write(data)
+
+    def is_closing(self):
+        return self.ended == "aborted"
+
+    def abort(self):
+        self.ended = "aborted"
+
+    def write_eof(self):
+        self.ended = "closed"
+
+    def resume_reading(self):
+        pass
+
+
+@pytest.fixture
+def identity(tmp_path):
+    return NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))])
+
+
+def links(identity, buffers, count):
+    made = [Link(identity, buffers) for _ in range(count)]
+    for link in made * 2:
+        link.shake()
+    assert all(link.shaken.done() for link in made)
+    return made
+
+
+async def test_each_gets_its_own_bytes_while_others_send_garbage_or_end(identity):
+    chance, buffers = random.Random(1), Buffers()
+    *good, garbling, ending = links(identity, buffers, 6)
+    sent = {link: b"" for link in good}
+    for link in good * 5:
+        data = chance.randbytes(chance.choice((1, 100, 16_384, 40_000)))
+        link.peer.write(data)
+        sent[link] += data
+    ending.peer.write(b"last words")
+    with contextlib.suppress(ssl.SSLWantReadError):
+        ending.peer.unwrap()
+    ending.outgoing.write(b"behind its end" * 100)
+    garbling.outgoing.write(b"\x17\x03\x03\x00\x20" + chance.randbytes(50_000))
+
+    while left := [link for link in (*good, garbling, ending) if link.outgoing.pending]:
+        link = chance.choice(left)
+        link.layer.data_received(link.outgoing.read(chance.choice((1, 3, 500, 20_000))))
+        assert (buffers.incoming.pending, buffers.outgoing.pending) == (0, 0)
+
+    assert [link.got == sent[link] == link.read() for link in good] == [True] * 4
+    assert (garbling.got, garbling.ended) == (b"", "aborted")
+    assert (ending.got, ending.ended) == (b"last words", "closed")
+
+
+async def test_a_peer_that_is_not_trusted_is_told_so_and_reaches_nobody(identity, tmp_path):
+    link, stranger = Link(identity, Buffers()), NodeIdentity.open(tmp_path / "b", "b", [Secret(os.urandom(32))])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.load_cert_chain(stranger.cert_path, stranger.key_path)
+    link.peer = context.wrap_bio(link.incoming, link.outgoing)
+    link.shake()
+    link.peer.do_handshake()
+    link.peer.write(b"with the end of the handshake")
+
+    link.shake()
+    link.layer.connection_lost(None)
+
+    assert (link.got, link.ended) == (b"", "aborted")
+    assert isinstance(link.shaken.exception(), ssl.SSLCertVerificationError)
+    with pytest.raises(ssl.SSLError, match="ALERT"):
+        link.read()
