@@ -8,8 +8,6 @@ may read or write on that host, so no token travels to another host.
 from __future__ import annotations
 
 import asyncio
-import itertools
-import secrets
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -19,6 +17,7 @@ from rostra.acl.authorizer import DENIED, Authorizer
 from rostra.runtime.log import get
 from rostra.server.acts import by_its_key
 from rostra.server.endpoint import Act
+from rostra.server.hosts import SERVER_S, Hosts
 from rostra.server.node import ServerNode
 from rostra.server.requests import Peer
 from rostra.server.state.tables import Tables
@@ -26,14 +25,13 @@ from rostra.server.writes import on_behalf_of
 from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
-from rostra.wire.frames import pack
-from rostra.wire.rpc import RpcClient, ServedBytes
+from rostra.wire.rpc import RpcClient
 from rostra.wire.turns import turns
 
 log = get("connections")
 
-#: So long a server waits for one host, for all of them, and for another server.
-HOST_S, HOSTS_S, SERVER_S = 5.0, 20.0, 25.0
+#: So long a server waits for one host.
+HOST_S = 5.0
 #: So many lists, and as many orders to end, are under way at a server; so many hosts answer one at once.
 AT_ONCE_MAX, HOSTS_AT_ONCE = 8, 64
 #: Of the rows of one server's hosts.
@@ -50,7 +48,7 @@ def _row_by_row(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
 
 
 class Connections:
-    """`table` is as that of `Acts`. `is_heard`: whether an agent lives; a cut network ends no stream."""
+    """`table` is as that of `Acts`, `is_heard` as that of `Hosts`."""
 
     def __init__(
         self,
@@ -58,33 +56,21 @@ class Connections:
         servers: Callable[[], Sequence[tuple[str, RpcClient]]],
         is_heard: Callable[[Peer], bool],
     ) -> None:
-        self._node, self._servers, self._is_heard = node, servers, is_heard
-        self._hosts: dict[str, tuple[Peer, ServedBytes]] = {}
-        self._awaited: dict[tuple[str, int], asyncio.Future[tuple[bytes, bytes]]] = {}
-        self._numbers = itertools.count(secrets.randbits(48))  # an answer may be for another server, or life
+        self._node, self._servers = node, servers
+        self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
         self._under_way = Counter[bool]()  # by whether they end connections: who only looks keeps nobody from that
         self.table: dict[str, Act] = {
-            "connections.orders": Act(self.orders, by_its_key, streams=True),
+            "connections.orders": Act(self._hosts.hold, by_its_key, streams=True),
             "connections.answer": Act(self.answer, by_its_key),
             "connections.gather": Act(self.gather, _row_by_row),
         }
-
-    async def orders(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
-        """Each chunk is [id, source, destination, ends, [service]], until the agent goes."""
-        own = self._hosts[peer.name] = peer, stream
-        try:
-            await asyncio.Event().wait()
-        finally:
-            if self._hosts.get(peer.name) is own:
-                del self._hosts[peer.name]
 
     async def answer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{id, about, rows}"""
         told = args["about"], args["rows"]
         if any(type(part) is not bytes or len(part) > most for part, most in zip(told, CONNECTIONS_BYTES_MAX)):
             raise BadRequest("an answer about connections has too many bytes, or none")
-        if (awaited := self._awaited.get((peer.name, args["id"]))) and not awaited.done():
-            awaited.set_result(told)
+        self._hosts.answered(peer, args["id"], told)
         return ()
 
     async def gather(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
@@ -145,31 +131,13 @@ class Connections:
                 told |= await client.call("act", "connections.gather", args, *on_behalf_of(caller, client))
 
     async def _ask_hosts(self, services: dict[str, set[str]], order: tuple[str, str, bool], told: _Told) -> None:
-        left, room = [name for name in services if name in self._hosts], _ROWS_BYTES_MAX
+        """Each gets [id, source, destination, ends, [service]]."""
+        room = _ROWS_BYTES_MAX
 
-        async def work() -> None:
+        async def ask(name: str) -> None:
             nonlocal room
-            while left:
-                name = left.pop()
-                with suppress(RostraError, TimeoutError):  # that host is silent
-                    about, rows = await self._ask_host(name, (*order, tuple(services[name])))
-                    room -= len(rows)
-                    told[name] = about, rows if room >= 0 else None
+            about, rows = await self._hosts.ask(name, *order, tuple(services[name]))
+            room -= len(rows)
+            told[name] = about, rows if room >= 0 else None
 
-        with suppress(TimeoutError):
-            async with asyncio.timeout(HOSTS_S):
-                await asyncio.gather(*(work() for _ in left[:HOSTS_AT_ONCE]))
-
-    async def _ask_host(self, name: str, order: tuple[Any, ...]) -> tuple[bytes, bytes]:
-        await turns().turn()
-        host = self._hosts.get(name)
-        if host is None or host[1].cancelled or not self._is_heard(host[0]):
-            raise TimeoutError
-        key = name, next(self._numbers)
-        awaited = self._awaited[key] = asyncio.get_running_loop().create_future()
-        try:
-            async with asyncio.timeout(HOST_S):
-                await host[1].send_bytes(pack((key[1], *order)))
-                return await awaited
-        finally:
-            del self._awaited[key]
+        await self._hosts.each(services, ask)

@@ -7,8 +7,6 @@ question to its own agents and to the other servers, which ask theirs. Each leav
 from __future__ import annotations
 
 import asyncio
-import itertools
-import secrets
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -19,6 +17,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.mesh.flows import FIRST, FLOWS_MAX, LAST, Question, Tallies, joined, may_see, read_row, sees_all
 from rostra.server.acts import by_its_key
 from rostra.server.endpoint import Act
+from rostra.server.hosts import SERVER_S, Hosts
 from rostra.server.node import ServerNode
 from rostra.server.requests import Peer
 from rostra.server.state.tables import Tables
@@ -26,12 +25,11 @@ from rostra.server.writes import on_behalf_of
 from rostra.wire.blocks import ROWS_MAX, blocks_of, rows_in
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, RostraError, Timeout
-from rostra.wire.frames import pack
-from rostra.wire.rpc import RpcClient, ServedBytes
+from rostra.wire.rpc import RpcClient
 from rostra.wire.turns import turns
 
-#: So long a server waits for one host, for all of them, and for another server.
-HOST_S, HOSTS_S, SERVER_S = 7.0, 20.0, 25.0
+#: So long a server waits for one host.
+HOST_S = 7.0
 #: Each question costs every host some work. So many are under way, so many wait, and so many hosts answer at once.
 AT_ONCE_MAX, WAITING_MAX, HOSTS_AT_ONCE = 4, 64, 32
 #: A clock that is off by less counts as right.
@@ -93,7 +91,7 @@ class _Merged:
 
 
 class Flows:
-    """`table` is as that of `Acts`. `is_heard`: whether an agent lives; a cut network ends no stream."""
+    """`table` is as that of `Acts`, `is_heard` as that of `Hosts`."""
 
     def __init__(
         self,
@@ -101,32 +99,20 @@ class Flows:
         servers: Callable[[], Sequence[tuple[str, RpcClient]]],
         is_heard: Callable[[Peer], bool],
     ) -> None:
-        self._node, self._servers, self._is_heard = node, servers, is_heard
-        self._hosts: dict[str, tuple[Peer, ServedBytes]] = {}
-        self._awaited: dict[tuple[str, int], asyncio.Future[dict[str, Any]]] = {}
-        self._numbers = itertools.count(secrets.randbits(48))  # an answer may be for another server, or life
+        self._node, self._servers = node, servers
+        self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
         self._room, self._waiting = asyncio.Semaphore(AT_ONCE_MAX), 0
         self.table: dict[str, Act] = {
-            "flows.questions": Act(self.questions, by_its_key, streams=True),
+            "flows.questions": Act(self._hosts.hold, by_its_key, streams=True),
             "flows.answer": Act(self.answer, by_its_key),
             "flows.gather": Act(self.gather, _row_by_row),
         }
-
-    async def questions(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
-        """Each chunk is [id, question], until the agent goes."""
-        own = self._hosts[peer.name] = peer, stream
-        try:
-            await asyncio.Event().wait()
-        finally:
-            if self._hosts.get(peer.name) is own:
-                del self._hosts[peer.name]
 
     async def answer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{id, now_ms, blocks, is_partial}"""
         if type(args["now_ms"]) is not int or args["now_ms"] >> 46:
             raise BadRequest("now_ms is no time")
-        if (awaited := self._awaited.get((peer.name, args["id"]))) and not awaited.done():
-            awaited.set_result(args)
+        self._hosts.answered(peer, args["id"], args)
         return ()
 
     async def gather(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
@@ -183,30 +169,12 @@ class Flows:
             merged.hosts |= told["hosts"]
 
     async def _ask_hosts(self, merged: _Merged) -> None:
-        left = list(self._hosts.values())
+        await self._hosts.each(self._hosts.streams, partial(self._ask_host, merged))
 
-        async def work() -> None:
-            while left:
-                with suppress(RostraError, TimeoutError, ValueError, TypeError, KeyError):  # that host is silent
-                    await self._ask_host(*left.pop(), merged)
-
-        with suppress(TimeoutError):
-            async with asyncio.timeout(HOSTS_S):
-                await asyncio.gather(*(work() for _ in left[:HOSTS_AT_ONCE]))
-
-    async def _ask_host(self, peer: Peer, stream: ServedBytes, merged: _Merged) -> None:
-        await turns().turn()
-        if stream.cancelled or not self._is_heard(peer):
-            return
-        key, asked_ms = (peer.name, next(self._numbers)), self._node.wall_ms()
-        awaited = self._awaited[key] = asyncio.get_running_loop().create_future()
-        try:
-            async with asyncio.timeout(HOST_S):
-                await stream.send_bytes(pack((key[1], merged.question)))
-                told = await awaited
-        finally:
-            del self._awaited[key]
+    async def _ask_host(self, merged: _Merged, name: str) -> None:
+        asked_ms = self._node.wall_ms()
+        told = await self._hosts.ask(name, merged.question)
         skew_ms = told["now_ms"] - min(max(told["now_ms"], asked_ms), self._node.wall_ms())
         skew_ms = round(skew_ms, -3) if abs(skew_ms) >= SKEW_MS else 0
-        await merged.take(told, peer.name, skew_ms)
-        merged.hosts[peer.name] = skew_ms
+        await merged.take(told, name, skew_ms)
+        merged.hosts[name] = skew_ms
