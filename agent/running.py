@@ -13,7 +13,6 @@ import contextlib
 import errno
 import gc
 import os
-import random
 import resource
 import ssl
 import time
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from rostra import __version__
+from rostra.agent.cluster.choice import go_to_replicas, in_order
 from rostra.agent.cluster.core_process import CoreProcess
 from rostra.agent.cluster.enrolment import Certificate, follow_core, follow_trust_of_core
 from rostra.agent.cluster.join import AgentInfo, JoinListener, ServerHint, discover
@@ -308,6 +308,7 @@ class RunningAgent:
         if not self.config.disable_coordinates:
             self._tasks.keep("place among the nodes", Place(self.config.node_name, session, self._known, tokens).keep)
         if self._core is None:
+            self._tasks.keep("go to replicas", partial(go_to_replicas, session, self._known, self.config.node_name))
             assert self._identity is not None
             certificate = Certificate(self._identity, session, wall=self._wall, prove=session.prove)
             session.on_connected.append(certificate.kick)
@@ -402,8 +403,7 @@ class RunningAgent:
     async def _addresses(self) -> list[ServerAddress]:
         if self._core is not None:
             return [ServerAddress(path=self._core.socket_path)] if self._core.socket_path else []
-        known = self._known.remembered()
-        random.shuffle(known)
+        known = in_order(self._known.remembered(), self.config.node_name)
         if known and not self._session.last_error:
             return known
         found = await self._search()

@@ -35,6 +35,7 @@ from rostra.runtime.tls import (
     peer_public_key,
 )
 from rostra.server.agents import Agents
+from rostra.server.capacity import Capacity
 from rostra.server.node import ServerNode
 from rostra.server.outcomes import AgentWrite, Proposed
 from rostra.server.requests import Peer, caller_of_peer, index_in, origin_in, text_in
@@ -133,6 +134,7 @@ class Endpoint:
         self._loop = asyncio.get_running_loop()
         self._sockets: list[socket.socket] = []
         self.agents = Agents(self._loop.time)
+        self.capacity = Capacity()
         self._connections: dict[FrameConnection, Peer] = {}
         self._of_node: dict[str, dict[FrameConnection, None]] = {}
         self._timer = self._loop.call_later(1.0, self._drop_silent)
@@ -194,6 +196,9 @@ class Endpoint:
         now = self._loop.time()
         for connection in [c for c in self._connections if now - c.heard_at > SILENT_S]:
             connection.abort("silent")
+        if self.capacity.is_due:
+            streams = max([len(served.streams) for served in self.agents.sessions.values()], default=0)
+            self.capacity.look(self.connections, len(self._node.tables.members.rows), streams, STREAMS_MAX)
 
     async def _accept(self, listener: socket.socket, serve: Callable[[socket.socket, str], Awaitable[None]]) -> None:
         while True:
@@ -368,7 +373,8 @@ class Endpoint:
             # It only asks whether it would be let in: nothing is written, and no node counts as alive by it.
             peer.about = message
             answer = {"at_ms": self._node.wall_ms(), "refusal": self._refusal(peer)}
-            connection.send(hello("ok", **self._about(), **answer))
+            near = () if peer.join_token else self.capacity.near()
+            connection.send(hello("ok", **self._about(), **answer, near=near))
             connection.close()
         elif protocol == "rpc":
             peer.about = message
@@ -449,7 +455,8 @@ class Endpoint:
             may_see = partial(self._node.check_query, query, read_caller(caller))
             can = may_see()
             self._node.counts["watches_opened"] += 1
-            subscribe = partial(self._node.watches.subscribe, may_see=may_see)
+            offer = self._node.watches.answers.offered(seen[1] if len(seen) > 1 else None)
+            subscribe = partial(self._node.watches.subscribe, may_see=may_see, offer=offer)
             self._once_at(min_index, subscribe, query, served.open_stream(request_id), can, may_see)
         elif verb == "act":
             kind, args, caller = arguments

@@ -33,12 +33,15 @@ def measured(
         "counts": {
             **node.counts,
             "watch_deltas": node.watches.deltas,
+            **node.watches.counts,
             "internal_errors": len(node.store.internal_errors),
             "connections_rejected": endpoint.rejected,
             "connections_dropped": endpoint.dropped,
         },
         "watches": len(node.watches),
+        "answers_under_way": node.watches.answers.under_way,
         "connections": endpoint.connections,
+        "bounds": endpoint.capacity.shares(),
         "steps": {
             "buckets": steps.by_bound(),
             "count": steps.count,

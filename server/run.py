@@ -574,9 +574,8 @@ class Core:
         }
 
     def _servers(self) -> list[dict[str, Any]]:
-        return [
-            {"id": m.id, "name": m.name, "host": m.host, "port": m.port, "key_hash": m.key_hash} for m in self._members
-        ]
+        told = ("id", "name", "host", "port", "key_hash", "suffrage")
+        return [{name: getattr(member, name) for name in told} for member in self._members]
 
     def learn(self, addresses: list[str]) -> bool:
         """Servers were found there; whether more such addresses would help."""

@@ -4,27 +4,28 @@ A watch keeps the rows of its last answer. The granules that apply touched say w
 changed rows go to every subscriber as one packed chunk, made once for all that may see the same. A first answer is
 filled in slices, between which the loop runs. Rows that were touched meanwhile are looked at again before it counts as
 complete. So an answer is always that of one index. For a subscriber that cannot take changes as they come, only the
-keys that it missed are kept. Large one-shot reads are watches that end after the first answer. Called on the loop only.
+keys that it missed are kept. Large one-shot reads are watches that end after the first answer, which `answers.py`
+sends. Called on the loop only.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.log import RateLimited, get
+from rostra.server.answers import SLICE_ROWS, Answer, Answers, Offer
 from rostra.server.state.acl import RIGHTS
 from rostra.server.state.granules import granule_hash, parent_directories
 from rostra.server.state.store import Store, Touches
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout
-from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, ServedStream, pack_rows
+from rostra.wire.rpc import CHUNK_BYTES, DONE, ServedStream, pack_rows
 from rostra.wire.turns import turns
 
-#: Rows looked at in one step of the loop: about 0.3 ms for joined rows.
-SLICE_ROWS = 100
 #: Deltas are sent to this many subscribers in one step of the loop.
 SLICE_SUBSCRIBERS = 64
 #: A subscriber that owes credit for this many chunks gets no more until it has taken some.
@@ -48,13 +49,29 @@ def hashes_of(granules: Iterable[str]) -> tuple[int, ...]:
 
 
 class _Subscriber:
-    __slots__ = ("can", "may_see", "missed", "once", "started", "stream")
+    __slots__ = ("answering", "can", "may_see", "missed", "offer", "once", "started", "stream")
 
-    def __init__(self, stream: ServedStream, can: Authorizer, once: bool, may_see: MaySee | None) -> None:
-        self.stream, self.can, self.once, self.may_see = stream, can, once, may_see
+    def __init__(
+        self, stream: ServedStream, can: Authorizer, once: bool, may_see: MaySee | None, offer: Offer | None
+    ) -> None:
+        self.stream, self.can, self.once, self.may_see, self.offer = stream, can, once, may_see, offer
+        self.answering: asyncio.Task[None] | None = None  # while its first answer goes out
         self.started = False  # its first answer has been taken
         #: keys that changed while the first answer went out, or while it took nothing; None: it gets every change
         self.missed: set[Any] | None = set()
+
+
+@dataclass(slots=True)
+class _Change:
+    """One change on its way to the subscribers."""
+
+    changed: Changes
+    removed: Removals
+    to: list[_Subscriber]  # those that do not have it yet
+    #: (the keys that somebody sees of it, those that have gone for it) -> the chunks. Other rights may see the same.
+    chunks: dict[tuple[tuple[Any, ...], tuple[Any, ...]], list[bytes]]
+    #: By rights: all of these keys, and the chunks.
+    seen: dict[Authorizer, tuple[tuple[Any, ...], list[bytes]]]
 
 
 class SharedWatch:
@@ -66,7 +83,7 @@ class SharedWatch:
     def __init__(self, hub: Watches, query: Any) -> None:
         self._hub, self.query = hub, query
         self.rows: dict[Any, tuple[Any, ...]] = {}
-        self._copy: list[tuple[Any, Any]] | None = None  # of `rows`, for those who get their first answer
+        self._copy: dict[Any, Any] | None = None  # of `rows`, for those who get their first answer
         self.granules: tuple[str, ...] = ()
         self.index = 0
         self._touched_index = 0
@@ -75,8 +92,7 @@ class SharedWatch:
         self._dirty_all = True
         self._filled = False
         self._busy = False
-        #: ([(a subscriber, its chunks of a change), ...], how many have it); the next change waits until all have it.
-        self._sending: tuple[list[tuple[_Subscriber, list[bytes]]], int] | None = None
+        self._sending: _Change | None = None  # the next change waits until all have this one
         self._is_due = False  # a refresh waits for that
 
     # -- being told -------------------------------------------------------------------------------------------
@@ -96,10 +112,9 @@ class SharedWatch:
         """Everything may differ, and nothing is known of when it changed: the next evaluation says."""
         self.touched(None, self._touched_index)
 
-    def subscribe(self, stream: ServedStream, can: Authorizer, *, once: bool, may_see: MaySee | None) -> None:
-        subscriber = _Subscriber(stream, can, once, may_see)
+    def subscribe(self, subscriber: _Subscriber) -> None:
         self.subscribers[subscriber] = None
-        stream.on_cancel = lambda: self._unsubscribe(subscriber)
+        subscriber.stream.on_cancel = partial(self._unsubscribe, subscriber)
         if self._busy:
             return  # answered when the refresh is done
         if self._filled:
@@ -130,6 +145,9 @@ class SharedWatch:
 
     def _unsubscribe(self, subscriber: _Subscriber) -> None:
         self.subscribers.pop(subscriber, None)
+        answering, subscriber.answering = subscriber.answering, None
+        if answering is not None:
+            answering.cancel()  # it may wait for a place, and holds rows meanwhile
         if not self.subscribers:
             self._hub.forget(self)
 
@@ -201,11 +219,13 @@ class SharedWatch:
             error = Internal(f"{self.query.kind}: unforeseen error")
         for subscriber in list(self.subscribers):
             subscriber.stream.fail(error)
-        self.subscribers.clear()
+            self._unsubscribe(subscriber)
         self._hub.forget(self)
 
     async def _evaluate(self) -> dict[Any, tuple[Any, ...]]:
         rows: dict[Any, tuple[Any, ...]] = {}
+        answers = self._hub.answers
+        ticket = next(answers.tickets)
         evaluation = self._hub.store.evaluate(self.query)
         self._listen(evaluation.granules)
         if not self._filled:
@@ -213,13 +233,17 @@ class SharedWatch:
         self._touched_index = max(self._touched_index, evaluation.index)
         while self.subscribers and (part := evaluation.step(SLICE_ROWS)):
             rows.update(part)
-            await self._hub.turns.turn()
+            if self._filled:
+                await self._hub.turns.turn()
+            else:
+                await (answers.short if len(rows) < SLICE_ROWS else answers.long).turn(ticket)
         return rows
 
     def _answer_waiting(self) -> None:
         self._copy = None
         for subscriber in self.subscribers:
-            self._call(subscriber)
+            if not subscriber.started:
+                self._call(subscriber)
 
     def _listen(self, granules: Iterable[str]) -> None:
         new = tuple(granules)
@@ -253,34 +277,44 @@ class SharedWatch:
             return
         self.index = max(self.index, self._touched_index)
         self._hub.deltas += 1
-        groups: dict[Authorizer, tuple[list[tuple[Any, Any]], list[Any], list[bytes]]] = {}
-        ready: list[tuple[_Subscriber, list[bytes]]] = []
-        lost: list[_Subscriber] = []
-        for subscriber in self.subscribers:
-            group = groups.get(subscriber.can)
-            if group is None:
-                shown, gone = self._seen(subscriber.can, changed, removed)
-                group = groups[subscriber.can] = shown, gone, list(self._delta(shown, gone, self.index))
-            shown, gone, chunks = group
-            if not chunks:
-                continue
-            if subscriber.missed is None:
-                if subscriber.stream.credit > -LAG_CHUNKS:
-                    ready.append((subscriber, chunks))
-                    continue
-                subscriber.missed = set()
-                self._hub.spawn(self._catch_up(subscriber))
-            if subscriber.started and not subscriber.once:
-                subscriber.missed.update(key for key, _ in shown)
-                subscriber.missed.update(gone)
-                if len(subscriber.missed) > MISSED_MAX:
-                    lost.append(subscriber)
-        for subscriber in lost:
+        everybody = list(self.subscribers)
+        change = _Change(changed, removed, [s for s in reversed(everybody) if s.missed is None], {}, {})
+        for subscriber in everybody:
+            # At once for those that catch up: the index that they are told next stands for this change, too.
+            if subscriber.missed is not None and subscriber.started and not subscriber.once:
+                self._tell(subscriber, change)
+        if change.to:
+            self._sending = change
+            self._send_some()
+
+    def _tell(self, subscriber: _Subscriber, change: _Change) -> None:
+        seen = change.seen.get(subscriber.can)
+        if seen is None:
+            shown, gone = self._seen(subscriber.can, change.changed, change.removed)
+            part = tuple([key for key, _ in shown]), tuple(gone)
+            if part not in change.chunks:
+                change.chunks[part] = list(self._delta(shown, gone, self.index))
+            seen = change.seen[subscriber.can] = part[0] + part[1], change.chunks[part]
+        keys, chunks = seen
+        if not chunks:
+            return
+        if subscriber.missed is None:
+            if subscriber.stream.credit > -LAG_CHUNKS:
+                self._send(subscriber.stream, chunks)
+                return
+            subscriber.missed = set()
+            self._hub.spawn(self._catch_up(subscriber))
+        subscriber.missed.update(keys)
+        if len(subscriber.missed) > MISSED_MAX:
             subscriber.stream.fail(Timeout("the watch fell too far behind its changes"))
             self._unsubscribe(subscriber)
-        if ready:
-            self._sending = ready, 0
-            self._send_some()
+
+    def _send(self, stream: ServedStream, chunks: Iterable[bytes]) -> None:
+        counts = self._hub.counts
+        for chunk in chunks:
+            counts["watch_deltas_sent"] += 1
+            counts["watch_bytes_deltas"] += len(chunk)
+            stream.send(chunk)
 
     def _seen(self, can: Authorizer, changed: Changes, removed: Removals) -> tuple[list[tuple[Any, Any]], list[Any]]:
         """The part of a change that `can` sees: a row that it may not see any more has gone."""
@@ -311,14 +345,12 @@ class SharedWatch:
             yield pack_rows(DONE if done and i == len(parts) else 0, index, hashes, rows, gone)
 
     def _send_some(self) -> None:
-        assert self._sending is not None
-        ready, at = self._sending
-        for subscriber, chunks in ready[at : at + SLICE_SUBSCRIBERS]:
-            for chunk in chunks:
-                subscriber.stream.send(chunk)
-        at += SLICE_SUBSCRIBERS
-        if at < len(ready):
-            self._sending = ready, at
+        change = self._sending
+        assert change is not None
+        for _ in range(min(SLICE_SUBSCRIBERS, len(change.to))):
+            if (subscriber := change.to.pop()) in self.subscribers:
+                self._tell(subscriber, change)
+        if change.to:
             self._hub.turns.queue(self._send_some, of_many=True)
             return
         self._sending = None
@@ -326,43 +358,21 @@ class SharedWatch:
             self._is_due = False
             self._hub.turns.queue(self._refresh, of_many=True)
 
-    def _filter(self, can: Authorizer) -> Callable[[Any, Any], bool] | None:
-        return None if can is EVERYTHING else partial(self.query.visible, can)
-
     def _call(self, subscriber: _Subscriber) -> None:
         """Now, before anything changes: a refresh in slices leaves `rows` between two moments."""
-        if subscriber.started:
-            return
         subscriber.started = True
         if self._copy is None:
-            self._copy = list(self.rows.items())
-        hashes = hashes_of(self.granules)
-        self._hub.spawn(self._first_answer(subscriber, self._copy, self.index, hashes))
+            self._copy = self.rows.copy()
+        visible = None if subscriber.can is EVERYTHING else partial(self.query.visible, subscriber.can)
+        offer, subscriber.offer = subscriber.offer, None
+        hashes, is_shared = hashes_of(self.granules), len(self.subscribers) > 1
+        answer = Answer(self._copy, self.index, hashes, visible, offer, subscriber.once, is_shared)
+        subscriber.answering = self._hub.spawn(self._first_answer(subscriber, answer))
 
-    async def _first_answer(
-        self, subscriber: _Subscriber, rows: list[tuple[Any, Any]], index: int, hashes: tuple[int, ...]
-    ) -> None:
-        await self._hub.turns.turn()
-        stream = subscriber.stream
-        if stream.cancelled:
-            return
-        slices = iter(_slices(rows, self._filter(subscriber.can)))
-        part, flags, shown = next(slices, []), FULL, 0
-        while True:
-            following = next(slices, None)
-            shown += len(part)
-            if following is None:
-                flags |= DONE | (END if subscriber.once else 0) | (HIDES if shown < len(rows) else 0)
-            if part or flags:
-                if not await stream.more():
-                    return
-                stream.send(pack_rows(flags, index, hashes, part, ()), end=bool(flags & END))
-            if following is None:
-                break
-            part, flags = following, 0
-            await self._hub.turns.turn()
-        del rows, slices
-        self._copy = None
+    async def _first_answer(self, subscriber: _Subscriber, answer: Answer) -> None:
+        await self._hub.answers.send(subscriber.stream, answer)
+        del answer
+        self._copy = subscriber.answering = None
         if subscriber.once:
             self._unsubscribe(subscriber)
         else:
@@ -382,22 +392,18 @@ class SharedWatch:
                 shown = {key for key in part if self._shows(subscriber.can, key)}
                 changed = [(key, self.rows[key]) for key in part if key in shown]
                 removed = [key for key in part if key not in shown]
-                for chunk in self._delta(changed, removed, index, done=at + SLICE_ROWS >= len(keys)):
-                    stream.send(chunk)
+                self._send(stream, self._delta(changed, removed, index, done=at + SLICE_ROWS >= len(keys)))
                 await self._hub.turns.turn()
         subscriber.missed = None
 
 
-def _slices(
-    rows: list[tuple[Any, Any]], keep: Callable[[Any, Any], bool] | None = None
-) -> Iterable[list[tuple[Any, Any]]]:
-    """`rows`, as far as `keep(key, row)`, cut so that a chunk stays near CHUNK_BYTES and takes not long to be made."""
+def _slices(rows: list[tuple[Any, Any]]) -> Iterable[list[tuple[Any, Any]]]:
+    """`rows`, cut so that a chunk stays near CHUNK_BYTES and takes not long to be made."""
     part: list[tuple[Any, Any]] = []
     size = 0
     for n, (key, row) in enumerate(rows, 1):
-        if keep is None or keep(key, row):
-            part.append((key, row))
-            size += 100 + len(key) + bytes_of(row)
+        part.append((key, row))
+        size += 100 + len(key) + bytes_of(row)
         if size >= CHUNK_BYTES or n % SLICE_ROWS == 0:
             yield part
             part, size = [], 0
@@ -433,18 +439,27 @@ class Watches:
         self._until_whole: list[asyncio.Future[None]] = []
         self._of_keys = 0  # how many of these granules are of the KV table
         self.deltas = 0
+        self.answers = Answers()
+        self.counts = self.answers.counts
 
     def __len__(self) -> int:
         return len(self._by_query)
 
     def subscribe(
-        self, query: Any, stream: ServedStream, can: Authorizer, *, once: bool = False, may_see: MaySee | None = None
+        self,
+        query: Any,
+        stream: ServedStream,
+        can: Authorizer,
+        *,
+        once: bool = False,
+        may_see: MaySee | None = None,
+        offer: Offer | None = None,
     ) -> None:
         """Send to `stream` what `can` may see of the answer, and of its changes; `may_see` says where that changes."""
         watch = self._by_query.get(query)
         if watch is None:
             watch = self._by_query[query] = SharedWatch(self, query)
-        watch.subscribe(stream, can, once=once, may_see=may_see)
+        watch.subscribe(_Subscriber(stream, can, once, may_see, offer))
 
     def forget(self, watch: SharedWatch) -> None:
         if self._by_query.get(watch.query) is watch:

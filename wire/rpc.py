@@ -15,9 +15,9 @@ From the server, each carrying the id of its request:
     [id, "credit", n]                                                 n more chunks of the caller will be taken
 
 `flags`: FULL begins a first answer, DONE ends it, END ends the stream; HIDES: there are rows that the caller may not
-see. A stream starts with CREDIT_CHUNKS of credit, so that one slow reader holds at most CREDIT_CHUNKS * CHUNK_BYTES of
-a server's memory; the caller's own chunks begin with none. The first frame each way is a map, the hello, before any
-request; see `hello` and `check_hello`.
+see; RESUMED, with FULL: see `resume.py`. A stream starts with CREDIT_CHUNKS of credit, so that one slow reader holds at
+most CREDIT_CHUNKS * CHUNK_BYTES of a server's memory; the caller's own chunks begin with none. The first frame each way
+is a map, the hello, before any request; see `hello` and `check_hello`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ CHUNK_BYTES = 64 << 10
 CREDIT_CHUNKS = 8
 #: A stream of bytes in which nothing moves for so long, although something should, is given up.
 STALL_S = 60.0
-FULL, DONE, END, HIDES = 1, 2, 4, 8
+FULL, DONE, END, HIDES, RESUMED = 1, 2, 4, 8, 16
 
 #: Requests that may be under way on one connection; one more is refused.
 REQUESTS_MAX = 16_384
@@ -172,11 +172,12 @@ class Taking(_End):
 class Stream(Taking):
     """The caller's end of a stream of rows: a `Chunk` each."""
 
-    __slots__ = ("_client", "id")
+    __slots__ = ("_client", "_taken", "id")
 
     def __init__(self, client: RpcClient, request_id: int) -> None:
         super().__init__()
         self._client, self.id = client, request_id
+        self._taken = 0
 
     def close(self) -> None:
         """Tell the server that the rest is not wanted."""
@@ -185,7 +186,11 @@ class Stream(Taking):
             self._end()
 
     def _took(self) -> None:
-        self._client.notify(self.id, "credit", 1)
+        # Several at once: else a server reads a frame for each change that it sends, which costs as much again.
+        self._taken += 1
+        if self._taken >= CREDIT_CHUNKS // 2:
+            self._client.notify(self.id, "credit", self._taken)
+            self._taken = 0
 
 
 class ByteStream(Stream):
@@ -215,6 +220,9 @@ class ByteStream(Stream):
 
     def give(self, n: int) -> None:
         self._sending.give(n)
+
+    def _took(self) -> None:
+        self._client.notify(self.id, "credit", 1)  # a slow reader must not seem to stall
 
     def _end(self, error: RostraError | None = None) -> None:
         super()._end(error)
@@ -362,6 +370,10 @@ class ServedStream(Sending):
         self._served, self.id = served, request_id
         self.on_cancel: Callable[[], Any] | None = None
 
+    @property
+    def served(self) -> Served:
+        return self._served
+
     def send(self, packed_rest: bytes, *, end: bool = False) -> None:
         """`packed_rest`: what `pack_rows` made; shared by all streams that get the same chunk."""
         if self.cancelled:
@@ -481,6 +493,12 @@ class _Taken(Taking):
 def pack_rows(flags: int, index: int, granules: Any, rows: Any, removed: Any) -> bytes:
     """The elements of a `rows` frame behind its id."""
     return b"".join((pack("rows"), pack(flags), pack(index), pack(granules), pack(rows), pack(removed)))
+
+
+def join_rows(flags: int, index: int, granules: Any, rows: Sequence[bytes], removed: Any) -> bytes:
+    """As `pack_rows`, of fewer than 65,536 rows that are packed already."""
+    head = b"\xdc" + len(rows).to_bytes(2, "big")
+    return b"".join((pack("rows"), pack(flags), pack(index), pack(granules), head, *rows, pack(removed)))
 
 
 class Served:

@@ -37,6 +37,7 @@ class KnownServers:
 
     def __init__(self, session: Servers, path: Path | None, *, every_s: float = EVERY_S) -> None:
         self._session, self._path, self._every_s = session, path, every_s
+        self.replicas: set[str] = set()  # the keys of those that never vote
         self.now: list[ServerAddress] = []  # as the servers said last
 
     def __bool__(self) -> bool:
@@ -56,6 +57,7 @@ class KnownServers:
         """Ask once. If nobody answers, the known ones stay."""
         with contextlib.suppress(RostraError):
             rows = await self._session.act("servers", {})
+            self.replicas = {r["key_hash"] for r in rows if r.get("suffrage") == "replica"}
             self.now = [ServerAddress(host=r["host"], port=r["port"], key_hash=r["key_hash"]) for r in rows]
             if self._path is not None and rows:
                 text = json.dumps([{k: r[k] for k in ("host", "port", "key_hash")} for r in rows])

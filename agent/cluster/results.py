@@ -218,7 +218,7 @@ def _estimate(rows: list[tuple[Key, Row]]) -> int:
 class Live(RowSet):
     """A watch shared by all who ask the same with the same token. Rows are only replaced, never changed in place.
 
-    `version` grows with each change that altered rows; `epoch` grows when the index went back (a restored snapshot).
+    `version` grows with each change that altered rows; `epoch` grows when they did and the index did not rise.
     """
 
     def __init__(self, results: Results, query: Any, token: str) -> None:
@@ -359,7 +359,8 @@ class Live(RowSet):
         new = dict(rows)
         changed = [key for key, row in rows if self.rows.get(key) is not row]
         removed = [key for key in self.keys if key not in new]
-        went_back = self.is_ready and index < self.index
+        # Other rows at the same index: of another past, or for other rights. Nobody who waits would learn of them.
+        went_back = self.is_ready and (index < self.index or (index == self.index and bool(changed or removed)))
         self.rows, self.keys, self.index = new, sorted(new), max(1, index)
         self._forget_rows(changed, removed)
         if went_back:

@@ -30,6 +30,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 from rostra.wire.outcome import Outcome
+from rostra.wire.resume import Held
 from rostra.wire.rounds import Rounds
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, ByteStream, Lost, RpcClient, check_hello, hello
 
@@ -105,6 +106,9 @@ class ServerLink:
         self.server_hello: dict[str, Any] = {}
         self._address: ServerAddress | None = None  # of the server of this session
         self._left: ServerAddress | None = None  # the server of the last session: tried last
+        self._next: tuple[FrameConnection, dict[str, Any], ServerAddress] | None = None  # see `move_to`
+        self._once_until = 0.0  # an act that is not repeated may be under way
+        self._for_people: list[ByteStream] = []
         self.last_error = ""
         self.reconnects = 0
         self._quiet = RateLimited(log, REFUSED_TELL_S)
@@ -221,25 +225,31 @@ class ServerLink:
     async def watch(self, query: Any, *, token: str = "") -> AsyncIterator[Delta]:
         kind, args = encode_value(query)
         seen = 0  # the next server may be behind the last one: it answers when it has caught up
+        held = Held()
         while True:
+            offer = await held.offer()
             try:
                 client = await self._connected_by(time.monotonic() + 60.0)
             except NoLeader:
                 continue
-            stream = client.stream("watch", kind, args, Caller(token).packed(), *((seen,) if seen else ()))
+            stream = client.stream("watch", kind, args, Caller(token).packed(), seen, offer)
             full = True
             try:
-                while (chunk := await stream.next()) is not None:
+                while (came := await stream.next()) is not None:
+                    if (chunk := held.take(came)) is None:
+                        continue
+                    # That server has come as far, but its watch may be older: an index moves only with rows there.
+                    full, seen = False, max(seen, chunk.index)
                     yield Delta(
-                        chunk.index,
+                        seen,
                         bool(chunk.flags & FULL),
                         bool(chunk.flags & DONE),
                         chunk.granules,
                         list(chunk.rows),
                         list(chunk.removed),
                         bool(chunk.flags & HIDES),
+                        held.is_resumed and bool(chunk.flags & FULL),
                     )
-                    full, seen = False, chunk.index
             except Lost:
                 await asyncio.sleep(self._jitter(0.0, 0.05) if full else 0)
             except NoLeader:
@@ -261,6 +271,8 @@ class ServerLink:
         once: bool = False,
     ) -> Any:
         deadline = time.monotonic() + timeout_s
+        if once:
+            self._once_until = max(self._once_until, deadline)
         while True:
             client = await self._connected_by(deadline)
             try:
@@ -303,9 +315,33 @@ class ServerLink:
         connection, _ = await self._dial(address)
         connection.close()
 
+    async def move_to(self, address: ServerAddress) -> None:
+        """Go on at that server, if it has caught up with a leader and nobody here would notice. Else stay."""
+        if self._address is None or self._address.key_hash == address.key_hash or not self._may_move():
+            return
+        with suppress(RostraError):
+            connection, server = await self._dial(address)
+            try:
+                trial = RpcClient(connection, server)
+                connection.on_frame, connection.on_lost = trial.on_frame, trial.on_lost
+                await _by(trial.call("barrier", "default", 0), time.monotonic() + DIAL_S)
+                if self._connection is not None and self._may_move():
+                    self._next = connection, server, address
+                    self._connection.abort("it moves to another server")
+            finally:
+                if self._next is None:
+                    connection.abort("it stays")
+
+    def _may_move(self) -> bool:
+        """Writes, reads and watches are repeated at the next server; not all acts are, and no stream of bytes is."""
+        return time.monotonic() >= self._once_until and all(stream.is_over for stream in self._for_people)
+
     async def _byte_stream(self, kind: str, args: dict[str, Any], caller: Caller) -> ByteStream:
         client = await self._connected_by(time.monotonic() + HOLD_S)
-        return client.byte_stream("stream", kind, args, caller.packed())
+        stream = client.byte_stream("stream", kind, args, caller.packed())
+        if args:  # those without are the agent's own: they wait for orders, and are opened again
+            self._for_people = [stream, *(other for other in self._for_people if not other.is_over)]
+        return stream
 
     async def _told(self, answer: Awaitable[T]) -> T:
         """What the server says; one of an older version does not know all questions."""
@@ -358,6 +394,9 @@ class ServerLink:
                 refused, refusals = {}, RateLimited(log, REFUSED_TELL_S)
                 held = True
                 await self._hold(connection, server, address)
+                while (moved := self._next) is not None:
+                    self._next = None
+                    await self._hold(*moved)
                 break
             if refused:
                 self.last_error = reason = "; ".join(refused)
@@ -412,6 +451,8 @@ class ServerLink:
                     async with asyncio.timeout(PING_TIMEOUT_S):
                         known_leader, _ = await client.call("ping")
                 except TimeoutError:
+                    if connection.heard_at > self._loop.time() - PING_TIMEOUT_S / 2:
+                        continue  # its answer is on the way, behind others that are coming
                     if self._loop.time() - asked > 2 * PING_TIMEOUT_S:
                         continue  # it was this process that stood still; the answer may lie unread
                     log.warn("the server does not answer, trying another", server=str(address))

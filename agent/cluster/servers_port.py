@@ -45,6 +45,7 @@ class Delta:
     """A piece of a watch. `full`: a first answer begins here, drop what you had. `done` False: more of it follows.
 
     Rows come in any order. `hides`, with `full` and `done`: there are rows that the token may not see.
+    `is_resumed`, with `full`: the server has sent only those rows that differ from the last session's.
     """
 
     index: int
@@ -54,6 +55,7 @@ class Delta:
     rows: list[tuple[Key, Row]]
     removed: list[Key]
     hides: bool = False
+    is_resumed: bool = False
 
 
 class Servers(Protocol):

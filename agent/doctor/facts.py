@@ -84,6 +84,7 @@ class Answer(NamedTuple):
     version: str = ""
     clock_off_s: float | None = None  # its clock is so much ahead of ours, at least
     is_here: bool = False  # it is the server of this host
+    near: tuple[tuple[str, str], ...] | None = None  # the bounds that it is near: what it has found, and what helps
 
 
 class Api(NamedTuple):

@@ -374,6 +374,13 @@ def _server_versions(facts: Facts) -> Verdict:
     return [Fault(f"{_called(one)} runs {one.version}, and {newest} is in use, too") for one in old]
 
 
+def _capacity(facts: Facts) -> Verdict:
+    known = [one for one in facts.servers or () if one.near is not None]
+    if not known:
+        return None
+    return [Fault(f"{_called(one)}: {found}", mend) for one in known for found, mend in one.near or ()]
+
+
 def _release(version: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version)[:3]))
 
@@ -579,6 +586,12 @@ TESTS = (
         "upgrade that server: servers first, then agents",
         _server_versions,
         ("agent-version",),
+    ),
+    Test(
+        "capacity",
+        "no server is near a bound",
+        "as the line says: more replicas, memory or open files",
+        _capacity,
     ),
     Test(
         "agent-token",

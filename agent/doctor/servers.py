@@ -177,4 +177,13 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: dic
         refusal=str(said.get("refusal", ""))[:1000],
         version=str(said.get("version", ""))[:64],
         clock_off_s=off_s,
+        near=_near(said.get("near")),
     )
+
+
+def _near(told: Any) -> tuple[tuple[str, str], ...] | None:
+    """None where an older server says nothing of it."""
+    try:
+        return tuple((str(found)[:300], str(mend)[:300]) for found, mend, *_ in told[:16])
+    except (TypeError, ValueError, KeyError):
+        return None

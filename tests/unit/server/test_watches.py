@@ -6,11 +6,13 @@ import asyncio
 import gc
 import random
 import time
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
+from rostra.server.answers import LONG_AT_ONCE, Line
 from rostra.server.state.catalog import Deregister, Nodes, Register, ServiceNames
 from rostra.server.state.cluster import Bootstrap
 from rostra.server.state.health import Checks, ServiceInstances
@@ -116,11 +118,19 @@ class Server:
         rows = self.store.evaluate(query, can).rows()
         return dict(unpack(pack(rows)))
 
+    async def until(self, condition: Callable[[], Any]) -> None:
+        """It looks in each turn of the loop."""
+        async with asyncio.timeout(120):
+            while not condition():
+                await asyncio.sleep(0)
+
     async def settled(self) -> None:
         for _ in range(20):
             await asyncio.sleep(0)
         async with asyncio.timeout(30):
             while any(watch._busy or watch._sending for watch in self.watches._by_query.values()):
+                await asyncio.sleep(0)
+            while self.watches.answers.short or self.watches.answers.long:
                 await asyncio.sleep(0)
         for _ in range(50):
             await asyncio.sleep(0)
@@ -405,9 +415,9 @@ async def test_each_watcher_is_told_of_what_it_may_see_and_of_nothing_else() -> 
             assert server.wire.chunks[number] == 1  # and when others see something happen, it sees nothing happen
 
 
-async def test_those_who_may_see_the_same_share_what_is_packed() -> None:
+async def test_those_who_see_the_same_of_a_change_share_what_is_packed_whatever_their_rights() -> None:
     server = Server()
-    for can in (Only("a"), Only("a"), Only("b"), EVERYTHING):
+    for can in (Only("a"), Only("ab"), Only("b"), Only("c"), EVERYTHING):
         for _ in range(10):
             server.watch(KeyNames(""), can)
     await server.settled()
@@ -415,9 +425,46 @@ async def test_those_who_may_see_the_same_share_what_is_packed() -> None:
     (watch,) = server.watches._by_query.values()
     delta = watch._delta
     watch._delta = lambda *args, **how: (packed.append(1), delta(*args, **how))[1]  # type: ignore[method-assign,func-returns-value,assignment]
-    server.do(SetKey("a", b"1"))
+    server.do(SetKey("ab", b"1"))
     await server.settled()
-    assert len(packed) == 3
+    assert len(packed) == 2  # all of it, and nothing
+    assert server.watches.counts["watch_deltas_sent"] == 30
+
+
+async def test_long_answers_go_out_oldest_first_and_short_ones_and_changes_do_not_wait_for_them() -> None:
+    server, wires = Server(), [Wire() for _ in range(20)]
+    server.watches.answers.long = Line(share_s=0)  # one slice in a turn
+    for i in range(SLICE_ROWS * 10):
+        server.do(SetKey(f"k/{i}", b"0"))
+    old = server.watch(ListKeys("k/"))
+    await server.until(lambda: old in server.wire.done)
+    for wire in wires:
+        server.watches.subscribe(ListKeys("k/"), wire.open(), EVERYTHING)
+    short = server.watch(GetKey("k/1"))
+    server.do(SetKey("k/1", b"1"))
+
+    truth = server.truth(ListKeys("k/"))
+    await server.until(lambda: short in server.wire.done and server.wire.views[old] == truth)
+    assert not wires[-1].done
+    await server.until(lambda: wires[10].done)
+    assert all(wire.done for wire in wires[:10])
+    assert wires[-1].chunks[1] == 1
+    await server.until(lambda: all(wire.views[1] == truth for wire in wires))
+
+
+async def test_a_connection_that_takes_nothing_has_few_long_answers_under_way_and_holds_up_no_other() -> None:
+    server, other = Server(), Wire()
+    for i in range(SLICE_ROWS * (CREDIT_CHUNKS + 2)):
+        server.do(SetKey(f"k/{i}", b"0"))
+    server.wire.reads = False
+    numbers = [server.watch(ListKeys("k/")) for _ in range(3 * LONG_AT_ONCE)]
+    server.watches.subscribe(ListKeys("k/"), other.open(), EVERYTHING)
+
+    await server.until(lambda: other.done)
+    assert sorted(server.wire.chunks.values()) == [1] * 2 * LONG_AT_ONCE + [CREDIT_CHUNKS] * LONG_AT_ONCE
+    for number in reversed(numbers[1:]):
+        server.cancel(number)
+    await server.until(lambda: len(server.tasks) == 1)
 
 
 async def test_a_change_that_concerns_a_thousand_watches_is_told_over_many_turns() -> None:

@@ -18,6 +18,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Conflict, NoLeader, Timeout
 from rostra.wire.frames import pack, unpack
 from rostra.wire.rpc import hello
+from tests.support.waiting import eventually
 
 LOSE, GONE, SILENT, DONE = "lose", "gone", "silent", ("ok", True)
 NO_LEADER, UNKNOWN = ("err", "no_leader", "No cluster leader"), ("err", "timeout", "it may or may not have been done")
@@ -30,17 +31,29 @@ class Server:
         self.path, self.script = path, list(script)
         self.writes: list[tuple[Any, ...]] = []
         self.refuses_sessions = False
+        #: It answers no ping, and sends other frames all the time; the most pings that one connection has brought so.
+        self.is_busy, self.pings_max = False, 0
 
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
         self._server = await loop.create_unix_server(self._made, str(self.path))
 
     def _made(self) -> FrameConnection:
-        connection = FrameConnection()
+        connection, pings = FrameConnection(), []
+
+        def send_more() -> None:
+            if connection.open:
+                connection.send(pack((0, "ok", None)))
+                asyncio.get_running_loop().call_later(0.002, send_more)
 
         def request(payload: bytes) -> None:
             number, verb, *arguments = unpack(payload)
-            if verb == "ping":
+            if verb == "ping" and self.is_busy:
+                pings.append(number)
+                self.pings_max = max(self.pings_max, len(pings))
+                if len(pings) == 1:
+                    send_more()
+            elif verb == "ping":
                 connection.send(pack((number, "ok", (True, 0))))
             elif verb == "write":
                 self.writes.append(arguments[0])
@@ -169,3 +182,12 @@ async def test_a_write_is_unknown_when_its_server_was_lost_and_no_other_is_found
     with pytest.raises(Timeout, match="may or may not have been done"):
         await write(session, 0.3)
     assert len(server.writes) == 1
+
+
+async def test_a_server_is_not_left_while_its_answer_to_a_ping_is_behind_others_that_are_coming(
+    start: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(servers, "PING_TIMEOUT_S", 0.2)
+    _, server = await start(DONE)
+    server.is_busy = True
+    await eventually(lambda: server.pings_max >= 4)

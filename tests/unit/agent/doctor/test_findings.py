@@ -20,7 +20,7 @@ FILE, DIRECTORY = stat.S_IFREG, stat.S_IFDIR
 CONFIG = load(["-data-dir=/var/lib/rostra", "-bind=127.0.0.1", "-server", "-bootstrap"])
 HTTP = Port("HTTP", "ports.http", "tcp", "127.0.0.1", 8500)
 RPC = Port("server", "ports.server", "tcp", "127.0.0.1", 8300)
-S1, S2, S3 = (Answer(f"10.0.0.{n}:8300", f"s{n}", version="0.2.0", clock_off_s=0.01) for n in (1, 2, 3))
+S1, S2, S3 = (Answer(f"10.0.0.{n}:8300", f"s{n}", version="0.2.0", clock_off_s=0.01, near=()) for n in (1, 2, 3))
 WELL = Facts(
     now=NOW,
     version="0.2.0",
@@ -110,6 +110,7 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("resolver", "does not find", {"resolver": "it does not find names"}),
     ("recursors", "10.0.0.53: no answer", {"recursors": {"10.0.0.53": "no answer"}}),
     ("clock", "clock is 60 minutes behind server s1", {"servers": [s._replace(clock_off_s=3600) for s in (S1, S2)]}),
+    ("capacity", "server s2 (10.0.0.2:8300): 9 of 10", {"servers": (S1, S2._replace(near=(("9 of 10", "more"),)))}),
     ("clock", "agrees with the other servers", {"servers": (S1, S2, S3._replace(clock_off_s=-9))}),
 ]  # fmt: skip
 

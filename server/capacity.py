@@ -1,0 +1,126 @@
+"""Which bounds of a server a growing fleet comes near: said in the log, in metrics and to `rostra doctor`.
+
+Each bound is a share of what there is. From NEAR on it gets one line, with what happens at the bound and what helps.
+`bounds_of` is pure; the endpoint has `Capacity` look every LOOK_S.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import time
+from collections import deque
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from rostra.runtime.log import RateLimited, get
+from rostra.server.state.clients import CLIENTS_MAX
+
+log = get("capacity")
+
+NEAR = 0.8
+LOOK_S, SAY_AGAIN_S = 10.0, 600.0
+#: The processor's time is judged over so many looks: a burst is no bound.
+BUSY_LOOKS = 12
+#: Files that a server has open beside its connections, about.
+_OTHER_FILES = 64
+_SPREAD = "add replicas (`non_voting_server`), which take their share of the agents"
+
+
+class Use(NamedTuple):
+    """What a server uses and may use. `busy`: the share of one processor."""
+
+    connections: int
+    files_max: int
+    memory_bytes: int
+    memory_bytes_max: int
+    busy: float
+    members: int
+    streams: int  # of the connection that has most
+    streams_max: int
+
+
+class Bound(NamedTuple):
+    name: str
+    share: float
+    found: str
+    mend: str
+
+
+def bounds_of(use: Use) -> list[Bound]:
+    files, memory_mb, most_mb = use.connections + _OTHER_FILES, use.memory_bytes >> 20, use.memory_bytes_max >> 20
+    return [
+        Bound(
+            "open_files",
+            files / use.files_max,
+            f"about {files} of {use.files_max} files are open; then no further agent gets in",
+            f"raise `LimitNOFILE` in its unit, or {_SPREAD}",
+        ),
+        Bound(
+            "memory",
+            use.memory_bytes / use.memory_bytes_max,
+            f"{memory_mb} of {most_mb} MiB of memory are used; then the kernel ends the server",
+            "give the servers more memory: each holds the whole state",
+        ),
+        Bound(
+            "processor",
+            use.busy,
+            f"{use.busy:.0%} of the one processor that a server can use are busy; then new watches and reads wait",
+            _SPREAD,
+        ),
+        Bound(
+            "nodes",
+            use.members / CLIENTS_MAX,
+            f"{use.members} of {CLIENTS_MAX} nodes are members; then a repeated write may be applied twice",
+            "remove nodes that are gone (`rostra force-leave -prune`), or divide the fleet into two clusters",
+        ),
+        Bound(
+            "watches_of_an_agent",
+            use.streams / use.streams_max,
+            f"one agent has {use.streams} of {use.streams_max} watches open; then its next ones are refused",
+            "find it by `cache_watches` in the agents' metrics, and let its programs watch prefixes",
+        ),
+    ]
+
+
+class Capacity:
+    def __init__(self) -> None:
+        self._bounds: list[Bound] = []
+        self._times: deque[tuple[float, float]] = deque(maxlen=BUSY_LOOKS + 1)  # (by the clock, of the loop's thread)
+        self._said = RateLimited(log, SAY_AGAIN_S)
+
+    def shares(self) -> dict[str, float]:
+        return {bound.name: round(bound.share, 3) for bound in self._bounds}
+
+    def near(self) -> list[tuple[str, str]]:
+        """(what was found, what helps)"""
+        return [(bound.found, bound.mend) for bound in self._bounds if bound.share >= NEAR]
+
+    @property
+    def is_due(self) -> bool:
+        return not self._times or time.monotonic() - self._times[-1][0] >= LOOK_S
+
+    def look(self, connections: int, members: int, streams: int, streams_max: int) -> None:
+        times = self._times
+        times.append((time.monotonic(), time.thread_time()))
+        (first_s, first_busy_s), (now_s, busy_s) = times[0], times[-1]
+        busy = (busy_s - first_busy_s) / max(now_s - first_s, BUSY_LOOKS * LOOK_S)
+        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._bounds = bounds_of(Use(connections, files_max, *_memory_bytes(), busy, members, streams, streams_max))
+        for name, share, found, mend in self._bounds:
+            if share >= NEAR:
+                self._said.warn("this server is near a bound", key=name, bound=name, found=found, hint=mend)
+
+
+def _memory_bytes() -> tuple[int, int]:
+    """What this process has, and may have: the least of the machine and the control groups that it is in."""
+    page = os.sysconf("SC_PAGE_SIZE")
+    used, most = 0, os.sysconf("SC_PHYS_PAGES") * page
+    with suppress(OSError, ValueError):  # not known, then; perhaps no file descriptor is left
+        used = int(Path("/proc/self/statm").read_text().split()[1]) * page
+        group = Path(Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip())
+        for each in (group, *group.parents):
+            with suppress(OSError, ValueError):  # "max"
+                most = min(most, int(("/sys/fs/cgroup" / each / "memory.max").read_text()))
+    return used, most

@@ -1,0 +1,62 @@
+"""An agent moves to a replica, which then serves its reads and watches; a knock tells of bounds."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from pathlib import Path
+
+import pytest
+
+from rostra.agent.cluster.choice import go_to_replicas, in_order
+from rostra.agent.cluster.known_servers import KnownServers
+from rostra.agent.cluster.results import Results
+from rostra.agent.doctor import servers as doctor
+from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.secret import parse_secrets
+from rostra.server.state.kv import GetKey, SetKey
+from tests.support.cores import Cluster
+from tests.support.waiting import eventually
+
+
+async def test_an_agent_whose_first_choice_is_a_replica_goes_there_and_its_watch_resumes(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        session = cluster.session(cluster.cores["s1"], "a1")
+        results, known = Results(session), KnownServers(session, None)
+        await eventually(lambda: session.write(SetKey("k", b"1")))
+        live = results.live(GetKey("k"))
+        await eventually(lambda: live.rows["k"])
+        replica = await cluster.grow("r1", non_voting_server=True)
+
+        async def knows_it() -> bool:
+            await known.learn()
+            return bool(known.replicas)
+
+        await eventually(knows_it)
+        node = next(n for n in map(str, itertools.count()) if in_order(known.now, n)[0].key_hash in known.replicas)
+
+        moving = asyncio.create_task(go_to_replicas(session, known, node, every_s=0.05))
+        try:
+            await eventually(lambda: replica.node.watches.counts["watch_resumes"])
+            await eventually(lambda: session.write(SetKey("k", b"2")))
+            assert (await eventually(lambda: results.fetch(GetKey("k")))).rows["k"][1] == b"2"
+            await eventually(lambda: live.rows["k"][1] == b"2")
+            assert replica.node.watches.counts["watch_full_answers"] == 0
+        finally:
+            moving.cancel()
+            await asyncio.gather(moving, results.close(), return_exceptions=True)
+
+
+async def test_who_knocks_is_told_which_bound_is_near(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rostra.server.capacity.CLIENTS_MAX", 1)
+    monkeypatch.setattr("rostra.server.capacity.LOOK_S", 0.1)
+    async with Cluster(tmp_path, size=1) as cluster:
+        core = cluster.cores["s1"]
+        identity = NodeIdentity.open(tmp_path / "a1", "a1", parse_secrets([cluster.secret]))
+
+        async def is_told() -> bool:
+            answer = await doctor._knock(f"127.0.0.1:{core.rpc_port}", identity, {})
+            return any("1 of 1 nodes" in found for found, _ in answer.near or ())
+
+        await eventually(is_told)
+        assert core.metrics()["bounds"]["nodes"] == 1

@@ -1,0 +1,287 @@
+"""A watch that goes from server to server: it shows what a fresh read would, and its index never falls.
+
+An agent's real session and cache speak with real states and watches over sockets. The test is the log: it says which
+server has applied how much.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.acl.authorizer import EVERYTHING
+from rostra.agent.cluster import servers
+from rostra.agent.cluster.results import Live, Results
+from rostra.agent.cluster.servers import ServerAddress, ServerLink
+from rostra.runtime.service import Tasks
+from rostra.server.endpoint import Endpoint
+from rostra.server.node import ServerNode
+from rostra.server.state.acl import DeleteTokens
+from rostra.server.state.capture import dump
+from rostra.server.state.catalog import Deregister, Register, ServiceNames
+from rostra.server.state.cluster import Bootstrap
+from rostra.server.state.health import Checks, ServiceInstances
+from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
+from rostra.server.state.replacement import ReplaceState, StageState
+from rostra.wire.frames import pack, unpack
+from rostra.wire.rpc import Served
+from tests.support.authorizers import Only
+from tests.support.entries import encode_entry
+from tests.support.waiting import eventually
+
+QUERIES = (GetKey("a/1"), ListKeys("a/1"), ListKeys(""), KeyNames(""), ServiceNames(), Checks())
+QUERIES += (ServiceInstances("a-web"),)  # type: ignore[assignment]
+SECRET = "b-secret"
+
+
+class Older(Endpoint):
+    """As release 0.1.0, it reads no more of a request for a watch than the index that was seen."""
+
+    def _handle_rpc(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
+        super()._handle_rpc(served, request_id, verb, arguments[:4] if verb == "watch" else arguments)
+
+
+class Lists(Only):
+    """It may list all keys, and sees its own."""
+
+    def key_list(self, prefix: str) -> bool:
+        return True
+
+
+class Following:
+    """All that a node asks of its log here."""
+
+    is_leader, leader_id = False, "another"
+
+    def last_heard_age_s(self) -> float:
+        return 0.0
+
+
+class Server:
+    def __init__(self, world: World, name: str, kind: type[Endpoint]) -> None:
+        self.world, self.applied, self.path = world, 0, world.directory / name
+        self.node = ServerNode(node_id=name, name=name, datacenter="dc1", spawn=world.spawn, authorize=self._rights)
+        self.node.raft = Following()  # type: ignore[assignment]
+        unused: Any = None
+        self.endpoint = kind(
+            self.node,
+            spawn=world.spawn,
+            server_key=unused,
+            enrol=lambda peer: asyncio.sleep(0),
+            accept_raft=unused,
+            bootstrap=unused,
+            acts={},
+            about=dict,
+        )
+        self.endpoint.listen_unix(self.path)
+
+    def _rights(self, caller: Any) -> Any:
+        return next(can for since, can in reversed(self.world.rights) if since <= self.applied)
+
+    def catch_up(self) -> None:
+        for entry in self.world.log[self.applied :]:
+            self.applied += 1
+            while not self.node.apply([entry]):
+                pass
+
+
+class World:
+    def __init__(self, directory: Path, tasks: Tasks) -> None:
+        self.directory, self.spawn = directory, partial(tasks.start, "test")
+        self.log: list[bytes] = []
+        self.rights: list[tuple[int, Any]] = [(0, EVERYTHING)]  # each from so many entries on
+        self.servers = [Server(self, "s1", Endpoint), Server(self, "s2", Endpoint), Server(self, "s3", Older)]
+        self.at = self.servers[0]
+        self.do(Bootstrap("c1", (), "dc1", "", ""))
+        self.catch_up()
+        self.link = self.session()
+        self.results = Results(self.link)
+
+    def session(self, server: Server | None = None) -> ServerLink:
+        async def addresses() -> list[ServerAddress]:
+            return [ServerAddress(path=str((server or self.at).path))]
+
+        unused: Any = None
+        link = ServerLink(
+            addresses=addresses,
+            context=unused,
+            about=lambda: {"name": "a1"},
+            key_of=unused,
+            spawn=self.spawn,
+            jitter=lambda low, high: 0.001,
+        )
+        self.spawn(link.run())
+        return link
+
+    def do(self, command: Any) -> None:
+        self.log.append(encode_entry(command, cluster_id="c1"))
+
+    def allow(self, can: Any) -> None:
+        self.do(DeleteTokens(()))  # any command that says that rights have changed
+        self.rights.append((len(self.log), can))
+
+    def catch_up(self) -> None:
+        for server in self.servers:
+            server.catch_up()
+
+    def move(self, to: Server) -> None:
+        self.at = to
+        if self.link._connection is not None:
+            self.link._connection.abort("its server is gone")
+
+    def saved(self) -> list[bytes]:
+        self.servers[0].catch_up()
+        return list(next(filter(None, dump(self.servers[0].node.store))).chunks())
+
+    def restore(self, chunks: list[bytes]) -> None:
+        for number, chunk in enumerate(chunks):
+            self.do(StageState("u", number, chunk))
+        self.do(ReplaceState("u", len(chunks)))
+
+    def shows_the_truth(self, live: Live) -> bool:
+        rows = self.at.node.store.evaluate(live._query, self.rights[-1][1]).rows()
+        return live.is_ready and live.rows == dict(unpack(pack(rows)))
+
+
+@asynccontextmanager
+async def world_in(directory: Path) -> AsyncIterator[World]:
+    async with Tasks("test") as tasks:
+        world = World(directory, tasks)
+        try:
+            yield world
+        finally:
+            await world.results.close()
+            await tasks.stop()
+            for server in world.servers:
+                server.endpoint.close()
+
+
+@pytest.fixture
+def directory(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Short enough for a socket. A machine that stands still ends no session and no wait."""
+    monkeypatch.setattr(servers, "PING_TIMEOUT_S", 600.0)
+    monkeypatch.setattr(ServerNode.at_least, "__defaults__", (600.0,))
+    return tmp_path_factory.mktemp("r")
+
+
+def some_change(chance: random.Random) -> Any:
+    service, node = chance.choice(["a-web", "b-web"]), chance.choice(["a1", "a2", "b1"])
+    check = {"id": "c", "name": "c", "status": chance.choice(["passing", "critical"]), "service_id": "w"}
+    key = chance.choice(["a/1", "a/10", "a/2", SECRET])
+    register = Register(node=node, address="10.0.0.1", service={"id": "w", "name": service}, checks=(check,))
+    value = b"%d" % chance.randrange(3)
+    return chance.choice([*[SetKey(key, value), register] * 3, DeleteKey(key), Deregister(node), DeleteTree("a/1")])
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_whatever_happens_between_two_servers_a_watch_is_right_and_its_index_never_falls(
+    directory: Path, seed: int
+) -> None:
+    chance = random.Random(seed)
+    async with world_in(directory) as world:
+        for i in range(250):  # several chunks
+            world.do(SetKey(f"a/many/{i}", b""))
+        saved = world.saved()
+        lives = [world.results.live(query) for query in QUERIES]
+        indexes: list[list[int]] = [[] for _ in lives]
+        for live, seen in zip(lives, indexes):
+            live.on_change(lambda live=live, seen=seen: seen.append(live.index))  # type: ignore[misc]
+        others = Results(world.session(world.servers[1]))  # so some watches there are older than ours
+        for query in QUERIES[::2]:
+            others.live(query)
+        for _ in range(12):
+            for _ in range(chance.randrange(25)):
+                what = chance.random()
+                if what < 0.15:
+                    world.move(chance.choice(world.servers))
+                elif what < 0.22:
+                    world.allow(chance.choice([EVERYTHING, Lists("a"), Lists("b"), Lists("a/1"), Only("a")]))
+                elif what < 0.24:
+                    world.restore(saved)
+                elif what < 0.26:
+                    saved = world.saved()
+                elif what < 0.5:
+                    chance.choice([world.at, *world.servers]).catch_up()
+                    await asyncio.sleep(chance.choice([0, 0, 0.003]))
+                else:
+                    world.do(some_change(chance))
+            world.catch_up()
+            for live, seen in zip(lives, indexes):
+                if live._query.allowed(world.rights[-1][1], world.at.node.tables):
+                    await eventually(partial(world.shows_the_truth, live), what=f"{live._query} is right")
+                seen.append(live.index)
+        await others.close()
+        assert [query for query, seen in zip(QUERIES, indexes) if seen != sorted(seen)] == []
+
+
+async def test_an_index_does_not_fall_where_the_next_server_has_an_older_watch(directory: Path) -> None:
+    async with world_in(directory) as world:
+        query, second = ListKeys("a/"), world.servers[1]
+        world.do(SetKey("a/1", b""))
+        world.catch_up()
+        others = Results(world.session(second))
+        older = others.live(query)
+        await eventually(lambda: older.is_ready)
+        world.do(SetKey("a/2", b""))
+        world.do(DeleteKey("a/2"))  # a watch that has seen neither stays at its index
+        world.catch_up()
+        live = world.results.live(query)
+        await eventually(lambda: live.is_ready)
+        index, had = live.index, live._fresh_at
+        assert older.index < index
+
+        world.move(second)
+
+        await eventually(lambda: live._fresh_at != had)
+        await others.close()
+        assert (live.index, live.epoch) == (index, 0)
+
+
+async def test_the_next_server_sends_only_what_differs_and_names_nothing_that_is_hidden(directory: Path) -> None:
+    async with world_in(directory) as world:
+        world.allow(Lists("a"))
+        for i in range(500):
+            world.do(SetKey(f"a/{i}", b"x" * 200))
+        world.catch_up()
+        live = world.results.live(KeyNames("")), world.results.live(ListKeys(""))
+        await eventually(lambda: all(map(world.shows_the_truth, live)))
+        first, second = (server.node.watches.counts for server in world.servers[:2])
+        kept = live[1].rows["a/0"]
+
+        world.move(world.servers[1])
+        for command in (SetKey("a/1", b"y"), DeleteKey("a/2"), SetKey(SECRET, b"z" * 5000), SetKey("a/new", b"")):
+            world.do(command)
+        world.catch_up()
+
+        await eventually(lambda: all(map(world.shows_the_truth, live)))
+        assert (second["watch_full_answers"], second["watch_resumes"]) == (0, 2)
+        assert second["watch_bytes_resumed"] < 300 < 100_000 < first["watch_bytes_full"]
+        assert live[1].hides
+        assert live[1].rows["a/0"] is kept
+
+
+@pytest.mark.parametrize("bound", ["rostra.wire.resume.ROWS_MAX", "rostra.server.answers.OFFERED_BYTES_MAX"])
+async def test_beyond_a_bound_more_is_sent_and_the_answer_is_the_same(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, bound: str
+) -> None:
+    monkeypatch.setattr(bound, 20)
+    async with world_in(directory) as world:
+        for i in range(50):
+            world.do(SetKey(f"a/{i}", b""))
+        world.catch_up()
+        live = world.results.live(ListKeys(""))
+        await eventually(lambda: world.shows_the_truth(live))
+
+        world.move(world.servers[1])
+        world.do(DeleteTree("a/4"))
+        world.catch_up()
+
+        await eventually(lambda: world.shows_the_truth(live))
+        await eventually(lambda: world.at.node.watches.answers.offered_bytes == 0)
