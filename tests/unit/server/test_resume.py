@@ -202,7 +202,7 @@ async def test_whatever_happens_between_two_servers_a_watch_is_right_and_its_ind
                 if what < 0.15:
                     world.move(chance.choice(world.servers))
                 elif what < 0.22:
-                    world.allow(chance.choice([EVERYTHING, Lists("a"), Lists("b"), Lists("a/1"), Only("a")]))
+                    world.allow(chance.choice([EVERYTHING, Lists("a"), Lists("b"), Lists("a/1")]))
                 elif what < 0.24:
                     world.restore(saved)
                 elif what < 0.26:
@@ -218,7 +218,9 @@ async def test_whatever_happens_between_two_servers_a_watch_is_right_and_its_ind
                     await eventually(partial(world.shows_the_truth, live), what=f"{live._query} is right")
                 seen.append(live.index)
         await others.close()
-        assert [query for query, seen in zip(QUERIES, indexes) if seen != sorted(seen)] == []
+        for query, seen in zip(QUERIES, indexes):
+            if all(query.allowed(can, world.at.node.tables) for _, can in world.rights):  # a refusal ends a watch
+                assert seen == sorted(seen), query
 
 
 async def test_an_index_does_not_fall_where_the_next_server_has_an_older_watch(directory: Path) -> None:

@@ -461,6 +461,7 @@ async def test_a_connection_that_takes_nothing_has_few_long_answers_under_way_an
     server.watches.subscribe(ListKeys("k/"), other.open(), EVERYTHING)
 
     await server.until(lambda: other.done)
+    await server.settled()
     assert sorted(server.wire.chunks.values()) == [1] * 2 * LONG_AT_ONCE + [CREDIT_CHUNKS] * LONG_AT_ONCE
     for number in reversed(numbers[1:]):
         server.cancel(number)
