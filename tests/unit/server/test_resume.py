@@ -36,8 +36,8 @@ from tests.support.authorizers import Only
 from tests.support.entries import encode_entry
 from tests.support.waiting import eventually
 
-QUERIES = (GetKey("a/1"), ListKeys("a/1"), ListKeys(""), KeyNames(""), ServiceNames(), Checks())
-QUERIES += (ServiceInstances("a-web"),)  # type: ignore[assignment]
+QUERIES: list[Any] = [GetKey("a/1"), ListKeys("a/1"), ListKeys(""), KeyNames(""), ServiceNames(), Checks()]
+QUERIES += [ServiceInstances("a-web")]
 SECRET = "b-secret"
 
 
