@@ -1,6 +1,7 @@
 """TLS for accepted connections that costs little while they rest: a server holds one for each agent.
 
-The loops' own TLS gives each connection 256 KiB to read into, and two buffers that stay as large as they ever were.
+The loops' own TLS gives each connection 256 KiB to read into, and two buffers that stay as large as they ever were:
+after one large answer a connection holds 570 kB there, and 34 kB here. No setting of theirs changes that.
 Here all connections of a door share two buffers. Each is empty again before the loop goes on, so nothing of one
 connection can reach another. Half a record waits inside OpenSSL, and bytes to be sent in the plain transport below.
 """
@@ -60,7 +61,7 @@ class TlsLayer(asyncio.Protocol):
             if not was_open:
                 self._tls.do_handshake()
                 self._is_open = True
-            while incoming.pending and not is_ended:
+            while incoming.pending and not is_ended:  # OpenSSL takes one record at a time, and gives all of it
                 plain.append(self._tls.read(_RECORD_BYTES))
                 is_ended = not plain[-1]
         except ssl.SSLWantReadError:
@@ -82,6 +83,13 @@ class TlsLayer(asyncio.Protocol):
             self.abort()
         elif is_ended:
             self.close()
+
+    def eof_received(self) -> bool:
+        """A plain transport that closes by itself waits for ever for a peer that takes nothing."""
+        if not self._below.get_write_buffer_size():
+            return False
+        self.close()
+        return True
 
     def connection_lost(self, exc: Exception | None) -> None:
         above, error = self._above, self._error or exc
@@ -111,9 +119,10 @@ class TlsLayer(asyncio.Protocol):
         if self._is_closing:
             return
         try:
-            for at in range(0, len(data), _WRITE_BYTES):
+            left = memoryview(data)
+            while left:
                 try:
-                    self._tls.write(data[at : at + _WRITE_BYTES])
+                    left = left[self._tls.write(left[:_WRITE_BYTES]) :]
                 finally:
                     self._hand_on()
         except ssl.SSLError as e:

@@ -4,13 +4,17 @@ import asyncio
 import contextlib
 import os
 import random
+import socket
 import ssl
 
 import pytest
+import uvloop
 
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import Secret
+from rostra.runtime.tls import Handshakes
 from rostra.runtime.tls_layer import Buffers, TlsLayer
+from tests.support.waiting import eventually
 
 
 class Link(asyncio.Protocol):
@@ -106,3 +110,32 @@ async def test_a_peer_that_is_not_trusted_is_told_so_and_reaches_nobody(identity
     assert isinstance(link.shaken.exception(), ssl.SSLCertVerificationError)
     with pytest.raises(ssl.SSLError, match="ALERT"):
         link.read()
+
+
+class Flood(asyncio.Protocol):
+    """It sends more than a socket holds."""
+
+    def __init__(self):
+        self.is_lost = False
+
+    def connection_made(self, transport):
+        transport.write(bytes(4 << 20))
+
+    def connection_lost(self, exc):
+        self.is_lost = True
+
+
+@pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def test_a_peer_that_ends_its_side_and_takes_nothing_is_cut_off(identity, loop, monkeypatch):
+    monkeypatch.setattr("rostra.runtime.tls_layer.CLOSING_S", 0.05)
+
+    async def main():
+        (ours, theirs), above = socket.socketpair(), Flood()
+        shaking = Handshakes(identity.server_context, timeout_s=600).shake(ours, above)
+        _, peer = await asyncio.gather(shaking, asyncio.to_thread(identity.client_context().wrap_socket, theirs))
+        with peer:
+            peer.shutdown(socket.SHUT_WR)
+            await eventually(lambda: above.is_lost)
+
+    with asyncio.Runner(loop_factory=loop) as runner:
+        runner.run(main())
