@@ -73,7 +73,7 @@ async def cost(options: argparse.Namespace, rights: int) -> float:
     streams = [ServedStream(sink, n + 1) for n in range(options.watchers)]  # type: ignore[arg-type]
     for n, stream in enumerate(streams):
         watches.subscribe(ServiceInstances("web"), stream, Rights(n % rights))
-    for _ in range(3 * options.watchers):
+    while watches.counts["watch_full_answers"] < options.watchers or watches.answers.under_way:
         await asyncio.sleep(0)
     began = time.process_time()
     for change in range(options.changes):

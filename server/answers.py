@@ -27,8 +27,9 @@ SLICE_ROWS = 100
 LINE_S, WOKEN_AT_ONCE = 0.0005, 8
 #: Long answers that go out at a time on one connection. Its other ones wait, and hold no chunk meanwhile.
 LONG_AT_ONCE = 4
-#: Of all offers that wait for their answer. Who comes with one more gets a full answer.
-OFFERED_BYTES_MAX = 128 << 20
+#: Of all offers that wait for their answer, and of one node's. Who comes with one more gets a full answer.
+#: An offer takes ten times its size while it is compared.
+OFFERED_BYTES_MAX, OFFERED_BYTES_OF_A_NODE_MAX = 128 << 20, 4 << 20
 #: Packed rows are kept so long for the next who asks, and so many bytes of them.
 PACKED_S, PACKED_BYTES_MAX = 30.0, 16 << 20
 _MARKS_AT_ONCE = 1000
@@ -85,14 +86,14 @@ class Line:
 class Offer:
     """The marks of the rows that an agent has (`wire/resume.py`). They count against a bound while this lives."""
 
-    __slots__ = ("_answers", "marks")
+    __slots__ = ("_answers", "_node", "marks")
 
-    def __init__(self, answers: Answers, marks: bytes) -> None:
-        self._answers, self.marks = answers, marks
-        answers.offered_bytes += len(marks)
+    def __init__(self, answers: Answers, marks: bytes, node: str) -> None:
+        self._answers, self.marks, self._node = answers, marks, node
+        answers.count_offered(node, len(marks))
 
     def __del__(self) -> None:
-        self._answers.offered_bytes -= len(self.marks)
+        self._answers.count_offered(self._node, -len(self.marks))
 
 
 @dataclass(slots=True)
@@ -112,21 +113,29 @@ class Answers:
     def __init__(self) -> None:
         self.counts = dict.fromkeys(COUNTS, 0)
         self.short, self.long = Line(), Line()
+        self.filling = Line()  # of large watches that nobody has had yet
         self.tickets = itertools.count()
         self.offered_bytes = 0
+        self.offered_by: dict[str, int] = {}  # bytes, by the key of a node
         self.under_way = 0
         self._places: dict[object, tuple[asyncio.Semaphore, list[None]]] = {}  # by connection, and who wants one
         #: id of a row -> (its key, the row, both packed, their mark)
         self._packed: dict[int, tuple[Any, Any, bytes, bytes]] = {}
         self._packed_bytes = 0
 
-    def offered(self, marks: Any) -> Offer | None:
+    def offered(self, marks: Any, node: str) -> Offer | None:
         """Of what came with a request. Raises BadRequest."""
         if marks is None:
             return None
         if type(marks) is not bytes or len(marks) % MARK_BYTES:
             raise BadRequest(f"the rows that a watch has are named by marks of {MARK_BYTES} bytes")
-        return Offer(self, marks) if self.offered_bytes + len(marks) <= OFFERED_BYTES_MAX else None
+        room = min(OFFERED_BYTES_MAX - self.offered_bytes, OFFERED_BYTES_OF_A_NODE_MAX - self.offered_by.get(node, 0))
+        return Offer(self, marks, node) if len(marks) <= room else None
+
+    def count_offered(self, node: str, more_bytes: int) -> None:
+        self.offered_bytes += more_bytes
+        if of_node := self.offered_by.pop(node, 0) + more_bytes:
+            self.offered_by[node] = of_node
 
     async def send(self, stream: ServedStream, answer: Answer) -> None:
         """All of it, at the pace at which it is taken, unless the stream ends before."""
@@ -176,7 +185,7 @@ class Answers:
         unmet: dict[bytes, int] = {}
         for place, at in enumerate(range(0, len(marks), MARK_BYTES)):
             unmet[marks[at : at + MARK_BYTES]] = place
-            if (place + 1) % _MARKS_AT_ONCE == 0:
+            if place % _MARKS_AT_ONCE == SLICE_ROWS:  # the first slice is small: a long answer waits with it
                 yield 0, b""
         flags, hides = FULL | (RESUMED if answer.offer is not None else 0), 0
         visible, known = answer.visible, self._packed.get

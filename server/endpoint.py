@@ -455,7 +455,7 @@ class Endpoint:
             may_see = partial(self._node.check_query, query, read_caller(caller))
             can = may_see()
             self._node.counts["watches_opened"] += 1
-            offer = self._node.watches.answers.offered(seen[1] if len(seen) > 1 else None)
+            offer = self._node.watches.answers.offered(seen[1] if len(seen) > 1 else None, served.peer.key_hash)
             subscribe = partial(self._node.watches.subscribe, may_see=may_see, offer=offer)
             self._once_at(min_index, subscribe, query, served.open_stream(request_id), can, may_see)
         elif verb == "act":

@@ -225,7 +225,6 @@ class SharedWatch:
     async def _evaluate(self) -> dict[Any, tuple[Any, ...]]:
         rows: dict[Any, tuple[Any, ...]] = {}
         answers = self._hub.answers
-        ticket = next(answers.tickets)
         evaluation = self._hub.store.evaluate(self.query)
         self._listen(evaluation.granules)
         if not self._filled:
@@ -235,8 +234,8 @@ class SharedWatch:
             rows.update(part)
             if self._filled:
                 await self._hub.turns.turn()
-            else:
-                await (answers.short if len(rows) < SLICE_ROWS else answers.long).turn(ticket)
+            else:  # a ticket for each slice: else one node's thousands of large watches would all go before the next
+                await (answers.short if len(rows) < SLICE_ROWS else answers.filling).turn(next(answers.tickets))
         return rows
 
     def _answer_waiting(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.server.capacity import NEAR, Capacity, Use, bounds_of
+from rostra.server.capacity import NEAR, Capacity, Use, _memory_bytes, bounds_of
 
 WELL = Use(2000, 65_536, 1 << 30, 8 << 30, busy=0.2, members=6000, streams=100, streams_max=8192)
 
@@ -30,7 +30,8 @@ def test_it_is_said_once_in_the_log_and_is_over_when_the_use_is(capsys: pytest.C
         capacity.look(connections=1, members=15_000, streams=0, streams_max=10)
     assert capsys.readouterr().err.count("15000 of 16384 nodes") == 1
     assert capacity.shares()["nodes"] == 0.916
-    assert 0 < capacity.shares()["memory"] < 1
+    used, most = _memory_bytes()  # as a share it would be rounded to 0 on a large machine
+    assert 0 < used < most
 
     capacity.look(connections=1, members=10, streams=0, streams_max=10)
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.server.answers import LONG_AT_ONCE, Line
+from rostra.server.answers import LONG_AT_ONCE, Answers, Line
 from rostra.server.state.catalog import Deregister, Nodes, Register, ServiceNames
 from rostra.server.state.cluster import Bootstrap
 from rostra.server.state.health import Checks, ServiceInstances
@@ -21,6 +21,7 @@ from rostra.server.state.store import Store
 from rostra.server.state.transaction import PART_ROWS
 from rostra.server.watches import LAG_CHUNKS, SLICE_ROWS, SLICE_SUBSCRIBERS, SharedWatch, Watches
 from rostra.wire.frames import pack, unpack
+from rostra.wire.resume import MARK_BYTES, ROWS_MAX
 from rostra.wire.rpc import CREDIT_CHUNKS, DONE, END, FULL, ServedStream
 from rostra.wire.turns import TURN_S, Turns
 from tests.support.authorizers import Nothing, Only
@@ -450,6 +451,29 @@ async def test_long_answers_go_out_oldest_first_and_short_ones_and_changes_do_no
     assert all(wire.done for wire in wires[:10])
     assert wires[-1].chunks[1] == 1
     await server.until(lambda: all(wire.views[1] == truth for wire in wires))
+
+
+async def test_who_opens_many_large_watches_keeps_nobody_waiting_until_all_of_them_are_filled() -> None:
+    server, other = Server(), Wire()
+    server.watches.answers.long, server.watches.answers.filling = Line(share_s=0), Line(share_s=0)
+    for i in range(SLICE_ROWS * 12):
+        server.do(SetKey(f"large/{i}" if i % 6 else f"medium/{i}", b"0"))
+    for end in range(1, 7):
+        server.watch(ListKeys("large/"[:end]))
+    server.watches.subscribe(ListKeys("medium/"), other.open(), EVERYTHING)
+
+    await server.until(lambda: other.done)
+    assert sum(watch._filled for watch in server.watches._by_query.values()) == 1
+    await server.until(lambda: len(server.wire.done) == 6)
+
+
+def test_one_node_cannot_use_up_the_room_for_offers() -> None:
+    answers, marks = Answers(), bytes(ROWS_MAX * MARK_BYTES)
+    of_rogue = [answers.offered(marks, "rogue") for _ in range(200)]
+    assert answers.offered(marks, "another") is not None
+    assert (of_rogue[0] is None, of_rogue[-1] is None) == (False, True)
+    del of_rogue
+    assert (answers.offered_bytes, answers.offered_by) == (0, {})
 
 
 async def test_a_connection_that_takes_nothing_has_few_long_answers_under_way_and_holds_up_no_other() -> None:
