@@ -17,6 +17,7 @@ tests:
       - {series: 'consul_raft_state_candidate{node="s1",dc="dc1"}', values: 0x20 1x70}
       - {series: 'consul_version{node="s1",dc="dc1",version="0.2.0"}', values: 1x90}
       - {series: 'consul_server_counts_internal_errors{node="s1"}', values: 0x90}
+      - {series: 'consul_server_bounds_processor{node="s1"}', values: 0.7x90}
       - {series: 'consul_host_disk_size{node="s1",path="/var/lib/rostra"}', values: 100x90}
       - {series: 'consul_host_disk_available{node="s1",path="/var/lib/rostra"}', values: 80-0.1x90}
       - {series: 'consul_agent_tls_cert_expiry{node="s1"}', values: 8000000-60x90}
@@ -55,7 +56,7 @@ tests:
           - {labels: '{alertname="RostraQuorumAtRisk",dc="dc1"}', value: 1}
           - {labels: '{alertname="RostraServerUnhealthy",server="s2"}', value: 1}
 
-  # elections, slow writes and a defect
+  # elections, slow writes, a defect, and two bounds of one server
   - interval: 1m
     input_series:
       - {series: 'consul_raft_state_candidate{node="s1",dc="dc1"}', values: 0+1x30}
@@ -63,6 +64,8 @@ tests:
       - {series: 'consul_server_raft_commit_bucket{node="s1",dc="dc1",le="0.5"}', values: 0+100x30}
       - {series: 'consul_server_raft_commit_bucket{node="s1",dc="dc1",le="+Inf"}', values: 0+100x30}
       - {series: 'consul_server_counts_internal_errors{node="s1",dc="dc1"}', values: 0x10 1x20}
+      - {series: 'consul_server_bounds_memory{node="s1",dc="dc1"}', values: 0.85x30}
+      - {series: 'consul_server_bounds_processor{node="s1",dc="dc1"}', values: 0.9x30}
     promql_expr_test:
       - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
         eval_time: 25m
@@ -70,6 +73,7 @@ tests:
           - {labels: '{alertname="RostraElections"}', value: 1}
           - {labels: '{alertname="RostraWritesSlow",node="s1"}', value: 1}
           - {labels: '{alertname="RostraDefect",node="s1"}', value: 1}
+          - {labels: '{alertname="RostraServerNearBound",node="s1"}', value: 1}
 
   # an upgrade that nobody finished
   - interval: 1m

@@ -46,6 +46,18 @@ groups:
           description: "One in a hundred takes more than {{ $value | humanizeDuration }} until a majority has it on disk."
           action: Compare consul_server_raft_sync of the servers. A disk that syncs slowly should not be shared with others.
 
+      - alert: RostraServerNearBound
+        expr: >-
+          consul_server_bounds_open_files >= 0.8 or consul_server_bounds_memory >= 0.8
+          or consul_server_bounds_processor >= 0.8 or consul_server_bounds_nodes >= 0.8
+          or consul_server_bounds_watches_of_an_agent >= 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "server {{ $labels.node }} uses {{ $value | humanizePercentage }} of a bound"
+          description: It is one of open files, memory, processor, nodes, and the watches of one agent.
+          action: "`rostra doctor` on any host names the bound, and says what helps."
+
       - alert: RostraVersionsDiffer
         expr: count by (dc) (count by (dc, version) (consul_version)) > 1
         for: 1d
