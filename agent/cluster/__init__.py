@@ -6,6 +6,7 @@ results.py         the result cache and shared watches
 join.py            port 8301: finding servers, and looking after other agents
 witness.py         probes silent nodes for the leader
 known_servers.py   the servers that this agent knows
+choice.py          which of them is its own
 enrolment.py       the certificate of this node
 core_process.py    the core of a server agent, as its child or beside it
 """
