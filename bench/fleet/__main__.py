@@ -1,0 +1,192 @@
+"""What does a fleet cost three servers, and what happens to it at a fault? See docs/scale.md.
+
+    python bench/fleet rest [--agents 2000] [--seconds 20] [--virtual]
+
+Each scenario has the sizes of its bar unless options say otherwise. It runs in namespaces of its own (network,
+processes, mounts), so nothing outlives it, however it ends. Exit status 1: a bar is missed; 2: it could not be run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ctypes
+import json
+import os
+import resource
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+HERE = Path(__file__).resolve().parent
+sys.path += [str(HERE.parent), str(HERE.parents[1])]  # for `processes`, and `tests.sim`
+
+import scenarios  # noqa: E402
+from layout import Layout  # noqa: E402
+from processes import ENVIRONMENT, Failure, Verdicts, guarded  # noqa: E402
+
+PR_SET_PDEATHSIG = 1
+#: What differs from the defaults of the options.
+SCENARIOS: dict[str, dict[str, Any]] = {
+    "rest": {},
+    "steady": {},
+    "model": {"agents": 1000, "rate": 2.0, "no_dns": True},
+    "catalog": {"agents": 1, "seconds": 5.0, "no_dns": True},
+    "fanout": {"agents": 1000, "hot": 100, "rate": 4.0, "seconds": 25.0},
+    "service": {"agents": 1000, "hot": 5000, "rate": 10.0, "instances": 0, "watched": 0, "no_dns": True},
+    "kill-server": {},
+    "kill-leader": {},
+    "flap": {},
+    "cold": {"seconds": 0.0},
+    "restart": {},
+    "cut": {},
+    "certificates": {"patience": 180.0},
+    "intention": {"rate": 0.5},
+}
+ONLY_REAL = ("model", "catalog", "cold", "restart", "certificates", "intention")
+
+
+def model() -> None:
+    """`steady` with real sockets and on the virtual clock, side by side."""
+
+
+def read_options(argv: list[str]) -> argparse.Namespace:
+    told = "\n".join(f"  {name:13} {_play_of(name).__doc__}" for name in SCENARIOS)
+    parser = argparse.ArgumentParser(
+        "bench/fleet", description=__doc__, epilog=told, formatter_class=argparse.RawTextHelpFormatter
+    )
+    add = parser.add_argument
+    add("scenario", choices=SCENARIOS, metavar="SCENARIO")
+    add("--agents", type=int, default=2000)
+    add("--seconds", type=float, default=20.0, help="for how long it is measured")
+    add("--virtual", action="store_true", help="on the virtual clock, with measured costs; no agent serves DNS there")
+    add("--instances", type=int, default=2, help="on each agent")
+    add("--per-service", type=int, default=50, help="instances")
+    add("--watched", type=int, default=2, help="services that each agent watches")
+    add("--hot", type=int, default=0, help="instances of one more service, which all watch")
+    add("--rate", type=float, default=0.0, help="changes a second")
+    add("--share", type=float, default=0.0, help="of the agents, that flap or are cut off")
+    add("--filled", type=int, default=200_000, help="instances of `catalog`")
+    add("--no-dns", action="store_true", help="agents serve no DNS, for which each watches all nodes and names")
+    add("--then-kill", action="store_true", help="`rest` goes on as `kill-server`, with the same fleet")
+    add("--watch-s", type=float, default=20.0, help="for how long after a kill no node may fail")
+    add("--patience", type=float, default=60.0, help="seconds that a recovery may take")
+    add("--within", type=float, default=600.0, help="seconds after which the whole run is ended")
+    add("--per-process", type=int, default=500, help="light agents")
+    add("--keep", action="store_true", help="leave logs and data behind")
+    add("--inside", help=argparse.SUPPRESS)
+    parser.set_defaults(**SCENARIOS[parser.parse_args(argv).scenario])
+    options = parser.parse_args(argv)
+    if options.virtual and options.scenario in ONLY_REAL:
+        parser.error(f"{options.scenario} needs real processes: leave out --virtual")
+    if not 0 < options.agents <= 60_000 or min(options.per_process, options.per_service, options.within) < 1:
+        parser.error("--agents is from 1 to 60000; --per-process, --per-service and --within are at least 1")
+    return options
+
+
+def _play_of(scenario: str) -> Any:
+    return model if scenario == "model" else getattr(scenarios, scenario.replace("-", "_"))
+
+
+# -- outside of the namespaces
+
+
+def launch(argv: list[str], keep: bool) -> tuple[int, dict[str, float]]:
+    """The exit status of a run, and the figures that it has left."""
+    directory = Path(tempfile.mkdtemp(prefix="fleet-"))
+    figures = directory / "figures.json"
+    apart = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", *(["--map-root-user"] if os.getuid() else [])]
+    child = subprocess.Popen(
+        [*apart, sys.executable, str(HERE), *argv, f"--inside={figures}"],
+        env={**os.environ, "TMPDIR": str(directory)},
+        preexec_fn=lambda: ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL),
+        start_new_session=True,
+    )
+    try:
+        status = child.wait()
+        return (status, json.loads(figures.read_text())) if figures.exists() else (2, {})
+    finally:
+        child.kill()
+        child.wait()
+        if keep:
+            print(f"logs and data are in {directory}", file=sys.stderr)
+        else:
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+def compare(argv: list[str], options: argparse.Namespace) -> int:
+    same = [f"--agents={options.agents}", f"--rate={options.rate}", "--no-dns"]
+    same += ["steady" if word == "model" else word for word in argv]
+    (_, real), (_, virtual) = launch(same, options.keep), launch([*same, "--virtual"], options.keep)
+    if not real or not virtual:
+        return 2
+    verdicts = Verdicts("The virtual clock beside real sockets")
+    for what in real:
+        ratio = virtual[what] / real[what]
+        bar = ("0.67 to 1.5 ×", 1 / 1.5 <= ratio <= 1.5) if "core" in what else ()
+        verdicts.add(what, f"real {real[what]:.1f}, virtual {virtual[what]:.1f}: {ratio:.2f} ×", *bar)
+    return verdicts.finish()
+
+
+# -- inside
+
+
+def play(options: argparse.Namespace) -> int:
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    if not options.virtual and most < (
+        needed := 1000 + max(options.agents, 8 * min(options.agents, options.per_process))
+    ):
+        raise Failure(f"{options.agents} agents need {needed} open files in a process, and `ulimit -Hn` is {most}")
+    layout = Layout(
+        options.agents,
+        options.instances,
+        options.per_service,
+        options.watched,
+        options.hot,
+        has_dns=not (options.no_dns or options.virtual),
+        has_proxies=options.scenario == "intention",
+    )
+    if options.scenario == "catalog":
+        ENVIRONMENT["ROSTRA_LOOP_TICK_MS"] = "1"
+    if options.virtual:
+        from virtual_time import install
+
+        install()  # before the product is imported: its defaults name the clock
+        from virtual import virtual_stage
+
+        made = virtual_stage(layout)
+    else:
+        from real import real_stage
+
+        made = real_stage(layout, options.per_process)
+    how = "on the virtual clock" if options.virtual else "on real sockets"
+    verdicts = Verdicts(f"{options.scenario}: {options.agents} agents {how}, {'with' if layout.has_dns else 'no'} DNS")
+    with made as stage:
+        figures = _play_of(options.scenario)(stage, options, verdicts)
+        status = verdicts.finish()
+        Path(options.inside).write_text(json.dumps(figures or {}))
+        sys.stdout.flush()
+        os._exit(status)  # the namespace ends with this process, and all that runs in it
+
+
+def main(argv: list[str]) -> int:
+    options = read_options(argv)
+    if options.inside:
+        return guarded(lambda: play(options), within_s=options.within)
+    if missing := [program for program in ("unshare", "ip", "mount") if not shutil.which(program)]:
+        print(f"failed: install {' and '.join(missing)}", file=sys.stderr)
+        return 2
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: sys.exit(130))
+    return compare(argv, options) if options.scenario == "model" else launch(argv, options.keep)[0]
+
+
+if __name__ == "__main__":
+    status = main(sys.argv[1:])
+    sys.stdout.flush()
+    os._exit(status)  # the finalizers of 20,000 virtual agents would take minutes

@@ -1,0 +1,249 @@
+"""The light agents of one loop, and the orders that a scenario gives them: each public coroutine is one.
+
+Arguments and answers are plain JSON. `worker.py` has a crowd on real sockets, `virtual.py` one on the virtual clock.
+Times are of `time.monotonic`, which all processes of a machine share.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+from layout import BEACON, PREFIX, STAMP, Layout
+from light import SPEAKER, LightAgent, Tally
+
+from rostra.runtime.service import Tasks
+from rostra.server.state.catalog import SERF_HEALTH, Nodes, Register, ServiceNames
+from rostra.server.state.health import Checks, ServiceInstances
+from rostra.server.state.intention import SetIntention
+from rostra.server.state.rows import CheckRow, read_row
+from rostra.wire.errors import RostraError
+
+LOOK_S = 0.05
+PROXY = "mesh-proxy"
+WRITES_AT_ONCE = 128
+
+
+class Crowd:
+    def __init__(self, layout: Layout, numbers: Iterable[int], make: Callable[[int, Tally], LightAgent]) -> None:
+        self._layout, self._tally = layout, Tally()
+        self._agents = {number: make(number, self._tally) for number in numbers}
+        self._tasks = Tasks("crowd")
+        self._made: dict[str, float] = {}  # stamp -> when
+        self._late_s, self._sessions = 0.0, 0
+        self._tasks.keep("how late the loop is", self._feel_pulse)
+
+    # -- the start
+
+    async def make_keys(self) -> None:
+        for agent in self._agents.values():
+            await agent.make_key()
+
+    async def start(self, at_once: int, over_s: float = 0.0, is_cold: bool = False) -> list[float]:
+        """When each had its certificate, and its instances in the catalog. `over_s` spreads the beginnings.
+
+        `is_cold`: nothing is spared. Each searches for the servers, and serves DNS from its start.
+        """
+        hearsay: list[Any] = []
+
+        async def start(agent: LightAgent) -> None:
+            await asyncio.sleep(over_s * agent.number / self._layout.agents)
+            await agent.begin([] if is_cold else hearsay)
+            if is_cold and self._layout.has_dns:
+                await agent.serve_dns()
+            await self._register(agent)
+            while not agent.is_enrolled or await agent.parts.sync.settled(within_s=60):
+                await asyncio.sleep(LOOK_S)
+            await self._until_ready(agent)
+
+        return await self._each(start, at_once)
+
+    async def watch(self, at_once: int, with_dns: bool = False) -> list[float]:
+        """When each had the first answers of all that the layout has it watch."""
+
+        async def watch(agent: LightAgent) -> None:
+            SPEAKER.set(agent)
+            if with_dns:
+                await agent.serve_dns()
+            for name in self._layout.watched_by(agent.number):
+                agent.parts.results.live(ServiceInstances(name)).on_change(_nothing)
+            while self._layout.has_proxies:
+                with suppress(RostraError):
+                    served = await agent.parts.proxies.wait(PROXY)
+                    self._tasks.start("a proxy", self._be_proxy(agent, served.hash))
+                    break
+                await asyncio.sleep(1.0)
+            await self._until_ready(agent)
+
+        ends = await self._each(watch, at_once)
+        gc.collect()
+        gc.freeze()
+        return ends
+
+    async def _each(self, do: Callable[[LightAgent], Awaitable[None]], at_once: int) -> list[float]:
+        places = asyncio.Semaphore(at_once)
+
+        async def one(agent: LightAgent) -> float:
+            async with places:
+                await do(agent)
+            return time.monotonic()
+
+        return await asyncio.gather(*map(one, self._agents.values()))
+
+    async def _register(self, agent: LightAgent) -> None:
+        wanted: list[dict[str, Any]] = [
+            {"ID": service_id, "Name": name, "Port": 8000 + n, "Tags": ["v1", "zone-a"], "Meta": {"version": "1.2.3"}}
+            for n, (service_id, name) in enumerate(self._layout.instances_on(agent.number).items())
+        ]
+        if self._layout.has_proxies:
+            proxy = {"DestinationServiceName": "mesh", "LocalServicePort": 8000}
+            wanted.append({"ID": PROXY, "Name": PROXY, "Kind": "connect-proxy", "Port": 21000, "Proxy": proxy})
+        for one in wanted:
+            check = {"CheckID": one["ID"], "TTL": "24h", "Status": "passing"}
+            await agent.parts.local.register_service({**one, "Check": check})
+
+    async def _until_ready(self, agent: LightAgent) -> None:
+        await asyncio.sleep(0)  # watches that were just asked for begin
+        for query in [q for q in agent.queries if type(q) in (ServiceInstances, Nodes, ServiceNames)]:
+            while not await agent.parts.results.live(query).ready(60):
+                pass
+
+    async def _be_proxy(self, agent: LightAgent, known: str) -> None:
+        while True:
+            served = await agent.parts.proxies.wait(PROXY, known, 600)
+            known = served.hash
+            for rule in served.snapshot.intentions:
+                self._tally.arrived(rule.source, agent.number)
+
+    # -- measuring
+
+    async def begin(self, judges: bool = False) -> None:
+        self._tally.begin(judges=judges)
+        self._made, self._late_s, self._sessions = {}, 0.0, self._count_sessions()
+
+    async def seen(self) -> dict[str, Any]:
+        """Since `begin`."""
+        return {
+            "counts": {**self._tally.counts, "sessions": self._count_sessions() - self._sessions},
+            "made": self._made,
+            "arrivals": {stamp: list(times.values()) for stamp, times in self._tally.arrivals.items()},
+            "late_s": self._late_s,
+        }
+
+    async def arrived(self) -> int:
+        return sum(map(len, self._tally.arrivals.values()))
+
+    async def where(self) -> dict[str, int]:
+        """How many have their session with each server."""
+        links = (agent.parts.servers for agent in self._agents.values())
+        return Counter(link.server_hello["name"] for link in links if link.connected)
+
+    async def current(self, until: float) -> list[float]:
+        """When each showed the beacons in all its views. One that does not by `until` is left out."""
+        ends, behind = [], list(self._agents.values())
+        while behind and time.monotonic() < until:
+            await asyncio.sleep(2 * LOOK_S)
+            before, behind = len(behind), [agent for agent in behind if not _is_current(agent)]
+            ends += [time.monotonic()] * (before - len(behind))
+        return ends
+
+    def _count_sessions(self) -> int:
+        return sum(agent.parts.servers.reconnects for agent in self._agents.values() if hasattr(agent, "parts"))
+
+    async def _feel_pulse(self) -> None:
+        while True:
+            due = time.monotonic() + LOOK_S
+            await asyncio.sleep(LOOK_S)
+            self._late_s = max(self._late_s, time.monotonic() - due)
+
+    # -- what happens to the fleet
+
+    async def change(self, plan: list[tuple[float, int, str, str, str]]) -> None:
+        """Each is (when, agent, check, status, output), in order of time. Returns after the last."""
+        for at, number, check_id, status, output in plan:
+            if (agent := self._agents.get(number)) is not None:
+                await asyncio.sleep(at - time.monotonic())
+                if output.startswith(STAMP):
+                    self._made[output] = time.monotonic()
+                await agent.parts.local.set_ttl_status(check_id, status, output)
+
+    # -- what an operator does, through one of these agents
+
+    async def set_beacons(self, not_at: str = "", last: bool = False) -> None:
+        """An instance of each service that somebody watches. `not_at`: a server that is away."""
+        link, layout = self._link(not_at, last), self._layout
+        names = {BEACON}.union(*map(layout.watched_by, range(layout.agents)))
+        await _write_all(link, (Register(BEACON, "192.0.2.1", service={"id": n, "name": n}) for n in sorted(names)))
+
+    async def deny(self, stamp: str) -> None:
+        self._made[stamp] = time.monotonic()
+        await self._link().write(SetIntention(stamp, "mesh", "deny"))
+
+    async def fill(self, first: int, last: int, services: int, per_node: int, status: str = "passing") -> None:
+        """Instances with these numbers, of nodes that have no agent."""
+
+        def register(n: int) -> Register:
+            node, service_id = n // per_node, f"instance-{n}"
+            name = f"filled-{n % services}"
+            service = {"id": service_id, "name": name, "port": 8000, "tags": ("v1", "zone-a"), "meta": {"v": "1.2.3"}}
+            check = {"id": service_id, "name": "alive", "status": status, "service_id": service_id, "output": "200 OK"}
+            address = f"10.{node >> 16}.{node >> 8 & 255}.{node & 255}"
+            return Register(f"filled-{node}", address, service=service, checks=(check,))
+
+        await _write_all(self._link(), map(register, range(first, last)))
+
+    async def act(self, kind: str) -> Any:
+        return await self._link().act(kind, {})
+
+    async def health(self) -> dict[str, tuple[str, int]]:
+        """Status of serfHealth, and the index of its last change, by the name of each light agent."""
+        while True:
+            with suppress(RostraError):
+                index = (await self._link().barrier("default")).index
+                checks = (
+                    read_row(CheckRow, row) for _, row in (await self._link().read(Checks(), min_index=index)).rows
+                )
+                ours = (check for check in checks if check.id == SERF_HEALTH and check.node.startswith(PREFIX))
+                return {check.node: (check.status, check.modify_index) for check in ours}
+            await asyncio.sleep(0.5)
+
+    def _link(self, not_at: str = "", last: bool = False) -> Any:
+        """`last`: a cut takes the first agents."""
+        links = [agent.parts.servers for agent in self._agents.values()][:: -1 if last else 1]
+        return next((one for one in links if one.connected and one.server_hello["name"] != not_at), links[0])
+
+
+async def _write_all(link: Any, commands: Iterable[Any]) -> None:
+    """Each is repeated until it is done; the scenario's alarm bounds that."""
+    left = iter(commands)
+
+    async def write() -> None:
+        for command in left:
+            while True:
+                try:
+                    await link.write(command)
+                    break
+                except RostraError as error:
+                    if error.code not in ("no_leader", "timeout"):
+                        raise
+                await asyncio.sleep(LOOK_S)
+
+    await asyncio.gather(*(write() for _ in range(WRITES_AT_ONCE)))
+
+
+def _is_current(agent: LightAgent) -> bool:
+    for query in agent.queries:
+        if type(query) in (ServiceInstances, Nodes, ServiceNames):
+            live = agent.parts.results.live_if_ready(query)
+            if live is None or ((BEACON, query.name) if type(query) is ServiceInstances else BEACON) not in live.rows:
+                return False
+    return agent.parts.servers.connected
+
+
+def _nothing() -> None:
+    pass

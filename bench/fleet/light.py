@@ -1,0 +1,184 @@
+"""A light agent is the product's `RunningAgent`, with all that a server can notice of it and little else.
+
+It keeps key, certificate, session, join port, anti-entropy, checks, result cache and the snapshots of proxies. It lacks
+HTTP, child processes, metrics and files of registrations. `lighten` changes this process, so that hundreds fit into it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextvars import ContextVar
+from functools import lru_cache, partial
+from itertools import chain
+from types import SimpleNamespace
+from typing import Any
+from weakref import WeakSet
+
+from layout import STAMP
+
+from rostra.agent import running
+from rostra.agent.cluster.servers import ServerLink
+from rostra.agent.cluster.servers_port import Delta
+from rostra.agent.config import Config
+from rostra.agent.context import Agent
+from rostra.agent.mesh.bundles import tell_bundles
+from rostra.agent.mesh.connections import obey_servers
+from rostra.server.state.health import ServiceInstances
+from rostra.server.state.rows import CheckRow, read_row
+from rostra.wire import rpc
+from rostra.wire.frames import pack, unpack
+
+#: The agent for which this task works: it dials from that one's address.
+SPEAKER: ContextVar[LightAgent] = ContextVar("speaker")
+#: Bytes of a request's id in a frame, by its first one.
+_ID_BYTES = {0xCC: 2, 0xCD: 3, 0xCE: 5}
+
+
+class Tally:
+    """What the watches of this process have brought since `begin`."""
+
+    def __init__(self) -> None:
+        self.begin(is_on=False)
+
+    def begin(self, *, is_on: bool = True, judges: bool = False) -> None:
+        """`judges`: look at each delta for whether it says anything."""
+        self.is_on, self.judges = is_on, judges
+        self.counts: Counter[str] = Counter()
+        self.arrivals: dict[str, dict[int, float]] = {}  # stamp -> agent -> when it first had it
+
+    def arrived(self, stamp: str, agent: int) -> None:
+        self.arrivals.setdefault(stamp, {}).setdefault(agent, time.monotonic())
+
+
+class LightAgent(running.RunningAgent):
+    """`begin` in a task of its own; `parts` are there afterwards."""
+
+    parts: Agent
+
+    def __init__(self, number: int, config: Config, tally: Tally) -> None:
+        super().__init__(config, None, lambda: None, read=lambda config: config, hang_up=asyncio.Event())
+        self.number, self.tally = number, tally
+        self.queries: set[Any] = set()  # all that it has watched
+        self._hearsay: list[Any] = []
+
+    async def begin(self, hearsay: list[Any]) -> None:
+        """Agents that share `hearsay` search for the servers once: that spares each of them a handshake."""
+        self._hearsay = hearsay
+        SPEAKER.set(self)
+        await self.start()
+
+    async def make_key(self) -> None:
+        await self._own_identity()
+
+    async def serve_dns(self) -> None:
+        """Not at the start: every node that joins later would be a delta for each agent that is there."""
+        await self._dns()
+
+    @property
+    def is_enrolled(self) -> bool:
+        return self._identity.is_enrolled
+
+    def _agent(self, *given: Any) -> Any:
+        made = super()._agent(*given)
+        self.parts = made[0]
+        # Its first full comparison comes anywhere in the period, as in a fleet that has been up for long.
+        self.parts.sync.random = chain([random.uniform(-1.0, 0.5)], iter(random.random, None)).__next__
+        return made
+
+    async def _search(self) -> list[Any]:
+        if self._known or not self._hearsay:
+            self._hearsay[:] = await super()._search()
+        return random.sample(self._hearsay, len(self._hearsay))
+
+    async def _serve_http(self, *_: Any) -> tuple[str, str]:
+        await self._open_join_port()
+        return "", ""
+
+    async def _serve_dns(self, *given: Any) -> int:
+        self._dns = partial(super()._serve_dns, *given)
+        return -1
+
+    async def _serve_mesh(self, agent: Agent, *_: Any) -> None:
+        agent.flows.start()
+        await agent.proxies.start()
+        self._tasks.keep("bundles of the mesh", partial(tell_bundles, agent))
+        self._tasks.keep("orders about connections", partial(obey_servers, agent))
+
+    def _gauges(self, *_: Any) -> None:
+        pass
+
+
+class _Link(ServerLink):
+    """Counts what its watches bring."""
+
+    def __init__(self, **given: Any) -> None:
+        super().__init__(**given)
+        self._of = SPEAKER.get()
+
+    async def watch(self, query: Any, **how: Any) -> AsyncIterator[Delta]:
+        agent, tally = self._of, self._of.tally
+        agent.queries.add(query)
+        async for delta in super().watch(query, **how):
+            if tally.judges and not delta.full and not self._says_something(query, delta):
+                tally.counts["useless"] += 1
+            yield delta
+            if not tally.is_on:
+                continue
+            first = "resumed" if getattr(delta, "is_resumed", False) else "full"
+            tally.counts[first if delta.full else "deltas"] += 1
+            if type(query) is ServiceInstances:
+                for key, row in delta.rows:
+                    for check in row[2]:
+                        if (output := check[_OUTPUT]).startswith(STAMP):
+                            tally.arrived(output, agent.number)
+                            if "row_bytes" not in tally.counts:
+                                tally.counts["row_bytes"] = len(pack((key, row)))
+
+    def _says_something(self, query: Any, delta: Delta) -> bool:
+        live = self._of.parts.results.live_if_ready(query)
+        if live is None or delta.removed:
+            return True
+        shown = _without_indexes if type(query) is ServiceInstances else tuple
+        return any(key not in live.rows or shown(live.rows[key]) != shown(row) for key, row in delta.rows)
+
+
+_OUTPUT = CheckRow._fields.index("output")
+
+
+def _without_indexes(instance: Any) -> Any:
+    return instance[:2], [read_row(CheckRow, check)._replace(modify_index=0) for check in instance[2]]
+
+
+def lighten() -> None:
+    """Take out of `running` what a process has once, and let the agents share what they would all decode."""
+    running.ServerLink = _Link
+    running.LoopSteps = lambda *_: SimpleNamespace(start=lambda: None)
+    running.gc = SimpleNamespace(collect=lambda: None, freeze=lambda: None)
+    running.data_dir = lambda config: ""
+    rpc.unpack = _unpack_shared
+    asyncio.sleep = partial(_sleep, asyncio.sleep, WeakSet())
+
+
+def _unpack_shared(payload: bytes) -> Any:
+    """2,000 agents that each hold 2,000 nodes would need 5 GB. Nobody changes a row in place."""
+    if len(payload) < 256 or payload[0] & 0xF0 != 0x90:
+        return unpack(payload)
+    end = 1 + _ID_BYTES.get(payload[1], 1)
+    if payload[end : end + 5] != b"\xa4rows":
+        return unpack(payload)
+    return unpack(payload[1:end]), *_unpacked(bytes([payload[0] - 1]) + payload[end:])
+
+
+_unpacked = lru_cache(2048)(unpack)
+
+
+def _sleep(sleep: Any, seen: WeakSet[Any], delay_s: float, result: Any = None) -> Any:
+    """A task's first long sleep ends anywhere in it. So a short run has its share of what comes once a minute."""
+    if delay_s >= 30 and (task := asyncio.current_task()) not in seen:
+        seen.add(task)
+        delay_s *= random.random()
+    return sleep(delay_s, result)

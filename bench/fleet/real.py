@@ -1,0 +1,138 @@
+"""The stage of real processes: three servers of `bench/processes.py`, and light agents in processes of `worker.py`.
+
+`__main__.py` has put this process into namespaces of its own, so addresses, firewall and mounts are free to use.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from layout import Layout, address_of
+from processes import ENVIRONMENT, Failure, Fleet, eventually, rss_mb
+from raft_rpc import Line
+from stage import Used
+
+#: So many agents of a process enrol, or take their first answers, at a time.
+GENTLY = 4
+
+
+@contextmanager
+def real_stage(layout: Layout, per_process: int) -> Iterator[Real]:
+    with Fleet(clients=0, keep=True) as fleet:
+        stage = Real(layout, fleet)
+        try:
+            stage.spawn(math.ceil(layout.agents / per_process))
+            yield stage
+        finally:
+            for worker in stage.workers:
+                worker.kill()
+                worker.wait()
+
+
+class Real:
+    """Implements `Stage`."""
+
+    now, sleep = staticmethod(time.monotonic), staticmethod(time.sleep)
+
+    def __init__(self, layout: Layout, fleet: Fleet) -> None:
+        self.layout, self.fleet = layout, fleet
+        self.servers = list(fleet.nodes)
+        self.workers: list[subprocess.Popen[str]] = []
+        self._log = fleet.directory / "agents.log"
+
+    def spawn(self, processes: int) -> None:
+        # Agents have disks of their own: their syncs must not wait with those of the servers.
+        keys = self.fleet.directory / "agents"
+        keys.mkdir()
+        _run("mount", "-t", "tmpfs", "agents", str(keys))
+        for first in range(processes):
+            with open(self._log, "a") as log:
+                command = [sys.executable, str(Path(__file__).with_name("worker.py"))]
+                pipe = subprocess.PIPE
+                worker = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=log, text=True, env=ENVIRONMENT)
+            self.workers.append(worker)
+            given = {
+                "layout": asdict(self.layout),
+                "numbers": list(range(first, self.layout.agents, processes)),
+                "config_file": str(self.fleet.directory / "agents.json"),
+                "directory": str(keys),
+                "joins": [node.address for node in self.fleet.servers],
+            }
+            print(json.dumps(given), file=worker.stdin, flush=True)
+
+    def populate(self) -> None:
+        self.tell("start", at_once=GENTLY)
+        self.tell("watch", at_once=GENTLY // 2, with_dns=self.layout.has_dns)
+
+    def tell(self, order: str, **arguments: Any) -> list[Any]:
+        return self._order(self.workers, order, arguments)
+
+    def ask(self, order: str, **arguments: Any) -> Any:
+        return self._order(self.workers[:1], order, arguments)[0]
+
+    def _order(self, workers: list[subprocess.Popen[str]], order: str, arguments: dict[str, Any]) -> list[Any]:
+        try:
+            for worker in workers:
+                print(json.dumps([order, arguments]), file=worker.stdin, flush=True)
+            return [json.loads(worker.stdout.readline()) for worker in workers]
+        except (BrokenPipeError, ValueError):
+            raise Failure(f"a process of agents ended at {order!r}:\n{self._log.read_text()[-2000:]}") from None
+        except Failure as error:  # the alarm
+            raise Failure(f"{error}: the agents are still at {order!r}:\n{self._log.read_text()[-2000:]}") from None
+
+    def used(self, server: str) -> Used:
+        node = self.fleet[server]
+        if not (core := node.core_pid()):
+            raise Failure(f"the core of {server} does not run")
+        return Used(sum(map(cpu_s, node.tree())), rss_mb(core))
+
+    def metrics(self, server: str) -> dict[str, Any]:
+        def ask() -> Any:
+            path = (self.fleet[server].data_dir / "server" / "socket").read_text().strip()
+            with Line(path, server) as line:
+                return line.ask("act", "server.metrics", {}, "")
+
+        return eventually(f"the numbers of {server}", 120, ask, every_s=0.2)
+
+    def agents_used(self) -> tuple[float, int]:
+        read = (Path(f"/proc/{worker.pid}/io").read_text().split()[1] for worker in self.workers)
+        return sum(cpu_s(worker.pid) for worker in self.workers), sum(map(int, read))
+
+    def kill(self, server: str) -> None:
+        self.fleet[server].kill()
+        self.servers.remove(server)
+
+    def start(self, server: str) -> None:
+        self.fleet[server].start()
+        self.servers = sorted([*self.servers, server])
+
+    def cut(self, agents: int) -> None:
+        if not agents:
+            _run("nft", "delete table ip cut")
+            return
+        span = f"{address_of(0)}-{address_of(agents - 1)}"
+        rules = f"type filter hook input priority 0; ip saddr {span} drop; ip daddr {span} drop;"
+        _run("nft", f"table ip cut {{ chain input {{ {rules} }}; }}")
+
+
+def cpu_s(pid: int) -> float:
+    """Of all its threads, by the clock that `clock_getcpuclockid` names."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def _run(*command: str) -> None:
+    try:
+        subprocess.run(command, check=True, capture_output=True, text=True)
+    except FileNotFoundError:
+        raise Failure(f"{command[0]} is not installed") from None
+    except subprocess.CalledProcessError as error:
+        raise Failure(f"{' '.join(command)}: {error.stderr.strip()}") from None

@@ -1,0 +1,243 @@
+"""The stage on the virtual clock: three of the product's `Core` and all light agents in this process, see `busy.py`.
+
+Log, state, sessions, codec, watches and the leader's duties are the product's. TLS is left out and paid for by
+`costs.py`; the disk is the simulator's. The members are written into the log before their agents start, and setting up
+takes no time. What threads of a server do, and the agent beside it, is not counted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import hashlib
+import json
+import subprocess
+import sys
+import tempfile
+import uuid
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pysyncobj.syncobj
+from busy import BusyLoop, Costs, FreeLoop, Host, Wire
+from crowd import Crowd
+from layout import Layout, address_of, name_of
+from light import SPEAKER, LightAgent, Tally, lighten
+from processes import Failure
+from stage import Used
+from virtual_time import Hands
+
+from rostra import __version__
+from rostra.agent import running
+from rostra.agent.cluster.join import ServerHint
+from rostra.agent.config import load
+from rostra.runtime import log as logging
+from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls import peer_key_hash
+from rostra.server import run
+from rostra.server.endpoint import Endpoint
+from rostra.server.raft.log import RaftLog
+from rostra.server.requests import Peer
+from rostra.server.settings import CoreSettings
+from rostra.server.state.catalog import SERF_HEALTH, Register
+from rostra.server.state.cluster import BindNode
+from rostra.wire.connection import FrameConnection
+from rostra.wire.frames import pack
+from tests.sim.disk import EXECUTOR, OpenDisk, VirtualDisk
+from tests.sim.world import World
+
+SERVERS = {f"s{n}": f"127.0.2.{n}" for n in (1, 2, 3)}
+RPC_PORT, JOIN_PORT = 8300, 8301
+#: The agents start within so long, and so their pings are spread evenly.
+STARTS_S = 0.5
+LOOK_S = 0.02
+
+
+@contextmanager
+def virtual_stage(layout: Layout) -> Iterator[Virtual]:
+    measured = subprocess.run([sys.executable, str(Path(__file__).with_name("costs.py"))], stdout=subprocess.PIPE)
+    if measured.returncode:
+        raise Failure("the costs of sockets could not be measured")
+    costs = Costs(**json.loads(measured.stdout))
+    print("costs in µs:", ", ".join(f"{n[:-2]} {1e6 * s:.4g}" for n, s in costs._asdict().items()), file=sys.stderr)
+    directory = Path(tempfile.mkdtemp())
+    with open(directory / "all.log", "w") as log:
+        logging.configure("warn", stream=log)
+        _leave_the_machine()
+        yield Virtual(layout, costs, directory)
+
+
+def _leave_the_machine() -> None:
+    lighten()
+    gc.disable()  # a collection of the agents' garbage must not count as a server's work
+    pysyncobj.syncobj.monotonicTime = lambda: Hands.world.now
+    running.JoinListener = lambda *_: SimpleNamespace(start=lambda *_: asyncio.sleep(0), stop=None)
+    Endpoint.listen_tcp = Endpoint.listen_unix = lambda *_: None
+    for module in [m for name, m in sys.modules.items() if name.startswith("rostra.")]:
+        if getattr(module, "peer_key_hash", None) is peer_key_hash:
+            module.peer_key_hash = lambda wire: wire.there.identity.key_hash
+
+
+class Server:
+    def __init__(self, stage: Virtual, name: str, directory: Path, secret: str) -> None:
+        self.loop = loop = BusyLoop(stage.world, name)
+        self.host = Host(SERVERS[name], loop, None, self._accept)
+        disk = OpenDisk(VirtualDisk(stage.world, name), loop)
+        loop.process = {"disk": disk, "clock": loop.boottime_ns, "retire": lambda path: None}
+        loop.executor = partial(disk.submit, EXECUTOR)
+        loop.dial = lambda factory, address, is_tls: self.host.dial(stage.hosts[address], factory, is_tls)
+        settings = CoreSettings(
+            node_name=name,
+            data_dir=str(directory / name),
+            bind=SERVERS[name],
+            advertise=SERVERS[name],
+            bootstrap_expect=len(SERVERS),
+            candidates=tuple(f"{address}:{RPC_PORT}" for address in SERVERS.values()),
+            secrets=(secret,),
+            version=__version__,
+        )
+        self.core = run.Core(settings, lambda: None, exit=lambda status: stage.world.violated(name, "has stopped"))
+
+    async def start(self) -> None:
+        await self.core.start()
+        self.host.identity = self.core._identity
+
+    def _accept(self, wire: Wire) -> None:
+        """As `Endpoint._tls`, after the handshake."""
+        endpoint, shown = self.core._endpoint, wire.there.identity
+        connection, first = endpoint._expecting(wire.there.address)
+        wire.carry(connection)
+        known = {"key_hash": shown.key_hash, "node_id": shown.node_id, "name": shown.node_name}
+        self.core._spawn(endpoint._greet(connection, first, Peer(address=wire.there.address, public_key=b"?", **known)))
+
+
+class Agent(LightAgent):
+    """It has been enrolled long ago, and its certificate is good for ever."""
+
+    def __init__(self, stage: Virtual, number: int, tally: Tally) -> None:
+        name, address = name_of(number), address_of(number)
+        super().__init__(
+            number, replace(stage.config, node_name=name, bind_addr=address, advertise_addr=address), tally
+        )
+        self._stage, self._identity = stage, _identity_of(number)
+        self.host = stage.hosts[address] = Host(address, stage.loop, self._identity, self._answer_probe)
+
+    async def _search(self) -> list[ServerHint]:
+        hosts = [server.host for server in self._stage.cores.values()]
+        first = self.number % len(hosts)
+        return [ServerHint(host.address, RPC_PORT, host.identity.key_hash) for host in hosts[first:] + hosts[:first]]
+
+    def _answer_probe(self, wire: Wire) -> None:
+        said = {"name": self._identity.node_name, "node_id": self._identity.node_id}
+        connection = wire.carry(FrameConnection(lambda _: connection.send(pack({"kind": "pong", "self": said}))))
+
+
+def _identity_of(number: int) -> Any:
+    key_hash = hashlib.sha256(b"%d" % number).hexdigest()
+    return SimpleNamespace(
+        node_name=name_of(number),
+        node_id=str(uuid.UUID(key_hash[:32])),
+        key_hash=key_hash,
+        is_enrolled=True,
+        renew_at=float("inf"),
+        anchor_hashes=("0" * 64,),
+        issuer="0" * 64,
+        trusts=lambda *_: True,
+        client_context=lambda: None,
+    )
+
+
+class Virtual:
+    """Implements `Stage`."""
+
+    def __init__(self, layout: Layout, costs: Costs, directory: Path) -> None:
+        self.layout, self._costs, self.servers = layout, costs, list(SERVERS)
+        self.world = Hands.world = World(0)
+        self.world.now = 1000.0
+        run.RaftLog = lambda **given: RaftLog(**given | asyncio.get_running_loop().process)
+        secret = generate_secret()
+        self.cores = {name: Server(self, name, directory, secret) for name in SERVERS}
+        self.hosts = {server.host.address: server.host for server in self.cores.values()}
+        self.config = replace(load([f"-data-dir={directory}", "-bind=127.0.0.1", f"-encrypt={secret}"]), data_dir="")
+        self.loop = FreeLoop(self.world, "agents")
+        self.loop.dial = lambda factory, address, is_tls: SPEAKER.get().host.dial(self.hosts[address], factory, is_tls)
+        for server in self.cores.values():
+            server.loop.run_now(server.loop.create_task, server.start())
+
+    def now(self) -> float:
+        return self.world.now
+
+    def sleep(self, seconds: float) -> None:
+        world, ends = self.world, self.world.now + seconds
+        while world.now < ends:
+            world.run(lambda: False, min(ends, world.now + 0.5))
+            if world.violation is not None:
+                raise Failure(": ".join(world.violation))
+            if gc.get_count()[0] > 500_000:
+                gc.collect(0)
+
+    def _run(self, loop: FreeLoop, work: Coroutine[Any, Any, Any]) -> Any:
+        tasks: list[asyncio.Task[Any]] = []
+        loop.run_now(lambda: tasks.append(loop.create_task(work)))
+        while not (tasks and tasks[0].done()):
+            self.sleep(LOOK_S)
+        return tasks[0].result()
+
+    def populate(self) -> None:
+        async def gather() -> Crowd:
+            return Crowd(self.layout, range(self.layout.agents), partial(Agent, self))
+
+        self.sleep(1.0)
+        while not all(server.core.node.tables.roots.rows for server in self.cores.values()):
+            self.sleep(LOOK_S)
+        leader = next(server for server in self.cores.values() if server.core.node.is_leader)
+        self._run(leader.loop, _enrol(leader.core.node, self.layout.agents))
+        self._crowd = self._run(self.loop, gather())
+        self.ask("start", at_once=self.layout.agents, over_s=STARTS_S)
+        self.ask("watch", at_once=100)
+        for server in self.cores.values():
+            server.loop.costs = self._costs
+
+    def tell(self, order: str, **arguments: Any) -> list[Any]:
+        return [self.ask(order, **arguments)]
+
+    def ask(self, order: str, **arguments: Any) -> Any:
+        return self._run(self.loop, getattr(self._crowd, order)(**arguments))
+
+    def used(self, server: str) -> Used:
+        return Used(self.cores[server].loop.used_s, 0.0)
+
+    def metrics(self, server: str) -> dict[str, Any]:
+        return self.cores[server].core.metrics()
+
+    def agents_used(self) -> tuple[float, int]:
+        return 0.0, self.loop.received_bytes
+
+    def kill(self, server: str) -> None:
+        self.cores[server].host.die()
+        self.servers.remove(server)
+
+    def cut(self, agents: int) -> None:
+        for number in range(self.layout.agents):
+            self.hosts[address_of(number)].is_cut = number < agents
+
+
+async def _enrol(node: Any, agents: int) -> None:
+    """What enrolment and the leader would write, one node after the other, at a cost that grows with the fleet."""
+
+    async def enrol(number: int) -> None:
+        one, address = _identity_of(number), address_of(number)
+        check = {"id": SERF_HEALTH, "name": "Serf Health Status", "status": "passing"}
+        await node.own_write(Register(one.node_name, address, one.node_id, checks=(check,)))
+        about = {"node_id": one.node_id, "serf_port": JOIN_PORT, "version": __version__}
+        await node.own_write(
+            BindNode(name=one.node_name, key_hash=one.key_hash, role="client", address=address, **about)
+        )
+
+    for first in range(0, agents, 1000):
+        await asyncio.gather(*map(enrol, range(first, min(agents, first + 1000))))

@@ -1,0 +1,75 @@
+"""A process of light agents on real sockets. `real.py` starts it.
+
+It reads orders for its `Crowd` as lines of JSON, and answers each with one. The first line says which agents it has.
+It ends with its standard input.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+import sys
+from dataclasses import replace
+from typing import Any
+
+import uvloop
+from crowd import Crowd
+from layout import Layout, address_of, name_of
+from light import SPEAKER, LightAgent, Tally, lighten
+
+from rostra.agent.config import load
+from rostra.runtime import log as logging
+from rostra.wire import turns
+
+
+class Loop(uvloop.Loop):
+    """Each agent dials from its own address."""
+
+    async def create_connection(self, factory: Any, host: Any = None, port: Any = None, **how: Any) -> Any:
+        if host is not None and (agent := SPEAKER.get(None)) is not None:
+            how["local_addr"] = (agent.config.bind_addr, 0)
+        return await super().create_connection(factory, host, port, **how)
+
+
+def gather(layout: dict[str, Any], numbers: list[int], config_file: str, directory: str, joins: list[str]) -> Crowd:
+    common = load([f"-config-file={config_file}", f"-data-dir={directory}", "-bind=127.0.0.1", "-retry-interval=1s"])
+
+    def make(number: int, tally: Tally) -> LightAgent:
+        name, address = name_of(number), address_of(number)
+        config = replace(
+            common,
+            node_name=name,
+            data_dir=f"{directory}/{name}",
+            bind_addr=address,
+            advertise_addr=address,
+            dns_addrs=(address,),
+            retry_join=(joins[number % len(joins)],),
+        )
+        return LightAgent(number, config, tally)
+
+    return Crowd(Layout(**layout), numbers, make)
+
+
+async def obey() -> None:
+    loop, orders = asyncio.get_running_loop(), asyncio.StreamReader(limit=64 << 20)
+    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
+    # A real agent has a loop's share for itself. Here one agent would wait for the shares of all others.
+    unhurried = turns.Turns(loop.call_soon, turn_s=1.0, rest_s=1.0, slice_s=1.0, turns_of_a_rest=1)
+    turns._of_loop[loop] = dict.fromkeys((turns.EVERYBODY, turns.CLUSTER), unhurried)
+    crowd = gather(**json.loads(await orders.readline()))
+    while line := await orders.readline():
+        order, arguments = json.loads(line)
+        print(json.dumps(await getattr(crowd, order)(**arguments)), flush=True)
+
+
+if __name__ == "__main__":
+    logging.configure("warn")
+    gc.set_threshold(100_000, 20, 1000)
+    lighten()
+    try:
+        Loop().run_until_complete(obey())
+    except Exception as error:
+        sys.excepthook(type(error), error, error.__traceback__)
+    os._exit(0)  # the orderly end of 500 agents would take longer than all else
