@@ -154,8 +154,8 @@ class Trust(OpenToAll, Undivided):
         view.reads("table:cluster")  # the founding
         return [""]
 
-    def row(self, view: View, key: str) -> TrustRow:
-        return trust_of(view.tables)
+    def row(self, view: View, key: str) -> TrustRow | None:
+        return trust_of(view.tables) if key == "" else None  # the names of members are keys of that granule, too
 
 
 class ClusterCaResource(Resource, commands=(BeginClusterCa, GoOnWithClusterCa, TrustSecret), queries=(Trust,)):

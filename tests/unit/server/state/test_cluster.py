@@ -15,6 +15,7 @@ from rostra.server.state.cluster import (
     SetMemberStatus,
     SetVoter,
 )
+from rostra.server.state.cluster_ca import Trust
 from rostra.server.state.entry import UnknownEntry
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.intention import DeleteIntention, IntentionsFor, SetIntention
@@ -55,6 +56,14 @@ def test_a_name_is_bound_to_the_first_key_that_shows_it(log):
     with pytest.raises(Conflict, match="choose another node name, or run `rostra force-leave c1`"):
         log.do(BindNode("c1", "k2", "client", "10.0.0.11"))
     assert member(log, "c1").key_hash == "k1"
+
+
+def test_a_change_of_a_member_is_no_news_to_the_agents_that_watch_whom_to_trust(log):
+    before = log.ask(Trust())
+    log.do(BindNode("c1", "k1", "client", "10.0.0.9"))
+    looked_at = {"", *(key for _, key in log.last.touched)}  # as a watch does after that entry
+    assert "c1" in looked_at
+    assert {key: row for key in looked_at if (row := Trust().row(log.store.view(), key))} == before
 
 
 @pytest.mark.parametrize("status", ["failed", "left"])
