@@ -94,7 +94,7 @@ def _play_of(scenario: str) -> Any:
 # -- outside of the namespaces
 
 
-def launch(argv: list[str], keep: bool) -> tuple[int, dict[str, float]]:
+def launch(argv: list[str], options: argparse.Namespace) -> tuple[int, dict[str, float]]:
     """The exit status of a run, and the figures that it has left."""
     directory = Path(tempfile.mkdtemp(prefix="fleet-"))
     figures = directory / "figures.json"
@@ -106,12 +106,15 @@ def launch(argv: list[str], keep: bool) -> tuple[int, dict[str, float]]:
         start_new_session=True,
     )
     try:
-        status = child.wait()
+        status = child.wait(options.within + 10)  # its own alarm says more, but may ring where all is caught
         return (status, json.loads(figures.read_text())) if figures.exists() else (2, {})
+    except subprocess.TimeoutExpired:
+        print(f"failed: not done within {options.within:g} s; see --within", file=sys.stderr)
+        return 2, {}
     finally:
         child.kill()
         child.wait()
-        if keep:
+        if options.keep:
             print(f"logs and data are in {directory}", file=sys.stderr)
         else:
             shutil.rmtree(directory, ignore_errors=True)
@@ -120,7 +123,7 @@ def launch(argv: list[str], keep: bool) -> tuple[int, dict[str, float]]:
 def compare(argv: list[str], options: argparse.Namespace) -> int:
     same = [f"--agents={options.agents}", f"--rate={options.rate}", "--no-dns"]
     same += ["steady" if word == "model" else word for word in argv]
-    (_, real), (_, virtual) = launch(same, options.keep), launch([*same, "--virtual"], options.keep)
+    (_, real), (_, virtual) = launch(same, options), launch([*same, "--virtual"], options)
     if not real or not virtual:
         return 2
     verdicts = Verdicts("The virtual clock beside real sockets")
@@ -183,7 +186,7 @@ def main(argv: list[str]) -> int:
         return 2
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: sys.exit(130))
-    return compare(argv, options) if options.scenario == "model" else launch(argv, options.keep)[0]
+    return compare(argv, options) if options.scenario == "model" else launch(argv, options)[0]
 
 
 if __name__ == "__main__":

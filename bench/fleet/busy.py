@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import asyncio
 from asyncio.events import _set_running_loop
+from collections import deque
 from collections.abc import Callable
 from time import thread_time
 from typing import Any, NamedTuple
 
+from rostra.runtime.tls import HANDSHAKES_AT_ONCE
 from rostra.wire import turns
 from tests.sim.world import Clock, Handle, Loop, World
 
@@ -39,6 +41,7 @@ class FreeLoop(Loop):
         self.executor = lambda work, done: self.call_soon(_work, work, done)
         self.dial: Callable[..., Any]
         self.received_bytes = 0
+        self.costs: Costs | None = None
 
     def call_soon(self, callback: Callable[..., Any], *args: Any, context: Any = None) -> Handle:
         handle = Handle(callback, args) if context is None else Handle(context.run, (callback, *args))
@@ -71,7 +74,6 @@ class BusyLoop(FreeLoop):
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         del turns._of_loop[self]  # the product's own shares of a turn, and not the simulator's
-        self.costs: Costs | None = None
         self.used_s = 0.0
         self._is_busy = False
         self._began = self._more_s = 0.0
@@ -130,6 +132,7 @@ class Host:
         self.address, self.loop, self.identity, self.accept = address, loop, identity, accept
         self.is_cut = False
         self.wires: dict[Wire, None] = {}
+        self._knocking: deque[Callable[[], None]] = deque()
 
     async def dial(self, there: Host, factory: Callable[[], Any], is_tls: bool) -> tuple[Wire, Any]:
         if self.is_cut or there.is_cut:
@@ -141,22 +144,35 @@ class Host:
         near.far, far.far = far, near
 
         def accepted() -> None:
-            if costs := getattr(there.loop, "costs", None):
-                there.loop.spend(costs.handshake_s if is_tls else 4 * costs.receive_s)
-            if is_tls:
+            if costs := there.loop.costs:
+                is_wanted = is_tls and not near.is_closing()
+                there.loop.spend(costs.handshake_s if is_wanted else 4 * costs.receive_s)
+            if is_tls and not far.is_closing():
                 there.accept(far)
             there.loop.sends(near, b"")
 
         near.on_open = lambda: opened.done() or opened.set_result(None)
-        self.loop.world.post(self.loop.world.now + ONE_WAY_S, there.loop, Handle(accepted, ()))
+        self.loop.world.post(self.loop.world.now + ONE_WAY_S, there.loop, Handle(there._knocked, (accepted,)))
         try:
             await opened
         except BaseException:
             near.abort()
             raise
-        if costs := getattr(self.loop, "costs", None):
+        if costs := self.loop.costs:
             self.loop.spend(costs.handshake_s)
         return near, near.carry(factory())
+
+    def _knocked(self, accepted: Callable[[], None]) -> None:
+        self._knocking.append(accepted)
+        if len(self._knocking) == 1:
+            self.loop.call_soon(self._let_in)
+
+    def _let_in(self) -> None:
+        """A server has HANDSHAKES_AT_ONCE under way, and each takes two turns."""
+        for _ in range(min(len(self._knocking), HANDSHAKES_AT_ONCE // 2)):
+            self._knocking.popleft()()
+        if self._knocking:
+            self.loop.call_soon(self._let_in)
 
     def die(self) -> None:
         """Its system closes what it had open."""

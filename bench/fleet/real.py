@@ -58,7 +58,9 @@ class Real:
             with open(self._log, "a") as log:
                 command = [sys.executable, str(Path(__file__).with_name("worker.py"))]
                 pipe = subprocess.PIPE
-                worker = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=log, text=True, env=ENVIRONMENT)
+                worker = subprocess.Popen(
+                    command, stdin=pipe, stdout=pipe, stderr=log, text=True, env=ENVIRONMENT, start_new_session=True
+                )
             self.workers.append(worker)
             given = {
                 "layout": asdict(self.layout),
@@ -72,6 +74,7 @@ class Real:
     def populate(self) -> None:
         self.tell("start", at_once=GENTLY)
         self.tell("watch", at_once=GENTLY // 2, with_dns=self.layout.has_dns)
+        self.sleep(2.0)
 
     def tell(self, order: str, **arguments: Any) -> list[Any]:
         return self._order(self.workers, order, arguments)

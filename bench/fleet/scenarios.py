@@ -374,7 +374,6 @@ def _populate(stage: Stage) -> None:
     stage.populate()
     if not _until(stage, 120, lambda: _all_pass(stage), every_s=1.0):
         raise Failure("the agents have started, and 120 s later some nodes still do not pass")
-    stage.sleep(2.0)
     servers_s = sum(stage.used(name).cpu_s for name in stage.servers)
     cost = f"{servers_s:.0f} s of processor time at the servers, {stage.agents_used()[0]:.0f} s at the agents"
     print(f"{stage.layout.agents} agents are up after {stage.now() - began:.0f} s; {cost}", file=sys.stderr)

@@ -200,6 +200,7 @@ class Virtual:
         self._crowd = self._run(self.loop, gather())
         self.ask("start", at_once=self.layout.agents, over_s=STARTS_S)
         self.ask("watch", at_once=100)
+        self.sleep(2.0)  # after its start each agent compares all once more, and tells where it lies
         for server in self.cores.values():
             server.loop.costs = self._costs
 
