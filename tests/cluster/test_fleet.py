@@ -1,0 +1,28 @@
+"""`bench/fleet` leans on the insides of agent and core. It runs here in small, so that it does not rot.
+
+Its bars are figures of speed and are not judged: exit status 1 passes. Its bounds of time could still fail on a busy
+machine, so these are `long`.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+BENCH = Path(__file__).resolve().parents[2] / "bench" / "fleet"
+
+
+@pytest.mark.long
+@pytest.mark.netns
+@pytest.mark.parametrize("stage", [[], ["--virtual"]], ids=["real", "virtual"])
+def test_each_change_reaches_all_light_agents_that_watch_it(stage: list[str]) -> None:
+    small = ["--agents=20", "--per-process=10", "--hot=4", "--rate=2", "--seconds=2", "--within=240"]
+
+    done = subprocess.run([sys.executable, BENCH, "fanout", *small, *stage], capture_output=True, text=True)
+
+    assert done.returncode in (0, 1), done.stdout + done.stderr
+    assert re.search(r"4 changes, deliveries +80 +80 +ok", done.stdout), done.stdout + done.stderr
