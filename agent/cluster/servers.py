@@ -51,6 +51,8 @@ DIAL_S = 3.0
 PING_EVERY_S = 0.5
 #: With PING_EVERY_S, how long a cut cable can go unnoticed; writes are promised again 1.5 s after it.
 PING_TIMEOUT_S = 0.75
+#: The agent of a server has no cable and no other server. To leave a slow core would only break streams and acts.
+LOCAL_PING_TIMEOUT_S = 5.0
 #: A server that has known no leader for so long may be cut off from the others while we are not.
 LEADERLESS_S = 3.0
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 5.0
@@ -449,18 +451,18 @@ class ServerLink:
         )
         for callback in self.on_connected:
             callback()
-        led = self._loop.time()
+        led, timeout_s = self._loop.time(), LOCAL_PING_TIMEOUT_S if address.path else PING_TIMEOUT_S
         try:
             while not lost.is_set():
                 self._end_overdue()
                 asked = self._loop.time()
                 try:
-                    async with asyncio.timeout(PING_TIMEOUT_S):
+                    async with asyncio.timeout(timeout_s):
                         known_leader, _ = await client.call("ping")
                 except TimeoutError:
-                    if connection.heard_at > self._loop.time() - PING_TIMEOUT_S / 2:
+                    if connection.heard_at > self._loop.time() - timeout_s / 2:
                         continue  # its answer is on the way, behind others that are coming
-                    if self._loop.time() - asked > 2 * PING_TIMEOUT_S:
+                    if self._loop.time() - asked > 2 * timeout_s:
                         continue  # it was this process that stood still; the answer may lie unread
                     log.warn("the server does not answer, trying another", server=str(address))
                     return

@@ -166,7 +166,7 @@ async def world_in(directory: Path) -> AsyncIterator[World]:
 @pytest.fixture
 def directory(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Short enough for a socket. A machine that stands still ends no session and no wait."""
-    monkeypatch.setattr(servers, "PING_TIMEOUT_S", 600.0)
+    monkeypatch.setattr(servers, "LOCAL_PING_TIMEOUT_S", 600.0)
     monkeypatch.setattr(ServerNode.at_least, "__defaults__", (600.0,))
     return tmp_path_factory.mktemp("r")
 

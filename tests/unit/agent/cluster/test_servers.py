@@ -30,7 +30,7 @@ class Server:
     def __init__(self, path: Path, *script: Any) -> None:
         self.path, self.script = path, list(script)
         self.writes: list[tuple[Any, ...]] = []
-        self.refuses_sessions = False
+        self.refuses_sessions = self.ignores_pings = False
         #: It answers no ping, and sends other frames all the time; the most pings that one connection has brought so.
         self.is_busy, self.pings_max = False, 0
 
@@ -53,7 +53,7 @@ class Server:
                 self.pings_max = max(self.pings_max, len(pings))
                 if len(pings) == 1:
                     send_more()
-            elif verb == "ping":
+            elif verb == "ping" and not self.ignores_pings:
                 connection.send(pack((number, "ok", (True, 0))))
             elif verb == "write":
                 self.writes.append(arguments[0])
@@ -206,7 +206,18 @@ async def test_agents_of_a_larger_fleet_come_back_further_apart(fleet: int, most
 async def test_a_server_is_not_left_while_its_answer_to_a_ping_is_behind_others_that_are_coming(
     start: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(servers, "PING_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(servers, "LOCAL_PING_TIMEOUT_S", 0.2)
     _, server = await start(DONE)
     server.is_busy = True
     await eventually(lambda: server.pings_max >= 4)
+
+
+async def test_the_core_of_this_host_is_not_left_as_soon_as_another_server(
+    start: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(servers, "PING_TIMEOUT_S", 0.05)
+    session, server = await start(SILENT)
+    server.ignores_pings = True
+    with pytest.raises(Timeout):
+        await _write(session, 0.3)
+    assert session.reconnects == 1
