@@ -13,6 +13,7 @@ import ssl
 from typing import Any, Final, NamedTuple
 
 from rostra.connect_proxy.snapshot import Leaf
+from rostra.runtime.tls_group import GROUP
 
 #: Decrypting what one `feed` brought needs this much more room than was fed: a part of a record may lie inside already.
 DECRYPT_SLACK_BYTES: Final = 64 << 10
@@ -20,9 +21,6 @@ _CERTIFICATES_KNOWN_MAX: Final = 1024
 _SESSIONS_MAX: Final = 512
 _HOSTS_KNOWN_MAX: Final = 4096
 _TICKETS_AFTER_FULL_HANDSHAKE: Final = 4  # more than one: several proxies may live on one host
-#: The host's openssl.cnf may begin with P-384, which costs five times as much. Python can name just one group, and
-#: TLS 1.3 demands this one of every peer. From 3.5 on OpenSSL offers ML-KEM, which we do not take away.
-_GROUP: Final = "prime256v1" if ssl.OPENSSL_VERSION_INFO < (3, 5) else ""
 NO_COMMON_CHOICE: Final = "no_common_choice"
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 
@@ -56,9 +54,9 @@ class TlsContexts:
         self._server = tls_context(ssl.PROTOCOL_TLS_SERVER, leaf, roots)
         self._tickets_due: dict[str, int] = {}  # by client host
         self._client = tls_context(ssl.PROTOCOL_TLS_CLIENT, leaf, roots)
-        self._made_of = (leaf, roots) if _GROUP else None  # while it offers one group
-        if _GROUP:
-            self._client.set_ecdh_curve(_GROUP)
+        self._made_of = (leaf, roots) if GROUP else None  # while it offers one group
+        if GROUP:
+            self._client.set_ecdh_curve(GROUP)
 
     def offer_more(self, refused: TlsChannel) -> bool:
         """A peer has taken nothing of an offer: from now on all groups of the host. Whether that one had fewer."""

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from rostra.runtime.enrolment_ca import JOIN_NAME, LAPSED_S, split_pem
+from rostra.runtime.tls_group import GROUP
 from rostra.runtime.tls_layer import Buffers, TlsLayer
 
 NODE_URI = "rostra://node/"
@@ -212,6 +213,8 @@ def _context(protocol: int, identity: Identity) -> ssl.SSLContext:
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_COMPRESSION
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0  # nobody resumes; each would cost a message and let a dropped anchor live on
+    elif GROUP:
+        context.set_ecdh_curve(GROUP)
     return context
 
 

@@ -319,6 +319,9 @@ async def _ask(
                 raise Denied(f"the node at {host}:{port} has another key than expected")
             asking.send(pack(request))
             reply = unpack_first(await asking.answer())
+    except BaseException:
+        asking.abort()  # an answer that came after our orderly end would be an error of TLS, with a traceback
+        raise
     finally:
         asking.close()
     if not isinstance(reply, dict) or reply.get("kind") not in ("pong", "servers", "error"):

@@ -33,7 +33,7 @@ from rostra.wire.outcome import Outcome
 from rostra.wire.resume import Held
 from rostra.wire.rounds import Rounds
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, ByteStream, Lost, RpcClient, check_hello, hello
-from rostra.wire.spread import spread_s
+from rostra.wire.spread import patience_s, spread_s
 
 log = get("servers")
 
@@ -451,11 +451,12 @@ class ServerLink:
         )
         for callback in self.on_connected:
             callback()
-        led, timeout_s = self._loop.time(), LOCAL_PING_TIMEOUT_S if address.path else PING_TIMEOUT_S
+        led = self._loop.time()
         try:
             while not lost.is_set():
                 self._end_overdue()
                 asked = self._loop.time()
+                timeout_s = LOCAL_PING_TIMEOUT_S if address.path else PING_TIMEOUT_S + patience_s(self.fleet())
                 try:
                     async with asyncio.timeout(timeout_s):
                         known_leader, _ = await client.call("ping")

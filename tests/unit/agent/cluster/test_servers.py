@@ -11,6 +11,7 @@ import pytest
 
 from rostra.agent.cluster import servers
 from rostra.agent.cluster.servers import ServerAddress, ServerLink
+from rostra.server.liveness import MOVING_S
 from rostra.server.state.kv import SetKey
 from rostra.wire.caller import ANONYMOUS
 from rostra.wire.codec import encode_value
@@ -18,6 +19,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Conflict, NoLeader, Timeout
 from rostra.wire.frames import pack, unpack
 from rostra.wire.rpc import hello
+from rostra.wire.spread import FIRST_SPREAD_MAX_S, patience_s
 from tests.support.waiting import eventually
 
 LOSE, GONE, SILENT, DONE = "lose", "gone", "silent", ("ok", True)
@@ -210,6 +212,11 @@ async def test_a_server_is_not_left_while_its_answer_to_a_ping_is_behind_others_
     _, server = await start(DONE)
     server.is_busy = True
     await eventually(lambda: server.pings_max >= 4)
+
+
+def test_agents_of_a_larger_fleet_wait_longer_for_a_slow_server_but_not_until_their_nodes_fail() -> None:
+    assert patience_s(5) < 0.01 < 1 < patience_s(2000) < patience_s(5000)
+    assert servers.PING_EVERY_S + servers.PING_TIMEOUT_S + patience_s(1_000_000) + FIRST_SPREAD_MAX_S < MOVING_S
 
 
 async def test_the_core_of_this_host_is_not_left_as_soon_as_another_server(
