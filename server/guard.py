@@ -1,7 +1,6 @@
 """The guard's clock: the leader logs which losses are older than the window (`state/guard.py`).
 
 Every server notes when it first saw each index, so a new leader holds nothing longer than the former one would have.
-This is no duty in `leader.py`: those wait for probes of silent nodes, and just then the guard has most to do.
 """
 
 from __future__ import annotations
