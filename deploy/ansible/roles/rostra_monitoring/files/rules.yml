@@ -73,7 +73,7 @@ groups:
         annotations:
           summary: "a service of {{ $labels.dc }} has lost too many instances at once"
           description: The guard holds failing instances in answers, or has done so within 10 minutes. After its window they go out.
-          action: "`rostra operator guard status` names those that are held, and the events `rostra:guard` the services. Where the checks are right, `rostra operator guard release`."
+          action: "`rostra operator guard status` names those that are held. Where the checks are right, `rostra operator guard release`."
 
       - alert: RostraDefect
         expr: increase(consul_server_counts_internal_errors[1h]) > 0
