@@ -93,9 +93,10 @@ async def test_an_agent_stays_where_it_is_while_no_server_has_a_leader(tmp_path:
         for core in cluster.cores.values():
             isolate(core)
         await eventually(lambda: all(core.node.leader_id is None for core in cluster.cores.values()))
-        before = session.reconnects
-        await asyncio.sleep(7)  # it tries another every 3 s, counted from when it last heard of a leader
-        assert session.reconnects - before <= 2
+        connected_at: list[float] = []
+        session.on_connected.append(lambda: connected_at.append(time.monotonic()))
+        await eventually(lambda: len(connected_at) >= 2, 20)
+        assert connected_at[1] - connected_at[0] >= servers.LEADERLESS_S
 
 
 async def test_a_server_that_still_reads_its_log_answers_nothing_from_an_empty_state(

@@ -65,6 +65,9 @@ class Following:
 
 
 class Server:
+    async def _enrol(self, peer: Any) -> None:
+        """Everybody is let in."""
+
     def __init__(self, world: World, name: str, kind: type[Endpoint]) -> None:
         self.world, self.applied, self.path = world, 0, world.directory / name
         self.node = ServerNode(node_id=name, name=name, datacenter="dc1", spawn=world.spawn, authorize=self._rights)
@@ -74,7 +77,7 @@ class Server:
             self.node,
             spawn=world.spawn,
             server_key=unused,
-            enrol=lambda peer: asyncio.sleep(0),
+            enrol=self._enrol,
             accept_raft=unused,
             bootstrap=unused,
             acts={},
