@@ -73,6 +73,7 @@ from rostra.runtime.tls import HttpsContext, HttpsFiles, own_https_context, peer
 from rostra.runtime.wall import Wall
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, NoLeader, RostraError
+from rostra.wire.spread import search_pause_s
 from rostra.wire.targets import Targets
 
 log = logging.get("agent")
@@ -110,6 +111,7 @@ class RunningAgent:
         self._joined: tuple[str, ...] = ()  # addresses that somebody named since the start
         self.status = 0  # the process's exit status, once it stops
         self._joining_since: float | None = None
+        self._search_at = 0.0
         self._tasks = Tasks("agent")
         self._wall = Wall()
         self._ends: list[tuple[str, Callable[[], Awaitable[Any]]]] = []
@@ -410,6 +412,9 @@ class RunningAgent:
         if self._core is not None:
             return [ServerAddress(path=self._core.socket_path)] if self._core.socket_path else []
         known = in_order(self._known.remembered(), self.config.node_name)
+        if known and self._session.last_error and time.monotonic() < self._search_at:
+            return known
+        self._search_at = time.monotonic() + search_pause_s(self._known.fleet)
         if known and not self._session.last_error:
             return known
         found = await self._search()

@@ -69,7 +69,7 @@ def main() -> int:
     flags.add_argument("--seconds", type=int, default=30, help="of each of the two measures")
     flags.add_argument("--services", type=int, default=200)
     options, verdicts, target = flags.parse_args(), Verdicts("The checks of one agent"), Target()
-    with Fleet(servers=1, prefix=options.network, keep=options.keep) as fleet:
+    with verdicts.kept(), Fleet(servers=1, prefix=options.network, keep=options.keep) as fleet:
         agent = fleet["c1"]
         register(agent, target, AT_REST, AT_REST_EVERY_S)
         verdicts.most(f"{AT_REST} checks at rest: processor", percent_of_a_core(agent, options.seconds), 1, "%")
@@ -78,8 +78,8 @@ def main() -> int:
         began = time.monotonic()
         busy = percent_of_a_core(agent, options.seconds)
         runs = [[at for at in target.asked[b"/1/%d" % n] if at >= began] for n in range(options.services)]
-        if min(map(len, runs)) < 2:
-            raise Failure("a check has not run twice: give more --seconds")
+        if (fewest := min(map(len, runs))) < max(2, options.seconds - 1):
+            raise Failure(f"a check has run {fewest} times in {options.seconds} s")
         off = sorted(100 * abs(later - earlier - 1) for times in runs for earlier, later in pairwise(times))
         verdicts.most(f"{options.services} checks a second: processor", busy, 25, "%", digits=1)
         verdicts.add(f"  {len(off)} intervals are off by, p99", f"{off[len(off) * 99 // 100]:.1f} %")

@@ -80,11 +80,11 @@ class Network:
     def plug(self, host: str) -> None:
         ip("-n", SWITCH, "link", "set", f"p-{host}", "up")
 
-    def nft(self, host: str, text: str) -> None:
-        subprocess.run(
+    def nft(self, host: str, text: str) -> str:
+        return subprocess.run(
             ["ip", "netns", "exec", PREFIX + host, "nft", "-f", "-"],
             input=text + "\n", text=True, check=True, capture_output=True, timeout=10,
-        )  # fmt: skip
+        ).stdout  # fmt: skip
 
 
 # -- one kind of failure --------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 import random
+import re
 import sys
 import time
 
@@ -68,6 +69,8 @@ def lose_packets(fleet: Fleet, network: Network, kinds: list[str], seconds: floa
             verdicts.add(f"{what} for {seconds:g} s: false failures", str(false), "0", false == 0)
             left = sum("the server does not answer" in line for line in lines[node])
             verdicts.add("  sessions that it lost", str(left))
+            dropped = sum(map(int, re.findall(r"packets (\d+)", network.nft(node.name, "list table inet rsb"))))
+            verdicts.add("  packets that were dropped there", str(dropped), "some", dropped > 0)
     verdicts.add("failures of any node", str(len(failures)), "0", not failures)
 
 
@@ -82,6 +85,7 @@ def main() -> int:
     def run() -> int:
         verdicts = Verdicts("Failure of nodes")
         with (
+            verdicts.kept(),
             Network(HOSTS, 11) as network,
             Fleet(clients=3, keep=options.keep, prefix="10.78.0.", first=11, namespaces=PREFIX.__add__) as fleet,
         ):

@@ -22,7 +22,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
@@ -42,6 +43,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 class Failure(Exception):
     """The bench could not be run."""
+
+
+class OutOfTime(Failure):
+    """The whole of it has taken too long."""
 
 
 # -- one agent ----------------------------------------------------------------------------------------------------
@@ -376,6 +381,8 @@ def eventually(what: str, within_s: float, look: Callable[[], T], *, every_s: fl
             if found:
                 return found
             last = found
+        except OutOfTime:
+            raise
         except (OSError, http.client.HTTPException, ValueError, Failure) as e:
             last = e
         if time.monotonic() > deadline:
@@ -401,6 +408,17 @@ class Verdicts:
     def most(self, what: str, value: float, bar: float, unit: str = "s", *, digits: int = 2) -> None:
         """A figure that must not exceed its bar."""
         self.add(what, f"{value:.{digits}f} {unit}", f"≤ {bar:g} {unit}", value <= bar)
+
+    @contextmanager
+    def kept(self) -> Iterator[None]:
+        """Where the rest of a run fails, the figures so far are printed."""
+        try:
+            yield
+        except BaseException:
+            if self._rows:
+                self._title += ", as far as it came"
+                self.finish()
+            raise
 
     def finish(self) -> int:
         load = os.getloadavg()[0]
@@ -430,7 +448,7 @@ def guarded(run: Callable[[], int], *, within_s: float) -> int:
     """`run`, ended by an alarm after `within_s`; SIGTERM ends it as Ctrl-C does, so that nothing stays behind."""
 
     def out_of_time(*_: Any) -> None:
-        raise Failure(f"not done within {within_s:g} s")
+        raise OutOfTime(f"not done within {within_s:g} s")
 
     signal.signal(signal.SIGALRM, out_of_time)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(130))

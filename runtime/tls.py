@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, Protocol
 from rostra.runtime.enrolment_ca import JOIN_NAME, LAPSED_S, split_pem
 from rostra.runtime.tls_group import GROUP
 from rostra.runtime.tls_layer import Buffers, TlsLayer
+from rostra.wire.turns import turns
 
 NODE_URI = "rostra://node/"
 
@@ -233,7 +234,9 @@ class Handshakes:
     """Brings accepted connections through TLS: few at a time, each in bounded time, no matter who is at the other end.
 
     TLS begins when a whole first record has arrived, and a place among the few is lent for PLACE_S only. So silence,
-    half a greeting or a stalled handshake cost a file descriptor for HANDSHAKE_S and nothing else.
+    half a greeting or a stalled handshake cost a file descriptor for HANDSHAKE_S and nothing else. The time in line is
+    as long at most, and counts apart. Peers that are connected go first: else agents whose pings wait behind handshakes
+    would leave, and come back with more handshakes.
     """
 
     def __init__(
@@ -273,9 +276,13 @@ class Handshakes:
             async with asyncio.timeout(self._timeout_s) as limit:
                 self._pending[accepted] = limit
                 await _first_record(accepted)
+                left_s = (limit.when() or 0.0) - loop.time()
                 await self._places.acquire()
                 with contextlib.ExitStack() as place:  # closed once, by the timer or at the end
                     place.callback(self._places.release)
+                    await turns().give_way()
+                    if accepted in self._pending:  # else the first in a long line would all be cut off half way
+                        limit.reschedule(loop.time() + left_s)
                     place.callback(loop.call_later(PLACE_S, place.close).cancel)
                     self._dawdling[accepted] = limit
                     if len(self._dawdling) > DAWDLERS_MAX:

@@ -71,7 +71,7 @@ log = get("rpc")
 
 HELLO_S = HANDSHAKE_S
 HELLO_BYTES_MAX = 16 << 10
-#: Agents and servers ping every 0.5 s. A peer that is silent for this long is gone although no packet said so.
+#: Agents and servers ping every 0.5 to 1 s. A peer that is silent for this long is gone although no packet said so.
 SILENT_S = 15.0
 #: The role of a server's connection once the server is no longer in the list, and for how long it stays open.
 FORMER, FAREWELL_S = "former server", 2.0

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from rostra import CONSUL_API_VERSION
 from rostra.runtime.log import RateLimited, get
-from rostra.server.liveness import BACK_S, GRACE_S, PARTING_S, SILENT_S, Liveness, Node, Round
+from rostra.server.liveness import BACK_S, GRACE_S, PARTING_S, Liveness, Node, Round
 from rostra.server.node import ServerNode
 from rostra.server.raft.members import REPLICA, voters
 from rostra.server.state.acl import DeleteTokens
@@ -242,7 +242,7 @@ class LeaderDuties:
         if member is None:
             raise NotFound(f"no member is called {name!r}")
         is_up = member.role == "server" and self._is_up(member.node_id)  # also where its agent has failed
-        is_heard = is_up or self._liveness.silence_s(member, node.clock()) < SILENT_S
+        is_heard = is_up or not self._liveness.is_silent(member, node.clock())
         if (is_up and member.voter) or (member.status == "alive" and (is_heard or await self._probe(member))):
             how = "stop its agent first" if member.status == "alive" else "its core runs, stop that first"
             if member.voter:
@@ -528,12 +528,16 @@ class LeaderDuties:
             self._doubted.warn("many nodes are silent at once: each is probed twice", nodes=plan.too_many, of=alive)
         for round_ in plan.rounds:
             suspect = round_.member.name, round_.member.key_hash
-            self._start_round(round_, partial(self.heard, [suspect]), partial(self._liveness.host_is_up, suspect))
+            self._start_round(round_, partial(self._answered, suspect), partial(self._liveness.host_is_up, suspect))
             await asyncio.sleep(0)
         await self._change_all([(member, self._fail, None) for member in plan.failed])
 
+    def _answered(self, suspect: Node) -> None:
+        if suspect[1] not in self._parting:
+            self._liveness.answered(suspect, self._node.clock())
+
     async def _fail(self, member: MemberRow, _how: None) -> None:
-        if self._liveness.silence_s(member, self._node.clock()) > SILENT_S:  # else it came back while others failed
+        if self._liveness.is_silent(member, self._node.clock()):  # else it came back while others failed
             log.warn("node failed: no server hears it and it does not answer a probe", node=member.name)
             await self._mark(member, "failed")
             self._node.counts["nodes_failed"] += 1

@@ -17,9 +17,10 @@ from itertools import islice
 from typing import NamedTuple
 
 from rostra.server.state.rows import MemberRow
-from rostra.wire.spread import spread_s
+from rostra.wire.spread import respite_s, spread_s
 
 #: A node that no server has heard for this long is suspect. Agents ping, and followers report, every 0.5 s.
+#: In a large fleet `respite_s` comes on top of it, and of MISSED_S.
 SILENT_S = 2.0
 #: A node that does not count as alive is back where it was heard within this time.
 BACK_S = 1.5
@@ -33,6 +34,8 @@ WITNESSES = 3
 ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE = 200.0, 100.0
 #: With more suspects than this share of the fleet it is rather the network: each has a second trial, so much later.
 SUSPECTS_MAX_SHARE, RETRY_S = 0.05, 2.0
+#: With more suspects than that and than these, their probes are a load themselves.
+CROWD = 50
 #: A leader whose plans are further apart has stood still. Its probes were late, and their answers may lie unread.
 STALL_S = 1.0
 #: After an election every agent gets this long to be heard again: its server may be the one that died.
@@ -98,6 +101,9 @@ class Liveness:
         self._reported: dict[str, tuple[float, float]] = {}  # by follower: its last report, and the last before a gap
         self._waiting: dict[Node, _Suspect] = {}  # the first to be suspect is the first on trial
         self._trials: dict[Node, _Suspect] = {}
+        self._seeking: dict[Node, float] = {}  # when it answered a probe while many were silent
+        self._is_crowded = False  # whether many are
+        self._respite_s = 0.0
         self._doubted_at, self._planned_at = -math.inf, now
         self._allowance = Allowance(ROUNDS_EACH_SECOND, ROUNDS_AT_ONCE)
         self._turn = 0
@@ -114,6 +120,13 @@ class Liveness:
         if at > self.heard_at.get(node, -math.inf):
             self.heard_at[node], self._via[node] = at, server
 
+    def answered(self, node: Node, now: float) -> None:
+        """To a probe. One of many that are silent is seeking a server, and gets time for it: to probe them all again
+        and again would take the processor that they need for their way back."""
+        self.heard(node, now)
+        if self._is_crowded:
+            self._seeking[node] = now
+
     def host_is_up(self, node: Node) -> None:
         """Its agent may be starved or restarting. Early in a trial that is no news: a lost connection lingers."""
         if (suspect := self._trials.get(node)) is not None and suspect.is_late:
@@ -123,7 +136,7 @@ class Liveness:
         self._restarting[key_hash] = now
 
     def forget(self, node: Node) -> None:
-        for known in (self.heard_at, self._via, self._expected, self._waiting, self._trials):
+        for known in (self.heard_at, self._via, self._expected, self._seeking, self._waiting, self._trials):
             known.pop(node, None)
 
     def keep_only(self, members: Sequence[MemberRow]) -> None:
@@ -135,6 +148,9 @@ class Liveness:
     def silence_s(self, member: MemberRow, now: float) -> float:
         return now - self.heard_at.get((member.name, member.key_hash), -math.inf)
 
+    def is_silent(self, member: MemberRow, now: float) -> bool:
+        return self.silence_s(member, now) > SILENT_S + self._respite_s
+
     @property
     def suspects(self) -> int:
         return len(self._waiting) + len(self._trials)
@@ -143,7 +159,8 @@ class Liveness:
 
     def look(self, members: Iterable[MemberRow], fleet: int, now: float) -> int:
         """Note which of these are suspect; how many of them count as alive. `fleet`: the number of all members."""
-        alive, lately, heard_at = 0, now - SILENT_S, self.heard_at
+        self._respite_s = respite_s(fleet)
+        alive, lately, heard_at = 0, now - SILENT_S - self._respite_s, self.heard_at
         for member in members:
             node, is_alive = (member.name, member.key_hash), member.status == "alive"
             alive += is_alive
@@ -166,8 +183,10 @@ class Liveness:
             until = announced + RESTART_S
         if last == -math.inf:
             return max(until, self.since + GRACE_S + spread_s(fleet), self._expected.setdefault(node, now) + SILENT_S)
+        if self._seeking.get(node) == last:
+            until = max(until, last + MOVING_S + spread_s(fleet))
         for ended in self._reported.get(self._via[node], ()):
-            if last <= ended < last + MISSED_S:  # its server fell silent before it could miss the node
+            if last <= ended < last + MISSED_S + self._respite_s:  # its server fell silent before it could miss it
                 until = max(until, ended + MOVING_S + spread_s(fleet))
         return until
 
@@ -177,12 +196,12 @@ class Liveness:
         too_many = self.suspects if self.suspects > max(1, alive * SUSPECTS_MAX_SHARE) else 0
         if too_many or now - self._planned_at > STALL_S:
             self._doubted_at = now
-        self._planned_at = now
+        self._planned_at, self._is_crowded = now, too_many > CROWD
         plan = Plan([], [], too_many)
         # Trials that have begun come first. Else none would end while more nodes fall silent.
         for node, suspect in list(self._trials.items()):
             is_doubted = suspect.is_host_up or self._doubted_at >= suspect.since
-            if self.silence_s(suspect.member, now) <= SILENT_S:
+            if not self.is_silent(suspect.member, now):
                 del self._trials[node]
             elif now < suspect.due + (RETRY_S if is_doubted and suspect.rounds == ROUNDS else 0.0):
                 continue

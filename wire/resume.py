@@ -28,6 +28,11 @@ def mark_of(packed_row: bytes) -> bytes:
     return blake2b(packed_row, digest_size=MARK_BYTES).digest()
 
 
+def mark_of_row(pair: tuple[Any, Any]) -> bytes:
+    """Of (key, row)."""
+    return mark_of(pack(pair))
+
+
 class Held:
     """The rows that one watch has got so far. Those of half an answer count, too: each is judged by itself."""
 
@@ -47,7 +52,7 @@ class Held:
             self._rows = dict(islice(self._rows.items(), ROWS_MAX))
         marks = []
         for n, pair in enumerate(self._rows.items(), 1):
-            marks.append(mark_of(pack(pair)))
+            marks.append(mark_of_row(pair))
             if n % _SLICE_ROWS == 0:
                 await turns().turn()
         self._offer = b"".join(marks)

@@ -108,8 +108,15 @@ class Turns:
         """For tasks, before each piece of work of at most a slice: returns at once where there is room, else when the
         turn has come.
         """
-        if self.begin():
-            return
+        if not self.begin():
+            await self._in_line()
+
+    async def give_way(self) -> None:
+        """For work that is new and dear: returns once every reader that has had nothing yet has had its turn."""
+        if self._late:
+            await self._in_line()
+
+    async def _in_line(self) -> None:
         mine: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def go_on() -> None:
@@ -117,7 +124,7 @@ class Turns:
                 self._rest_ends -= self._slice_s  # it runs a little later, and what it takes then was taken of this
                 mine.set_result(None)
 
-        self.queue(go_on)
+        self.queue(go_on, of_many=True)
         await mine
 
     def _next_turn(self) -> None:

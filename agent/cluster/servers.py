@@ -33,7 +33,7 @@ from rostra.wire.outcome import Outcome
 from rostra.wire.resume import Held
 from rostra.wire.rounds import Rounds
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, ByteStream, Lost, RpcClient, check_hello, hello
-from rostra.wire.spread import patience_s, spread_s
+from rostra.wire.spread import patience_s, respite_s, spread_s
 
 log = get("servers")
 
@@ -51,6 +51,8 @@ DIAL_S = 3.0
 PING_EVERY_S = 0.5
 #: With PING_EVERY_S, how long a cut cable can go unnoticed; writes are promised again 1.5 s after it.
 PING_TIMEOUT_S = 0.75
+#: A loop that was busy runs its timers before it reads: an answer may lie there when the time is over.
+LAST_LOOK_S = 0.005
 #: The agent of a server has no cable and no other server. To leave a slow core would only break streams and acts.
 LOCAL_PING_TIMEOUT_S = 5.0
 #: A server that has known no leader for so long may be cut off from the others while we are not.
@@ -368,6 +370,7 @@ class ServerLink:
             client = self._client
             if client is not None and client.open:
                 return client
+            self._changed.clear()  # a connection that is lost tells so only when the frames before that are handled
             left = min(deadline, time.monotonic() + HOLD_S) - time.monotonic()
             if left <= 0:
                 raise NoLeader
@@ -461,6 +464,7 @@ class ServerLink:
                     async with asyncio.timeout(timeout_s):
                         known_leader, _ = await client.call("ping")
                 except TimeoutError:
+                    await asyncio.sleep(LAST_LOOK_S)
                     if connection.heard_at > self._loop.time() - timeout_s / 2:
                         continue  # its answer is on the way, behind others that are coming
                     if self._loop.time() - asked > 2 * timeout_s:
@@ -480,7 +484,7 @@ class ServerLink:
                     )
                     return
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(PING_EVERY_S):
+                    async with asyncio.timeout(PING_EVERY_S + respite_s(0 if address.path else self.fleet())):
                         await lost.wait()
         except RostraError:
             pass
@@ -501,7 +505,7 @@ class ServerLink:
         connection.is_of_the_cluster()
         first = connection.first_frame()
         try:
-            async with asyncio.timeout(DIAL_S if not address.path else HOLD_S + 1):
+            async with asyncio.timeout(HOLD_S + 1 if address.path else DIAL_S + patience_s(self.fleet())):
                 if address.path:
                     await self._loop.create_unix_connection(lambda: connection, address.path)
                 else:

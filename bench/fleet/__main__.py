@@ -35,11 +35,11 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "steady": {},
     "model": {"agents": 1000, "rate": 2.0, "no_dns": True},
     "catalog": {"agents": 1, "seconds": 5.0, "no_dns": True},
-    "fanout": {"agents": 1000, "hot": 100, "rate": 4.0, "seconds": 25.0},
+    "fanout": {"agents": 1000, "hot": 250, "rate": 4.0, "seconds": 25.0},
     "service": {"agents": 1000, "hot": 5000, "rate": 10.0, "instances": 0, "watched": 0, "no_dns": True},
     "kill-server": {},
     "kill-leader": {},
-    "flap": {},
+    "flap": {"seconds": 28.0},
     "cold": {"seconds": 0.0},
     "restart": {},
     "cut": {},
@@ -169,7 +169,7 @@ def play(options: argparse.Namespace) -> int:
         made = real_stage(layout, options.per_process)
     how = "on the virtual clock" if options.virtual else "on real sockets"
     verdicts = Verdicts(f"{options.scenario}: {options.agents} agents {how}, {'with' if layout.has_dns else 'no'} DNS")
-    with made as stage:
+    with made as stage, verdicts.kept():
         figures = _play_of(options.scenario)(stage, options, verdicts)
         status = verdicts.finish()
         Path(options.inside).write_text(json.dumps(figures or {}))

@@ -68,6 +68,7 @@ class Crowd:
 
         async def watch(agent: LightAgent) -> None:
             SPEAKER.set(agent)
+            await agent.learn_the_fleet()
             if with_dns:
                 await agent.serve_dns()
             for name in self._layout.watched_by(agent.number):
@@ -182,7 +183,7 @@ class Crowd:
 
     async def deny(self, stamp: str) -> None:
         self._made[stamp] = time.monotonic()
-        await self._link().write(SetIntention(stamp, "mesh", "deny"))
+        await _write_all(self._link(), [SetIntention(stamp, "mesh", "deny")])
 
     async def fill(self, first: int, last: int, services: int, per_node: int, status: str = "passing") -> None:
         """Instances with these numbers, of nodes that have no agent."""
@@ -198,7 +199,7 @@ class Crowd:
         await _write_all(self._link(), map(register, range(first, last)))
 
     async def act(self, kind: str) -> Any:
-        return await self._link().act(kind, {})
+        return await self._link().act(kind, {}, timeout_s=60)
 
     async def health(self) -> dict[str, tuple[str, int]]:
         """Status of serfHealth, and the index of its last change, by the name of each light agent."""

@@ -11,6 +11,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from itertools import chain
@@ -21,16 +22,19 @@ from weakref import WeakSet
 from layout import STAMP
 
 from rostra.agent import running
+from rostra.agent.cluster.results import Results
 from rostra.agent.cluster.servers import ServerLink
 from rostra.agent.cluster.servers_port import Delta
 from rostra.agent.config import Config
 from rostra.agent.context import Agent
 from rostra.agent.mesh.bundles import tell_bundles
 from rostra.agent.mesh.connections import obey_servers
+from rostra.dns.serve import DnsServer
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.rows import CheckRow, read_row
-from rostra.wire import rpc
+from rostra.wire import resume, rpc
 from rostra.wire.frames import pack, unpack
+from rostra.wire.resume import mark_of_row
 
 #: The agent for which this task works: it dials from that one's address.
 SPEAKER: ContextVar[LightAgent] = ContextVar("speaker")
@@ -78,6 +82,10 @@ class LightAgent(running.RunningAgent):
         """Not at the start: every node that joins later would be a delta for each agent that is there."""
         await self._dns()
 
+    async def learn_the_fleet(self) -> None:
+        """Its size, as it would within a minute."""
+        await self._known.learn()
+
     @property
     def is_enrolled(self) -> bool:
         return self._identity.is_enrolled
@@ -115,9 +123,16 @@ class LightAgent(running.RunningAgent):
 class _Link(ServerLink):
     """Counts what its watches bring."""
 
+    #: Of all agents of this process. More handshakes at a time would make its loop seconds late for all the others.
+    dials: AbstractAsyncContextManager[Any] = nullcontext()
+
     def __init__(self, **given: Any) -> None:
         super().__init__(**given)
         self._of = SPEAKER.get()
+
+    async def _dial(self, address: Any) -> Any:
+        async with self.dials:
+            return await super()._dial(address)
 
     async def watch(self, query: Any, **how: Any) -> AsyncIterator[Delta]:
         agent, tally = self._of, self._of.tally
@@ -153,13 +168,19 @@ def _without_indexes(instance: Any) -> Any:
     return instance[:2], [read_row(CheckRow, check)._replace(modify_index=0) for check in instance[2]]
 
 
-def lighten() -> None:
+def lighten(dials_at_once: int = 0) -> None:
     """Take out of `running` what a process has once, and let the agents share what they would all decode."""
+    if dials_at_once:
+        _Link.dials = asyncio.Semaphore(dials_at_once)
     running.ServerLink = _Link
     running.LoopSteps = lambda *_: SimpleNamespace(start=lambda: None)
     running.gc = SimpleNamespace(collect=lambda: None, freeze=lambda: None)
     running.data_dir = lambda config: ""
+    # Housekeeping that no server notices: once a second, for 2,000 agents, it takes a third of a core.
+    DnsServer._tick = lambda self: None
+    Results._sweep = lambda self: asyncio.Event().wait()
     rpc.unpack = _unpack_shared
+    resume.mark_of_row = _mark_shared
     asyncio.sleep = partial(_sleep, asyncio.sleep, WeakSet())
 
 
@@ -174,6 +195,14 @@ def _unpack_shared(payload: bytes) -> Any:
 
 
 _unpacked = lru_cache(2048)(unpack)
+_marks: dict[int, tuple[Any, bytes]] = {}  # by the id of a row, which is kept so that no other gets it
+
+
+def _mark_shared(pair: tuple[Any, Any]) -> bytes:
+    """Real agents would each hash their rows on a host of their own, all at the same time."""
+    if (known := _marks.get(id(pair[1]))) is None or known[0][0] != pair[0]:
+        known = _marks[id(pair[1])] = pair, mark_of_row(pair)
+    return known[1]
 
 
 def _sleep(sleep: Any, seen: WeakSet[Any], delay_s: float, result: Any = None) -> Any:

@@ -43,12 +43,18 @@ class Window:
         self.agents_cpu_s, self.bytes = (now - before for now, before in zip(stage.agents_used(), self._agents))
         self.after = {name: stage.metrics(name) for name in stage.servers}
         self.seen = stage.tell("seen")
+        self.held = sum(map(Counter, stage.tell("where")), Counter())
         self.counts = sum((Counter(one["counts"]) for one in self.seen), Counter())
         return self
 
     def grown(self, read: Callable[[dict[str, Any]], int]) -> int:
         """By how much a number of the log has grown, as the most advanced server has it."""
         return max(map(read, self.after.values())) - max(map(read, self._before.values()))
+
+    def counted(self, what: str) -> int:
+        """By the servers that still run, together. One that was started again has begun at 0."""
+        pairs = ((one["counts"][what], self._before[name]["counts"][what]) for name, one in self.after.items())
+        return sum(now - before if now >= before else now for now, before in pairs)
 
     def steps_over(self, server: str, bound_ms: float) -> tuple[int, str]:
         """How many steps of its core's loop were longer, and the bound of the longest. Ticks see only some."""
@@ -61,16 +67,16 @@ class Window:
         return {name: cpu_s / self.seconds for name, cpu_s in self.cpu_s.items()}
 
     def judge_cpu(self, to: Verdicts, bar: float | None = None) -> None:
-        held = sum(map(Counter, self._stage.tell("where")), Counter())
         for name, share in self.shares().items():
-            what = f"{name} ({'leader' if self.after[name]['is_leader'] else 'follower'}, {held[name]} sessions)"
+            what = f"{name} ({'leader' if self.after[name]['is_leader'] else 'follower'}, {self.held[name]} sessions)"
             figure = f"{100 * share:.1f} % of a core, {self.cpu_s[name]:.2f} s in {self.seconds:.1f} s"
             to.add(what, figure, *(() if bar is None else (f"≤ {100 * bar:g} %", share <= bar)))
 
-    def judge_calm(self, to: Verdicts) -> None:
+    def judge_calm(self, to: Verdicts, *, has_fault: bool = False) -> None:
         """Whether the run was what it was meant to be."""
         elections = self.grown(lambda numbers: numbers["raft"].get("term", 0))
-        to.add("new sessions; new terms", f"{self.counts['sessions']}; {elections}")
+        bar = () if has_fault else ("0; 0", not self.counts["sessions"] and not elections)
+        to.add("new sessions; new terms", f"{self.counts['sessions']}; {elections}", *bar)
         if self.agents_cpu_s:
             late_ms = 1000 * max(one["late_s"] for one in self.seen)
             figure = f"{100 * self.agents_cpu_s / self.seconds:.0f} % of a core; a loop was {late_ms:.0f} ms late"
@@ -92,7 +98,9 @@ def rest(stage: Stage, options: Namespace, to: Verdicts) -> None:
     for name in stage.servers:
         if now := stage.used(name).rss_mb:
             what = f"{name}: its core has {now:.0f} MB, had {empty[name]:.0f}; for each agent of the fleet"
-            to.most(what, (now - empty[name]) * 2**20 / 1000 / agents, 20, "kB", digits=1)
+            grown_kb = (now - empty[name]) * 2**20 / 1000
+            to.most(what, grown_kb / agents, 20, "kB", digits=1)
+            to.add("  for each of its own sessions", f"{grown_kb / max(1, window.held[name]):.0f} kB")
     to.add("log entries a second", f"{window.grown(lambda numbers: numbers['index']) / window.seconds:.1f}")
     window.judge_calm(to)
     if options.then_kill:
@@ -105,7 +113,7 @@ def steady(stage: Stage, options: Namespace, to: Verdicts) -> dict[str, float]:
     layout = stage.layout
     rate = options.rate or layout.agents * layout.instances / 100 / 60
     window, last_ms = _changes(stage, options, to, rate, lambda name: name != HOT, bar_ms=500)
-    window.judge_cpu(to, 1.0)
+    window.judge_cpu(to, 0.9)  # one loop cannot use more than a core, however much it lacks
     window.judge_calm(to)
     shares = window.shares()
     leader = next((name for name in shares if window.after[name]["is_leader"]), stage.servers[0])
@@ -129,8 +137,8 @@ def service(stage: Stage, options: Namespace, to: Verdicts) -> None:
     """All agents watch one large service, which changes often."""
     _populate(stage)
     window, last_ms = _changes(stage, options, to, options.rate, HOT.__eq__)
-    window.judge_cpu(to, 0.5)
-    to.add("all servers together", f"{100 * sum(window.shares().values()):.1f} % of a core")
+    window.judge_cpu(to)
+    to.most("all servers together", 100 * sum(window.shares().values()), 50, "% of a core", digits=1)
     row_bytes = max(one["counts"].get("row_bytes", 0) for one in window.seen)
     deltas = max(1, row_bytes * len(last_ms) * stage.layout.agents)
     what = f"bytes out, pings and TLS included: {window.bytes / 1e6:.1f} MB; changed rows of {row_bytes} bytes"
@@ -142,21 +150,23 @@ def flap(stage: Stage, options: Namespace, to: Verdicts) -> None:
     """A check on 1 % of the agents changes between passing and critical once a second."""
     _populate(stage)
     agents = random.sample(range(stage.layout.agents), max(1, round(stage.layout.agents * (options.share or 0.01))))
-    window = Window(stage, judges=True)
-    plan = [
-        (window.began + second + n / len(agents), agent, "own-0", "passing" if second % 2 else "critical", "flaps")
-        for second in range(math.ceil(options.seconds))
-        for n, agent in enumerate(agents)
-    ]
-    stage.tell("change", plan=plan)
-    stage.sleep(max(0.0, window.began + math.ceil(options.seconds) - stage.now()))
-    window.close()
-    entries = window.grown(lambda numbers: numbers["index"])
-    to.most(f"{len(agents)} flapping checks, {entries} log entries", entries / window.seconds, 20, "a second")
-    useless = window.counts["useless"]
-    to.add(f"of {window.counts['deltas']} deltas, those that change only indexes", str(useless), "0", not useless)
-    window.judge_cpu(to)
-    window.judge_calm(to)
+    seconds = 2 * math.ceil(options.seconds / 4)
+    for when in ("at first", "then"):  # damping sets in after some changes
+        window = Window(stage, judges=True)
+        plan = [
+            (window.began + second + n / len(agents), agent, "own-0", "passing" if second % 2 else "critical", "flaps")
+            for second in range(seconds)
+            for n, agent in enumerate(agents)
+        ]
+        stage.tell("change", plan=plan)
+        stage.sleep(max(0.0, window.began + seconds - stage.now()))
+        entries = window.close().grown(lambda numbers: numbers["index"])
+        what = f"{len(agents)} flapping checks {when}, {entries} log entries"
+        to.most(what, entries / window.seconds, 20, "a second")
+        useless = window.counts["useless"]
+        to.add(f"  of {window.counts['deltas']} deltas, those that change only indexes", str(useless), "0", not useless)
+        window.judge_cpu(to)
+        window.judge_calm(to)
 
 
 def intention(stage: Stage, options: Namespace, to: Verdicts) -> None:
@@ -282,8 +292,10 @@ def _judge_fault(stage: Stage, to: Verdicts, window: Window, before: dict[str, A
     to.add(f"live nodes that were failed within {window.seconds:.0f} s", str(failed), "0", not failed)
     figure = f"{full}; {window.counts['resumed']} resumed; {window.bytes / 1e6:.1f} MB were sent in all"
     to.add("full answers of watches", figure, *(("0", not full) if has_bars else ()))
+    each = window.counted("watch_bytes_resumed") / max(1, window.counts["resumed"])
+    to.add("  bytes of a resumed one", f"{each:.0f}")
     window.judge_cpu(to)
-    window.judge_calm(to)
+    window.judge_calm(to, has_fault=True)
 
 
 # -- all at once -------------------------------------------------------------------------------------------------------
@@ -325,7 +337,7 @@ def _judge_work(stage: Stage, to: Verdicts, window: Window) -> None:
     figure = f"{1000 * sum(window.cpu_s.values()) / agents:.1f} ms, {entries / agents:.1f} log entries"
     to.add("all servers together, for each agent", f"{figure}, {window.bytes / agents / 1000:.0f} kB sent")
     window.judge_cpu(to)
-    window.judge_calm(to)
+    window.judge_calm(to, has_fault=True)
 
 
 def catalog(stage: Any, options: Namespace, to: Verdicts) -> None:
@@ -357,7 +369,7 @@ def catalog(stage: Any, options: Namespace, to: Verdicts) -> None:
     others = [name for name in stage.servers if name != follower]
     _judge_steps(window.close(), to, others, "during that, 1 % of changes, and rest")
     to.add(f"{follower}: its longest step since the start", f"{window.after[follower]['steps']['longest_ms']:.0f} ms")
-    window.judge_calm(to)
+    window.judge_calm(to, has_fault=True)
 
 
 def _judge_steps(window: Window, to: Verdicts, servers: list[str], when: str) -> None:

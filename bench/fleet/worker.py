@@ -56,7 +56,7 @@ async def obey() -> None:
     loop, orders = asyncio.get_running_loop(), asyncio.StreamReader(limit=64 << 20)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
     # A real agent has a loop's share for itself. Here one agent would wait for the shares of all others.
-    unhurried = turns.Turns(loop.call_soon, turn_s=1.0, rest_s=1.0, slice_s=1.0, turns_of_a_rest=1)
+    unhurried = turns.Turns(loop.call_soon, turn_s=0.05, rest_s=0.05, slice_s=0.05, turns_of_a_rest=1)
     turns._of_loop[loop] = dict.fromkeys((turns.EVERYBODY, turns.CLUSTER), unhurried)
     crowd = gather(**json.loads(await orders.readline()))
     while line := await orders.readline():
@@ -67,7 +67,7 @@ async def obey() -> None:
 if __name__ == "__main__":
     logging.configure("warn")
     gc.set_threshold(100_000, 20, 1000)
-    lighten()
+    lighten(dials_at_once=8)
     try:
         Loop().run_until_complete(obey())
     except Exception as error:

@@ -105,8 +105,9 @@ def assert_whole(reply: bytes) -> None:
 
 
 def target(started: Processes) -> Agent:
+    """Without a rate for strangers: beyond it they would get no answers whose size could be judged."""
     host = new_host()
-    limits = f'-hcl=dns_config {{ trusted_networks = ["{TRUSTED}/32"] rate_limit = 1000 }}'
+    limits = f'-hcl=dns_config {{ trusted_networks = ["{TRUSTED}/32"] rate_limit = 0 }}'
     agent = started.dev("packets", limits, f"-recursor={host}:{free_port(host)}")
     services = [{"Service": "big", "ID": f"big{n}", "Address": f"10.1.0.{n}"} for n in range(60)]
     services += [{"Service": "ext", "Address": "www.example.com"}, {"Service": "web", "Address": "10.0.0.1"}]

@@ -14,6 +14,7 @@ import uvloop
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import Secret
 from rostra.runtime.tls import Handshakes, NotTls, Speechless
+from rostra.wire.turns import turns
 from tests.support.waiting import eventually
 
 SECRET = Secret(os.urandom(32))
@@ -166,6 +167,36 @@ async def test_of_too_many_strangers_the_oldest_must_go(tmp_path):
         await knock(door, b)
         for _, writer in held:
             writer.close()
+
+
+async def test_a_handshake_waits_for_the_peers_that_are_connected_and_loses_none_of_its_time_by_that(tmp_path):
+    a, b = nodes(tmp_path)
+    waiting, waiting_then = 0, []
+
+    def context() -> ssl.SSLContext:
+        waiting_then.append(waiting)
+        return a.server_context()
+
+    def answer_a_ping() -> None:
+        nonlocal waiting
+        waiting -= 1
+        while turns().room():  # its whole slice
+            pass
+
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.sendall(hello_of(b))
+        for waiting in range(1, 201):  # noqa: B007 - `answer_a_ping` counts it down
+            turns().queue(answer_a_ping, of_many=True)
+        handshakes = Handshakes(context, timeout_s=600)
+        shaking = asyncio.create_task(handshakes.shake(ours, asyncio.Protocol()))
+        await asyncio.sleep(0)  # it begins, and sets its limit
+        due = handshakes._pending[ours].when()
+        await eventually(lambda: waiting_then)
+        assert handshakes._pending[ours].when() > due
+        shaking.cancel()
+        await asyncio.gather(shaking, return_exceptions=True)
+    assert waiting_then == [0]
 
 
 async def test_a_greeting_that_comes_byte_by_byte_is_understood(tmp_path):

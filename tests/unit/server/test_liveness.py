@@ -11,7 +11,7 @@ import pytest
 from rostra.server import liveness
 from rostra.server.liveness import Liveness, Rota, Round
 from rostra.server.state.rows import MemberRow
-from rostra.wire.spread import spread_s
+from rostra.wire.spread import respite_s, spread_s
 
 TICK_S = 0.25
 LEADER, SERVERS = "s0", ("s0", "s1", "s2")
@@ -48,7 +48,7 @@ class Fleet:
             for one in plan.rounds:
                 self.rounds.append((self.now, one))
                 if any(self.answers(one.member.name, through) for through in ("", *one.through)):
-                    self.liveness.heard((one.member.name, one.member.key_hash), self.now)
+                    self.liveness.answered((one.member.name, one.member.key_hash), self.now)
                 elif one.is_late and one.member.name in self.hosts_up:
                     self.liveness.host_is_up((one.member.name, one.member.key_hash))
             for member in plan.failed:
@@ -139,10 +139,32 @@ def test_a_leader_that_stood_still_itself_tries_once_more() -> None:
     assert list(fleet.failed) == ["n1"]
 
 
+def test_agents_of_a_large_fleet_may_be_silent_longer_and_a_dead_one_still_fails_within_five_seconds() -> None:
+    fleet = Fleet(2000)
+    assert (respite_s(1000), respite_s(2000), respite_s(1_000_000)) == (0.0, 0.5, 0.5)
+    cut_at = fleet.cut("n1")
+    fleet.run(2.5)
+    assert not fleet.rounds
+    fleet.run(2.5)
+    assert fleet.failed.keys() == {"n1"}
+    assert fleet.failed["n1"] - cut_at <= 5
+
+
+def test_a_crowd_that_has_no_server_but_answers_is_left_in_peace_to_find_one_and_not_for_ever() -> None:
+    fleet, names = Fleet(300), [f"n{n}" for n in range(100)]
+    fleet.cut(*names)
+    fleet.answers = lambda name, through: True
+    fleet.run(liveness.MOVING_S)
+    assert sorted(one.member.name for _, one in fleet.rounds) == sorted(names)
+    fleet.answers = lambda name, through: False
+    fleet.run(15)
+    assert fleet.failed.keys() == set(names)
+
+
 def test_a_leader_that_is_busy_keeps_the_rate_of_its_probes() -> None:
     fleet, names = Fleet(2500), [f"n{n}" for n in range(100)]
     fleet.cut(*names)
-    fleet.run(5, tick_s=0.5)
+    fleet.run(5 + respite_s(2500), tick_s=0.5)
     assert fleet.failed.keys() == set(names)
 
 
@@ -244,7 +266,7 @@ def test_of_ten_thousand_nodes_a_third_moves_within_its_spread_and_a_dead_one_fa
         fleet.run(1)
         fleet.sessions |= dict.fromkeys(moving[second::seconds], "s2")
     fleet.run(1)
-    assert fleet.failed == {"n0": cut_at + 4.5}
+    assert fleet.failed == {"n0": cut_at + 5.0}
     assert {one.member.name for _, one in fleet.rounds} == {"n0"}
 
 

@@ -19,7 +19,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Conflict, NoLeader, Timeout
 from rostra.wire.frames import pack, unpack
 from rostra.wire.rpc import hello
-from rostra.wire.spread import FIRST_SPREAD_MAX_S, patience_s
+from rostra.wire.spread import FIRST_SPREAD_MAX_S, RESPITE_MAX_S, patience_s
 from tests.support.waiting import eventually
 
 LOSE, GONE, SILENT, DONE = "lose", "gone", "silent", ("ok", True)
@@ -216,7 +216,8 @@ async def test_a_server_is_not_left_while_its_answer_to_a_ping_is_behind_others_
 
 def test_agents_of_a_larger_fleet_wait_longer_for_a_slow_server_but_not_until_their_nodes_fail() -> None:
     assert patience_s(5) < 0.01 < 1 < patience_s(2000) < patience_s(5000)
-    assert servers.PING_EVERY_S + servers.PING_TIMEOUT_S + patience_s(1_000_000) + FIRST_SPREAD_MAX_S < MOVING_S
+    unnoticed_s = servers.PING_EVERY_S + RESPITE_MAX_S + servers.PING_TIMEOUT_S + patience_s(1_000_000)
+    assert unnoticed_s + FIRST_SPREAD_MAX_S < MOVING_S
 
 
 async def test_the_core_of_this_host_is_not_left_as_soon_as_another_server(
@@ -228,3 +229,16 @@ async def test_the_core_of_this_host_is_not_left_as_soon_as_another_server(
     with pytest.raises(Timeout):
         await _write(session, 0.3)
     assert session.reconnects == 1
+
+
+async def test_who_asks_while_the_last_frames_of_a_lost_connection_wait_for_their_turn_does_not_hold_the_loop(
+    start: Any,
+) -> None:
+    session, _ = await start(DONE)
+    await eventually(lambda: session.connected)
+    connection = session._connection
+    connection._waits = True  # as when this turn of the loop had no room for them
+    connection._transport.abort()
+    await eventually(lambda: not connection.open)
+    connection._turns.queue(connection._go_on)
+    assert await session.write(SetKey("a", b"1"), timeout_s=60) is True
