@@ -190,6 +190,8 @@ def _settle_rest(found: Found) -> None:
     for name in ("http_max_conns_per_client", "kv_max_value_bytes", "txn_max_bytes", "retry_max"):
         if v[name] < 0:
             found.complain(name, f"cannot be {v[name]}")
+    if v["rpc_rate"] > 0 and not 1 <= v["rpc_max_burst"] < 2**63:
+        found.complain("rpc_max_burst", f"cannot be {v['rpc_max_burst']} with limits.rpc_rate; the default is 1000")
     if v["check_output_bytes_max"] < 1:
         found.complain("check_output_bytes_max", f"cannot be {v['check_output_bytes_max']}; it must be at least 1")
     if not re.fullmatch(r"[0-7]{3,4}", v["unix_mode"]):

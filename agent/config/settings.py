@@ -19,6 +19,7 @@ from rostra.agent.definitions.values import (
     DURATIONS,
     JOINS,
     LOG_LEVEL,
+    NUMBER,
     PORT,
     SECRET_BLOCKS,
     SECRET_KEY,
@@ -189,6 +190,11 @@ class Config:
     read_rate: int = reloadable(-1, WHOLE, "limits.request_limits.read_rate", "",
         "Reads that an address or a token may make in a second; -1 is no limit.")
     write_rate: int = reloadable(-1, WHOLE, "limits.request_limits.write_rate", "", "The same of writes.")
+    rpc_rate: float = reloadable(-1.0, NUMBER, "limits.rpc_rate", "",
+        "Requests for the servers that this agent takes in a second; -1 is no limit.")
+    rpc_max_burst: int = reloadable(1000, WHOLE, "limits.rpc_max_burst", "", "So many of them may come at once.")
+    watches_per_token: int = reloadable(4096, WHOLE, "limits.watches_per_token", "",
+        "Blocking queries of one token that may wait at this agent; -1 is no limit.")
     kv_max_value_bytes: int = reloadable(512 * 1024, WHOLE, "limits.kv_max_value_size", "",
         "Largest KV value, in bytes.")
     txn_max_bytes: int = reloadable(512 * 1024, WHOLE, "limits.txn_max_req_len", "",
@@ -355,7 +361,7 @@ UNUSED: tuple[str, ...] = tuple(  # one word each, as prose: a list would be 170
     encrypt_verify_incoming encrypt_verify_outgoing experiments gossip_lan.* gossip_wan.* http_config.max_header_bytes
     http_config.use_cache leave_drain_time license_path limits.http_max_header_bytes
     limits.https_handshake_timeout limits.rpc_client_timeout limits.rpc_handshake_timeout
-    limits.rpc_max_burst limits.rpc_max_conns_per_client limits.rpc_rate locality.* log_file
+    limits.rpc_max_conns_per_client locality.* log_file
     log_rotate_bytes log_rotate_duration log_rotate_max_files log_sublevels.* partition peering.*
     performance.grpc_keepalive_interval performance.grpc_keepalive_timeout
     performance.rpc_hold_timeout ports.expose_max_port ports.expose_min_port

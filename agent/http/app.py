@@ -47,7 +47,7 @@ from rostra.agent.http.hot_writes import HotWrites
 from rostra.agent.http.indent import indented
 from rostra.agent.http.nowhere import clean_path, moved, no_endpoint, origin_form, other_method
 from rostra.agent.http.permissions import May, anybody, at_servers, check_rights
-from rostra.agent.http.rates import Rates
+from rostra.agent.http.rates import Parked, Rates, RpcRate, TooMany
 from rostra.agent.http.reply import REASONS, Reply, WriteTurns, date_line, header_lines, response_head
 from rostra.agent.http.routing import (
     JSON_TYPE,
@@ -84,7 +84,7 @@ HANDSHAKE_S = 10.0
 BODY_S = 3600.0
 
 _TOO_MANY = (
-    b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
+    b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nRetry-After: 1\r\nConnection: close\r\n\r\n"
     b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
 )
 _SPLIT_AT = ("X-Consul-KnownLeader", "X-Consul-LastContact")
@@ -113,6 +113,7 @@ class HttpServer:
         self.hot_writes = HotWrites(agent.servers, date_line, self._refused, self._histogram("PUT /v1/kv/{key}"))
         agent.tokens.on_change.append(self._forget_hot)
         self._attention = Attention()
+        self._parked = Parked(self._attention.give_up_one_of)
         self._compression = Compression()
         self._page = Page()
         self._fits = True
@@ -130,6 +131,8 @@ class HttpServer:
         self._per_client = config.http_max_conns_per_client
         is_limited = config.request_limits == "enforcing"
         self._rates = Rates(config.read_rate, config.write_rate) if is_limited else Rates(0, 0)
+        self._rpc_rate = RpcRate(config.rpc_rate, config.rpc_max_burst)
+        self._parked.most = config.watches_per_token
         longest_s = max(config.default_query_time_s, config.max_query_time_s)
         self._blocking_s = longest_s * 17 / 16 + REQUEST_S  # a sixteenth is added so that clients spread
         value, transaction = config.kv_max_value_bytes, config.txn_max_bytes
@@ -140,7 +143,7 @@ class HttpServer:
 
     def _allow_fast_ways(self) -> None:
         """Where nothing has to be asked about each request."""
-        self.hot.enabled = self._fits and self._rates.is_open
+        self.hot.enabled = self._fits and self._rates.is_open and self._rpc_rate.is_open
         self.hot_writes.enabled = self.hot.enabled and self._gate.is_open
 
     def _forget_hot(self) -> None:
@@ -272,6 +275,8 @@ class HttpServer:
             response = _failed(e, base.method)
             if isinstance(e, _CloseAfter):
                 keep_alive = False
+            elif isinstance(e, TooMany):
+                self._agent.metrics.count("http.requests.refused")
             elif response.status == 403:
                 path = base.raw_path.partition("?")[0]
                 self._note_refusal(from_elsewhere(base.remote or ""), f"{base.method} {path}", response)
@@ -329,13 +334,18 @@ class HttpServer:
         )
         if is_streamed:
             request.pieces = self._pieces(base, route)
-        if request.query and any(request.query.has(name) for name in _BLOCKS):
+        may_block = request.query and any(request.query.has(name) for name in _BLOCKS)
+        if may_block:
             self._deadlines.extend(self._blocking_s)
         if not self._rates.is_open and remote:
             self._rates.check(method, remote, request.own_token)
         check_parameters(request, route, self._agent.datacenter)
         try:
-            response = await self._allowed_answer(request, route)
+            if may_block and remote and (request.query.get("index") not in ("", "0") or request.query.get("hash")):
+                with self._parked.place(request.token, base.protocol):
+                    response = await self._allowed_answer(request, route)
+            else:
+                response = await self._allowed_answer(request, route)
         except (HttpError, Denied) as e:
             is_the_agents = request.default_token and not request.own_token and route.may is not anybody
             raise of_default_token(e) if is_the_agents else e from None
@@ -356,6 +366,8 @@ class HttpServer:
         """What the handler answers. Where that has waited, the caller may have had other rights then, or what it asks
         for another owner: so it is judged by what holds at the end."""
         agent, may = self._agent, route.may
+        if not self._rpc_rate.is_open:
+            self._rpc_rate.check(request, route.path)
         await check_rights(request, agent, may)
         response = await route.handler(request, agent)
         if agent.authorize is None or may in (at_servers, anybody):

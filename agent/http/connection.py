@@ -15,7 +15,7 @@ import select
 import socket
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -95,6 +95,13 @@ class Attention:
                 connection.abandon()
                 return True
         return False
+
+    def give_up_one_of(self, connections: Container[object]) -> bool:
+        """The same among these connections."""
+        fd = next((fd for fd, connection in self._half_closed.items() if connection in connections), None)
+        if fd is not None:
+            self._half_closed.pop(fd).abandon()
+        return fd is not None
 
     def gone(self, fd: int, connection: Connection) -> None:
         self._heads.pop(connection, None)

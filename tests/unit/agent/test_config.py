@@ -84,6 +84,14 @@ def test_the_benchmarks_command_line_is_understood(write: Any) -> None:
     assert len(c.warnings) == 1
 
 
+def test_a_rate_towards_the_servers_may_be_a_fraction_and_needs_a_burst() -> None:
+    c = from_hcl("limits { rpc_rate = 0.5 rpc_max_burst = 3 }")
+    assert (c.rpc_rate, c.rpc_max_burst, c.warnings) == (0.5, 3, ())
+    for wrong, said in (("5 rpc_max_burst = 0", "cannot be 0"), ('"5"', "a number"), ("1e30", "too large")):
+        with pytest.raises(ConfigErrors, match=said):
+            from_hcl(f"limits {{ rpc_rate = {wrong} }}")
+
+
 def test_the_mesh_benchmarks_command_line_is_understood() -> None:
     limit = "limits { http_max_conns_per_client = 10000 }"
     c = load(["-dev", "-node=mesh", "-bind=127.0.0.21", "-client=127.0.0.21", "-log-level=warn", f"-hcl={limit}"])

@@ -204,6 +204,7 @@ async def test_a_client_may_hold_only_so_many_connections_and_gets_room_again():
     held = [await asyncio.open_connection(api.host, api.port) for _ in range(2)]
     got = await api.raw(b"")
     assert got.startswith(b"HTTP/1.1 429 Too Many Requests")
+    assert b"\r\nRetry-After: 1\r\n" in got
     for _, writer in held:
         writer.close()
         await writer.wait_closed()
