@@ -56,6 +56,7 @@ NOUNS = {
     "rtt": "Estimates network round trip time between nodes",
     "server": "Runs a server's core alone",
     "services": "Interact with services",
+    "session": "Interact with sessions, by which locks are held",
     "snapshot": "Saves, restores and inspects snapshots of the servers' state",
     "tls": "Creates a CA and certificates for HTTPS",
     "trace": "Shows traces that a collector has written to a file",

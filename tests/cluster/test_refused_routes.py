@@ -112,6 +112,10 @@ ARGUMENTS = {
     "rtt": [f"{MARK}-node", "s1"],
     "services deregister": [f"-id={MARK}-web"],
     "services register": ["-name=x"],
+    "session destroy": [SESSION],
+    "session info": [SESSION],
+    "session node": [f"{MARK}-node"],
+    "session renew": [SESSION],
 }
 
 
