@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +48,17 @@ def test_save_replaces_no_device_and_no_directory(rostra_cli: Any, data: bytes, 
     for where in ("/dev/null", str(tmp_path)):
         done = rostra_cli("snapshot", "save", where)
         assert (done.status, done.err) == (1, f"{where}: is there and no file; nothing was saved\n")
+
+
+def test_a_disk_that_fills_up_leaves_no_partial_file_and_the_older_one_whole(data: bytes, tmp_path: Path) -> None:
+    file = tmp_path / "a.snap"
+    file.write_bytes(b"of yesterday")
+    room = len(data) // 2  # the kernel takes that much of a write, and refuses the rest, as on a full disk
+    code = f"import resource as r; r.setrlimit(r.RLIMIT_FSIZE, ({room}, {room})); import rostra.cli.main as m"
+    argv = [sys.executable, "-BP", "-c", f"{code}; raise SystemExit(m.main())", "snapshot", "save", str(file)]
+    done = subprocess.run(argv, capture_output=True, text=True)
+    assert (done.returncode, done.stdout, done.stderr) == (1, "", f"Error saving snapshot: {file}: File too large\n")
+    assert {one: one.read_bytes() for one in tmp_path.iterdir()} == {file: b"of yesterday"}
 
 
 def test_what_cannot_be_saved_or_read_is_one_line(rostra_cli: Any, agent: Agent, data: bytes, tmp_path: Path) -> None:

@@ -307,6 +307,19 @@ def test_what_is_done_in_parts_is_the_same_as_what_is_done_at_once(log, monkeypa
     assert len(states) == 1
 
 
+@pytest.mark.long
+def test_no_step_removes_more_than_a_slice_of_a_tree_of_100000_keys(log):
+    for i in range(100_000):
+        log.do(SetKey(f"many/{i}", b""))
+    rows, entry = log.store.tables.kv.rows, encode_entry(DeleteTree("many/"), cluster_id=CLUSTER)
+    results: list[Any] = []
+    while not results:
+        before = len(rows)
+        results = log.store.apply_all([entry])[0]
+        assert 0 < before - len(rows) <= 256
+    assert (len(rows), log.store.is_partly) == (0, False)
+
+
 def test_a_command_that_is_half_done_ends_before_another_begins(log):
     for i in range(600):
         log.do(SetKey(f"many/{i}", b""))
