@@ -8,6 +8,8 @@ because starting a process takes longer than a step of the loop may.
 from __future__ import annotations
 
 import asyncio
+import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -30,7 +32,7 @@ async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
     try:
         try:
             process = await asyncio.to_thread(_start, spec, theirs)
-        except (OSError, ValueError) as error:  # the latter: an argument that no program can be given
+        except (OSError, ValueError) as error:  # the latter also: an argument that no program can be given
             return Result(CRITICAL, f"cannot start a script: {error}")
         reader, writer = await asyncio.open_connection(sock=ours)
         try:
@@ -47,6 +49,8 @@ async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
 
 def _start(spec: CheckSpec, theirs: socket.socket) -> subprocess.Popen[bytes]:
     with theirs:
+        if (program := shutil.which(spec.args[0])) and os.stat(program).st_mode & 0o002:
+            raise ValueError(f"{program}: every user of this host can change it: chmod o-w")
         fd = theirs.fileno()
         head = [sys.executable, "-I", "-S", str(_WRAPPER), str(fd), str(spec.timeout_s), str(spec.output_bytes_max)]
         return subprocess.Popen(

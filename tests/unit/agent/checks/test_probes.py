@@ -357,6 +357,17 @@ async def test_a_script_that_does_not_exist_is_critical_and_says_so() -> None:
     assert not_found == ("critical", 'exec: "no-such-program-here": executable file not found in $PATH')
 
 
+async def test_a_program_that_every_user_can_change_is_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = tmp_path / "probe"
+    program.write_text(f"#!/bin/sh\n: > {tmp_path}/ran\n")
+    program.chmod(0o757)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    said = f"cannot start a script: {program}: every user of this host can change it: chmod o-w"
+    for name in (str(program), "probe"):
+        assert await script.run(spec(type="script", args=(name,))) == ("critical", said)
+    assert not (tmp_path / "ran").exists()
+
+
 async def test_the_end_of_long_script_output_is_kept() -> None:
     result = await script.run(shell("i=0; while [ $i -lt 2000 ]; do echo line $i; i=$((i+1)); done"))
     assert result.output.startswith("Captured 4096 of 18890 bytes\n...\n")
