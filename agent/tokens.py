@@ -15,7 +15,7 @@ from pathlib import Path
 
 from rostra.agent.config.settings import Config
 from rostra.runtime.files import write_durably
-from rostra.wire.errors import BadRequest, Internal
+from rostra.wire.errors import BadRequest, Denied, Internal, RostraError
 
 FILE_NAME = "acl-tokens.json"
 #: Each name that a token has or had, and its own.
@@ -60,6 +60,20 @@ class Tokens:
     def of_service(self, token: str, *, from_file: bool) -> str:
         """For a service that has `token` or "". Whoever writes the agent's files may have it speak for them."""
         return token or (self.files or self.default or self.agent if from_file else self.default)
+
+    def slot_of(self, token: str) -> str:
+        """Where an operator finds one of these tokens, for messages. Several slots may have the same."""
+        slots = [f"acl.tokens.{name}" for name, value in (self._configured | self._given).items() if value == token]
+        if not token or not slots:
+            return "a former token of this agent" if token else "no token is set for it, so the anonymous one"
+        return f"this agent's {' or '.join(slots)}"
+
+    def named(self, error: RostraError, token: str, *, of: str = "") -> RostraError:
+        """A refusal says where its token is from. `of`: the service that has brought it, where one has."""
+        if not isinstance(error, Denied):
+            return error
+        whose = f"the token of the registration of {of}" if of else self.slot_of(token)
+        return Denied(f"{error.message} ({whose} decided)")
 
     async def give(self, name: str, token: str) -> None:
         """`name` is a value of NAMES; "" takes back what was given. Raises Internal where it cannot be kept."""

@@ -12,6 +12,7 @@ import hashlib
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
@@ -114,6 +115,8 @@ class FollowedProxy:
         self._owner = owner
         self.row = service.row
         self.token = owner.token_of(service)
+        #: Makes a refusal say where that token is from.
+        self.named = partial(owner.tokens.named, token=self.token, of=service.row.id if service.token else "")
         self.targets = owner.targets
         self.served: Served | None = None
         self.failure: RostraError | None = None  # why it was closed, if not for a change of the registration
@@ -182,7 +185,7 @@ class FollowedProxy:
         try:
             served = self._make()
         except RostraError as error:
-            self._fail(error)
+            self._fail(self.named(error))
         except ValueError as error:  # SnapshotError is one
             self._fail(BadRequest(f"no snapshot can be made for {self.row.id}: {error}"))
         except Exception as error:
@@ -340,7 +343,10 @@ class ProxyConfigs:
         while True:
             proxy = self._of(proxy_id)
             if proxy.served is None:  # the reason why there is no leaf is better than silence
-                await self.leaves.get(str((proxy.row.proxy or {})["destination_service_name"]), token=proxy.token)
+                try:
+                    await self.leaves.get(str((proxy.row.proxy or {})["destination_service_name"]), token=proxy.token)
+                except RostraError as error:
+                    raise proxy.named(error) from None
             await proxy.wait(known_hash, deadline, last_order)
             if proxy.failure is not None:
                 raise proxy.failure

@@ -101,7 +101,8 @@ class EnvoyProxy(FollowedProxy):
 
     def why_not_yet(self) -> str:
         """While there is no view."""
-        error = self.failure or self._owner.leaves.failure(self._destination, token=self.token)
+        of_leaf = self._owner.leaves.failure(self._destination, token=self.token)
+        error = self.failure or (of_leaf and self.named(of_leaf))
         return error.message if error else "it waits for the servers"
 
     def _fail(self, error: RostraError) -> None:
@@ -315,7 +316,7 @@ class EnvoyProxy(FollowedProxy):
                 inbound = self._inbound(name, self._of_entries)
                 yield Linked(inbound, as_given(leaf), link, self._outside(inbound))
             elif error := leaves.failure(name, token=self.token):
-                self._problems.append(f"{name} is closed, for it has no leaf: {error.message}")
+                self._problems.append(f"{name} is closed, for it has no leaf: {self.named(error).message}")
             elif self.view is None:  # an Envoy that has outlived the agent would lose that service meanwhile
                 self._of_entries.lacks()
 

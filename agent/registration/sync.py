@@ -379,9 +379,10 @@ class Sync:
                         pause_s, then_full = self._retry_pause_s(), True
                     await self._sleep(pause_s, then_full=then_full)
             except RostraError as error:
-                self._fail(error.message)
+                why = self.tokens.named(error, token).message
+                self._fail(why)
                 self._wake.clear()  # a watch that is refused wakes as one that has an answer does
-                self._behind.warn("the catalog could not be brought up to date, trying again", error=error.message)
+                self._behind.warn("the catalog could not be brought up to date, trying again", error=why)
                 await self._sleep(min(1.0, self._retry_pause_s()))
 
     def _fail(self, why: str) -> None:
@@ -449,16 +450,18 @@ class Sync:
 
     async def _write(self, step: Step) -> str:
         """What the servers refused it with, or "". A lost leader is raised: then nothing else would pass either."""
+        token, service = self._token_for(step.token_of), self.local.services.get(step.token_of)
         try:
-            await self.servers.write(step.command, caller=Caller(self._token_for(step.token_of)))
+            await self.servers.write(step.command, caller=Caller(token))
         except RostraError as error:
             if error.code in ("no_leader", "timeout"):
                 raise
-            if self._refused.get(step.what) != error.message:
-                self._refused[step.what] = error.message
+            why = self.tokens.named(error, token, of=step.token_of if service and service.token else "").message
+            if self._refused.get(step.what) != why:
+                self._refused[step.what] = why
                 write = log.warn if isinstance(error, Denied) else log.err
-                write("the servers refuse a registration", what=step.what, error=error.message)
-            return error.message or error.code
+                write("the servers refuse a registration", what=step.what, error=why)
+            return why or error.code
         except Exception as error:  # a row that cannot even be sent must not keep the others from the catalog
             log.err("a registration cannot be written", what=step.what, exc_info=error)
             return "it cannot be written, see the agent's log"

@@ -8,7 +8,7 @@ import pytest
 from rostra.agent.config import Config
 from rostra.agent.definitions.values import Secret
 from rostra.agent.tokens import FILE_NAME, Tokens
-from rostra.wire.errors import BadRequest, Internal
+from rostra.wire.errors import BadRequest, Denied, Internal
 
 CONFIG = Config(token_default=Secret("configured"))
 
@@ -36,6 +36,17 @@ def test_services_of_files_may_be_registered_with_the_agents_own_token() -> None
     tokens.follow(Config(token_default=Secret("default"), token_files=Secret("files")))
     assert [tokens.of_service("", from_file=each) for each in (True, False)] == ["files", "default"]
     assert tokens.of_service("own", from_file=True) == "own"
+
+
+async def test_a_refusal_names_where_the_agent_has_the_token_from() -> None:
+    tokens = Tokens()
+    assert tokens.named(Denied("no"), tokens.dns).message == "no (no token is set for it, so the anonymous one decided)"
+    tokens.follow(CONFIG)
+    assert tokens.named(Denied("no"), tokens.dns).message == "no (this agent's acl.tokens.default decided)"
+    await tokens.give("dns", "given")
+    assert tokens.named(Denied("no"), tokens.dns).message == "no (this agent's acl.tokens.dns decided)"
+    assert tokens.named(Denied("no"), "given", of="web").message == "no (the token of the registration of web decided)"
+    assert tokens.named(Internal("broken"), "given").message == "broken"
 
 
 def test_dns_is_answered_with_a_token_of_its_own_or_the_default_one() -> None:

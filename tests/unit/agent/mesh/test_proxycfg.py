@@ -163,11 +163,13 @@ async def test_a_waiting_proxy_hears_that_it_was_deregistered() -> None:
             await waiting
 
 
-async def test_a_refused_watch_is_told_to_the_proxy_and_asked_for_again_next_time() -> None:
+@pytest.mark.parametrize("refused", ["intention.match", "connect.sign"])
+async def test_a_refusal_is_told_to_the_proxy_and_asked_for_again_next_time(refused: str) -> None:
     async with world() as w:
-        w.servers.refuse["intention.match"] = Denied("no")
+        await w.proxies.tokens.give("default", "a")
+        w.servers.refuse[refused] = Denied("no")
         proxy_id = await w.register()
-        with pytest.raises(Denied):
+        with pytest.raises(Denied, match=r"^no \(this agent's acl.tokens.default decided\)$"):
             await w.proxies.wait(proxy_id)
         w.servers.refuse.clear()
         assert (await eventually_served(w, proxy_id)).snapshot.proxy_id == proxy_id

@@ -352,6 +352,17 @@ async def test_a_refusal_is_told_to_those_whom_it_concerns() -> None:
         assert "new" in w.services()
 
 
+async def test_a_refusal_says_whose_token_it_was() -> None:
+    async with world() as w:
+        await w.sync.tokens.give("default", "a")
+        assert await w.sync.settled(within_s=60) == ""
+        w.servers.refuse["catalog.register"] = Denied("no")
+        await w.local.register_service({"Name": "web"})
+        await w.local.register_service({"Name": "db"}, token="b")
+        assert "no (this agent's acl.tokens.default decided)" in await w.sync.settled("web", within_s=60)
+        assert "no (the token of the registration of db decided)" in await w.sync.settled("db", within_s=60)
+
+
 async def test_without_servers_the_first_waits_and_the_others_are_told_at_once() -> None:
     async with world() as w:
         assert await w.sync.settled() == ""
