@@ -30,7 +30,7 @@ from rostra.server.state.query import QueriesToRun, QueryRow
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.address import pack_address
 from rostra.wire.durations import SECOND, parse_duration
-from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.errors import BadRequest, Denied, RostraError
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.results import Live, Results
@@ -87,7 +87,17 @@ class CatalogSource:
 
     @property
     def is_ready(self) -> bool:
-        return self._names.is_ready
+        return _counts(self._names)
+
+    def on_refusal(self, tell: Callable[[Denied], object]) -> None:
+        """`tell` is called when the servers refuse the token, maybe many times."""
+
+        def look() -> None:
+            if self._names.refusal:
+                tell(self._names.refusal)
+
+        self._removers.append(self._names.on_change(look))
+        look()
 
     @property
     def age_s(self) -> float:
@@ -125,6 +135,11 @@ class CatalogSource:
         # The query pays no regard to case either, so one watch covers every spelling.
         live = self._results.live(ServiceInstances(name), token=self._token)
         return _Service(live, self._datacenter, lambda instances: self.prepare(name, instances))
+
+
+def _counts(live: Live) -> bool:
+    """What was learnt with a token that is refused now is told to nobody: it would never change again."""
+    return live.is_ready and live.refusal is None
 
 
 def _nothing(*_: object) -> None:
@@ -170,14 +185,14 @@ class _Watched:
 
     @property
     def is_ready(self) -> bool:
-        return self._live.is_ready
+        return _counts(self._live)
 
     async def ready(self, timeout_s: float) -> bool:
         """Whether it arrived in time; a refusal (a token without the right) counts as not."""
         try:
-            return await self._live.ready(timeout_s)
+            return await self._live.ready(timeout_s) and _counts(self._live)
         except RostraError:
-            return self._live.is_ready
+            return _counts(self._live)
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
         return self._live.on_change(callback)
@@ -320,7 +335,7 @@ class _Service(_Watched):
 
     @property
     def is_ready(self) -> bool:
-        return self._live.is_ready and (self._is_sliced or len(self._live.rows) <= SLICE_ROWS)
+        return _counts(self._live) and (self._is_sliced or len(self._live.rows) <= SLICE_ROWS)
 
     async def ready(self, timeout_s: float) -> bool:
         if not await super().ready(timeout_s):

@@ -69,7 +69,7 @@ from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.service import Tasks
 from rostra.runtime.steps import LoopSteps
-from rostra.runtime.tls import HttpsContext, HttpsFiles, own_https_context, peer_key_hash
+from rostra.runtime.tls import HttpsContext, HttpsFiles, oldest_version, own_https_context, peer_key_hash
 from rostra.runtime.wall import Wall
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, NoLeader, RostraError
@@ -323,7 +323,10 @@ class RunningAgent:
     @staticmethod
     def _dns_source(agent: Agent) -> CatalogSource:
         """With a token of the agent's, as whoever asks over DNS has none."""
-        return CatalogSource(agent.results, node=agent.node_name, datacenter=agent.datacenter, token=agent.tokens.dns)
+        token, seldom = agent.tokens.dns, logging.RateLimited(log, 60.0)
+        source = CatalogSource(agent.results, node=agent.node_name, datacenter=agent.datacenter, token=token)
+        source.on_refusal(lambda e: seldom.warn("DNS answers SERVFAIL", error=agent.tokens.named(e, token).message))
+        return source
 
     async def _serve_dns(self, agent: Agent, reload: Reload) -> int:
         """The port."""
@@ -608,13 +611,15 @@ class RunningAgent:
 
     async def _tls(self, reload: Reload, *, verify: bool = True) -> ssl.SSLContext:
         """Of HTTPS, and of gRPC. Envoy shows no certificate there: it gets its first one by that way."""
+        oldest = oldest_version(self.config.tls_min_version)
         if not self.config.https_cert_file:
-            return own_https_context(await self._own_identity(), verify=verify and self.config.https_verify)
-        files = HttpsContext(_https_context(self.config, verify))
+            identity = await self._own_identity()
+            return own_https_context(identity, verify=verify and self.config.https_verify, oldest=oldest)
+        files = HttpsContext(_https_context(self.config, verify, oldest))
 
         def follow(config: Config) -> None:
             try:
-                files.follow(_https_context(config, verify))
+                files.follow(_https_context(config, verify, oldest))
             except ValueError as e:  # it was another one when the configuration was read
                 log.err("HTTPS goes on with the certificate of before", reason=str(e))
 
@@ -646,11 +651,11 @@ class RunningAgent:
         return self._identity.ends_at - self._wall.now()
 
 
-def _https_context(config: Config, verify: bool) -> ssl.SSLContext:
+def _https_context(config: Config, verify: bool, oldest: ssl.TLSVersion) -> ssl.SSLContext:
     files = HttpsFiles(
         config.https_cert_file, config.https_key_file, config.https_ca_file, verify and config.https_verify
     )
-    return files.context(datetime.now(UTC))
+    return files.context(datetime.now(UTC), oldest)
 
 
 def _node_meta(config: Config) -> dict[str, str]:

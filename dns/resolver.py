@@ -608,9 +608,9 @@ class Resolver:
         return watched if watched.view.is_ready else Wait(watched.view)
 
     def _watch_nodes(self) -> _Watched | Wait | int:
+        if not self._source.is_ready:
+            return SERVFAIL
         if self._nodes is None:
-            if not self._source.is_ready:
-                return SERVFAIL
             watched = self._nodes = _Watched(self._source.nodes)
             watched.remove = watched.view.on_change(lambda: self._changed(watched))
         return self._nodes if self._nodes.view.is_ready else Wait(self._nodes.view)

@@ -122,13 +122,18 @@ class Reloading(_Handing):
         return self._current
 
 
-def own_https_context(identity: Identity, *, verify: bool) -> ssl.SSLContext:
+def oldest_version(wanted: str) -> ssl.TLSVersion:
+    """For `tls_min_version`, as Consul spells it now or did before. Nothing leads below 1.2."""
+    return ssl.TLSVersion.TLSv1_3 if wanted in ("TLSv1_3", "tls13") else ssl.TLSVersion.TLSv1_2
+
+
+def own_https_context(identity: Identity, *, verify: bool, oldest: ssl.TLSVersion) -> ssl.SSLContext:
     """For listeners of HTTPS, with the node's own certificate: clients trust the cluster CA. With `verify` they have to
     show one of its certificates."""
 
     def make(protocol: int, identity: Identity) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.minimum_version = oldest
         context.load_cert_chain(identity.cert_path, identity.key_path)
         context.load_verify_locations(cadata=identity.anchors_pem)
         if verify:
@@ -146,8 +151,8 @@ class HttpsFiles(NamedTuple):
     ca: str = ""
     verify: bool = False
 
-    def context(self, now: datetime) -> ssl.SSLContext:
-        """For listeners: TLS 1.2 or newer. Raises ValueError with what is wrong with a file."""
+    def context(self, now: datetime, oldest: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2) -> ssl.SSLContext:
+        """For listeners. Raises ValueError with what is wrong with a file."""
         from cryptography import x509
 
         for path in filter(None, (self.cert, self.key, self.ca)):
@@ -167,7 +172,7 @@ class HttpsFiles(NamedTuple):
                 if ends < now:
                     raise ValueError(f"{path}: the certificate has expired on {ends:%Y-%m-%d %H:%M} UTC")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.minimum_version = oldest
         try:
             context.load_cert_chain(self.cert, self.key)
         except ssl.SSLError as e:

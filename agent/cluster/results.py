@@ -23,7 +23,7 @@ from rostra.agent.cluster.servers_port import Barrier, Delta, Key, Mode, ReadAns
 from rostra.runtime.log import get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.service import Tasks
-from rostra.wire.errors import RostraError
+from rostra.wire.errors import Denied, RostraError
 
 log = get("agent.results")
 
@@ -230,6 +230,7 @@ class Live(RowSet):
         self.is_ready = False
         self._ready_or_error = asyncio.Event()
         self.error: RostraError | None = None
+        self.refusal: Denied | None = None  # of its token, until the next answer; the rows stay as they were
         self.epoch = 0
         self.last_used = self._loop.time()
         self.granules: tuple[int, ...] = ()
@@ -284,8 +285,8 @@ class Live(RowSet):
         return moved
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after the first answer, or why there is none, and after each change, until the function
-        returned is called. Keeps the watch alive."""
+        """Call `callback` after the first answer, or why there is none, after each change and a `refusal`, until the
+        function returned is called. Keeps the watch alive."""
         handle = object()
         self._callbacks[handle] = callback
 
@@ -311,7 +312,7 @@ class Live(RowSet):
                 async for delta in self._results.servers.watch(self._query, token=self._token):
                     pause_s = 0.2
                     if self.error is not None:
-                        self.error = None
+                        self.error = self.refusal = None
                         if not self.is_ready:
                             self._ready_or_error.clear()
                     self._take(delta)
@@ -319,7 +320,8 @@ class Live(RowSet):
                 self.error = e
                 self._ready_or_error.set()
                 self._schedule_wake()
-                if not self.is_ready:
+                before, self.refusal = self.refusal, e if isinstance(e, Denied) else self.refusal
+                if not self.is_ready or (self.refusal and not before):
                     self._tell()
             self._building = None
             await asyncio.sleep(pause_s)

@@ -38,6 +38,7 @@ from rostra.agent.definitions.values import (
 #: Where Envoy looks for its agent.
 GRPC_PORT = 8502
 _TO_65535 = r"(?:[1-5]?\d{1,4}|6[0-4]\d{3}|65[0-4]\d\d|655[0-2]\d|6553[0-5])"
+_TLS_VERSION = shaped(TEXT, r"|TLS_AUTO|TLSv1_[0-3]|tls1[0-3]", "TLSv1_2 or TLSv1_3")
 _SINK = shaped(TEXT, rf"|unix:///.+|(?:[\w.-]*|\[[0-9a-fA-F:]+\]):{_TO_65535}", "HOST:PORT or unix:///PATH")
 
 
@@ -136,6 +137,9 @@ class Config:
     https_verify: bool = reloadable(False, SWITCH,
         "verify_incoming_https verify_incoming tls.defaults.verify_incoming tls.https.verify_incoming", "",
         "Let only those in over HTTPS who show a certificate of ca_file.")
+    tls_min_version: str = setting("TLSv1_2", _TLS_VERSION,
+        "tls_min_version tls.defaults.tls_min_version tls.https.tls_min_version", "",
+        "TLSv1_3 keeps clients of TLS 1.2 from HTTPS and gRPC. Older ones never get in.")
     grpc_port: int = setting(-1, PORT, "ports.grpc", "grpc-port",
         "Port for Envoys that are started by hand; 8502 with -dev. The agent's own need none.")
     grpc_tls_port: int = setting(-1, PORT, "ports.grpc_tls", "grpc-tls-port",
@@ -365,7 +369,7 @@ UNUSED: tuple[str, ...] = tuple(  # one word each, as prose: a list would be 170
     retry_interval_wan retry_join_wan retry_max_wan revision rpc.* rpc_hold_timeout segment segment_limit
     segment_name_limit segments serf_lan serf_lan_allowed_cidrs serf_wan serf_wan_allowed_cidrs server_name
     server_rejoin_age_max skip_leave_on_interrupt snapshot_agent.* start_join_wan sync_coordinate_interval_min
-    sync_coordinate_rate_target syslog_facility tagged_addresses.* telemetry.* tls.* tls_cipher_suites tls_min_version
+    sync_coordinate_rate_target syslog_facility tagged_addresses.* telemetry.* tls.* tls_cipher_suites
     tls_prefer_server_cipher_suites translate_wan_addrs ui_config.content_path ui_config.dashboard_url_templates.*
     ui_config.dir ui_config.metrics_provider ui_config.metrics_provider_files
     ui_config.metrics_provider_options_json ui_config.metrics_proxy.* ui_content_path ui_dir

@@ -66,6 +66,8 @@ async def in_lines(agent: Agent, name: bytes) -> list[str]:
     count = sum(one["In"] for one in found)
     head = f"{told['Rcode']}: {told['Meaning']}" + (f"; {count} in, {len(found) - count} out" if found else "")
     lines = [head, f"from {told['Source']['Text']}"]
+    if agent.config.acl_enabled:
+        lines.append(f"{agent.tokens.slot_of(agent.tokens.dns)} decides what DNS may know")
     for one in found[:LINES_MAX]:
         # Behind a colon stands what a check or an operator said, which is not for those who ask without a token.
         why = "; ".join(reason["Text"].partition(": ")[0] for reason in one["Why"])
@@ -80,8 +82,11 @@ async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str
     except ValueError as e:
         raise BadRequest(str(e)) from None
     config = dns_config(agent.config)
-    if not await agent.results.live(ServiceNames(), token=token).ready(READY_S):
+    names = agent.results.live(ServiceNames(), token=token)
+    if not await names.ready(READY_S):
         raise NoLeader
+    if names.refusal:
+        raise names.refusal
     source = CatalogSource(agent.results, node=agent.node_name, datacenter=agent.datacenter, token=token)
     resolver = Resolver(config, source)
     try:

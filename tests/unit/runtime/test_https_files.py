@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -28,7 +29,7 @@ def files(made: Path, **changed: str) -> HttpsFiles:
 
 
 def test_good_files_make_a_context(made: Path) -> None:
-    assert files(made).context(NOW)
+    assert files(made).context(NOW).minimum_version == ssl.TLSVersion.TLSv1_2
 
 
 def test_a_ca_is_not_overwritten(made: Path, capsys: pytest.CaptureFixture[str]) -> None:
