@@ -11,7 +11,7 @@ from rostra.cli.api import HttpReply, path
 from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.kv import read_data
-from rostra.cli.output import columns
+from rostra.cli.output import columns, tabbed_json
 
 Json = dict[str, Any]
 
@@ -142,7 +142,19 @@ def _given(call: Call, kind: str) -> Json:
         found["ServiceIdentities"] = [_service_identity(one) for one in call["service-identity"]]
     if call["node-identity"]:
         found["NodeIdentities"] = [_node_identity(one) for one in call["node-identity"]]
+    if template := call["templated-policy"]:
+        name, _, datacenters = template.partition(":")
+        where = {"Datacenters": datacenters.split(",")} if datacenters else {}
+        found["TemplatedPolicies"] = [{"TemplateName": name, "TemplateVariables": {"Name": _variable(call)}, **where}]
     return found
+
+
+def _variable(call: Call) -> str:
+    """Templates have one at most."""
+    variable, _, value = (call["var"] or "name:").partition(":")
+    if variable != "name":
+        raise UsageError(f'invalid value "{call["var"]}" for flag -var: it must have the form name:VALUE')
+    return value
 
 
 def _service_identity(text: str) -> Json:
@@ -157,7 +169,7 @@ def _node_identity(text: str) -> Json:
     return {"NodeName": name, "Datacenter": datacenter}
 
 
-_RIGHTS = ("Policies", "Roles", "ServiceIdentities", "NodeIdentities")
+_RIGHTS = ("Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
 
 
 def _create(call: Call, kind: str) -> None:
@@ -165,7 +177,7 @@ def _create(call: Call, kind: str) -> None:
     if kind == "token" and not any(given.get(name) for name in _RIGHTS):
         raise Failed(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id,"
-            " -service-identity, or -node-identity at least once"
+            " -service-identity, -node-identity, or -templated-policy at least once"
         )
     with failing(f"Failed to create new {kind}"):
         _show(call, kind, _written(call, path("acl", kind), given))
@@ -209,6 +221,8 @@ def _bootstrap(call: Call, kind: str) -> None:
 
 
 def _set_agent_token(call: Call, kind: str) -> None:
+    if len(call.args) != 2:
+        raise UsageError("give TYPE and TOKEN, such as: agent - (which reads the token from stdin)")
     name, token = call.args
     if token == "-":  # noqa: S105 - every user of the host can read arguments
         token = sys.stdin.readline().strip()
@@ -218,18 +232,16 @@ def _set_agent_token(call: Call, kind: str) -> None:
 
 
 def _explain(call: Call, kind: str) -> int:
-    question, _, name = (call.args or [""])[0].partition("=")
-    resource, _, rest = question.partition(":")
-    verb, _, named = rest.partition(":")
+    resource, _, rest = (call.args or [""])[0].partition(":")
+    verb, _, name = rest.partition(":")
     if not resource or not verb:
         raise UsageError("say what is asked for: RESOURCE:VERB:NAME, such as service:write:web")
-    asked = {"resource": resource, "verb": verb, "name": named or name}
-    asked["accessor"] = call["id"]
+    asked = {"resource": resource, "verb": verb, "name": name, "accessor": call["id"]}
     with failing("Error explaining"):
         found = call.client.get(path("acl", "explain"), asked)
     if call.said_as_json(found):
         return 0 if found["allowed"] else 1
-    say(f"{found['accessor']} {'may' if found['allowed'] else 'may not'} {resource}:{verb} {named or name}".rstrip())
+    say(f"{found['accessor']} {'may' if found['allowed'] else 'may not'} {resource}:{verb} {name}".rstrip())
     if found["rules"]:
         rows = [["", "Rule", "From"]]
         rows += [["*" if one["decides"] else "", one["rule"], one["source"]] for one in found["rules"]]
@@ -280,6 +292,29 @@ def _lint(call: Call, kind: str) -> int:
     return 1 if rules.remarks or not rules.grants else 0
 
 
+def _templates(call: Call, kind: str) -> None:
+    with failing("Failed to retrieve the templated policy list"):
+        found = call.client.get(path("acl", "templated-policies"))
+    if not call.said_as_json(found):
+        say("\n".join(sorted(found)))
+
+
+def _template(call: Call, kind: str) -> None:
+    """With the flag -var, which `preview` has, it is filled in."""
+    from rostra.acl.templates import problem
+
+    if not call["name"]:
+        raise UsageError("give -name; rostra acl templated-policy list has them")
+    with failing(f"Error reading templated policy {call['name']!r}"):
+        found = call.client.get(path("acl", "templated-policy", "name", call["name"]))
+    if "var" in call.flags:
+        if wrong := problem(call["name"], name := _variable(call)):
+            raise UsageError(wrong if name else f"{call['name']} needs -var=name:VALUE")
+        found["Template"] = found["Template"].replace("${name}", name)
+    if not call.said_as_json(found):
+        say(tabbed_json(json.loads(found["Template"])))
+
+
 def _command(words: str, summary: str, run: Any, *flags: Flag, takes: int = 0, text: str = "", usage: str = "") -> Any:
     kind = words.split()[0]
     return Command(
@@ -299,11 +334,14 @@ _RULES = (
     Flag("rules", "Its rules: as they are, from a file with @FILE, or from stdin with -."),
     Flag("valid-datacenter", "Datacenter in which it counts. Repeatable; default: all.", "texts"),
 )
+_VAR = Flag("var", "name:VALUE, for a templated policy that takes a name.")
 _LINKS = (
     Flag("policy-id", "ID of a policy. Repeatable.", "texts"),
     Flag("policy-name", "Name of a policy. Repeatable.", "texts"),
     Flag("service-identity", "NAME or NAME:DATACENTER,…: the rights of that service. Repeatable.", "texts"),
     Flag("node-identity", "NAME:DATACENTER: the rights of that node's agent. Repeatable.", "texts"),
+    Flag("templated-policy", "NAME or NAME:DATACENTER,…: the rights of that template, see -var."),
+    _VAR,
 )
 _ROLES = (
     Flag("role-id", "ID of a role. Repeatable.", "texts"),
@@ -353,6 +391,13 @@ def _commands() -> dict[str, Command]:
         takes=1,
         text="Exit status 1: something is. No agent is asked.",
     )
+    template = Flag("name", "Name of the templated policy, such as builtin/service.")
+    for verb, summary, run, *its in (
+        ("list", "Lists the templated policies", _templates),
+        ("read", "Shows the rules of a templated policy", _template, template),
+        ("preview", "Shows the rules that a templated policy gives for a name", _template, template, _VAR),
+    ):
+        found[f"templated-policy {verb}"] = _command(f"templated-policy {verb}", summary, run, *its)
     for kind, flags in (("policy", _RULES), ("role", _LINKS), ("token", (*_LINKS, *_ROLES))):
         id_flag = Flag("id", f"{_IDS[kind]} of the {kind}, or how it begins.")
         name = () if kind == "token" else (Flag("name", f"Name of the {kind}."),)

@@ -222,7 +222,9 @@ class Client:
             return f"cannot find {where}: unknown host name; see -http-addr and CONSUL_HTTP_ADDR"
         if "SSL" in type(error).__name__:
             return f"no TLS with {where}: {_reason(error)}; see -ca-file, -client-cert and the scheme of the address"
-        return f"cannot talk to {where}: {_reason(error)}"
+        # In TLS 1.3 a listener that wants a certificate hangs up only after the handshake.
+        hint = "; it may want -client-cert and -client-key" if scheme == "https" and not self._tls.get("cert") else ""
+        return f"cannot talk to {where}: {_reason(error)}{hint}"
 
 
 def _whole(response: HTTPResponse) -> HttpReply:

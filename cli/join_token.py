@@ -11,7 +11,7 @@ from rostra.cli.output import columns
 
 
 def _create(call: Call) -> None:
-    asked = {"Role": call["role"], "Node": call["node"], "Uses": call["uses"], "TTL": f"{call['ttl']:g}s"}
+    asked = {"Role": call["role"], "Node": call["node"], "Uses": call["uses"], "TTL": f"{call['ttl']:f}s"}
     with failing("Failed to make a join token"):
         made = json.loads(call.client.put(path("operator", "join-token"), asked).body)
     if call.said_as_json(made):

@@ -209,7 +209,9 @@ def _remarks(rules: str) -> str:
     """What of these rules grants nothing. Raises HttpError for what is wrong."""
     try:
         document = parse_hcl(rules, "rules")
-        remarks = read_rules(document.value).remarks
+        grants, remarks = read_rules(document.value)
+        if not grants and not remarks:
+            return "it has no rules, and grants nothing"
         return "; ".join(f"{document.where(one.container, one.key)}: {one.text}" for one in remarks[:_REMARKS_MAX])
     except SyntaxProblem as e:
         raise HttpError(500, f"Failed to parse ACL rules: {e}") from None

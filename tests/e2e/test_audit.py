@@ -1,13 +1,16 @@
-"""`rostra audit`: who has written what, on a closed server."""
+"""`rostra audit`: who has written what, on a closed server; and the way back into it."""
 
 from __future__ import annotations
 
+import http.client
 import json
+import re
+import socket
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_join_tokens import Founded, Host
+from tests.e2e.test_join_tokens import PORTS, Founded, Host
 from tests.support.processes import Processes, eventually
 
 pytestmark = pytest.mark.e2e
@@ -49,3 +52,27 @@ def test_the_log_says_whose_token_wrote_what_and_an_export_proves_it(founded: Fo
     refused = server.rostra("audit", "tail")
     assert refused.status == 1
     assert "lacks permission" in refused.err
+
+
+def test_an_entry_names_the_address_of_a_client_that_is_not_on_loopback(founded: Founded) -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        unreachable, own = probe.connect_ex(("192.0.2.1", 9)), probe.getsockname()[0]  # nothing is sent
+    if unreachable or own.startswith("127."):
+        pytest.skip("this host has no address but loopback")
+    connection = http.client.HTTPConnection(founded.server.address, PORTS.http, timeout=60, source_address=(own, 0))
+    for _ in range(3):  # the later ones take the direct path
+        connection.request("PUT", "/v1/kv/from/afar", b"1", {"X-Consul-Token": founded.management})
+        assert connection.getresponse().read().strip() == b"true"
+    connection.close()
+    lines = founded.server.rostra("audit", "tail", "-name=from/afar", "-format=json", token=founded.management).out
+    assert {json.loads(line)["Source"].partition(" via ")[0] for line in lines.splitlines()} == {own}
+
+
+def test_a_file_in_the_leaders_data_directory_allows_one_more_bootstrap(founded: Founded) -> None:
+    server = founded.server
+    (index,) = re.findall(r"reset index: (\d+)", server.rostra("acl", "bootstrap").err)
+    (server.directory / "data" / "acl-bootstrap-reset").write_text(f"{index}\n")
+    done = server.rostra("acl", "bootstrap", "-format=json")
+    assert done.status == 0, done.err
+    assert server.rostra("acl", "policy", "list", token=json.loads(done.out)["SecretID"]).status == 0
+    assert "no longer allowed" in server.rostra("acl", "bootstrap").err  # though the file is still there

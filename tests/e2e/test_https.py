@@ -46,6 +46,7 @@ def test_clients_are_served_over_https_and_have_to_show_who_they_are(made: Path,
     files = {"cert": made / "dc1-server-consul-0.pem", "key": made / "dc1-server-consul-0-key.pem"}
     settings = made / "tls.hcl"
     common = f'key_file = "{files["key"]}"\ncert_file = "{files["cert"]}"\nca_file = "{made}/consul-agent-ca.pem"\n'
+    common += 'tls { defaults { tls_min_version = "TLSv1_3" } }\n'
     settings.write_text(common)
     agent = processes.dev("dev", f"-https-port={port}", f"-config-file={settings}", host=host)
     agent.api.write_key("a", "1")
@@ -53,6 +54,7 @@ def test_clients_are_served_over_https_and_have_to_show_who_they_are(made: Path,
     assert get(agent, port, context) == b"1"
     with pytest.raises(ssl.SSLCertVerificationError):
         get(agent, port, ssl.create_default_context())
+    assert not speaks_1_2(agent, port)
 
     serial = certificate(agent, port, context)
     files["key"].write_text("no key")
@@ -70,6 +72,23 @@ def test_clients_are_served_over_https_and_have_to_show_who_they_are(made: Path,
     eventually("who shows a certificate is let in", lambda: get(agent, port, context) == b"1")
     assert certificate(agent, port, context) != serial
 
+    get_a = ("kv", "get", f"-http-addr=https://{host}:{port}", f"-ca-file={made}/consul-agent-ca.pem")
+    own = (f"-client-cert={made}/dc1-cli-consul-0.pem", f"-client-key={made}/dc1-cli-consul-0-key.pem")
+    assert agent.said(*get_a, *own, "-tls-server-name=server.dc1.consul", "a") == "1\n"
+    for flags, why in (((*own, "-tls-server-name=other"), "'other'"), ((), "-client-cert")):
+        refused = agent.rostra(*get_a, *flags, "a")
+        assert (refused.status, why in refused.err, refused.err.count("\n")) == (1, True, 1), refused.err
+
+
+def speaks_1_2(agent: Agent, port: int) -> bool:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode, context.maximum_version = False, ssl.CERT_NONE, ssl.TLSVersion.TLSv1_2
+    try:
+        certificate(agent, port, context)
+    except (ssl.SSLError, ConnectionError):
+        return False
+    return True
+
 
 def certificate(agent: Agent, port: int, context: ssl.SSLContext) -> object:
     connection = http.client.HTTPSConnection(agent.host, port, context=context, timeout=10)
@@ -83,7 +102,7 @@ def certificate(agent: Agent, port: int, context: ssl.SSLContext) -> object:
 def test_without_files_an_agent_serves_https_with_its_nodes_certificate(processes: Processes) -> None:
     host = new_host()
     port = free_port(host)
-    agent = processes.server("s1", f"-https-port={port}", host=host)
+    agent = processes.server("s1", f"-https-port={port}", '-hcl=tls_min_version = "tls13"', host=host)
     anchors = processes.directory / "s1" / "tls" / "anchors.pem"
 
     def trusted() -> bool:
@@ -94,6 +113,7 @@ def test_without_files_an_agent_serves_https_with_its_nodes_certificate(processe
             return False  # the cluster CA has not vouched for it yet
 
     eventually("the node's certificate names its address", trusted, 20)
+    assert not speaks_1_2(agent, port)
 
 
 def test_what_is_sealed_for_a_node_opens_with_its_key_and_no_other(tmp_path: Path) -> None:

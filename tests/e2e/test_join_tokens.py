@@ -175,6 +175,26 @@ def test_a_token_lets_in_whom_it_is_for_and_as_long_as_it_lives(founded: Founded
     asyncio.run(all_of_them())
 
 
+def test_a_token_lets_in_as_many_keys_as_it_has_uses(founded: Founded, tmp_path: Path) -> None:
+    token = parse_join_token(founded.new_token("-uses=2", "-ttl=300h"))
+
+    async def is_let_in(name: str) -> bool:
+        try:
+            return bool(await join(token, tmp_path / name, name))
+        except RostraError as error:
+            print(error.message)
+            return False
+
+    async def all_of_them() -> None:
+        for name in ("u1", "u2"):
+            await waiting.eventually(partial(is_let_in, name))
+        with pytest.raises(RostraError, match="was used by"):
+            await join(token, tmp_path / "u3", "u3")
+
+    asyncio.run(all_of_them())
+    assert "2 of 2: u1, u2" in founded.server.rostra("join-token", "list", token=founded.management).out
+
+
 def test_a_join_token_opens_no_other_door(founded: Founded, tmp_path: Path) -> None:
     token = parse_join_token(founded.new_token())
     host, _, port = token.servers[0][0].rpartition(":")

@@ -1,7 +1,13 @@
-"""`rostra login`: by a token that was signed elsewhere, and with a browser at a real OpenID provider."""
+"""`rostra login`: by a token that was signed elsewhere, and with a browser at a real OpenID provider.
+
+The other commands of `rostra acl`, and `rostra session`, are run at the same closed agent.
+"""
 
 from __future__ import annotations
 
+import base64
+import hashlib
+import io
 import json
 import os
 import re
@@ -87,6 +93,7 @@ def test_somebody_logs_in_with_the_browser(agent: Agent, tmp_path: Path) -> None
     provider = pytest.importorskip("oidc_provider_mock", reason="no OpenID provider: pip install -e .[lab]")
     ann = provider.User(sub="ann", claims={"team": "ops"})
     with provider.run_server_in_thread(user_claims=[ann]) as server:
+        forms = _overhear(server)
         config: dict[str, Any] = {
             "OIDCDiscoveryURL": f"http://localhost:{server.server_port}",
             "OIDCClientID": "rostra",
@@ -113,6 +120,22 @@ def test_somebody_logs_in_with_the_browser(agent: Agent, tmp_path: Path) -> None
             assert login.wait(20) == 0, login.stderr.read()
     shown = rostra(agent, "acl", "token", "read", "-self", token=sink.read_text()).out
     assert "builtin-ops" in shown
+    asked, digest = dict(urllib.parse.parse_qsl(url)), hashlib.sha256(forms["/oauth2/token"]["code_verifier"].encode())
+    assert asked["code_challenge_method"] == "S256"
+    assert asked["code_challenge"] == base64.urlsafe_b64encode(digest.digest()).decode().rstrip("=")
+
+
+def _overhear(server: Any) -> dict[str, dict[str, str]]:
+    """The last form that the provider gets at each path. It does not check PKCE by itself."""
+    forms, provider = {}, server.app
+
+    def app(environ: dict[str, Any], respond: Any) -> Any:
+        body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
+        forms[environ["PATH_INFO"]] = dict(urllib.parse.parse_qsl(body.decode()))
+        return provider({**environ, "wsgi.input": io.BytesIO(body)}, respond)
+
+    server.app = app
+    return forms
 
 
 def _browse(url: str, who: str) -> None:
@@ -123,3 +146,76 @@ def _browse(url: str, who: str) -> None:
     form = urllib.parse.urlencode({field[1]: who}).encode()
     with urllib.request.urlopen(url, form, timeout=10) as page:
         assert "You may close this page" in page.read().decode()
+
+
+def test_rules_that_do_nothing_are_named_before_and_when_they_are_written(agent: Agent, tmp_path: Path) -> None:
+    file = tmp_path / "rules.hcl"
+    file.write_text('key "a" { policy = "read" }\nkey "a" { policy = "deny" }\nservise "web" { policy = "read" }\n')
+    linted = rostra(agent, "acl", "policy", "lint", str(file))
+    written = rostra(agent, "acl", "policy", "create", "-name=odd", f"-rules=@{file}")
+    assert (linted.status, written.status, f"{file}:3:1: " in linted.out) == (1, 0, True)
+    for said in (linted.out, written.err):
+        assert 'key "a" has two rules: deny decides, and read does nothing' in said
+        assert "did you mean service?" in said
+    assert (
+        rostra(agent, "acl", "policy", "create", "-name=empty").err == "Warning: it has no rules, and grants nothing\n"
+    )
+
+
+def test_an_operator_gives_rights_by_a_role_and_learns_who_may_what_and_why(agent: Agent) -> None:
+    def acl(line: str, *more: str) -> str:
+        return done(agent, "acl", *line.split(), *more)
+
+    acl("policy create -name=writers", '-rules=key_prefix "a=" { policy = "write" } key "a=b" { policy = "deny" }')
+    acl("role create -name=team -policy-name=writers")
+    role = acl("role update -name=team -templated-policy=builtin/service -var=name:shop")
+    assert (" - writers" in role, "builtin/service shop" in role) == (True, True)
+    accessor = json.loads(acl("token create -role-name=team -format=json"))["AccessorID"]
+
+    assert re.search(r"\* +key_prefix .*writers", acl(f"explain -id={accessor} key:write:a=c"))
+    refused = rostra(agent, "acl", "explain", f"-id={accessor}", "key:write:a=b")
+    assert (refused.status, refused.out.splitlines()[0]) == (1, f"{accessor} may not key:write a=b")
+    who = acl("who-can service:write shop")
+    assert re.search(rf"token +{accessor}", who)
+    assert re.search(r"role +\S+ +team", who)
+
+    assert "builtin/dns" in acl("templated-policy list")
+    assert "${name}-sidecar-proxy" in acl("templated-policy read -name=builtin/service")
+    assert "shop-sidecar-proxy" in acl("templated-policy preview -name=builtin/service -var=name:shop")
+
+    assert rostra(agent, "acl", "policy", "delete", "-name=writers").err == "Warning: role team had it\n"
+    assert "shop" not in acl("role update -name=team -no-merge -node-identity=n:dc1")
+    assert rostra(agent, "acl", "role", "delete", "-name=team").err == f"Warning: token {accessor} had it\n"
+    assert "team" not in acl("role list")
+
+
+def test_dns_says_by_which_token_it_answers_and_when_that_is_refused(agent: Agent) -> None:
+    assert "give TYPE and TOKEN" in rostra(agent, "acl", "set-agent-token", "dns").err
+    made = json.loads(done(agent, "acl", "token", "create", "-templated-policy=builtin/dns", "-format=json"))
+    done(agent, "acl", "set-agent-token", "dns", made["SecretID"])
+    names = ("dev.node.consul", "consul.service.consul")
+    eventually("DNS knows the node and its service", lambda: all(map(agent.dig, names)))
+    eventually("it says so", lambda: "acl.tokens.dns" in "".join(agent.dig("_explain.dev.node.consul", "TXT")))
+    done(agent, "acl", "token", "delete", f"-id={made['AccessorID']}")
+    eventually("the log says so", lambda: re.search(r"DNS .*acl\.tokens\.dns decided", agent.process.log))
+    eventually("DNS knows them no more", lambda: not any(map(agent.dig, names)))
+    assert made["SecretID"] not in agent.process.log
+
+
+def test_a_session_is_made_shown_renewed_and_ended_by_hand(agent: Agent) -> None:
+    made = ("session", "create", "-name=backup", "-ttl=1h", "-lock-delay=2s", "-behavior=delete")
+    session = eventually("the node is registered and passing", lambda: done(agent, *made)).strip()
+    done(agent, "kv", "put", "-acquire", f"-session={session}", "held")
+    for verb in ("list", "node dev", f"renew {session}"):
+        row = done(agent, "session", *verb.split()).splitlines()[1]
+        assert row.split() == [session, "backup", "dev", "1h", "2s", "delete", "serfHealth"]
+    assert [one["ID"] for one in json.loads(done(agent, "session", "info", "-format=json", session))] == [session]
+    done(agent, "session", "destroy", session)
+    for words, why in (
+        (("session", "info", session), "has ended"),
+        (("session", "destroy", "backup"), "give the whole ID"),
+        (("session", "create", "-check=none"), "none"),
+        (("kv", "get", "held"), "No key exists"),
+    ):
+        refused = rostra(agent, *words)
+        assert (refused.status, why in refused.err) == (1, True), refused.err
