@@ -51,15 +51,21 @@ def remarks_among(entries: Mapping[EntryKey, Json]) -> Iterator[tuple[Json, Rema
                 yield entry, Remark("nowhere", f'it sends traffic to "{service}", of which no entry speaks')
 
 
+def unnameable(name: str, at: Path = ()) -> Iterator[Remark]:
+    """About the source or the destination of an intention."""
+    if name != ANY and not can_be_service(name):
+        yield Remark("never-matches", f'no certificate can name a service "{name}"', at)
+
+
 def _intentions(entry: Json, find: Find) -> Iterator[Remark]:
     name, sources = entry["Name"], entry["Sources"]
     is_http = protocol_of(name, find)[0] in HTTP_PROTOCOLS
     general = (find((INTENTIONS, ANY)) or {}).get("Sources", ()) if name != ANY else ()
     banned = {one["Name"] for one in general if one["Action"] == "deny"} - {one["Name"] for one in sources}
+    yield from unnameable(name, ("Name",))
     for i, source in enumerate(sources):
         at, permissions = ("Sources", i), source.get("Permissions", ())
-        if source["Name"] != ANY and not can_be_service(source["Name"]):
-            yield Remark("never-matches", f'no certificate can name a service "{source["Name"]}"', at)
+        yield from unnameable(source["Name"], at)
         if source["Name"] == ANY and source.get("Action") == "allow" and "JWT" not in entry:
             yield Remark("widening", f"every service may call {'every other' if name == ANY else name}", at)
             for other in sorted(banned):

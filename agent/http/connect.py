@@ -17,7 +17,7 @@ from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions.fields import ENTERPRISE, listed
 from rostra.agent.definitions.schema import Table, Type, api_name, fields
-from rostra.agent.http.config_entry import warnings_header
+from rostra.agent.http.config_entry import as_header, warnings_header
 from rostra.agent.http.declared import parameters, read_body, read_parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import at_servers
@@ -27,6 +27,7 @@ from rostra.agent.http.shapes import INTENTION_FIELDS, Shape, as_array, as_objec
 from rostra.agent.mesh.entries import read_entry_in_turns
 from rostra.mesh.entries import INTENTIONS, decode
 from rostra.mesh.kinds.intentions import drain_ms
+from rostra.mesh.lint import unnameable
 from rostra.server.state.ca import CaConfig, Roots
 from rostra.server.state.intention import DUPLICATE, DeleteIntention, Intentions, IntentionsFor, SetIntention, duplicate
 from rostra.server.state.rows import IntentionRow, RootRow, read_row
@@ -131,7 +132,8 @@ async def create(request: Request, agent: Agent) -> Response:
         raise HttpError(500, f"Failed to decode request body: {_problem(e)}") from None
     if named:
         raise HttpError(500, "ID must be empty when creating a new intention")
-    return json_response({"ID": await _set(request, agent, replace(given, id=str(uuid.uuid4())))})
+    made = await _set(request, agent, replace(given, id=str(uuid.uuid4())))
+    return json_response({"ID": made}, headers=await _warnings(request, agent, given))
 
 
 async def read_by_id(request: Request, agent: Agent) -> Response:
@@ -157,7 +159,7 @@ async def update_by_id(request: Request, agent: Agent) -> Response:
         raise HttpError(500, f"Cannot modify non-existent intention: '{wanted}'")
     await _set(request, agent, replace(given, id=wanted))
     await _drop_former(request, agent, given, lambda row: row.id == wanted)
-    return json_response({"ID": wanted})
+    return json_response({"ID": wanted}, headers=await _warnings(request, agent, given))
 
 
 async def delete_by_id(request: Request, agent: Agent) -> Response:
@@ -197,9 +199,16 @@ async def put_exact(request: Request, agent: Agent) -> Response:
         raise BadRequest("SourceName and DestinationName must be those of ?source= and ?destination=")
     await _set(request, agent, given)
     await _drop_former(request, agent, given, lambda row: _folded(row) == _folded(pair))
-    entry, faults = decode(given.entry)
-    is_plain = faults or not (given.permissions or given.drain_ms)
-    return json_response(True, headers=None if is_plain else await warnings_header(request, agent, entry))
+    return json_response(True, headers=await _warnings(request, agent, given))
+
+
+async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict[str, str]:
+    """Of a plain intention only the names are judged: that takes no decoding and no question to the servers."""
+    if given.permissions or given.drain_ms:
+        entry, faults = decode(given.entry)
+        if not faults:
+            return await warnings_header(request, agent, entry)
+    return as_header([str(remark) for name in (given.source, given.destination) for remark in unnameable(name)])
 
 
 async def delete_exact(request: Request, agent: Agent) -> Response:

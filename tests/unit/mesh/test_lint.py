@@ -43,3 +43,21 @@ def test_permissions_of_a_service_that_speaks_tcp_deny_all() -> None:
 def test_retries_that_outlast_their_request_and_a_route_to_nowhere_are_named() -> None:
     to = {"Service": "typo", "NumRetries": 9, "RetryOn": ["5xx"], "RequestTimeout": "1s"}
     assert rules(all_http(), entry("service-router", "web", Routes={"Destination": to})) == ["retries", "nowhere"]
+
+
+@pytest.mark.parametrize(
+    ("destination", "source", "said"),
+    [
+        ("db", {"Name": "a/b", "Action": "deny"}, 'Sources[0]: no certificate can name a service "a/b"'),
+        ("a/b", {"Action": "deny"}, 'Name: no certificate can name a service "a/b"'),
+        ("db", {"Action": "allow", "OpenConnections": "keep"}, "Sources[0]: OpenConnections counts for a deny only"),
+        (
+            "db",
+            {"Permissions": [permission("deny", PathExact="/a?b")]},
+            "Sources[0].Permissions[0]: a path ends before its `?`",
+        ),
+    ],
+)
+def test_what_can_never_match_is_named(destination: str, source: Any, said: str) -> None:
+    given = entry("service-intentions", destination, Sources={"Name": "web"} | source)
+    assert [(one.rule, str(one)) for _, one in remarks_among(by_key(all_http(), given))] == [("never-matches", said)]

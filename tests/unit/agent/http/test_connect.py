@@ -324,3 +324,14 @@ async def test_an_update_without_all_fields_is_refused(api):
     intention = await create(api, "web", "db")
     reply = await api.put(f"/v1/connect/intentions/{intention}", {"Description": "only"})
     assert (reply.status, reply.text) == (500, errors("SourceName must be set", "DestinationName must be set", ACTION))
+
+
+@pytest.mark.parametrize(("source", "destination"), [("web", "db"), ("*", "*"), ("a/b", "db"), ("web", "a/b")])
+async def test_each_write_of_a_plain_intention_warns_just_of_a_name_that_can_never_match(api, source, destination):
+    body = {"SourceName": source, "DestinationName": destination, "Action": "allow"}
+    made = await api.call("POST", "/v1/connect/intentions", body)
+    changed = await api.put(f"/v1/connect/intentions/{made.json['ID']}", body)
+    exact = await api.put(f"/v1/connect/intentions/exact?source={source}&destination={destination}", body)
+    assert ([*made.json], changed.json, exact.json) == (["ID"], made.json, True)
+    wanted = r'["no certificate can name a service \"a/b\""]' if "a/b" in (source, destination) else None
+    assert [reply.headers["X-Rostra-Warnings"] for reply in (made, changed, exact)] == 3 * [wanted]
