@@ -32,7 +32,7 @@ from rostra.mesh.chain import Options, compile_chain
 from rostra.mesh.entries import INTENTIONS, KINDS, key_of, kind_named, lines, title
 from rostra.mesh.fields import FAULTS_MAX, Block, ByName, Fault, Field, Findings, Json, Many, Number, Place
 from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL, TEXT
-from rostra.mesh.kinds.routing import datacenters_of
+from rostra.mesh.kinds.routing import datacenters_of, subsets_named
 from rostra.mesh.lint import ONLY_TCP, remarks
 from rostra.server.state.ca import Roots
 from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries
@@ -215,7 +215,9 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
 
     asks_http = "JWT" in entry or any("Permissions" in source for source in entry.get("Sources", ()))
     needs_http = asks_http or entry["Kind"] in ("fault-injection", "rate-limit")
-    for remark in remarks(entry, entries_in(await rows(ChainEntries(entry["Name"])) if needs_http else {}).get):
+    legs = subsets_named(entry)
+    known = entries_in(await rows(ChainEntries(entry["Name"])) if needs_http or legs else {})
+    for remark in remarks(entry, known.get):
         yield str(remark)
     if asks_http and not agent.proxies.has_envoy:
         yield ONLY_TCP
@@ -225,14 +227,19 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
         yield f"no connection can be made to {', '.join(foreign)}: there is only the datacenter {agent.datacenter}"
     if "Until" in entry and datetime.fromisoformat(entry["Until"]) < datetime.now(UTC):
         yield "Until: that time is over"
-    instances = (await rows(ConnectInstances(entry["Name"]))).values() if "Subsets" in entry else ()
-    for name, subset in entry.get("Subsets", {}).items():
-        for row in instances:
+    subsets = [(f"Subsets.{name}", entry["Name"], subset) for name, subset in entry.get("Subsets", {}).items()]
+    for service, name in legs:
+        resolver = known.get(("service-resolver", service.lower()), {})
+        if name in resolver.get("Subsets", ()) and "Redirect" not in resolver:
+            subsets.append((f"the subset {name} of {service}", service, resolver["Subsets"][name]))
+    instances = {service: await rows(ConnectInstances(service)) for service in {one[1] for one in subsets}}
+    for label, service, subset in subsets:
+        for row in instances[service].values():
             await turns().turn()
             if Subset(subset.get("Filter", "")).selects(row):
                 break
         else:
-            yield f"Subsets.{name}: it selects none of the {len(instances)} instances that the mesh has today"
+            yield f"{label}: it selects none of the {len(instances[service])} instances that the mesh has today"
 
 
 # -- discovery chains -------------------------------------------------------------------------------------------------

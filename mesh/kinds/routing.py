@@ -89,6 +89,12 @@ def _splitter(entry: Json) -> Iterator[str]:
         yield f"the sum of all split weights must be 100, not {total / 100:f}"
 
 
+def subsets_named(entry: Json) -> list[tuple[str, str]]:
+    """Each service and subset that a router or a splitter names, once. Other kinds have none."""
+    legs = (*_routed_to(entry), *entry.get("Splits", ()))
+    return sorted({(to.get("Service", entry["Name"]), to["ServiceSubset"]) for to in legs if "ServiceSubset" in to})
+
+
 _WEIGHT = Number(0, 100, "weight must be between 0 and 100, not {}", digits=2)
 _SPLIT = Block(
     Field("Weight", _WEIGHT, "Percent, in steps of 0.01.", always=True),
