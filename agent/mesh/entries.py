@@ -83,6 +83,8 @@ def _of_certificate(entry: Json) -> list[Fault]:
     from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+    if "PRIVATE KEY-----" in entry["Certificate"]:  # diffs and dumps hide only the field PrivateKey
+        return [Fault("Certificate holds a private key: give that in PrivateKey alone", ("Certificate",))]
     try:
         public = x509.load_pem_x509_certificate(entry["Certificate"].encode()).public_key()
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):

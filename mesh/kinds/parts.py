@@ -257,7 +257,9 @@ LIMITS = (
     _limit("MaxConnections", "connections", "Open connections of one proxy; 0: no limit."),
     _limit("MaxPendingRequests", "pending requests", "Requests that wait for a connection."),
     _limit("MaxConcurrentRequests", "concurrent requests", "Requests under way."),
-    Field("RetryBudgetPercent", PERCENT, "So many of those may be retries; 32 always may.", "Rostra", 20),
+    Field(
+        "RetryBudgetPercent", PERCENT, "So many of those may be retries; 32 always may.", "Rostra", 20, keeps_zero=True
+    ),
 )
 PASSIVE_HEALTH = Field(
     "PassiveHealthCheck",

@@ -341,6 +341,15 @@ def test_rates_are_limited_by_source_path_and_header(shop: Shop) -> None:
     assert 429 not in counted(shop.web, 30, "/search") + counted(shop.web, 30, x_plan="free")
 
 
+def test_service_defaults_limit_rates_too_and_proxy_config_shows_it_without_keys(shop: Shop) -> None:
+    rate = {"InstanceLevel": {"Routes": {"PathPrefix": "/scarce", "RequestsPerSecond": 1}, "RequestsPerSecond": 4321}}
+    write(shop.agent, entry("service-defaults", "api", Protocol="http", RateLimits=rate))
+    eventually("it is limited", lambda: 429 in counted(shop.web, 10, "/scarce"))
+    eventually("it is shown", lambda: '"tokens_per_fill": 4321' in shop.agent.said("proxy", "config", "a"))
+    told = json.loads(shop.agent.said("proxy", "config", "a"))
+    assert (bool(told["secrets"]), "PRIVATE KEY" in str(told)) == (True, False)
+
+
 def test_an_exposed_path_needs_no_certificate_and_opens_no_other(shop: Shop) -> None:
     at = shop.agent.host, free_port(shop.agent.host)
     write(shop.agent, *example("Exposed paths", {"8080": at[1]}))

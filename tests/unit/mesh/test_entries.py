@@ -16,6 +16,7 @@ from rostra.mesh.graph import contradictions_among
 from rostra.mesh.lint import remarks_among
 from rostra.wire.hcl import parse_hcl
 from tests.support import entries_page
+from tests.support.mesh_certs import MeshCA
 from tests.support.mesh_entries import entry
 
 
@@ -135,3 +136,16 @@ def test_anything_is_refused_or_comes_back_as_it_was_decoded_and_fits_the_schema
 
 def test_the_page_has_the_tables_as_they_are() -> None:
     assert entries_page.PAGE.read_text().partition(entries_page.BEGIN)[2] == entries_page.tables(), "run `make docs`"
+
+
+def test_an_inline_certificate_needs_its_own_key_and_that_only_where_it_is_hidden() -> None:
+    own, other = MeshCA().leaf("shop"), MeshCA().leaf("shop")
+
+    def said(certificate: str, key: str) -> str:
+        return "\n".join(faults("inline-certificate", Certificate=certificate, PrivateKey=key))
+
+    assert said(own.cert_pem + other.cert_pem, own.key_pem) == ""
+    assert said(own.cert_pem, other.key_pem).startswith("the private key is not that of the certificate")
+    assert said(own.cert_pem, own.key_pem[:99]).startswith("failed to parse private key PEM")
+    assert said(own.cert_pem[:99], own.key_pem).startswith("failed to parse certificate PEM")
+    assert said(own.cert_pem + own.key_pem, own.key_pem).startswith("Certificate holds a private key")

@@ -15,15 +15,17 @@ from hypothesis import strategies as st
 
 from rostra.acl.permission import HttpIntention
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot
-from rostra.connect_proxy.xds import protos, rbac, routes
+from rostra.connect_proxy.xds import limits, protos, rbac, routes
 from rostra.connect_proxy.xds.resources import Compiler, dump
 from rostra.connect_proxy.xds.shapes import CLUSTERS, ENDPOINTS, SECRETS, Made, Own, header_changes, path_test
 from rostra.connect_proxy.xds.traffic import Inbound, Linked, Outbound, Traffic
+from rostra.mesh import proxy_config
 from rostra.mesh.chain import Options, compile_chain
 from rostra.mesh.kinds.intentions import intentions_of
 from rostra.mesh.kinds.telemetry import policy_of
+from rostra.mesh.merge import merged
 from rostra.wire.pattern import whole_pattern
-from tests.support.mesh_entries import by_key
+from tests.support.mesh_entries import by_key, entry
 from tests.support.traffic import example
 
 AT, LEAF, TIERS = Address("10.0.0.1", 21000), Leaf("a leaf", "its key"), ((Endpoint("10.0.0.2", 21000),),)
@@ -132,6 +134,42 @@ def test_a_request_that_may_take_long_may_be_silent_as_long() -> None:
     made = Made(Own("web", "td.consul", "dc1", True, {}, (), ""))
     report, *_, other = (route["route"] for route in routes.of_chain(made, slow))
     assert (report["timeout"], report["idle_timeout"], "idle_timeout" in other) == ("600s", "600s", False)
+
+
+def test_a_gateway_shows_an_inline_certificate_whose_key_no_dump_has() -> None:
+    traffic = traffic_of("api-gateway")
+    inline = entry("inline-certificate", "shop", Certificate="its chain", PrivateKey="its secret")
+    given = by_key(inline, *example("API gateway", {'[{ Kind = "file-system-': '[{ Kind = "inline-'}))
+    made = Compiler().compile(SNAPSHOT, traffic._replace(own=traffic.own._replace(entries=given)))
+    assert made.resources[SECRETS, "inline-certificate:shop"]["tls_certificate"] == {
+        "certificate_chain": {"inline_string": "its chain"},
+        "private_key": {"inline_string": "its secret"},
+    }
+    assert "inline-certificate:shop" in str(dump(made)["listeners"])
+    assert (made.problems, "its secret" in str(dump(made))) == ([], False)
+
+
+def test_the_rate_of_service_defaults_counts_as_that_of_a_rate_limit_which_comes_first() -> None:
+    def rates(*given: Any) -> Any:
+        return limits.rates(Inbound("api", {}, (), by_key(*given)))
+
+    rate = {"InstanceLevel": {"RequestsPerSecond": 5, "Routes": {"PathPrefix": "/a", "RequestsPerSecond": 2}}}
+    defaults = entry("service-defaults", "api", RateLimits=rate)
+    other = entry("rate-limit", "api", InstanceLevel={"RequestsPerSecond": 9})
+    assert rates(defaults) == rates(entry("rate-limit", "api", **rate)) != {}
+    assert rates(defaults, other) == rates(other) != rates(defaults)
+
+
+@pytest.mark.parametrize(("given", "percent"), [(None, 20), (35, 35), (0, 0)])
+def test_the_budget_for_retries_of_service_defaults_reaches_the_cluster(given: int | None, percent: int) -> None:
+    web = entry("service-defaults", "web", UpstreamConfig={"Defaults": {"Limits": {"RetryBudgetPercent": given}}})
+    proxy = merged({"destination_service_name": "web", "upstreams": [{"destination_name": "db"}]}, by_key(web).get)
+    db = upstream("db", 1)._replace(
+        config=proxy_config.usable(proxy_config.UPSTREAM, proxy["upstreams"][0].get("config"))
+    )
+    made = Compiler().compile(SNAPSHOT, Traffic("connect-proxy", Inbound("web", {}, (), {}), (db,)))
+    (cluster,) = (body for (kind, name), body in made.resources.items() if kind == CLUSTERS and name.startswith("db."))
+    assert cluster["circuit_breakers"]["thresholds"][0]["retry_budget"]["budget_percent"] == {"value": percent}
 
 
 def test_a_field_that_envoy_lacks_is_named() -> None:
