@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -40,6 +40,8 @@ STORIES = Path(__file__).with_name("http_beside_consul")
 FILES, CLOSED = sorted(STORIES.glob("*.txt")), sorted(STORIES.glob("closed/*.txt"))
 #: What is compared, and how many in a hundred requests have to be equal.
 BARS = {"status": 99.0, "headers": 98.0, "shape": 98.0, "values": 98.0}
+#: The same for the requests about the mesh alone.
+MESH, MESH_BARS = ("/v1/config", "/v1/discovery-chain", "/v1/connect/"), {"status": 99.0, "shape": 97.0, "values": 97.0}
 
 #: Headers that one side has and the other has not, with the row that says why.
 HEADERS = {
@@ -213,9 +215,7 @@ class Beside:
     def __init__(self, ours: Asked, theirs: Asked) -> None:
         self._asked = {"ours": ours, "theirs": theirs}
         self._both = Both(ours, theirs)
-        self.asked = 0
-        self.equal: Counter[str] = Counter()
-        self.known = 0
+        self.played: list[tuple[str, set[str]]] = []  # the path of each request, and the aspects that differ
         self.headers: set[str] = set()  # those of HEADERS that did differ
 
     def play(self, scripted: Scripted) -> str:
@@ -226,10 +226,8 @@ class Beside:
                 # Both shuffle what a query finds: three instances have the same order in one look of six.
                 ours, theirs = eventually(str(scripted), lambda: self._answers_as_said(scripted), within_s=4)
         found = differences(ours, theirs)
-        self.asked += 1
-        self.equal.update(BARS.keys() - found.keys())
+        self.played.append((scripted.path, {*found}))
         self.headers |= HEADERS.keys() & (ours.headers.keys() ^ theirs.headers.keys())
-        self.known += bool(scripted.differs)
         wrong = [f"{aspect}: {text}" for aspect, text in found.items() if aspect not in scripted.differs]
         wrong += [f"{aspect}: does not differ any more" for aspect in scripted.differs - found.keys()]
         return f"{scripted}\n    " + "\n    ".join(wrong) if wrong else ""
@@ -319,12 +317,16 @@ def test_closed_agents_refuse_and_leave_out_the_same(file: Path, closed_beside: 
 
 @needs_consul
 def test_nearly_all_answers_are_equal(beside: Beside, record_property: Callable[[str, object], None]) -> None:
-    if beside.asked < 500:
+    if len(beside.played) < sum(1 for file in FILES for _ in requests(file.read_text())):
         pytest.skip("not all files were played")
-    shares = {aspect: 100 * beside.equal[aspect] / beside.asked for aspect in BARS}
-    told = ", ".join(f"{aspect} {share:.1f} %" for aspect, share in shares.items())
-    record_property("told", f"{beside.asked} requests beside Consul, equal: {told}; {beside.known} known to differ")
-    assert all(shares[aspect] >= bar for aspect, bar in BARS.items()), told
+    for what, begins, bars in (("requests", ("",), BARS), ("requests about the mesh", MESH, MESH_BARS)):
+        found = [aspects for path, aspects in beside.played if path.startswith(begins)]
+        assert len(found) >= 150, what
+        shares = {aspect: 100 * sum(aspect not in one for one in found) / len(found) for aspect in bars}
+        told = ", ".join(f"{aspect} {share:.1f} %" for aspect, share in shares.items())
+        told = f"{len(found)} {what} beside Consul, equal: {told}; {sum(map(bool, found))} differ"
+        record_property("told", told)
+        assert all(shares[aspect] >= bar for aspect, bar in bars.items()), told
     assert beside.headers == HEADERS.keys(), "some headers do not differ any more"
 
 
