@@ -45,7 +45,9 @@ class Guarded:
 
     def passes(self, source: str, destination: str, requests: list[HttpRequest]) -> list[bool]:
         with suppress(OSError, HTTPException), self.connect(source, destination) as connection:
-            return [ask(connection, one.path, one.method).status == 200 for one in requests]
+            connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # else the first one waits 40 ms
+            headers = [{name: value for name, (value,) in one.headers.items()} for one in requests]
+            return [ask(connection, one.path, one.method, **its).status == 200 for one, its in zip(requests, headers)]
         return [False] * len(requests)
 
     def permit(self, *permissions: Any) -> list[Any]:

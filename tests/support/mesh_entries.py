@@ -11,6 +11,18 @@ from rostra.mesh.fields import Json
 
 SERVICES = ("a", "b", "c", "d")
 PATHS = ("/", "/x", "/x/", "/x/y", "/z")
+PATTERNS = ("/x/.*", "/[xz]q?", "/x(/y)?", ".*q")
+#: Tests of the header `x-role`, and its values. It is never repeated: Envoy joins those, see test_traffic_policy.py.
+ROLE_TESTS: tuple[Json, ...] = (
+    {"Present": True},
+    {"Regex": "a+b?"},
+    *(
+        {way: "a", "IgnoreCase": any_case}
+        for way in ("Exact", "Prefix", "Suffix", "Contains")
+        for any_case in (False, True)
+    ),
+)
+ROLES = ("", "a", "A", "ab", "ba", "bAb")
 
 
 def entry(kind: str, name: str, **fields: Any) -> Json:
@@ -48,8 +60,12 @@ def some_intentions(chance: Random) -> dict[EntryKey, Json]:
         return chance.choice(("allow", "deny"))
 
     def one() -> Json:
-        path = {chance.choice(("PathExact", "PathPrefix")): chance.choice(PATHS)}
-        return permission(action(), **path, Methods=chance.sample(("GET", "PUT"), chance.randrange(3)))
+        way = chance.choice(3 * ("PathExact", "PathPrefix") + ("PathRegex",))
+        http: Json = {way: chance.choice(PATTERNS if way == "PathRegex" else PATHS)}
+        if chance.random() < 0.25:  # a plan is exact only without headers and patterns, so most have neither
+            test = {"Name": "X-Role", "Invert": chance.random() < 0.3} | chance.choice(ROLE_TESTS)
+            http = chance.choice((http, {})) | {"Header": test}
+        return permission(action(), **http, Methods=chance.sample(("GET", "PUT"), chance.randrange(3)))
 
     found = [entry("service-defaults", name, Protocol="http") for name in SERVICES if chance.random() < 0.7]
     for destination in chance.sample((*SERVICES[:3], "*"), chance.randrange(5)):
@@ -64,7 +80,8 @@ def some_intentions(chance: Random) -> dict[EntryKey, Json]:
 
 
 def some_request(chance: Random) -> HttpRequest:
-    return HttpRequest(chance.choice(("GET", "PUT", "POST")), chance.choice(PATHS) + chance.choice(("", "q")))
+    headers = {"x-role": [chance.choice(ROLES)]} if chance.random() < 0.8 else {}
+    return HttpRequest(chance.choice(("GET", "PUT", "POST")), chance.choice(PATHS) + chance.choice(("", "q")), headers)
 
 
 def some_routing(chance: Random) -> Json:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import permutations, product
 from random import Random
 from typing import Any
@@ -127,6 +128,12 @@ def test_a_saved_state_has_the_entries_and_one_with_a_faulty_entry_is_refused(lo
             dry_restore([chunk.replace(word, word[::-1]) for chunk in saved.chunks()], LEVEL)
 
 
+def _naive_header(test: Any, values: Any) -> bool:
+    ways = {"Present": ".*", "Exact": "{}", "Prefix": "{}.*", "Suffix": ".*{}", "Contains": ".*{}.*", "Regex": "{}"}
+    (pattern,) = (form.format(test[way]) for way, form in ways.items() if way in test)
+    return any(re.fullmatch("(?i)" * ("IgnoreCase" in test) + pattern, one) for one in values) != ("Invert" in test)
+
+
 def _naive(entries: Any, source: str, destination: str, request: HttpRequest | None, default: bool) -> bool:
     """Without a request: for a whole connection."""
     for to, of in product((destination, "*"), (source, "*")):
@@ -136,9 +143,11 @@ def _naive(entries: Any, source: str, destination: str, request: HttpRequest | N
             if "Action" in one or request is None or ("service-defaults", destination) not in entries:
                 return bool(one.get("Action") == "allow")
             for each in one["Permissions"]:
-                http, (method, path, *_) = each["HTTP"], request
+                http, (method, path, headers, _) = each["HTTP"], request
                 is_path = path == http.get("PathExact", path) and path.startswith(http.get("PathPrefix", ""))
-                if is_path and method in http.get("Methods", [method]):
+                is_path &= bool(re.fullmatch(http.get("PathRegex", ".*"), path))
+                has_role = all(_naive_header(test, headers.get("x-role", ())) for test in http.get("Header", ()))
+                if is_path and has_role and method in http.get("Methods", [method]):
                     return bool(each["Action"] == "allow")
             return default
     return default
@@ -166,6 +175,6 @@ def test_proxy_api_command_line_and_plan_decide_as_the_naive_model_does(log: Any
             assert ruling == allowed
             if allowed != _naive(before, source, destination, request, default):
                 to = destination if destination in {*old.of, *policy.of} else "*"
-                assert {(of, to, "allowed" if allowed else "denied") for of in (source, "*")} & effects
+                assert {*product((source, "*"), [to], ("allowed" if allowed else "denied", "changed"))} & effects
         assert not list(plan(policy, Policy(entries, default)))
         before = entries
