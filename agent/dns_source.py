@@ -1,8 +1,8 @@
 """The catalog as DNS sees it: `dns.source.Source` on the agent's shared watches.
 
-One watch tells which services exist, one the nodes, and one per service asked for its instances. Others begin with the
-first question that needs them: the addresses of instances, prepared queries, coordinates. Rows that did not change are
-not converted again, and the first conversion of a large service is done in slices.
+One watch tells which services exist, and one per service asked for its instances. Others begin with the first question
+that needs them: nodes, the addresses of instances, prepared queries, coordinates. Rows that did not change are not
+converted again, and the first conversion of a large service is done in slices.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 SLICE_ROWS = 100
 #: Nodes from which distances are remembered.
 ORIGINS_MAX = 256
+#: Where each of N agents watches all nodes, a start of all costs the servers N² rows, and so does the loss of one.
+NODES_AHEAD_MAX = 300
 
 
 def dns_config(config: Config) -> DnsConfig:
@@ -75,10 +77,27 @@ class CatalogSource:
         self._token = token
         self.prepare: Callable[[str, Sequence[Instance]], None] = _nothing
         self._names = results.live(ServiceNames(), token=token)
-        nodes = results.live(Nodes(), token=token)
         self._spelling = _Spelling(self._names)
-        self.nodes = _Nodes(nodes, datacenter)
-        self._removers = [live.on_change(_nothing) for live in (self._names, nodes)]  # held: they are always in use
+        self._nodes: _Nodes | None = None
+        self._removers = [self._names.on_change(_nothing)]  # held: it is always in use
+
+    @property
+    def nodes(self) -> _Nodes:
+        return self._nodes or self._watch_nodes()
+
+    def _watch_nodes(self) -> _Nodes:
+        self._nodes = _Nodes(self._results.live(Nodes(), token=self._token), self._datacenter)
+        self._removers.append(self._nodes.on_change(_nothing))
+        return self._nodes
+
+    def expect(self, fleet: int) -> None:
+        """There are so many nodes. Few are watched before anybody asks: their names then outlast the servers."""
+        if self._nodes is None and fleet <= NODES_AHEAD_MAX:
+            self._watch_nodes()
+
+    async def ready(self, timeout_s: float) -> bool:
+        """Whether the names of services have come in time."""
+        return await _Watched(self._names).ready(timeout_s)
 
     def close(self) -> None:
         for remove in self._removers:

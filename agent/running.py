@@ -342,16 +342,23 @@ class RunningAgent:
         dns = DnsServer(dns_config(config), source, hosts=hosts, port=config.dns_port, count=count, explain=explain)
         dns.measure(agent.metrics)
 
+        def follow_fleet() -> None:
+            if self._known:
+                source.expect(self._known.fleet)
+
         def follow_token() -> None:
             nonlocal source, token
             if tokens.dns != token:
                 before, source, token = source, self._dns_source(agent), tokens.dns
                 dns.resolver.ask(source)
                 before.close()
+                follow_fleet()
 
+        follow_fleet()
+        self._known.on_learnt.append(follow_fleet)
         tokens.on_change.append(follow_token)
         if notify.IS_AWAITED:
-            await source.nodes.ready(AWAITED_S)
+            await source.ready(AWAITED_S)
         await dns.start()
         self._ends.append(("dns", dns.stop))
         reload.parts.append(lambda config: dns.follow(dns_config(config)))

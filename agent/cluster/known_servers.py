@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 from rostra.agent.cluster.servers import ServerAddress
@@ -40,6 +41,7 @@ class KnownServers:
         self.replicas: set[str] = set()  # the keys of those that never vote
         self.now: list[ServerAddress] = []  # as the servers said last
         self.fleet = 0  # how many nodes they have; older ones do not say it
+        self.on_learnt: list[Callable[[], None]] = []
 
     def __bool__(self) -> bool:
         return bool(self.now)
@@ -61,6 +63,8 @@ class KnownServers:
             self.replicas = {r["key_hash"] for r in rows if r.get("suffrage") == "replica"}
             self.now = [ServerAddress(host=r["host"], port=r["port"], key_hash=r["key_hash"]) for r in rows]
             self.fleet = max((r.get("fleet", 0) for r in rows), default=0)
+            for callback in self.on_learnt:
+                callback()
             if self._path is not None and rows:
                 text = json.dumps([{k: r[k] for k in ("host", "port", "key_hash")} for r in rows])
                 await asyncio.to_thread(write_if_changed, self._path, text.encode())

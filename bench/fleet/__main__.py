@@ -70,7 +70,7 @@ def read_options(argv: list[str]) -> argparse.Namespace:
     add("--rate", type=float, default=0.0, help="changes a second")
     add("--share", type=float, default=0.0, help="of the agents, that flap or are cut off")
     add("--filled", type=int, default=200_000, help="instances of `catalog`")
-    add("--no-dns", action="store_true", help="agents serve no DNS, for which each watches all nodes and names")
+    add("--no-dns", action="store_true", help="agents serve no DNS, for which each watches the names of services")
     add("--then-kill", action="store_true", help="`rest` goes on as `kill-server`, with the same fleet")
     add("--watch-s", type=float, default=20.0, help="for how long after a kill no node may fail")
     add("--patience", type=float, default=60.0, help="seconds that a recovery may take")

@@ -208,6 +208,17 @@ async def test_what_speaks_for_a_service_in_the_mesh_is_found_under_connect(dns:
     assert dns.source.connect("none") is None
 
 
+async def test_a_small_fleet_watches_its_nodes_ahead_and_a_large_one_from_the_first_question(dns: Dns) -> None:
+    dns.register("n7", "web")
+    dns.source.expect(NODES_AHEAD_MAX + 1)
+    await eventually(lambda: dns.source.service("web"))
+    assert await dns.addresses("web.service.consul") == ["10.0.0.7"]
+    assert dns.results.live_if_ready(Nodes()) is None
+    assert await dns.addresses("n7.node.consul") == ["10.0.0.7"]
+    CatalogSource(dns.results, token="another").expect(NODES_AHEAD_MAX)
+    await eventually(lambda: dns.results.live_if_ready(Nodes(), token="another"))
+
+
 async def test_nodes_with_dots_in_their_names_make_names_above_them(dns: Dns) -> None:
     dns.register("a.B.c", "web")
     await eventually(lambda: dns.source.service("web"))
