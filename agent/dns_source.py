@@ -128,7 +128,7 @@ class CatalogSource:
 
     @property
     def queries(self) -> QueriesView:
-        return _Queries(self._results, self._node, self._token, self.nodes)
+        return _Queries(self._results, self._node, self._token, lambda: self.nodes)
 
     def connect(self, name: str) -> _Service | None:
         return self._of_mesh(name, ConnectInstances(name))
@@ -287,7 +287,7 @@ class _Addresses(_Watched):
 class _Queries(_Watched):
     """All prepared queries."""
 
-    def __init__(self, results: Results, node: str, token: str, nodes: _Nodes) -> None:
+    def __init__(self, results: Results, node: str, token: str, nodes: Callable[[], _Nodes]) -> None:
         super().__init__(results.live(QueriesToRun(), token=token))
         self._results, self._node, self._token, self._nodes = results, node, token, nodes
         self._distances_of, self._distances = -1, dict[str, Nearness]()
@@ -300,12 +300,12 @@ class _Queries(_Watched):
         return None if row is None else _Query(row, lambda node: self._nearness(node, client))
 
     def _nearness(self, node: str, client: Subnet | None) -> Nearness:
-        """A client is at a node of its subnet; without one it is here. The first answer may come before coordinates."""
+        """A client is at a node of its subnet; without one it is here. A first answer may precede what it needs."""
         coordinates = self._results.live(Coordinates(), token=self._token)
         if self._distances_of != (version := coordinates.version) or len(self._distances) >= ORIGINS_MAX:
             self._distances_of, self._distances = version, {}
         if node == CLIENTS_NODE and client is not None and not ipaddress.ip_address(client.ip).is_loopback:
-            node = self._nodes.within(client)
+            node = self._nodes().within(client)
         elif node in (OWN_NODE, CLIENTS_NODE):
             node = self._node
         near = self._distances.get(node) or Nearness(node, coordinates.rows)

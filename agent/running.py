@@ -111,6 +111,7 @@ class RunningAgent:
         self._joined: tuple[str, ...] = ()  # addresses that somebody named since the start
         self.status = 0  # the process's exit status, once it stops
         self._joining_since: float | None = None
+        self._found: list[ServerHint] = []  # by the last search
         self._search_at = 0.0
         self._tasks = Tasks("agent")
         self._wall = Wall()
@@ -422,16 +423,15 @@ class RunningAgent:
         if self._core is not None:
             return [ServerAddress(path=self._core.socket_path)] if self._core.socket_path else []
         known = in_order(self._known.remembered(), self.config.node_name)
-        if known and self._session.last_error and time.monotonic() < self._search_at:
-            return known
-        self._search_at = time.monotonic() + search_pause_s(self._known.fleet)
+        pause_s = search_pause_s(self._known.fleet)
         if known and not self._session.last_error:
-            return known
-        found = await self._search()
-        self._count_attempts(bool(found or known))
+            self._found, self._search_at = [], time.monotonic() + pause_s
+        elif time.monotonic() >= self._search_at:
+            self._found, self._search_at = await self._search(), time.monotonic() + pause_s
+            self._count_attempts(bool(self._found or known))
         # Servers whose keys are known come first: what others say of new ones is hearsay.
         seen = {(k.host, k.port, key) for k in known for key in (k.key_hash, "")}
-        addresses = [ServerAddress(host=s.host, port=s.port, key_hash=s.key_hash) for s in found]
+        addresses = [ServerAddress(host=s.host, port=s.port, key_hash=s.key_hash) for s in self._found]
         return known + [a for a in addresses if (a.host, a.port, a.key_hash) not in seen]
 
     async def _search(self) -> list[ServerHint]:
@@ -519,6 +519,7 @@ class RunningAgent:
         own = {server.key_hash for server in self._known.now}
         if found and own and self._session.connected and own.isdisjoint(server.key_hash for server in found):
             raise Conflict("it is in another cluster: this agent has to leave its own first (rostra leave)")
+        self._search_at = 0.0
         if address not in self._joined:
             self._joined = (*self._joined, address)[-JOINED_MAX:]
 

@@ -32,8 +32,10 @@ NODE_URI = "rostra://node/"
 #: Each handshake costs the loop a millisecond, so few run at once (1,700 agents that reconnect: 13 ms pauses, not 597).
 HANDSHAKES_AT_ONCE = 16
 HANDSHAKE_S = 3.0
-#: Most take less. A peer that dawdles goes on, but makes room for the next: 800 a second get their turn in any case.
+#: Most take less. A peer that dawdles goes on, but makes room for the next: 800 a second get their turn.
 PLACE_S = 0.02
+#: So long at most each waits for peers that are connected: it may be a server that comes back, or a probe.
+GIVE_WAY_S = 0.1
 #: That many may have begun and dawdle; each costs 50 KiB. One more, and the first of them must go.
 DAWDLERS_MAX = 256
 #: Strangers that are connected at a time. One more, and the one who has been here longest must go.
@@ -285,7 +287,9 @@ class Handshakes:
                 await self._places.acquire()
                 with contextlib.ExitStack() as place:  # closed once, by the timer or at the end
                     place.callback(self._places.release)
-                    await turns().give_way()
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(GIVE_WAY_S):
+                            await turns().give_way()
                     if accepted in self._pending:  # else the first in a long line would all be cut off half way
                         limit.reschedule(loop.time() + left_s)
                     place.callback(loop.call_later(PLACE_S, place.close).cancel)

@@ -442,7 +442,7 @@ class Endpoint:
             kind, args, min_index, caller = arguments
             query, min_index = _query(served, kind, args), index_in(min_index)
             may_see = partial(self._node.check_query, query, read_caller(caller))
-            can = may_see()
+            can = may_see() if self._node.store.index >= min_index else None
             self._node.counts["reads"] += 1
             self._once_at(min_index, self._read_now, query, served.open_stream(request_id), can, may_see)
         elif verb == "barrier":
@@ -453,7 +453,7 @@ class Endpoint:
             kind, args, caller, *seen = arguments
             query, min_index = _query(served, kind, args), index_in(seen[0]) if seen else 0
             may_see = partial(self._node.check_query, query, read_caller(caller))
-            can = may_see()
+            can = may_see() if self._node.store.index >= min_index else None
             self._node.counts["watches_opened"] += 1
             offer = self._node.watches.answers.offered(seen[1] if len(seen) > 1 else None, served.peer.key_hash)
             subscribe = partial(self._node.watches.subscribe, may_see=may_see, offer=offer)
@@ -531,13 +531,13 @@ class Endpoint:
         answer: _Answer,
         query: Any,
         stream: ServedStream,
-        can: Authorizer,
+        can: Authorizer | None,
         may_see: Callable[[], Authorizer],
     ) -> None:
-        """`answer` when this server has caught up with what its asker has seen elsewhere; `may_see` is asked again
-        then."""
+        """`answer` when this server has caught up with what its asker has seen elsewhere. Until then `can` is None, for
+        it may not know the token yet."""
         store = self._node.store
-        if store.index < min_index or store.is_partly:
+        if can is None or store.is_partly:
             self._spawn(self._later(max(min_index, store.index + store.is_partly), answer, query, stream, may_see))
         else:
             answer(query, stream, can)

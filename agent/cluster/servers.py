@@ -232,6 +232,7 @@ class ServerLink:
     async def watch(self, query: Any, *, token: str = "") -> AsyncIterator[Delta]:
         kind, args = encode_value(query)
         seen = 0  # the next server may be behind the last one: it answers when it has caught up
+        present = 0  # the leader's index after a refusal: a server that is behind may not know the token yet
         held = Held()
         while True:
             offer = await held.offer()
@@ -239,14 +240,14 @@ class ServerLink:
                 client = await self._connected_by(time.monotonic() + 60.0)
             except NoLeader:
                 continue
-            stream = client.stream("watch", kind, args, Caller(token).packed(), seen, offer)
+            stream = client.stream("watch", kind, args, Caller(token).packed(), max(seen, present), offer)
             full = True
             try:
                 while (came := await stream.next()) is not None:
                     if (chunk := held.take(came)) is None:
                         continue
                     # That server has come as far, but its watch may be older: an index moves only with rows there.
-                    full, seen = False, max(seen, chunk.index)
+                    full, seen, present = False, max(seen, chunk.index), 0
                     yield Delta(
                         seen,
                         bool(chunk.flags & FULL),
@@ -261,10 +262,17 @@ class ServerLink:
                 await asyncio.sleep(self._jitter(0.0, 0.05) if full else 0)
             except NoLeader:
                 await asyncio.sleep(self._jitter(0.05, 0.2))  # the server only starts
+            except Denied:
+                if present or not (seen and full):
+                    raise
+                try:
+                    present = (await self.barrier("default")).index
+                except NoLeader:
+                    await asyncio.sleep(self._jitter(0.2, 1.0))
             except BadRequest as e:
                 raise self._of_older(e) from None
             except Timeout:
-                seen = 0  # it does not catch up; perhaps it knows another past (a development server, a restored one)
+                seen = present = 0  # it does not catch up; perhaps it knows another past (a restored one, or -dev)
             finally:
                 stream.close()
 

@@ -39,7 +39,9 @@ from rostra.agent.definitions.values import (
 #: Where Envoy looks for its agent.
 GRPC_PORT = 8502
 _TO_65535 = r"(?:[1-5]?\d{1,4}|6[0-4]\d{3}|65[0-4]\d\d|655[0-2]\d|6553[0-5])"
-_TLS_VERSION = shaped(TEXT, r"|TLS_AUTO|TLSv1_[0-3]|tls1[0-3]", "TLSv1_2 or TLSv1_3")
+_TLS_VERSION = shaped(TEXT, r"|TLS_AUTO|TLSv1_[0-3]|tls1[0-3]", "TLSv1_2 or TLSv1_3")._replace(
+    combine=lambda first, later: first if first.endswith("3") else later
+)
 _SINK = shaped(TEXT, rf"|unix:///.+|(?:[\w.-]*|\[[0-9a-fA-F:]+\]):{_TO_65535}", "HOST:PORT or unix:///PATH")
 
 
@@ -140,7 +142,7 @@ class Config:
         "Let only those in over HTTPS who show a certificate of ca_file.")
     tls_min_version: str = setting("TLSv1_2", _TLS_VERSION,
         "tls_min_version tls.defaults.tls_min_version tls.https.tls_min_version", "",
-        "TLSv1_3 keeps clients of TLS 1.2 from HTTPS and gRPC. Older ones never get in.")
+        "TLSv1_3 keeps clients of TLS 1.2 from HTTPS and gRPC. Older ones never get in. The strictest counts.")
     grpc_port: int = setting(-1, PORT, "ports.grpc", "grpc-port",
         "Port for Envoys that are started by hand; 8502 with -dev. The agent's own need none.")
     grpc_tls_port: int = setting(-1, PORT, "ports.grpc_tls", "grpc-tls-port",

@@ -84,6 +84,11 @@ def test_the_benchmarks_command_line_is_understood(write: Any) -> None:
     assert len(c.warnings) == 1
 
 
+def test_of_two_oldest_versions_of_tls_the_stricter_counts() -> None:
+    both = 'tls { https { tls_min_version = "TLSv1_3" } defaults { tls_min_version = "TLSv1_2" } }'
+    assert from_hcl(both).tls_min_version == "TLSv1_3"
+
+
 def test_a_rate_towards_the_servers_may_be_a_fraction_and_needs_a_burst() -> None:
     c = from_hcl("limits { rpc_rate = 0.5 rpc_max_burst = 3 }")
     assert (c.rpc_rate, c.rpc_max_burst, c.warnings) == (0.5, 3, ())

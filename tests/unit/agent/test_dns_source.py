@@ -10,11 +10,11 @@ import dnslib
 import pytest
 
 from rostra.agent.cluster.results import Results
-from rostra.agent.dns_source import SLICE_ROWS, CatalogSource, make_instance, worst_status
+from rostra.agent.dns_source import NODES_AHEAD_MAX, SLICE_ROWS, CatalogSource, make_instance, worst_status
 from rostra.dns.answer import DnsConfig
 from rostra.dns.resolver import Resolver, Wait
 from rostra.dns.source import Instance
-from rostra.server.state.catalog import Deregister, Register
+from rostra.server.state.catalog import Deregister, Nodes, Register
 from rostra.server.state.coordinate import Coordinates, UpdateCoordinates
 from rostra.server.state.query import SetQuery
 from tests.support.local_servers import LocalServers

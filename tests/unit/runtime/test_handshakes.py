@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import os
 import socket
 import ssl
@@ -169,7 +170,8 @@ async def test_of_too_many_strangers_the_oldest_must_go(tmp_path):
             writer.close()
 
 
-async def test_a_handshake_waits_for_the_peers_that_are_connected_and_loses_none_of_its_time_by_that(tmp_path):
+async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_by_that(tmp_path, monkeypatch):
+    monkeypatch.setattr("rostra.runtime.tls.GIVE_WAY_S", 600)
     a, b = nodes(tmp_path)
     waiting, waiting_then = 0, []
 
@@ -191,9 +193,9 @@ async def test_a_handshake_waits_for_the_peers_that_are_connected_and_loses_none
         handshakes = Handshakes(context, timeout_s=600)
         shaking = asyncio.create_task(handshakes.shake(ours, asyncio.Protocol()))
         await asyncio.sleep(0)  # it begins, and sets its limit
-        due = handshakes._pending[ours].when()
+        due = handshakes._pending[ours].when() or math.inf
         await eventually(lambda: waiting_then)
-        assert handshakes._pending[ours].when() > due
+        assert (handshakes._pending[ours].when() or 0) > due
         shaking.cancel()
         await asyncio.gather(shaking, return_exceptions=True)
     assert waiting_then == [0]

@@ -12,13 +12,15 @@ import pytest
 from rostra.agent.cluster import servers
 from rostra.agent.cluster.servers import ServerAddress, ServerLink
 from rostra.server.liveness import MOVING_S
+from rostra.server.state.catalog import ServiceNames
 from rostra.server.state.kv import SetKey
 from rostra.wire.caller import ANONYMOUS
 from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
-from rostra.wire.errors import Conflict, NoLeader, Timeout
+from rostra.wire.errors import Conflict, Denied, NoLeader, Timeout
 from rostra.wire.frames import pack, unpack
-from rostra.wire.rpc import hello
+from rostra.wire.rpc import DONE as WHOLE
+from rostra.wire.rpc import FULL, hello
 from rostra.wire.spread import FIRST_SPREAD_MAX_S, RESPITE_MAX_S, patience_s
 from tests.support.waiting import eventually
 
@@ -35,6 +37,9 @@ class Server:
         self.refuses_sessions = self.ignores_pings = False
         #: It answers no ping, and sends other frames all the time; the most pings that one connection has brought so.
         self.is_busy, self.pings_max = False, 0
+        #: For each watch in turn: rows and then the end of the stream, or a refusal. And the indexes that they name.
+        self.watched: list[str] = []
+        self.awaited: list[int] = []
 
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -57,6 +62,15 @@ class Server:
                     send_more()
             elif verb == "ping" and not self.ignores_pings:
                 connection.send(pack((number, "ok", (True, 0))))
+            elif verb == "barrier":
+                connection.send(pack((number, "ok", (50, b"", True, 0))))
+            elif verb == "watch":
+                self.awaited.append(arguments[3])
+                if self.watched.pop(0) == "rows":
+                    connection.send(pack((number, "rows", FULL | WHOLE, 10, (), (), ())))
+                    connection.send(pack((number, *NO_LEADER)))
+                else:
+                    connection.send(pack((number, "err", Denied.code, "ACL not found")))
             elif verb == "write":
                 self.writes.append(arguments[0])
                 answer = self.script.pop(0) if len(self.script) > 1 else self.script[0]
@@ -242,3 +256,13 @@ async def test_who_asks_while_the_last_frames_of_a_lost_connection_wait_for_thei
     await eventually(lambda: not connection.open)
     connection._turns.queue(connection._go_on)
     assert await session.write(SetKey("a", b"1"), timeout_s=60) is True
+
+
+async def test_a_watch_that_was_answered_believes_a_refusal_only_of_a_server_that_has_caught_up(start: Any) -> None:
+    session, server = await start(DONE)
+    server.watched = ["rows", "refusal", "rows", "refusal", "refusal"]
+    watch = session.watch(ServiceNames(), token="t")
+    assert [(await anext(watch)).index for _ in range(2)] == [10, 10]
+    with pytest.raises(Denied):
+        await anext(watch)
+    assert server.awaited == [0, 10, 50, 10, 50]
