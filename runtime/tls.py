@@ -287,9 +287,7 @@ class Handshakes:
                 await self._places.acquire()
                 with contextlib.ExitStack() as place:  # closed once, by the timer or at the end
                     place.callback(self._places.release)
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(GIVE_WAY_S):
-                            await turns().give_way()
+                    await after_the_connected()
                     if accepted in self._pending:  # else the first in a long line would all be cut off half way
                         limit.reschedule(loop.time() + left_s)
                     place.callback(loop.call_later(PLACE_S, place.close).cancel)
@@ -318,6 +316,13 @@ class Handshakes:
             raise
         finally:
             del shaken  # it holds its exception, whose traceback holds this frame
+
+
+async def after_the_connected() -> None:
+    """Returns when the readers that wait now have had their turn, or after GIVE_WAY_S."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(GIVE_WAY_S):
+            await turns().give_way()
 
 
 def _end_oldest(limits: dict[socket.socket, asyncio.Timeout]) -> None:

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 from asyncio.events import _set_running_loop
-from collections import deque
 from collections.abc import Callable
 from time import thread_time
 from typing import Any, NamedTuple
 
-from rostra.runtime.tls import HANDSHAKES_AT_ONCE
+from rostra.runtime.tls import HANDSHAKES_AT_ONCE, after_the_connected
 from rostra.wire import turns
 from tests.sim.world import Clock, Handle, Loop, World
 
@@ -132,7 +131,7 @@ class Host:
         self.address, self.loop, self.identity, self.accept = address, loop, identity, accept
         self.is_cut = False
         self.wires: dict[Wire, None] = {}
-        self._knocking: deque[Callable[[], None]] = deque()
+        self._places = asyncio.Semaphore(HANDSHAKES_AT_ONCE)
 
     async def dial(self, there: Host, factory: Callable[[], Any], is_tls: bool) -> tuple[Wire, Any]:
         if self.is_cut or there.is_cut:
@@ -163,16 +162,14 @@ class Host:
         return near, near.carry(factory())
 
     def _knocked(self, accepted: Callable[[], None]) -> None:
-        self._knocking.append(accepted)
-        if len(self._knocking) == 1:
-            self.loop.call_soon(self._let_in)
+        self.loop.create_task(self._let_in(accepted))
 
-    def _let_in(self) -> None:
-        """A server has HANDSHAKES_AT_ONCE under way, and each takes two turns."""
-        for _ in range(min(len(self._knocking), HANDSHAKES_AT_ONCE // 2)):
-            self._knocking.popleft()()
-        if self._knocking:
-            self.loop.call_soon(self._let_in)
+    async def _let_in(self, accepted: Callable[[], None]) -> None:
+        """As `Handshakes.shake`: few at a time, after those who are connected, and each takes two turns."""
+        async with self._places:
+            await after_the_connected()
+            accepted()
+            await asyncio.sleep(0)
 
     def die(self) -> None:
         """Its system closes what it had open."""
