@@ -187,13 +187,13 @@ async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_
 
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        theirs.sendall(hello_of(b))
-        for waiting in range(1, 201):  # noqa: B007 - `answer_a_ping` counts it down
-            turns().queue(answer_a_ping, of_many=True)
         handshakes = Handshakes(context, timeout_s=600)
         shaking = asyncio.create_task(handshakes.shake(ours, asyncio.Protocol()))
-        await asyncio.sleep(0)  # it begins, and sets its limit
+        await eventually(lambda: handshakes.pending)
         due = handshakes._pending[ours].when() or math.inf
+        for waiting in range(1, 201):  # noqa: B007 - `answer_a_ping` counts it down
+            turns().queue(answer_a_ping, of_many=True)
+        theirs.sendall(hello_of(b))
         await eventually(lambda: waiting_then)
         assert (handshakes._pending[ours].when() or 0) > due
         shaking.cancel()
