@@ -39,7 +39,7 @@ RETRY_S = 15.0
 BEHIND_TELL_S = 10.0  # while there is no leader, it is tried again every second
 #: How long a change waits for the catalog, and all changes together once it cannot be reached.
 SETTLE_WITHIN_S = 2.0
-#: For so long after a write the watches may still show what was before it.
+#: For so long after a write the watches may still show what was before it. Where they do longer, the catalog is read.
 WATCH_LAG_S = 0.5
 _AT_ONCE = 16  # writes on their way at the same time
 _INDEXES = 2  # rows end with create_index and modify_index
@@ -193,8 +193,10 @@ def _same_node(identity: NodeIdentity, row: NodeRow) -> bool:
 
 
 def _same_service(ours: ServiceRow, theirs: ServiceRow | None) -> bool:
-    if theirs is None:
-        return False
+    return theirs is not None and _same_but_for_indexes(ours, theirs)
+
+
+def _same_but_for_indexes(ours: tuple[Any, ...], theirs: tuple[Any, ...]) -> bool:
     return ours[:-_INDEXES] == theirs[:-_INDEXES] or bool(frozen(ours[:-_INDEXES]) == frozen(theirs[:-_INDEXES]))
 
 
@@ -239,11 +241,14 @@ class _Written:
         elif command.check_id:
             self._rows["check", command.check_id] = (until, None)
 
-    def over(self, seen: Picture) -> Picture:
-        """`seen`, or what is known better."""
+    def over(self, seen: Picture) -> Picture | None:
+        """`seen`, or what is known better. None: only a read tells whether the watches are late, or others wrote."""
         now = time.monotonic()
-        for key in [key for key, (until, _) in self._rows.items() if until <= now]:
-            del self._rows[key]
+        for key, (until, row) in list(self._rows.items()):
+            if until <= now:
+                if not _shows(seen, *key, row):
+                    return None
+                del self._rows[key]
         if not self._rows:
             return seen
         node, services, checks = seen.node, dict(seen.services), dict(seen.checks)
@@ -257,11 +262,23 @@ class _Written:
                 tables[what][name] = row
         return Picture(node, services, checks)
 
+    def confirm(self, read: Picture) -> None:
+        """The watches get more time for what a read has shown. The rest holds no longer."""
+        until = time.monotonic() + WATCH_LAG_S
+        self._rows = {key: (until, row) for key, (_, row) in self._rows.items() if _shows(read, *key, row)}
+
     def due_in_s(self) -> float | None:
         """When the watches will be believed about all of it."""
         if not self._rows:
             return None
         return max(0.0, min(until for until, _ in self._rows.values()) - time.monotonic())
+
+
+def _shows(picture: Picture, what: str, name: str, row: Any) -> bool:
+    there = picture.node if what == "node" else (picture.services if what == "service" else picture.checks).get(name)
+    if row is None or there is None:
+        return row is there
+    return _same_but_for_indexes(row, there)
 
 
 @dataclass(eq=False, repr=False)
@@ -367,10 +384,10 @@ class Sync:
                         self._wake.clear()
                         began = time.monotonic()
                         is_full, self._full_due = self._full_due, False
-                        if is_full:
+                        catalog = None if is_full else self._written.over(Picture.of(services.rows, checks.rows))
+                        if catalog is None:
                             catalog = await self._read()
-                        else:
-                            catalog = self._written.over(Picture.of(services.rows, checks.rows))
+                            self._written.confirm(catalog)
                         is_done = await self._compare(catalog, is_full=is_full)
                         self._rounds.add((time.monotonic() - began) * 1000)
                     if is_done:

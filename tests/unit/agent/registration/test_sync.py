@@ -304,7 +304,11 @@ async def test_what_was_settled_is_in_the_catalog_whatever_came_just_before() ->
             assert not w.checks()
 
 
-async def test_a_watch_that_shows_the_past_brings_nothing_of_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("expected_lag_s", [0.0, 60.0])
+async def test_a_watch_that_shows_the_past_brings_nothing_of_it_back(
+    monkeypatch: pytest.MonkeyPatch, expected_lag_s: float
+) -> None:
+    monkeypatch.setattr("rostra.agent.registration.sync.WATCH_LAG_S", expected_lag_s)
     async with world() as w:
         assert await w.sync.settled() == ""
         services = w.results.live(NodeServices("n"))
