@@ -141,11 +141,14 @@ class Endpoint:
 
     # -- doors ------------------------------------------------------------------------------------------------
 
-    def listen_tcp(self, listener: socket.socket, context: Callable[[], ssl.SSLContext]) -> None:
+    def listen_tcp(
+        self, listener: socket.socket, context: Callable[[], ssl.SSLContext], has_server: Callable[[str], bool]
+    ) -> None:
+        """Who comes from an address that `has_server` waits in a line apart: no fleet keeps the quorum from forming."""
         listener.setblocking(False)
         self._sockets.append(listener)
-        handshakes = Handshakes(context)
-        self._spawn(self._accept(listener, lambda s, a: self._tls(s, a, handshakes)))
+        servers, others = Handshakes(context), Handshakes(context)
+        self._spawn(self._accept(listener, lambda s, a: self._tls(s, a, servers if has_server(a) else others)))
 
     def listen_unix(self, path: Path) -> None:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

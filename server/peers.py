@@ -155,6 +155,10 @@ class Peers:
         """Where that server was last reached or heard from, to tell others."""
         return self._hints.get(member.id, (member.host, member.port))
 
+    def has_server(self, host: str) -> bool:
+        """Whether another server is at that address. It proves nothing about who comes from there."""
+        return any(self.where(member)[0] == host for member in self._members.values())
+
     async def dial_raft(self, member: Member) -> FrameConnection:
         """For the Raft layer: a connection that has exchanged hellos. Raises RostraError."""
         connection, _ = await self._dial(member, "raft")

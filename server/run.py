@@ -141,7 +141,7 @@ class Core:
             self._release()
             raise
         self._make_parts()
-        self._endpoint.listen_tcp(listener, self._identity.server_context)
+        self._endpoint.listen_tcp(listener, self._identity.server_context, self._peers.has_server)
         path = socket_path(directory)
         self._endpoint.listen_unix(path)
         self._socket_path = path

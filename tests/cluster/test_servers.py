@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from rostra.runtime.tls import Handshakes
 from rostra.server.endpoint import Act
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
@@ -198,6 +200,25 @@ async def test_concurrent_increments_by_compare_and_set_lose_none_over_a_change_
         barrier = await sessions[0].barrier("consistent")
         answer = await sessions[0].read(GetKey("n"), min_index=barrier.index)
         assert answer.rows[0][1][1] == b"120"
+
+
+async def test_a_crowd_at_the_door_takes_no_place_from_who_comes_from_the_host_of_a_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rostra.server.endpoint.Handshakes", partial(Handshakes, strangers_max=8, timeout_s=600))
+    async with Cluster(tmp_path) as cluster:
+        port = (await cluster.leading()).rpc_port
+        doors = [
+            await asyncio.open_connection("127.0.0.1", port, local_addr=(host, 0))
+            for host in ("127.0.0.1", *["127.0.0.2"] * 20)
+        ]
+        server, *crowd = (reader for reader, _ in doors)
+        try:
+            await eventually(lambda: sum(reader.at_eof() for reader in crowd) == 12)
+            assert not server.at_eof()
+        finally:
+            for _, writer in doors:
+                writer.close()
 
 
 async def test_a_name_bound_to_a_key_is_refused_with_what_to_do(tmp_path: Path) -> None:
