@@ -41,4 +41,6 @@
     mode: "0644"
     validate: systemd-analyze verify %s:{{ item }}
   loop: "{{ rostra_unit_files }}"
-  when: not rostra_is_packaged
+  when:
+    - not rostra_is_packaged
+    - rostra_host.units[item] | default('') != lookup('ansible.builtin.template', item ~ '.j2') | hash('sha256') # spares two modules

@@ -1,17 +1,20 @@
 ---
-- name: Make a group
-  ansible.builtin.group:
-    name: "{{ rostra_group }}"
-    system: true
+- name: Make an account
+  when: rostra_host.account != [rostra_group, rostra_data_dir, '/usr/sbin/nologin']
+  block:
+    - name: Make a group
+      ansible.builtin.group:
+        name: "{{ rostra_group }}"
+        system: true
 
-- name: Make a user
-  ansible.builtin.user:
-    name: "{{ rostra_user }}"
-    group: "{{ rostra_group }}"
-    system: true
-    home: "{{ rostra_data_dir }}"
-    create_home: false
-    shell: /usr/sbin/nologin
+    - name: Make a user
+      ansible.builtin.user:
+        name: "{{ rostra_user }}"
+        group: "{{ rostra_group }}"
+        system: true
+        home: "{{ rostra_data_dir }}"
+        create_home: false
+        shell: /usr/sbin/nologin
 
 - name: Make a directory for the state
   ansible.builtin.file:

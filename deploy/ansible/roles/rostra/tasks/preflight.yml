@@ -5,7 +5,7 @@
       - /usr/bin/python3
       - -c
       - |
-        import hashlib, json, os, shutil, sys
+        import glob, grp, hashlib, json, os, pwd, shutil, sys
         from importlib.util import find_spec
         place = sys.argv[1]
         while not os.path.exists(place):
@@ -14,7 +14,19 @@
             anchors = json.load(open(sys.argv[1] + "/tls/trust.json"))["anchors_pem"]
         except (OSError, ValueError, KeyError):
             anchors = []
+        try:
+            user = pwd.getpwnam(sys.argv[3])
+            account = [grp.getgrgid(user.pw_gid).gr_name, user.pw_dir, user.pw_shell]
+        except KeyError:
+            account = []
+        units = {}
+        for path in glob.glob("/etc/systemd/system/rostra*.service"):
+            found = os.lstat(path)
+            if (found.st_mode, found.st_uid, found.st_gid) == (0o100644, 0, 0):
+                units[os.path.basename(path)] = hashlib.sha256(open(path, "rb").read()).hexdigest()
         print(json.dumps({
+            "account": account,
+            "units": units,
             "anchors": [hashlib.sha256(pem.strip().encode()).hexdigest() for pem in anchors],
             "python": "%d.%d" % sys.version_info[:2],
             "is_new_enough": sys.version_info >= (3, 11),
@@ -29,6 +41,7 @@
         }))
       - "{{ rostra_data_dir }}"
       - "{{ rostra_install_dir }}/{{ rostra_version }}/complete"
+      - "{{ rostra_user }}"
   register: rostra_looked
   changed_when: false
   check_mode: false
