@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -74,12 +75,13 @@ def _play(ansible: Ansible, *words: str) -> int:
     return ansible.changed(done)["s1"][0]
 
 
+def _finds(host: hosts.Host, name: str) -> str:
+    return (host.call("getent", "hosts", name).stdout.split() or [""])[0]
+
+
 @pytest.mark.parametrize("resolver", BEFORE)
 def test_a_host_finds_services_by_name_and_all_else_where_it_did_before(ansible: Ansible, resolver: str) -> None:
     host = ansible.lab.hosts["s1"]
-
-    def finds(name: str) -> str:
-        return (host.call("getent", "hosts", name).stdout.split() or [""])[0]
 
     def files() -> str:
         return host.said("sh", "-c", "find /etc -type f -exec sha256sum {} + | sort -k2")
@@ -90,16 +92,30 @@ def test_a_host_finds_services_by_name_and_all_else_where_it_did_before(ansible:
     )
     if resolver != "systemd-resolved":
         host.said("systemctl", "restart", resolver)
-    eventually("the former server answers", lambda: finds("other.example") == ITS_ANSWER, 20)
+    eventually("the former server answers", lambda: _finds(host, "other.example") == ITS_ANSWER, 20)
     before = files()
 
     assert _play(ansible) > 0
-    assert finds("web.service.consul") == host.address
-    assert finds("other.example") == ITS_ANSWER
+    assert _finds(host, "web.service.consul") == host.address
+    assert _finds(host, "other.example") == ITS_ANSWER
     assert _play(ansible) == 0
 
     assert _play(ansible, "-e", "rostra_dns_state=absent") > 0
-    assert finds("web.service.consul") == ITS_ANSWER
+    assert _finds(host, "web.service.consul") == ITS_ANSWER
     assert files() == before
     assert _play(ansible, "-e", "rostra_dns_state=absent") == 0
     host.said("systemctl", "stop", resolver)
+
+
+def test_the_agent_itself_can_be_the_resolver_on_port_53_without_being_root(ansible: Ansible) -> None:
+    host = ansible.lab.hosts["s1"]
+    host.said("systemctl", "stop", *BEFORE)
+    done = ansible.play("site", "-e", json.dumps({"rostra_config": {"ports": {"dns": 53}, "recursors": [FORMER]}}))
+    assert done.returncode == 0, done.stdout + done.stderr
+    host.said(
+        "sh", "-ec", "systemctl restart rostra; rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 > /etc/resolv.conf"
+    )
+
+    eventually("it knows the service", lambda: _finds(host, "web.service.consul") == host.address, 20)
+    assert _finds(host, "other.example") == ITS_ANSWER
+    assert host.said("systemctl", "show", "--value", "-p", "User", "rostra").strip() == "rostra"
