@@ -41,7 +41,7 @@ def _say_awaited(found: dict[str, Any]) -> None:
                 "Start the nodes that are off. `rostra force-leave NODE` goes on without one, which has to join again."
             )
         if len(gone) < len(found["Awaited"]):
-            note("A node that is alive and stays here has an agent of an older version: upgrade it.")
+            note("A node that is alive and stays here reaches no server, or has an older agent: upgrade that.")
 
 
 def _rotate(call: Call) -> None:

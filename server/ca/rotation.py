@@ -103,7 +103,7 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
             elif member.version.startswith("0.1."):
                 yield Straggler(member.name, "", f"is of version {member.version}, which cannot say: upgrade it")
             elif len(ca.roots) > 1:
-                yield Straggler(member.name, "", "has not answered yet")
+                yield Straggler(member.name, "", "has not answered yet; if that lasts, it reaches no server")
             continue
         for holder in (Holder(*fields) for fields in said.holders):
             if not holder.can_say:
