@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rostra.runtime.log import RateLimited, get
-from rostra.server.state.clients import CLIENTS_MAX
 
 log = get("capacity")
 
@@ -37,6 +36,7 @@ class Use(NamedTuple):
     memory_bytes_max: int
     busy: float
     members: int
+    members_max: int
     streams: int  # of the connection that has most
     streams_max: int
 
@@ -71,8 +71,8 @@ def bounds_of(use: Use) -> list[Bound]:
         ),
         Bound(
             "nodes",
-            use.members / CLIENTS_MAX,
-            f"{use.members} of {CLIENTS_MAX} nodes are members; then a repeated write may be applied twice",
+            use.members / use.members_max,
+            f"{use.members} of {use.members_max} nodes are members; then a repeated write may be applied twice",
             "remove nodes that are gone (`rostra force-leave -prune`), or divide the fleet into two clusters",
         ),
         Bound(
@@ -101,13 +101,14 @@ class Capacity:
     def is_due(self) -> bool:
         return not self._times or time.monotonic() - self._times[-1][0] >= LOOK_S
 
-    def look(self, connections: int, members: int, streams: int, streams_max: int) -> None:
+    def look(self, connections: int, members: int, members_max: int, streams: int, streams_max: int) -> None:
         times = self._times
         times.append((time.monotonic(), time.thread_time()))
         (first_s, first_busy_s), (now_s, busy_s) = times[0], times[-1]
         busy = (busy_s - first_busy_s) / max(now_s - first_s, BUSY_LOOKS * LOOK_S)
         files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._bounds = bounds_of(Use(connections, files_max, *_memory_bytes(), busy, members, streams, streams_max))
+        use = Use(connections, files_max, *_memory_bytes(), busy, members, members_max, streams, streams_max)
+        self._bounds = bounds_of(use)
         for name, share, found, mend in self._bounds:
             if share >= NEAR:
                 self._said.warn("this server is near a bound", key=name, bound=name, found=found, hint=mend)

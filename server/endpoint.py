@@ -39,6 +39,7 @@ from rostra.server.capacity import Capacity
 from rostra.server.node import ServerNode
 from rostra.server.outcomes import AgentWrite, Proposed
 from rostra.server.requests import Peer, caller_of_peer, index_in, origin_in, text_in
+from rostra.server.state.clients import clients_max
 from rostra.server.state.cluster_ca import is_trusted
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
 from rostra.server.state.operator import SetAutopilot
@@ -198,7 +199,8 @@ class Endpoint:
             connection.abort("silent")
         if self.capacity.is_due:
             streams = max([len(served.streams) for served in self.agents.sessions.values()], default=0)
-            self.capacity.look(self.connections, len(self._node.tables.members.rows), streams, STREAMS_MAX)
+            members, members_max = len(self._node.tables.members.rows), clients_max(self._node.tables.level)
+            self.capacity.look(self.connections, members, members_max, streams, STREAMS_MAX)
 
     async def _accept(self, listener: socket.socket, serve: Callable[[socket.socket, str], Awaitable[None]]) -> None:
         while True:

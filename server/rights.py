@@ -26,8 +26,8 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 from rostra.wire.hcl import SyntaxProblem, parse_hcl
 
-#: Secrets whose rights are remembered. Whoever guesses must not fill the memory.
-KNOWN_MAX = 16_384
+#: Secrets whose rights are remembered. Whoever guesses must not fill the memory. Each node of a fleet may have its own.
+KNOWN_MAX = 32_768
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from typing import Any
 #: 1: a hello that says nothing, from before 0.1.0.
 #: 2: `propose` and `act` between servers end with their caller. This is release 0.1.0.
 #: 3: a cluster has a level; events; another state in the place of the present one; transactions; who held a lock;
-#:    configuration entries, and intentions for requests; the guard.
+#:    configuration entries, and intentions for requests; the guard; twice as many clients are remembered.
 LEVEL = 3
 #: What says nothing exists since release 0.1.0, at whose level every cluster begins.
 FIRST_LEVEL = 2

@@ -31,6 +31,8 @@ _pack = msgpack.Packer(use_bin_type=True).pack
 
 #: Rows copied in one step: about 0.5 ms where they are spread over memory.
 COPY_ROWS = 20_000
+#: A client takes as long to copy as so many rows, and each of its results as two.
+_ROWS_OF_A_CLIENT = 20
 #: What one chunk carries: about 0.2 ms to pack, 1 ms to load. A single larger row has a chunk of its own.
 CHUNK_ROWS = 256
 CHUNK_BYTES = 256 << 10
@@ -50,22 +52,21 @@ def capture(store: State) -> Iterator[bytes | None]:
     index, history = store.index, store.history
     copies = yield from _copied(store, lambda table: table.rows)
     clients: list[tuple[str, int, int, list[Any]]] = []
-    copied_results = 0
+    copied_rows = 0
     for client_id, client in store.clients.rows.items():
         clients.append(
             (client_id, client.first, client.used, [part for pair in client.results.items() for part in pair])
         )
-        copied_results += 1 + len(client.results)
-        if copied_results > COPY_ROWS:
-            copied_results = 0
+        copied_rows += _ROWS_OF_A_CLIENT + 2 * len(client.results)
+        if copied_rows > COPY_ROWS:
+            copied_rows = 0
             yield None
             if store.index != index:
                 raise RuntimeError("an entry was applied while a snapshot copied the clients")
     yield _pack(("state", FORMAT, index, history))
     for name, rows in copies:
-        yield from _chunks(name, rows)
-        rows.clear()
-    yield from _chunks(CLIENTS, _parts(clients))
+        yield from _chunks(name, _used_up(rows))
+    yield from _chunks(CLIENTS, _parts(_used_up(clients)))
     yield _pack(("end",))
 
 
@@ -109,7 +110,14 @@ def _copied(
     return copies
 
 
-def _parts(clients: list[tuple[str, int, int, list[Any]]]) -> Iterator[tuple[str, int, int, list[Any]]]:
+def _used_up(rows: list[Any]) -> Iterator[Any]:
+    """Each leaves the list as it is given: to let go of 200,000 at once takes 5 ms."""
+    rows.reverse()
+    while rows:
+        yield rows.pop()
+
+
+def _parts(clients: Iterator[tuple[str, int, int, list[Any]]]) -> Iterator[tuple[str, int, int, list[Any]]]:
     """Clients with at most CHUNK_ROWS results; more of them under the same id."""
     for client_id, first, used, results in clients:
         for at in range(0, max(1, len(results)), 2 * CHUNK_ROWS):

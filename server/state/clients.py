@@ -11,10 +11,15 @@ from typing import Any
 
 #: Results that a client may leave unacknowledged; further writes are refused until it reports progress.
 OUTSTANDING_MAX = 8192
-#: Clients whose results are remembered.
-CLIENTS_MAX = 16384
+#: Clients whose results are remembered from level 3 on, and before. All servers of a cluster have to forget alike.
+CLIENTS_MAX, CLIENTS_AT_FIRST_MAX = 32_768, 16_384
 
 Result = tuple[Any, ...]
+
+
+def clients_max(level: int) -> int:
+    """While that level is in force."""
+    return CLIENTS_MAX if level >= 3 else CLIENTS_AT_FIRST_MAX
 
 
 class Client:
@@ -54,8 +59,6 @@ class Clients:
         """Keep a result for as long as the client may ask for it, and drop those that it has."""
         if client is None:
             client = self.rows[client_id] = self._newest = Client(first, index)
-            if len(self.rows) > CLIENTS_MAX:
-                del self.rows[next(iter(self.rows))]
         else:
             results = client.results
             if client.first < first:
@@ -70,6 +73,11 @@ class Clients:
                 self.rows[client_id] = self._newest = client
             client.used = index
         client.results[sequence] = result
+
+    def forget_beyond(self, level: int) -> None:
+        """After a new client has come."""
+        if len(self.rows) > clients_max(level):
+            del self.rows[next(iter(self.rows))]
 
     def load(self, client_id: str, first: int, used: int, results: Any) -> None:
         """While loading: a client with some of its results; those of a client may come in parts."""

@@ -231,6 +231,8 @@ class Store:
             return None
         if client_id:
             clients.remember(client_id, client, sequence, first, result, index)
+            if client is None:
+                clients.forget_beyond(self.tables.level)
         return self._counted(result)
 
     def _become(self, tables: Tables, index: int) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from rostra.server.capacity import NEAR, Capacity, Use, _memory_bytes, bounds_of
 
-WELL = Use(2000, 65_536, 1 << 30, 8 << 30, busy=0.2, members=6000, streams=100, streams_max=8192)
+WELL = Use(2000, 65_536, 1 << 30, 8 << 30, busy=0.2, members=6000, members_max=16_384, streams=100, streams_max=8192)
 
 
 @pytest.mark.parametrize(
@@ -27,12 +27,12 @@ def test_the_bound_that_is_near_is_named_and_no_other(name: str, found: str, cha
 def test_it_is_said_once_in_the_log_and_is_over_when_the_use_is(capsys: pytest.CaptureFixture[str]) -> None:
     capacity = Capacity()
     for _ in range(3):
-        capacity.look(connections=1, members=15_000, streams=0, streams_max=10)
+        capacity.look(connections=1, members=15_000, members_max=16_384, streams=0, streams_max=10)
     assert capsys.readouterr().err.count("15000 of 16384 nodes") == 1
     assert capacity.shares()["nodes"] == 0.916
     used, most = _memory_bytes()  # as a share it would be rounded to 0 on a large machine
     assert 0 < used < most
 
-    capacity.look(connections=1, members=10, streams=0, streams_max=10)
+    capacity.look(connections=1, members=10, members_max=16_384, streams=0, streams_max=10)
 
     assert not [found for found, _ in capacity.near() if "nodes" in found]

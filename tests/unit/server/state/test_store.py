@@ -224,6 +224,25 @@ def test_the_client_that_wrote_least_recently_is_forgotten_first(log, reloaded, 
     assert copy.hash() == log.store.hash()
 
 
+def test_more_clients_than_the_first_release_are_remembered_only_when_all_servers_do_so(early_log, reloaded):
+    def write(client: int) -> bool:
+        """Whether it was applied."""
+        index = log.store.index
+        return log.apply(SetKey("a", b""), client=(f"c{client}", 1, 1)).index > index
+
+    log = early_log
+    for client in range(16_384):
+        log.store.clients.load(f"c{client}", 1, 1, {1: ("ok", True)})
+    assert [write(0), write(16_384), write(1), write(0)] == [False, True, False, True]
+
+    log.do(RaiseLevel(3))
+
+    for client in range(16_385, 20_000):
+        write(client)
+    log.store = reloaded(log.store)
+    assert [write(20_000), write(2)] == [True, False]
+
+
 def test_a_restored_server_repeats_results_as_well(log, reloaded):
     log.apply(SetKey("a", b"1", cas=0), client=("c", 1, 1))
     copy = reloaded(log.store)
@@ -390,6 +409,13 @@ def test_chunks_and_steps_of_copying_are_bounded(log, loaded, monkeypatch):
     parts = [client for chunk in decoded if chunk[0] == "clients" for client in chunk[1]]
     assert [len(part[3]) // 2 for part in parts] == [256, 256, 256, 232]
     assert loaded(chunks).hash() == log.store.hash()
+
+
+def test_the_clients_of_a_large_fleet_are_copied_in_many_steps(log):
+    without = list(log.store.capture()).count(None)
+    for client in range(10_000):
+        log.store.clients.load(f"c{client}", 1, 1, {1: ("ok", True)})
+    assert list(log.store.capture()).count(None) >= without + 10
 
 
 def test_a_snapshot_that_is_cut_off_or_of_a_newer_version_is_refused(log, loaded):
