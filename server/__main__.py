@@ -3,7 +3,7 @@
 import gc
 
 if __name__ == "__main__":
-    gc.set_threshold(100_000)  # imports and the log's replay make little garbage, and many objects
+    gc.set_threshold(100_000)  # imports make little garbage, and many objects
     from rostra.server.run import main_child
 
     main_child()

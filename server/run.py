@@ -432,6 +432,10 @@ class Core:
             # It was let in later. While the log is read, older lists are in force, of servers that may be gone. So
             # those that let it in are heard as well, until `standing.py` finds that the list in force needs no help.
             raft.introduce(members)
+        # Before the rows are loaded: they stay, and a cyclic collection over them would only hold the loop.
+        gc.collect()
+        gc.freeze()
+        gc.disable()
         try:
             await raft.start()
         except RostraError as e:
@@ -445,10 +449,6 @@ class Core:
             return
         self._raft = self.node.raft = raft
         self._follow_servers()
-        # Loaded rows stay: cyclic collection over them would only pause the loop (25 ms per 100,000 rows).
-        gc.collect()
-        gc.freeze()
-        gc.disable()
         self._tasks.keep("guard", lambda: keep_guard(self.node))
         self._tasks.keep("audit trail", self._audit.keep)
         self._tasks.keep("leader duties", self._leader.run)

@@ -20,7 +20,8 @@ from rostra.server.raft.snapshotting import Snapshots
 from rostra.wire.errors import Internal, NoLeader, Timeout
 
 #: A turn of applying ends after this long (looked at after every so many proposals); the rest follows next turn.
-APPLY_TURN_S, APPLY_SLICE = 0.001, 16
+#: A registration takes 0.1 to 0.3 ms.
+APPLY_TURN_S, APPLY_SLICE = 0.001, 4
 
 
 class Applying:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rostra.server.endpoint import Act
+from rostra.server.node import ServerNode
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
@@ -29,6 +31,29 @@ async def test_a_write_through_any_server_is_seen_by_a_default_read_through_any_
             barrier = await reader.barrier("default")
             answer = await reader.read(GetKey("k"), min_index=barrier.index)
             assert answer.rows[0][1][1] == b"%d" % i
+
+
+async def test_no_cyclic_collection_walks_the_rows_that_a_server_reads_at_its_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    collects: list[bool] = []
+    apply = ServerNode.apply
+
+    def noting(*given: Any) -> Any:
+        collects.append(gc.isenabled())
+        return apply(*given)
+
+    monkeypatch.setattr(ServerNode, "apply", noting)
+    async with Cluster(tmp_path, size=1) as cluster:
+        await cluster.session(await cluster.leading()).write(SetKey("k", b""))
+        await cluster.stop("s1")
+        collects.clear()
+        gc.enable()
+
+        core = await cluster.start("s1")
+
+        await eventually(lambda: core.node.tables.kv.rows)
+        assert set(collects) == {False}
 
 
 async def test_acknowledged_writes_survive_the_loss_of_the_leader_and_its_return(tmp_path: Path) -> None:

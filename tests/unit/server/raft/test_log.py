@@ -95,7 +95,7 @@ async def test_a_slow_apply_is_cut_into_turns(machine: Machine) -> None:
     def apply(entries: Sequence[bytes]) -> list[Any]:
         nonlocal slices
         slices += 1
-        time.sleep(0.0001 * len(entries))
+        time.sleep(0.0004 * len(entries))
         return machine.apply(entries)
 
     raft = await machine.start(None, state=Applying(apply))
@@ -106,7 +106,7 @@ async def test_a_slow_apply_is_cut_into_turns(machine: Machine) -> None:
         await asyncio.sleep(0)
         most = max(most, slices - before)
     assert await results == list(range(1, 501))
-    assert slices == 32
+    assert slices == 125
     assert most == 1, "of one turn of the loop, however many timers were due in it"
 
 
