@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 SLICE_ROWS = 100
 #: Nodes from which distances are remembered.
 ORIGINS_MAX = 256
-#: Where each of N agents watches all nodes, a start of all costs the servers N² rows, and so does the loss of one.
+#: Where each of N agents watches all nodes, a start of all costs the servers N² rows.
 NODES_AHEAD_MAX = 300
 
 

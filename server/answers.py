@@ -2,7 +2,8 @@
 
 It has a share of each turn of the loop to itself, and takes no more. So pings, writes and the changes for those who
 watch already never stand behind it. Within that share the oldest goes first. Short answers have a line of their own.
-A row is packed once for all who ask at about the same time. Called by `watches.py`, on the loop only.
+A row is packed once for all who ask at about the same time, and equal offers are compared once. Called by `watches.py`,
+on the loop only.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import asyncio
 import heapq
 import itertools
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -32,6 +33,8 @@ LONG_AT_ONCE = 4
 OFFERED_BYTES_MAX, OFFERED_BYTES_OF_A_NODE_MAX = 128 << 20, 4 << 20
 #: Packed rows are kept so long for the next who asks, and so many bytes of them.
 PACKED_S, PACKED_BYTES_MAX = 30.0, 16 << 20
+#: Offers are kept as long with their answers, and so many bytes of both.
+COMPARED_BYTES_MAX = 8 << 20
 _MARKS_AT_ONCE = 1000
 
 COUNTS = (
@@ -98,7 +101,10 @@ class Offer:
 
 @dataclass(slots=True)
 class Answer:
-    """All rows of one moment, and what one asker gets of them. `is_shared`: others may ask for the same rows."""
+    """All rows of one moment, and what one asker gets of them. `is_shared`: others may ask for the same rows.
+
+    Answers with an equal `edition` are of the same moment, and for the same rights.
+    """
 
     rows: dict[Any, Any]
     index: int
@@ -107,6 +113,7 @@ class Answer:
     offer: Offer | None
     once: bool
     is_shared: bool
+    edition: Hashable
 
 
 class Answers:
@@ -122,6 +129,10 @@ class Answers:
         #: id of a row -> (its key, the row, both packed, their mark)
         self._packed: dict[int, tuple[Any, Any, bytes, bytes]] = {}
         self._packed_bytes = 0
+        #: (an edition, the marks of an offer) -> the chunks that were sent for it
+        self._compared: dict[tuple[Hashable, bytes], list[tuple[int, bytes]]] = {}
+        self._compared_bytes = 0
+        self._forgets = False
 
     def offered(self, marks: Any, node: str) -> Offer | None:
         """Of what came with a request. Raises BadRequest."""
@@ -139,7 +150,8 @@ class Answers:
 
     async def send(self, stream: ServedStream, answer: Answer) -> None:
         """All of it, at the pace at which it is taken, unless the stream ends before."""
-        chunks = self._chunks(answer)
+        marks = answer.offer.marks if answer.offer is not None and answer.is_shared else b""
+        chunks = self._chunks_for_all(answer, marks) if len(marks) > SLICE_ROWS * MARK_BYTES else self._chunks(answer)
         self.under_way += 1
         try:
             await self.short.turn(next(self.tickets))
@@ -179,6 +191,21 @@ class Answers:
             stream.send(chunk, end=bool(flags & END))
         return bool(flags & DONE)
 
+    def _chunks_for_all(self, answer: Answer, marks: bytes) -> Iterator[tuple[int, bytes]]:
+        """As `_chunks`. The agents of a lost server all offer the same: else N who watch N nodes would cost N² rows."""
+        key, chunks = (answer.edition, marks), self._chunks(answer)
+        made: list[tuple[int, bytes]] = []
+        made_bytes = 0
+        while made_bytes or key not in self._compared:  # another asker may finish first
+            flags, chunk = next(chunks)
+            made_bytes += len(chunk)
+            if chunk and made_bytes <= CHUNK_BYTES:
+                made.append((flags, chunk))
+                if flags & DONE:
+                    self._keep_compared(key, made, len(marks) + made_bytes)
+            yield flags, chunk
+        yield from self._compared[key]
+
     def _chunks(self, answer: Answer) -> Iterator[tuple[int, bytes]]:
         """(flags, a chunk) after each slice; it is empty where there is nothing to send yet."""
         marks = answer.offer.marks if answer.offer is not None else b""
@@ -215,11 +242,25 @@ class Answers:
 
     def _keep(self, key: Any, row: Any, packed: bytes, mark: bytes) -> None:
         if self._packed_bytes + len(packed) <= PACKED_BYTES_MAX:
-            if not self._packed:
-                asyncio.get_running_loop().call_later(PACKED_S, self._forget)
+            self._forget_later()
             self._packed[id(row)] = key, row, packed, mark
             self._packed_bytes += len(packed) + 250
 
+    def _keep_compared(self, key: tuple[Hashable, bytes], chunks: list[tuple[int, bytes]], size_bytes: int) -> None:
+        if self._compared_bytes + size_bytes > COMPARED_BYTES_MAX:  # most are of past editions then
+            self._compared.clear()
+            self._compared_bytes = 0
+        self._forget_later()
+        self._compared[key] = chunks
+        self._compared_bytes += size_bytes + 100 * len(chunks)
+
+    def _forget_later(self) -> None:
+        if not self._forgets:
+            self._forgets = True
+            asyncio.get_running_loop().call_later(PACKED_S, self._forget)
+
     def _forget(self) -> None:
         self._packed.clear()
-        self._packed_bytes = 0
+        self._compared.clear()
+        self._packed_bytes = self._compared_bytes = 0
+        self._forgets = False

@@ -84,6 +84,7 @@ class SharedWatch:
         self._hub, self.query = hub, query
         self.rows: dict[Any, tuple[Any, ...]] = {}
         self._copy: dict[Any, Any] | None = None  # of `rows`, for those who get their first answer
+        self._moment = object()  # another one after each refresh
         self.granules: tuple[str, ...] = ()
         self.index = 0
         self._touched_index = 0
@@ -239,7 +240,7 @@ class SharedWatch:
         return rows
 
     def _answer_waiting(self) -> None:
-        self._copy = None
+        self._copy, self._moment = None, object()
         for subscriber in self.subscribers:
             if not subscriber.started:
                 self._call(subscriber)
@@ -365,7 +366,8 @@ class SharedWatch:
         visible = None if subscriber.can is EVERYTHING else partial(self.query.visible, subscriber.can)
         offer, subscriber.offer = subscriber.offer, None
         hashes, is_shared = hashes_of(self.granules), len(self.subscribers) > 1
-        answer = Answer(self._copy, self.index, hashes, visible, offer, subscriber.once, is_shared)
+        edition = self._moment, subscriber.can
+        answer = Answer(self._copy, self.index, hashes, visible, offer, subscriber.once, is_shared, edition)
         subscriber.answering = self._hub.spawn(self._first_answer(subscriber, answer))
 
     async def _first_answer(self, subscriber: _Subscriber, answer: Answer) -> None:

@@ -9,7 +9,6 @@ past, and none names a key that the caller may not see. An older server ignores 
 from __future__ import annotations
 
 from hashlib import blake2b
-from itertools import islice
 from typing import Any
 
 from rostra.wire.frames import pack
@@ -48,14 +47,14 @@ class Held:
         """For the next stream; None where no server has answered yet."""
         if self._rows is None or self._offer is not None:
             return self._offer
-        if len(self._rows) > ROWS_MAX:
-            self._rows = dict(islice(self._rows.items(), ROWS_MAX))
-        marks = []
-        for n, pair in enumerate(self._rows.items(), 1):
-            marks.append(mark_of_row(pair))
+        # In the order of the keys: all who have the same rows make the same offer, and a server compares it once.
+        rows, marks = {}, []
+        for n, key in enumerate(sorted(self._rows)[:ROWS_MAX], 1):
+            rows[key] = row = self._rows[key]
+            marks.append(mark_of_row((key, row)))
             if n % _SLICE_ROWS == 0:
                 await turns().turn()
-        self._offer = b"".join(marks)
+        self._rows, self._offer = rows, b"".join(marks)
         return self._offer
 
     def take(self, chunk: Chunk) -> Chunk | None:

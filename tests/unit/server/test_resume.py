@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -270,6 +270,57 @@ async def test_the_next_server_sends_only_what_differs_and_names_nothing_that_is
         assert second["watch_bytes_resumed"] < 300 < 100_000 < first["watch_bytes_full"]
         assert live[1].hides
         assert live[1].rows["a/0"] is kept
+
+
+class Counting(Lists):
+    """It notes each row that it is asked about."""
+
+    looks = 0
+
+    def key_read(self, key: str) -> bool:
+        self.looks += 1
+        return key.startswith(self.prefix)
+
+
+async def test_who_have_the_same_rows_cost_the_next_server_one_look_at_them(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rostra.server.answers.PACKED_S", 600.0)
+    async with world_in(directory) as world, AsyncExitStack() as stack:
+        query, can, lives = ListKeys(""), Counting("a"), list[Live]()
+        world.allow(can)
+        for i in range(300):
+            world.do(SetKey(f"a/{i}", b""))
+        links = [world.session() for _ in range(4)]
+        for n, link in enumerate([world.session(world.servers[1]), *links]):
+            world.do(SetKey(f"a/{n}/late", b""))  # each has its rows in another order
+            world.catch_up()
+            results = Results(link)
+            stack.push_async_callback(results.close)
+            lives.append(results.live(query))
+            await eventually(lambda: all(map(world.shows_the_truth, lives)))
+        second = world.at = world.servers[1]
+
+        async def move(link: ServerLink, live: Live) -> int:
+            """The looks that it has cost."""
+            had, can.looks = live._fresh_at, 0
+            assert link._connection is not None
+            link._connection.abort("its server is gone")
+            await eventually(lambda: live._fresh_at != had)
+            looks = can.looks
+            assert world.shows_the_truth(live)
+            return looks
+
+        async def at_the_second_alone(*commands: Any) -> None:
+            for command in commands:
+                world.do(command)
+            second.catch_up()
+            await eventually(lambda: world.shows_the_truth(lives[0]))
+
+        await at_the_second_alone(SetKey("a/1", b"y"), DeleteKey("a/2"))
+        assert [await move(links[n], lives[n + 1]) for n in (0, 1)] == [304, 0]
+        await at_the_second_alone(DeleteKey("a/3"))
+        assert [await move(links[n], lives[n + 1]) for n in (2, 3)] == [303, 0]
 
 
 @pytest.mark.parametrize("bound", ["rostra.wire.resume.ROWS_MAX", "rostra.server.answers.OFFERED_BYTES_MAX"])

@@ -467,6 +467,18 @@ async def test_who_opens_many_large_watches_keeps_nobody_waiting_until_all_of_th
     await server.until(lambda: len(server.wire.done) == 6)
 
 
+async def test_an_equal_offer_is_answered_anew_for_other_rights() -> None:
+    server, query = Server(), ListKeys("")
+    for i in range(SLICE_ROWS * 2):
+        server.do(SetKey(f"{'ab'[i % 2]}/{i}", b""))
+    server.watch(query)
+    for can in (EVERYTHING, Only("a"), Only("b"), Only("a")):
+        stream, offer = server.wire.open(), server.watches.answers.offered(bytes(200 * MARK_BYTES), "n1")
+        server.watches.subscribe(query, stream, can, offer=offer)
+        await server.until(lambda number=stream.id: number in server.wire.done)  # type: ignore[misc]
+        assert server.wire.views[stream.id] == server.truth(query, can)
+
+
 def test_one_node_cannot_use_up_the_room_for_offers() -> None:
     answers, marks = Answers(), bytes(ROWS_MAX * MARK_BYTES)
     of_rogue = [answers.offered(marks, "rogue") for _ in range(200)]
