@@ -71,15 +71,18 @@ def read_options(argv: list[str]) -> argparse.Namespace:
     add("--share", type=float, default=0.0, help="of the agents, that flap or are cut off")
     add("--filled", type=int, default=200_000, help="instances of `catalog`")
     add("--no-dns", action="store_true", help="agents serve no DNS, for which each watches the names of services")
+    add("--all-nodes", action="store_true", help="each agent watches all nodes, as after a question for one of them")
     add("--then-kill", action="store_true", help="`rest` goes on as `kill-server`, with the same fleet")
     add("--watch-s", type=float, default=20.0, help="for how long after a kill no node may fail")
     add("--patience", type=float, default=60.0, help="seconds that a recovery may take")
-    add("--within", type=float, default=600.0, help="seconds after which the whole run is ended")
+    add("--within", type=float, help="seconds after which the whole run is ended; 600, or 0.15 for each agent")
     add("--per-process", type=int, default=500, help="light agents")
     add("--keep", action="store_true", help="leave logs and data behind")
     add("--inside", help=argparse.SUPPRESS)
     parser.set_defaults(**SCENARIOS[parser.parse_args(argv).scenario])
     options = parser.parse_args(argv)
+    if options.within is None:
+        options.within = max(600.0, 0.15 * options.agents)
     if options.virtual and options.scenario in ONLY_REAL:
         parser.error(f"{options.scenario} needs real processes: leave out --virtual")
     if not 0 < options.agents <= 60_000 or min(options.per_process, options.per_service, options.within) < 1:
@@ -153,6 +156,7 @@ def play(options: argparse.Namespace) -> int:
         options.hot,
         has_dns=not (options.no_dns or options.virtual),
         has_proxies=options.scenario == "intention",
+        watches_nodes=options.all_nodes,
     )
     if options.scenario == "catalog":
         ENVIRONMENT["ROSTRA_LOOP_TICK_MS"] = "1"

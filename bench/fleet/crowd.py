@@ -73,6 +73,8 @@ class Crowd:
                 await agent.serve_dns()
             for name in self._layout.watched_by(agent.number):
                 agent.parts.results.live(ServiceInstances(name)).on_change(_nothing)
+            if self._layout.watches_nodes:
+                agent.parts.results.live(Nodes()).on_change(_nothing)
             while self._layout.has_proxies:
                 with suppress(RostraError):
                     served = await agent.parts.proxies.wait(PROXY)

@@ -27,6 +27,7 @@ class Layout:
     hot: int
     has_dns: bool
     has_proxies: bool
+    watches_nodes: bool
 
     @property
     def services(self) -> list[str]:
