@@ -28,9 +28,10 @@ from rostra.server.spans import Spans
 from rostra.server.state.acl import NO_ACLS
 from rostra.server.state.capture import Dump, Loader, dump
 from rostra.server.state.catalog import Deregister
-from rostra.server.state.commands import COMMAND_VOCABULARY, NEEDS
+from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
+from rostra.server.state.needs import NEEDS
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.server.timers import TIMED, TimedOutcome, timers

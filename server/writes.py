@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from rostra.server.members.level import ClusterLevel
-from rostra.server.state.commands import NEEDS
+from rostra.server.state.needs import NEEDS
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, from_wire
 from rostra.wire.rpc import Lost

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 from rostra import __version__
 from rostra.runtime.log import get
 from rostra.server.state.cluster import RaiseLevel
-from rostra.server.state.commands import NEEDS
+from rostra.server.state.needs import NEEDS
 from rostra.server.state.store import Store
 from rostra.wire.errors import Conflict
 from rostra.wire.level import LEVEL

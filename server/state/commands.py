@@ -1,15 +1,12 @@
 """The vocabularies of the log and of reads: every command and every query that a resource declares.
 
 Commands `OfServers` are proposed by servers about the cluster itself. The others, `EDGE_COMMANDS`, come from agents.
-`NEEDS` says what of all this older versions do not know.
 """
 
 from __future__ import annotations
 
 from rostra.server.state.tables import Tables
-from rostra.server.state.txn import LOOKS
 from rostra.wire.codec import Vocabulary
-from rostra.wire.level import Needs
 
 COMMANDS, QUERIES = Tables.commands, Tables.queries
 EDGE_COMMANDS = tuple(command for command in COMMANDS if not getattr(command, "servers_only", False))
@@ -17,4 +14,3 @@ EDGE_COMMANDS = tuple(command for command in COMMANDS if not getattr(command, "s
 COMMAND_VOCABULARY = Vocabulary(COMMANDS)
 EDGE_VOCABULARY = Vocabulary(EDGE_COMMANDS)
 QUERY_VOCABULARY = Vocabulary(QUERIES)
-NEEDS = Needs((*COMMANDS, *LOOKS))

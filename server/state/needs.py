@@ -1,0 +1,12 @@
+"""What of the commands older versions do not know.
+
+It stands apart from `commands.py`, whose decoders an agent does not need.
+"""
+
+from __future__ import annotations
+
+from rostra.server.state.tables import Tables
+from rostra.server.state.txn import LOOKS
+from rostra.wire.level import Needs
+
+NEEDS = Needs((*Tables.commands, *LOOKS))
