@@ -25,6 +25,7 @@ from rostra.agent.node_settings import core_settings, data_dir
 from rostra.runtime import core_dumps, notify
 from rostra.runtime import log as logging
 from rostra.runtime.identity import has_certificate, is_of_newer_ca
+from rostra.runtime.imports import put_off, skip_init
 from rostra.runtime.service import cannot, end_with_threads, take_turns_with_threads
 from rostra.wire.errors import BadRequest, RostraError
 
@@ -201,15 +202,11 @@ def _raise_fd_limit() -> None:
         )
 
 
-def _import_aiohttp() -> None:
-    """It would parse all of the system's roots twice, for its client, which Rostra does not use: a tenth of a start."""
-    roots = os.environ.get("SSL_CERT_FILE")
-    os.environ["SSL_CERT_FILE"] = os.devnull
-    import aiohttp  # noqa: F401
-
-    del os.environ["SSL_CERT_FILE"]
-    if roots is not None:
-        os.environ["SSL_CERT_FILE"] = roots
+def import_parts() -> None:
+    """With the server of aiohttp alone. Its client comes with the telemetry, where an entry asks for some."""
+    skip_init("aiohttp", __version__="")  # for the headers Server and User-Agent, which Rostra writes itself
+    with put_off("urllib.request", "html"):  # for HTTP proxies, and for its own error pages
+        import rostra.agent.running  # noqa: F401
 
 
 async def _serve(config: Config, core: CoreProcess | None, read: Callable[[Config], Config]) -> int:
@@ -224,7 +221,7 @@ async def _serve(config: Config, core: CoreProcess | None, read: Callable[[Confi
     for number in (signal.SIGINT, signal.SIGTERM, RESTART_SIGNAL):
         loop.add_signal_handler(number, stop_by, number)
     loop.add_signal_handler(signal.SIGHUP, hang_up.set)
-    _import_aiohttp()
+    import_parts()
     from rostra.agent.running import RunningAgent
 
     running = RunningAgent(config, core, stop.set, read=read, hang_up=hang_up)

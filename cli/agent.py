@@ -8,7 +8,10 @@ _ABOUT = "Runs the agent of this host until it is interrupted; with -server or -
 
 
 def _run(argv: list[str]) -> int:
-    from rostra.agent import run
+    from rostra.runtime.imports import put_off
+
+    with put_off("bz2", "lzma"):  # shutil only looks whether they are there
+        from rostra.agent import run
 
     return run.main(argv)
 

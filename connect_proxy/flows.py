@@ -15,13 +15,13 @@ from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.records import Records
 from rostra.connect_proxy.relay import Link
 from rostra.connect_proxy.session import Edge
+from rostra.connect_proxy.snapshot import REPORT_ROWS_MAX
 from rostra.connect_proxy.source import AgentError, Unreachable
 
 EVERY_S: Final = 1.0
 #: So often open connections tell their bytes, and that they live.
 OPEN_EVERY_S: Final = 10.0
 KEPT_MAX: Final = 32_768
-REPORT_ROWS_MAX: Final = 200
 _LINKS_PER_TURN: Final = 256
 
 #: By edge, outcome and bucket: connections, tries, bytes that the source sent and received, microseconds.

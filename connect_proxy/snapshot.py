@@ -29,6 +29,8 @@ TARGETS_MAX: Final = 256
 ENDPOINTS_MAX: Final = 4096
 WEIGHT_MAX: Final = 65535
 CONNECT_TIMEOUT_MS: Final = 5000
+#: Of one report of flows or records, which a proxy sends back to its agent.
+REPORT_ROWS_MAX: Final = 200
 CONNECT_TIMEOUT_MS_MAX: Final = 600_000
 
 

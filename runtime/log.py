@@ -18,6 +18,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TextIO
 
+from rostra.runtime.imports import skip_init
+
 LEVELS: dict[str, int] = {"trace": 5, "debug": 10, "info": 20, "warn": 30, "err": 40}
 #: What Consul's `-log-level` also takes.
 _ALIASES = {"warning": "warn", "error": "err"}
@@ -225,10 +227,12 @@ def _is_secret(name: str) -> bool:
 
 
 def _structlog() -> Any:
-    import structlog
+    skip_init("structlog")
+    from structlog._base import BoundLoggerBase
+    from structlog.exceptions import DropEvent
     from structlog.processors import TimeStamper, format_exc_info
 
-    class Bound(structlog.BoundLoggerBase):
+    class Bound(BoundLoggerBase):
         def emit(self, level: str, name: str, event: str, fields: dict[str, Any]) -> None:
             self._proxy_to_logger("msg", event, **{**fields, "level": level, "logger": name})
 
@@ -247,22 +251,20 @@ def _structlog() -> Any:
                     lines[follower.as_json] = _render(dict(fields), follower.as_json)
                 follower.take(lines[follower.as_json])
         if level < _own_threshold:
-            raise structlog.DropEvent
+            raise DropEvent
         return _render(fields, _json)
 
-    return structlog.wrap_logger(
+    return Bound(
         Stream(),
         processors=[
-            structlog.contextvars.merge_contextvars,
             _redact_fields,
             TimeStamper(fmt="%Y-%m-%dT%H:%M:%S.%fZ", utc=True),
             format_exc_info,
             _bound_fields,
             tell,
         ],
-        wrapper_class=Bound,
-        cache_logger_on_first_use=False,
-    ).bind()
+        context={},
+    )
 
 
 def _redact_fields(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:

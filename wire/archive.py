@@ -11,7 +11,6 @@ import gzip
 import hashlib
 import json
 import os
-import tarfile
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -29,7 +28,7 @@ STATE_BYTES_MAX = 1 << 30
 PIECE_BYTES = 256 << 10
 _META, _STATE, _SUMS = "meta.json", "state.bin", "SHA256SUMS"
 _META_BYTES_MAX = 64 << 10
-_BLOCK = tarfile.BLOCKSIZE
+_BLOCK = 512
 #: An empty member of a gzip file, and the SHA-256 in its comment.
 _SEAL_HEAD, _SEAL_END = b"\x1f\x8b\x08\x10\0\0\0\0\0\xffsha256:", b"\0\x03\0" + bytes(8)
 _SEAL_BYTES = len(_SEAL_HEAD) + 64 + len(_SEAL_END)
@@ -87,6 +86,8 @@ class ArchiveWriter:
         return self._head(name, len(data)) + data + _padding(len(data))
 
     def _head(self, name: str, size: int) -> bytes:
+        import tarfile  # 0.4 MB, and most agents never save a snapshot
+
         head = tarfile.TarInfo(name)
         head.size, head.mode, head.mtime = size, 0o600, self._origin.saved_at_ms // 1000
         return head.tobuf(tarfile.USTAR_FORMAT)
@@ -140,6 +141,8 @@ class Archive:
 @contextmanager
 def _refusing() -> Iterator[None]:
     """What gzip, tar and JSON raise of bytes that somebody made up, or that are no snapshot."""
+    import tarfile
+
     try:
         yield
     except (gzip.BadGzipFile, EOFError, zlib.error, ValueError, RecursionError, tarfile.HeaderError) as e:
@@ -156,6 +159,8 @@ def _about(unpacked: gzip.GzipFile) -> dict[str, Any]:
 
 def _size_of(unpacked: gzip.GzipFile, name: str) -> int:
     """The size of the file that comes next, and has to be called so."""
+    import tarfile
+
     head = tarfile.TarInfo.frombuf(unpacked.read(_BLOCK), "ascii", "strict")
     if head.name != name or head.size < 0:
         raise ValueError(f"it has {ascii(head.name)[:64]} in the place of {name}")

@@ -18,7 +18,7 @@ from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_
 from rostra.agent.http.shapes import rfc3339
 from rostra.agent.mesh.division import service_of
 from rostra.agent.mesh.upstreams import entries_in
-from rostra.connect_proxy.flows import REPORT_ROWS_MAX
+from rostra.connect_proxy.snapshot import REPORT_ROWS_MAX
 from rostra.mesh import flows, replay
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
 from rostra.mesh.fields import Json

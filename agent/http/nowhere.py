@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import html
 import posixpath
 from urllib.parse import quote
 
 from rostra.agent.http.routing import TEXT_TYPE, Match, Response, text_response
 
 PATH_CHARS_SHOWN = 200
+#: As `html.escape`, whose module loads the names of all entities: 0.4 MB.
+_IN_HTML = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "'": "&#x27;"})
 
 
 def clean_path(path: str) -> str:
@@ -27,7 +28,7 @@ def moved(method: str, path: str, target: str) -> Response:
     location = quote(path, safe="/:@!$&'()*+,;=~") + mark + query
     if method not in ("GET", "HEAD"):
         return Response(301, b"", {"Location": location})
-    body = f'<a href="{html.escape(location)}">Moved Permanently</a>.\n\n'.encode()
+    body = f'<a href="{location.translate(_IN_HTML)}">Moved Permanently</a>.\n\n'.encode()
     return Response(301, body, {"Content-Type": "text/html; charset=utf-8", "Location": location})
 
 

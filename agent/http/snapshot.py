@@ -50,7 +50,7 @@ async def save(request: Request, agent: Agent) -> Response:
 
 async def _archived(state: AsyncGenerator[bytes, None], writer: ArchiveWriter) -> AsyncGenerator[bytes, None]:
     async with aclosing(state):
-        yield writer.begin()
+        yield await asyncio.to_thread(writer.begin)  # it may have to import tarfile
         async for data in _gathered(state):
             yield await asyncio.to_thread(writer.add, data)
         yield writer.end()

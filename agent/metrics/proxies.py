@@ -15,7 +15,6 @@ from rostra.agent.mesh.division import service_of
 from rostra.agent.mesh.envoy_admin import ask_admin
 from rostra.agent.mesh.envoys import Envoys
 from rostra.agent.metrics.envoy_names import Page
-from rostra.connect_proxy.succession import share
 from rostra.mesh.proxy_config import PAGE, TAGS
 from rostra.runtime.service import Tasks
 from rostra.wire.errors import RostraError
@@ -101,7 +100,8 @@ class _Port:
         host, _, port = self._address.replace("localhost", "127.0.0.1").rpartition(":")
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host.strip("[]"), int(port)), family=family)
-        share(listener)  # an Envoy that is started by hand binds it before the agent hears of that Envoy
+        # An Envoy that is started by hand binds it before the agent hears of that Envoy.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, True)
         self._server = await asyncio.start_server(self._accepted, sock=listener, limit=HEAD_BYTES_MAX)
         return self
 

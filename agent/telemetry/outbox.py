@@ -15,8 +15,12 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import unquote
 
-import aiohttp
+from aiohttp.client import ClientSession, ClientTimeout
+from aiohttp.client_exceptions import ClientError
+from aiohttp.connector import TCPConnector
+from aiohttp.cookiejar import DummyCookieJar
 
+from rostra import __version__
 from rostra.agent.telemetry.formats import Batch
 from rostra.runtime.log import RateLimited
 from rostra.runtime.metrics import Metrics
@@ -111,10 +115,11 @@ class Collector:
     def __init__(self, targets: Callable[[], Targets], roots_pem: str) -> None:
         self._targets, self._roots_pem = targets, roots_pem
         self._tls: ssl.SSLContext | None = None
-        self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(socket_factory=self._socket),
-            timeout=aiohttp.ClientTimeout(ANSWER_S),
-            cookie_jar=aiohttp.DummyCookieJar(),
+        self._session = ClientSession(
+            connector=TCPConnector(socket_factory=self._socket),
+            timeout=ClientTimeout(ANSWER_S),
+            cookie_jar=DummyCookieJar(),
+            headers={"User-Agent": f"Rostra/{__version__}"},
             auto_decompress=False,
         )
 
@@ -133,7 +138,7 @@ class Collector:
                     await answer.content.readexactly(4096)
         except TimeoutError:
             raise OSError(f"{url} gives no answer within {ANSWER_S:g} s") from None
-        except (OSError, ValueError, TypeError, aiohttp.ClientError) as error:
+        except (OSError, ValueError, TypeError, ClientError) as error:
             why = error if isinstance(error, OSError) else type(error).__name__
             raise OSError(f"{url}: {why}; see Backend of telemetry/global") from None
         if answer.status >= 300:
