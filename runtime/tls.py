@@ -353,7 +353,9 @@ async def _first_record(accepted: socket.socket) -> None:
             if len(head) >= length:
                 accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
                 return
-            wanted = length
+            if wanted < length:
+                wanted = length
+                continue
         elif not head:
             raise Speechless("closed before a word was said")
         # Woken with less than was asked for: the peer has ended its side, or this kernel does not count for us.
