@@ -223,7 +223,8 @@ def _dump(lived: Lived) -> bytes:
         "segment": lived.place[0],
         "offset": lived.place[1],
     }
-    return json.dumps(data, indent=1).encode() + b"\n"
+    # Not `indent`: that leaves a cycle each time, and a core runs without the cyclic collector.
+    return json.dumps(data, separators=(",\n ", ": ")).encode() + b"\n"
 
 
 def _read(path: Path) -> tuple[Lived | None, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import threading
 from pathlib import Path
@@ -195,3 +196,18 @@ def test_a_note_of_a_newer_version_is_refused(tmp_path: Path) -> None:
     directory.notes[0].write_text(json.dumps(note | {"format": 2}))
     with pytest.raises(UnusableData, match="newer Rostra"):
         directory.look()
+
+
+def test_noting_a_place_leaves_nothing_that_only_the_collector_frees(tmp_path: Path) -> None:
+    def encoders() -> int:
+        return sum(type(each) is json.JSONEncoder for each in gc.get_objects())
+
+    life = Directory(tmp_path).start()
+    gc.collect()
+    gc.disable()  # as in a core
+    try:
+        before = encoders()
+        life.reached((7, 100))
+        assert encoders() <= before
+    finally:
+        gc.enable()
