@@ -16,7 +16,7 @@ from typing import Annotated, Any, ClassVar, TypeVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.coordinate import forget_coordinate
-from rostra.server.state.given import canonical, check_fields, service_fields
+from rostra.server.state.given import canonical, check_fields, service_fields, shared_fields
 from rostra.server.state.lock import Ending
 from rostra.server.state.losses import check_changed, forget_loss
 from rostra.server.state.resource import Pair, Resource, Table, add, discard, move, take
@@ -155,11 +155,11 @@ class Register:
             "tagged_addresses": canonical(self.tagged_addresses),
             "meta": canonical(self.node_meta),
         }
-        row = _row(NodeRow, tx, fields, old)
+        row = _row(NodeRow, tx, shared_fields(fields) if old is None else fields, old)
         if row is not None:
             if former is not None:
                 row = row._replace(create_index=former.create_index)
-            tx.put(tables.nodes, name, row)
+            tx.put(tables.nodes, row.name, row)
             touch_node(tx, name)
         return name
 

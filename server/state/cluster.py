@@ -12,6 +12,7 @@ from operator import itemgetter
 from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state.given import shared_fields
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import ClusterRow, MemberRow
 from rostra.server.state.transaction import PART_ROWS, OfServers, OpenToAll, Tx, View
@@ -323,6 +324,7 @@ class ClusterResource(
 
 
 def _put(tx: Tx, row: MemberRow) -> None:
+    row = MemberRow(**shared_fields(row._asdict()))
     old = tx.tables.members.get(row.name)
     if old is None:
         row = row._replace(create_index=tx.index, modify_index=tx.index)

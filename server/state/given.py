@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any
 
 from rostra.server.state.rows import CheckRow, ServiceRow
@@ -12,6 +13,8 @@ from rostra.wire.errors import BadRequest
 STATUSES = ("passing", "warning", "critical")
 
 _EMPTY: dict[str, Any] = {}
+#: So many texts, of at most so many characters, are remembered for the next row that has the same.
+_SHARED_MAX, _SHARED_CHARS_MAX = 4096, 64
 
 
 def service_fields(node: str, given: dict[str, Any]) -> dict[str, Any]:
@@ -36,7 +39,7 @@ def service_fields(node: str, given: dict[str, Any]) -> dict[str, Any]:
     for field_name in ("meta", "tagged_addresses", "proxy"):
         if field_name in fields:
             fields[field_name] = canonical(fields[field_name])
-    return fields
+    return shared_fields(fields)
 
 
 def check_fields(tables: Tables, node: str, given: dict[str, Any]) -> dict[str, Any]:
@@ -72,7 +75,31 @@ def check_fields(tables: Tables, node: str, given: dict[str, Any]) -> dict[str, 
         raise BadRequest(f"check {check_id!r}: status {status!r} is none of {', '.join(STATUSES)}")
     if "definition" in fields:
         fields["definition"] = canonical(fields["definition"])
+    return shared_fields(fields)
+
+
+def shared_fields(fields: dict[str, Any]) -> dict[str, Any]:
+    """Equal fields, whose texts are those that recent rows have already. Rows repeat names, statuses and tags, and each
+    entry of the log brings copies of its own. It looks one level deep."""
+    for name, value in fields.items():
+        kind = type(value)
+        if kind is str:
+            fields[name] = _shared(value)
+        elif kind is tuple and value:
+            fields[name] = tuple(map(_shared, value))
+        elif kind is dict and value:
+            fields[name] = dict(zip(value, map(_shared, value.values())))
     return fields
+
+
+def _shared(value: Any) -> Any:
+    return _first_of(value) if type(value) is str and len(value) <= _SHARED_CHARS_MAX else value
+
+
+@lru_cache(_SHARED_MAX)
+def _first_of(text: str) -> str:
+    """Not `sys.intern`: Python 3.12 never frees what that has seen."""
+    return text
 
 
 def canonical(value: Any) -> Any:

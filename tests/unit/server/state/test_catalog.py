@@ -47,6 +47,17 @@ def test_a_registration_creates_node_service_and_checks(log):
     )
 
 
+def test_rows_share_the_texts_that_they_repeat(log):
+    for node in ("n1", "n2"):
+        log.register(node, {"name": "web", "tags": ("blue",), "meta": {"zone": "north"}}, UP)
+    (node, one, (check,)), (_, other, (other_check,)) = log.ask(ServiceInstances("web")).values()
+    assert one.name is other.name
+    assert one.tags[0] is other.tags[0]
+    assert one.meta["zone"] is other.meta["zone"]
+    assert check.status is other_check.status
+    assert check.node is one.node is node.name
+
+
 def test_registering_the_same_again_moves_no_index_at_all(log):
     what = (
         "n1",
