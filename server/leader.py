@@ -43,7 +43,7 @@ REPORT_EVERY_S = 0.5
 #: So many members or sessions are looked at, and so many nodes are told to the leader, in one step of the loop.
 SLICE = 256
 #: So many slices of the members are compared with the catalog in one round, beside the members that have changed.
-COMPARED_SLICES = 2
+COMPARED_SLICES = 1
 #: So many members are written about at once, and so many in one round: the other duties do not wait for a cold start.
 CHANGED_AT_ONCE, CHANGED_IN_A_ROUND = 16, 256
 #: However often it is kicked, a leader rests so long for each member between two rounds.
@@ -429,9 +429,9 @@ class LeaderDuties:
         async for part in in_slices(members):
             now, turn = node.clock(), turn + 1
             alive += liveness.look(part, len(members), now)
-            unused += [m for m in part if m.status == "failed" and is_unused(m)]
             if turn % slices >= COMPARED_SLICES:
                 part = [m for m in part if m.modify_index > index or m.status != "alive"]
+            unused += [m for m in part if m.status == "failed" and is_unused(m)]
             if len(changes) < CHANGED_IN_A_ROUND:
                 changes += filter(None, (self._amiss(member, now) for member in part))
         await self._judge(alive)
