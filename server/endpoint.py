@@ -36,6 +36,7 @@ from rostra.runtime.tls import (
 )
 from rostra.server.agents import Agents
 from rostra.server.capacity import Capacity
+from rostra.server.listeners import has_hung_up
 from rostra.server.node import ServerNode
 from rostra.server.outcomes import AgentWrite, Proposed
 from rostra.server.requests import Peer, caller_of_peer, index_in, origin_in, text_in
@@ -211,6 +212,9 @@ class Endpoint:
                 self._rejects.warn("cannot accept a connection", error=str(e))
                 await asyncio.sleep(0.1)
                 continue
+            if has_hung_up(accepted):  # the door would find that, too, for the price of three pings
+                accepted.close()
+                continue
             accepted.setblocking(False)
             self._spawn(self._admit(accepted, address[0] if isinstance(address, tuple) and address else "local", serve))
 
@@ -379,6 +383,7 @@ class Endpoint:
         elif protocol == "rpc":
             peer.about = message
             await self._enrol(peer)
+            peer.about = {}  # only enrolment reads it
             self._check_revoked(peer)  # perhaps meanwhile
             served = self._take(connection, peer, self._handle_rpc)
             if served is not None:
@@ -452,11 +457,12 @@ class Endpoint:
         elif verb == "watch":
             kind, args, caller, *seen = arguments
             query, min_index = _query(served, kind, args), index_in(seen[0]) if seen else 0
-            may_see = partial(self._node.check_query, query, read_caller(caller))
+            caller = read_caller(caller)
+            may_see = partial(self._node.check_query, query, caller)
             can = may_see() if self._node.store.index >= min_index else None
             self._node.counts["watches_opened"] += 1
             offer = self._node.watches.answers.offered(seen[1] if len(seen) > 1 else None, served.peer.key_hash)
-            subscribe = partial(self._node.watches.subscribe, may_see=may_see, offer=offer)
+            subscribe = partial(self._node.watches.subscribe, caller=caller, offer=offer)
             self._once_at(min_index, subscribe, query, served.open_stream(request_id), can, may_see)
         elif verb == "act":
             kind, args, caller = arguments

@@ -37,7 +37,7 @@ class Hosts:
         """The act of the stream. Each chunk is [number, *question], until the agent goes."""
         own = self.streams[peer.name] = peer, stream
         try:
-            await asyncio.Event().wait()
+            await asyncio.get_running_loop().create_future()  # a third of the memory of an Event
         finally:
             if self.streams.get(peer.name) is own:
                 del self.streams[peer.name]

@@ -16,6 +16,8 @@ def listen(host: str, port: int) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    # The kernel hands a connection over with its first bytes or its end, else after a second. See `has_hung_up`.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
     try:
         listener.bind((host, port))
         listener.listen(1024)
@@ -24,6 +26,14 @@ def listen(host: str, port: int) -> socket.socket:
         flag = "-bind" if e.errno == errno.EADDRNOTAVAIL else "-server-port or ports.server"
         raise Conflict(f"cannot listen for RPC on {host}:{port}: {e.strerror}; change it with {flag}") from None
     return listener
+
+
+def has_hung_up(accepted: socket.socket) -> bool:
+    """Whether the peer has ended without a word. Each agent does that once a minute, to measure its way here."""
+    try:
+        return not accepted.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError as e:
+        return not isinstance(e, BlockingIOError)
 
 
 def socket_path(directory: Path) -> Path:

@@ -85,7 +85,7 @@ class ServerNode:
         self.store = Store()
         #: What entries are proposed under: from the bootstrap on disk, before the state knows it.
         self.cluster_id = ""
-        self.watches = Watches(self.store, spawn)
+        self.watches = Watches(self.store, spawn, self.check_query)
         self.raft: RaftLog | None = None
         #: (server id) -> caller to that server, or None while it is down. Set by the composition root.
         self.peer: Callable[[str], Any] = lambda server_id: None

@@ -22,6 +22,7 @@ from rostra.server.answers import SLICE_ROWS, Answer, Answers, Offer
 from rostra.server.state.acl import RIGHTS
 from rostra.server.state.granules import granule_hash, parent_directories
 from rostra.server.state.store import Store, Touches
+from rostra.wire.caller import Caller
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout
 from rostra.wire.rpc import CHUNK_BYTES, DONE, ServedStream, pack_rows
 from rostra.wire.turns import turns
@@ -37,8 +38,8 @@ MISSED_MAX = 65_536
 #: (key, the row, the one before or None) of what changed; (key, the row that was there) of what went.
 Changes = list[tuple[Any, Any, Any]]
 Removals = list[tuple[Any, Any]]
-#: What a subscriber may see now. Raises Denied.
-MaySee = Callable[[], Authorizer]
+#: What a caller may see now of the rows of a query. Raises Denied.
+MaySee = Callable[[Any, Caller], Authorizer]
 
 _RIGHTS = granule_hash(RIGHTS)
 
@@ -49,16 +50,27 @@ def hashes_of(granules: Iterable[str]) -> tuple[int, ...]:
 
 
 class _Subscriber:
-    __slots__ = ("answering", "can", "may_see", "missed", "offer", "once", "started", "stream")
+    """Each agent has several for as long as it is connected, so it holds no closures: each would cost 250 bytes."""
+
+    __slots__ = ("answering", "caller", "can", "missed", "offer", "once", "started", "stream", "watch")
 
     def __init__(
-        self, stream: ServedStream, can: Authorizer, once: bool, may_see: MaySee | None, offer: Offer | None
+        self,
+        watch: SharedWatch,
+        stream: ServedStream,
+        can: Authorizer,
+        once: bool,
+        caller: Caller | None,
+        offer: Offer | None,
     ) -> None:
-        self.stream, self.can, self.once, self.may_see, self.offer = stream, can, once, may_see, offer
+        self.watch, self.stream, self.can, self.once, self.caller, self.offer = watch, stream, can, once, caller, offer
         self.answering: asyncio.Task[None] | None = None  # while its first answer goes out
         self.started = False  # its first answer has been taken
         #: keys that changed while the first answer went out, or while it took nothing; None: it gets every change
         self.missed: set[Any] | None = set()
+
+    def leave(self) -> None:
+        self.watch._unsubscribe(self)
 
 
 @dataclass(slots=True)
@@ -114,7 +126,7 @@ class SharedWatch:
 
     def subscribe(self, subscriber: _Subscriber) -> None:
         self.subscribers[subscriber] = None
-        subscriber.stream.on_cancel = partial(self._unsubscribe, subscriber)
+        subscriber.stream.on_cancel = subscriber.leave
         if self._busy:
             return  # answered when the refresh is done
         if self._filled:
@@ -130,13 +142,13 @@ class SharedWatch:
 
     async def rights_changed(self) -> None:
         """Who may see something else now asks again, and is refused where it may see nothing."""
-        for at, subscriber in enumerate([s for s in self.subscribers if s.may_see is not None]):
+        for at, subscriber in enumerate([s for s in self.subscribers if s.caller is not None]):
             if at % SLICE_SUBSCRIBERS == 0:
                 await self._hub.turns.turn()
             if subscriber not in self.subscribers:
                 continue
             try:
-                if subscriber.may_see() == subscriber.can:  # type: ignore[misc]
+                if self._hub.may_see(self.query, subscriber.caller) == subscriber.can:  # type: ignore[arg-type]
                     continue
                 subscriber.stream.fail(NoLeader("its token has other rights now: ask again"))
             except RostraError as e:
@@ -427,8 +439,10 @@ def bytes_of(row: Any) -> int:
 class Watches:
     """All shared watches of a server, found by query and by granule."""
 
-    def __init__(self, store: Store, spawn: Callable[[Any], asyncio.Task[None]]) -> None:
-        self.store, self.spawn = store, spawn
+    def __init__(
+        self, store: Store, spawn: Callable[[Any], asyncio.Task[None]], may_see: MaySee = lambda *_: EVERYTHING
+    ) -> None:
+        self.store, self.spawn, self.may_see = store, spawn, may_see
         self.turns = turns()
         self.defects = RateLimited(get("watches"), 60.0)
         self._by_query: dict[Any, SharedWatch] = {}
@@ -451,14 +465,14 @@ class Watches:
         can: Authorizer,
         *,
         once: bool = False,
-        may_see: MaySee | None = None,
+        caller: Caller | None = None,
         offer: Offer | None = None,
     ) -> None:
-        """Send to `stream` what `can` may see of the answer, and of its changes; `may_see` says where that changes."""
+        """Send to `stream` what `can` may see of the answer, and of its changes, while `caller` has these rights."""
         watch = self._by_query.get(query)
         if watch is None:
             watch = self._by_query[query] = SharedWatch(self, query)
-        watch.subscribe(_Subscriber(stream, can, once, may_see, offer))
+        watch.subscribe(_Subscriber(watch, stream, can, once, caller, offer))
 
     def forget(self, watch: SharedWatch) -> None:
         if self._by_query.get(watch.query) is watch:
