@@ -20,6 +20,7 @@ from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, List
 from rostra.server.state.store import Store
 from rostra.server.state.transaction import PART_ROWS
 from rostra.server.watches import LAG_CHUNKS, SLICE_ROWS, SLICE_SUBSCRIBERS, SharedWatch, Watches
+from rostra.wire.caller import Caller
 from rostra.wire.frames import pack, unpack
 from rostra.wire.resume import MARK_BYTES, ROWS_MAX
 from rostra.wire.rpc import CREDIT_CHUNKS, DONE, END, FULL, ServedStream
@@ -377,6 +378,19 @@ async def test_watches_of_every_kind_stay_equal_to_a_fresh_evaluation() -> None:
     await server.settled()
     for number, query in numbers.items():
         assert server.wire.views[number] == server.truth(query), query
+
+
+async def test_a_watcher_whose_caller_has_other_rights_now_asks_again_and_the_others_stay() -> None:
+    server = Server()
+    rights: dict[str, Any] = {"one": EVERYTHING, "other": EVERYTHING}
+    server.watches.may_see = lambda query, caller: rights[caller.token]
+    streams = {token: server.wire.open() for token in rights}
+    for token, stream in streams.items():
+        server.watches.subscribe(Nodes(), stream, EVERYTHING, caller=Caller(token))
+    rights["other"] = Nothing()
+    server.watches.rights_changed()
+    await server.until(lambda: not server.tasks)
+    assert list(server.wire.failed) == [streams["other"].id]
 
 
 async def test_each_watcher_is_told_of_what_it_may_see_and_of_nothing_else() -> None:
