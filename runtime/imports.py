@@ -15,11 +15,22 @@ from typing import Any
 
 
 def skip_init(package: str, **names: str) -> None:
-    """From now on the modules of `package` are imported one by one, and the package itself has only these `names`."""
-    if package not in sys.modules and (spec := importlib.util.find_spec(package)):
-        module = importlib.util.module_from_spec(spec)
-        vars(module).update(names)
-        sys.modules.setdefault(package, module)
+    """The modules of `package` are imported one by one. Its `__init__.py` runs when somebody wants a name from there
+    that is not among `names`, so an application that shares the process gets the whole library."""
+    spec = None if package in sys.modules else importlib.util.find_spec(package)
+    if spec is None or (loader := spec.loader) is None:
+        return
+    module = importlib.util.module_from_spec(spec)
+
+    def missing(name: str) -> Any:
+        if importlib.util.find_spec(f"{package}.{name}"):
+            return importlib.import_module(f"{package}.{name}")
+        del vars(module)["__getattr__"]
+        loader.exec_module(module)
+        return getattr(module, name)
+
+    vars(module).update(names, __getattr__=missing)
+    sys.modules.setdefault(package, module)
 
 
 @contextmanager

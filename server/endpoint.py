@@ -36,7 +36,7 @@ from rostra.runtime.tls import (
 )
 from rostra.server.agents import Agents
 from rostra.server.capacity import Capacity
-from rostra.server.listeners import has_hung_up
+from rostra.server.listeners import has_hung_up, listen_locally
 from rostra.server.node import ServerNode
 from rostra.server.outcomes import AgentWrite, Proposed
 from rostra.server.requests import Peer, caller_of_peer, index_in, origin_in, text_in
@@ -153,15 +153,7 @@ class Endpoint:
         self._spawn(self._accept(listener, lambda s, a: self._tls(s, a, servers if has_server(a) else others)))
 
     def listen_unix(self, path: Path) -> None:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        path.unlink(missing_ok=True)
-        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
-        old = os.umask(0o177)
-        try:
-            listener.bind(str(path))
-        finally:
-            os.umask(old)
-        listener.listen(128)
+        listener = listen_locally(path)
         listener.setblocking(False)
         self._sockets.append(listener)
         self._spawn(self._accept(listener, self._local))

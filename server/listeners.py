@@ -28,6 +28,20 @@ def listen(host: str, port: int) -> socket.socket:
     return listener
 
 
+def listen_locally(path: Path) -> socket.socket:
+    """For this user alone. What lies at `path` is replaced."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+    old = os.umask(0o177)
+    try:
+        listener.bind(str(path))
+    finally:
+        os.umask(old)
+    listener.listen(128)
+    return listener
+
+
 def has_hung_up(accepted: socket.socket) -> bool:
     """Whether the peer has ended without a word. Each agent does that once a minute, to measure its way here."""
     try:

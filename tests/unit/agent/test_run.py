@@ -36,3 +36,12 @@ from aiohttp.web_protocol import html_escape
 print(html_escape("<"), sys.modules["html"].entities.name2codepoint["lt"])
 """
     assert printed(code) == "&lt; 60"
+
+
+def test_whoever_shares_the_process_gets_the_whole_libraries() -> None:
+    code = """
+import structlog
+from aiohttp import ClientSession
+print(ClientSession.__name__, structlog.get_logger.__name__, structlog.stdlib.__name__)
+"""
+    assert printed(code) == "ClientSession get_logger structlog.stdlib"
