@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import ModuleType
@@ -20,13 +21,16 @@ def skip_init(package: str, **names: str) -> None:
     spec = None if package in sys.modules else importlib.util.find_spec(package)
     if spec is None or (loader := spec.loader) is None:
         return
-    module = importlib.util.module_from_spec(spec)
+    module, alone = importlib.util.module_from_spec(spec), threading.RLock()
 
     def missing(name: str) -> Any:
         if importlib.util.find_spec(f"{package}.{name}"):
             return importlib.import_module(f"{package}.{name}")
-        del vars(module)["__getattr__"]
-        loader.exec_module(module)
+        with alone:  # other threads wait here until all names are there
+            if vars(module).get("__getattr__") is missing:
+                loader.exec_module(module)
+            if vars(module).get("__getattr__") is missing:  # else the library has one of its own
+                del vars(module)["__getattr__"]
         return getattr(module, name)
 
     vars(module).update(names, __getattr__=missing)

@@ -45,3 +45,20 @@ from aiohttp import ClientSession
 print(ClientSession.__name__, structlog.get_logger.__name__, structlog.stdlib.__name__)
 """
     assert printed(code) == "ClientSession get_logger structlog.stdlib"
+
+
+def test_a_thread_that_wants_a_name_waits_for_the_one_that_loads_the_library() -> None:
+    code = """
+import structlog, threading
+found = []
+second = threading.Thread(target=lambda: found.append(structlog.get_logger.__name__))
+def in_the_middle(event, given):
+    if event == "exec" and "structlog/stdlib" in repr(given[0]) and not second.ident:
+        second.start()
+        second.join(0.1)
+sys.addaudithook(in_the_middle)
+structlog.configure
+second.join()
+print(*found)
+"""
+    assert printed(code) == "get_logger"
