@@ -249,6 +249,9 @@ class _Written:
                 if not _shows(seen, *key, row):
                     return None
                 del self._rows[key]
+        return self.laid_over(seen)
+
+    def laid_over(self, seen: Picture) -> Picture:
         if not self._rows:
             return seen
         node, services, checks = seen.node, dict(seen.services), dict(seen.checks)
@@ -262,10 +265,17 @@ class _Written:
                 tables[what][name] = row
         return Picture(node, services, checks)
 
-    def confirm(self, read: Picture) -> None:
-        """The watches get more time for what a read has shown. The rest holds no longer."""
-        until = time.monotonic() + WATCH_LAG_S
-        self._rows = {key: (until, row) for key, (_, row) in self._rows.items() if _shows(read, *key, row)}
+    def confirm(self, read: Picture, hidden_s: float | None) -> None:
+        """The watches get more time for what a read has shown. The rest holds no longer.
+
+        `hidden_s`: the read has left out rows that the token may not see. A missing one counts as there for so long.
+        """
+        now, rows, self._rows = time.monotonic(), self._rows, {}
+        for key, (_, row) in rows.items():
+            if _shows(read, *key, row):
+                self._rows[key] = (now + WATCH_LAG_S, row)
+            elif hidden_s is not None and _shows(read, *key, None):
+                self._rows[key] = (now + hidden_s, row)
 
     def due_in_s(self) -> float | None:
         """When the watches will be believed about all of it."""
@@ -386,8 +396,7 @@ class Sync:
                         is_full, self._full_due = self._full_due, False
                         catalog = None if is_full else self._written.over(Picture.of(services.rows, checks.rows))
                         if catalog is None:
-                            catalog = await self._read()
-                            self._written.confirm(catalog)
+                            catalog = await self._read(is_full)
                         is_done = await self._compare(catalog, is_full=is_full)
                         self._rounds.add((time.monotonic() - began) * 1000)
                     if is_done:
@@ -416,11 +425,14 @@ class Sync:
             if awaited <= change and not waiter.done():
                 waiter.set_result(None)
 
-    async def _read(self) -> Picture:
+    async def _read(self, is_full: bool) -> Picture:
+        """Only a full round writes again what the token may not see. Soon after it, a round removes what has to go."""
         token = self.tokens.agent
         services = await self.results.fetch(NodeServices(self.identity.name), token=token)
         checks = await self.results.fetch(NodeChecks(self.identity.name), token=token)
-        return Picture.of(services.rows, checks.rows)
+        read, hidden_s = Picture.of(services.rows, checks.rows), WATCH_LAG_S if is_full else self.full_every_s
+        self._written.confirm(read, hidden_s if services.hides or checks.hides else None)
+        return read if is_full else self._written.laid_over(read)
 
     async def _compare(self, catalog: Picture, *, is_full: bool) -> bool:
         """Write the differences. False when something was refused: others must not wait for that one."""

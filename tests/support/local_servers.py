@@ -13,6 +13,7 @@ from typing import Any
 
 import msgpack
 
+from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.agent.cluster.servers_port import Barrier, Delta, Mode, ReadAnswer
 from rostra.server.ca.issue import create_root, sign_leaf
 from rostra.server.state.ca import SetRoot
@@ -33,6 +34,7 @@ class LocalServers:
         self.store = Store()
         self.written: list[Any] = []
         self.refuse: dict[str, Exception] = {}
+        self.reader: Authorizer = EVERYTHING  # the rights of every read and watch
         self.signed = self.acts = 0
         self.leaf_ttl_s = leaf_ttl_s
         self._changed = asyncio.Event()
@@ -174,7 +176,7 @@ class LocalServers:
         return self._connected
 
     def _answer(self, query: Any) -> ReadAnswer:
-        evaluation = self.store.evaluate(query)
+        evaluation = self.store.evaluate(query, self.reader)
         rows = msgpack.unpackb(msgpack.packb(evaluation.rows()), use_list=False, strict_map_key=False)
         granules = tuple(granule_hash(granule) for granule in evaluation.granules)
-        return ReadAnswer(evaluation.index, granules, list(rows))
+        return ReadAnswer(evaluation.index, granules, list(rows), hides=evaluation.hides)

@@ -16,6 +16,7 @@ from rostra.server.state.catalog import Deregister, NodeServices, Register
 from rostra.server.state.health import NodeChecks
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
 from rostra.wire.errors import Denied, NoLeader
+from tests.support.authorizers import Only
 from tests.support.local_servers import LocalServers
 from tests.support.waiting import eventually
 
@@ -320,6 +321,30 @@ async def test_a_watch_that_shows_the_past_brings_nothing_of_it_back(
             await w.local.deregister_service("web")
             assert await w.sync.settled("web") == ""
             assert not w.services()
+
+
+async def test_a_service_that_the_agent_may_not_read_is_not_written_again_and_again_and_is_removed_in_the_end(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("rostra.agent.registration.sync.WATCH_LAG_S", 0.0)
+    async with world() as w:
+        w.servers.reader = Only("n")
+        assert await w.sync.settled(within_s=60) == ""
+        written = len(w.servers.written)
+        await w.local.register_service({"Name": "web", "Check": {"TTL": "1h"}})
+        for _ in range(3):
+            w.sync.trigger()
+            assert await w.sync.settled(within_s=60) == ""
+        assert len(w.servers.written) == written + 1
+
+        w.servers.apply(Deregister("n", service_id="web"))
+        w.sync._full_due = True
+        w.sync.trigger()
+        await eventually(w.services)
+
+        w.sync._full_due = True
+        await w.local.deregister_service("web")
+        await eventually(lambda: not w.services() and not w.checks())
 
 
 async def test_changes_that_come_while_a_round_is_under_way_share_the_next_one() -> None:
