@@ -8,7 +8,9 @@ past, and none names a key that the caller may not see. An older server ignores 
 
 from __future__ import annotations
 
+import heapq
 from hashlib import blake2b
+from itertools import islice
 from typing import Any
 
 from rostra.wire.frames import pack
@@ -18,8 +20,8 @@ from rostra.wire.turns import turns
 MARK_BYTES = 12
 #: So many marks fit into a request. Further rows are sent again.
 ROWS_MAX = 75_000
-#: Rows that are marked in one step of the loop.
-_SLICE_ROWS = 50
+#: Rows that are marked in one step of the loop, and that are sorted in one.
+_SLICE_ROWS, _SORTED_ROWS = 50, 1000
 
 
 def mark_of(packed_row: bytes) -> bytes:
@@ -48,8 +50,13 @@ class Held:
         if self._rows is None or self._offer is not None:
             return self._offer
         # In the order of the keys: all who have the same rows make the same offer, and a server compares it once.
+        keys, runs = list(self._rows), []
+        for at in range(0, len(keys), _SORTED_ROWS):
+            if at:
+                await turns().turn()
+            runs.append(sorted(keys[at : at + _SORTED_ROWS]))
         rows, marks = {}, []
-        for n, key in enumerate(sorted(self._rows)[:ROWS_MAX], 1):
+        for n, key in enumerate(islice(heapq.merge(*runs), ROWS_MAX), 1):
             rows[key] = row = self._rows[key]
             marks.append(mark_of_row((key, row)))
             if n % _SLICE_ROWS == 0:

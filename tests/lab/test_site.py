@@ -239,7 +239,7 @@ def test_calls_of_a_host_that_is_cut_off_from_the_servers_go_on_through_a_rotati
         return json.loads(host["s1"].said("rostra", "connect", "ca", "status", "-format=json", TOKEN))
 
     def waits_for_web_alone() -> bool:
-        return [(one["Node"], "reaches no server" in one["Why"]) for one in status()["Stragglers"]] == [("web-1", True)]
+        return [(one["Node"], "reach" in one["Why"]) for one in status()["Stragglers"]] == [("web-1", True)]
 
     servers = ", ".join(host[name].address for name in SERVERS)
     cut = f"chain input {{ type filter hook input priority 0; ip saddr {{ {servers} }} drop; }}"

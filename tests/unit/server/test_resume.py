@@ -286,6 +286,7 @@ async def test_who_have_the_same_rows_cost_the_next_server_one_look_at_them(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rostra.server.answers.PACKED_S", 600.0)
+    monkeypatch.setattr("rostra.wire.resume._SORTED_ROWS", 64)
     async with world_in(directory) as world, AsyncExitStack() as stack:
         query, can, lives = ListKeys(""), Counting("a"), list[Live]()
         world.allow(can)
