@@ -23,7 +23,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -252,11 +252,11 @@ def live_processes() -> dict[int, tuple[int, str]]:
     return found
 
 
-def descendants(root: int) -> list[int]:
-    """All live processes below `root`, nearest first."""
+def descendants(root: int, but: Container[int] = ()) -> list[int]:
+    """All live processes below `root`, nearest first. Those of `but` are left out, with all that is below them."""
     children: dict[int, list[int]] = {}
     for pid, (parent, state) in live_processes().items():
-        if state != "Z":
+        if state != "Z" and pid not in but:
             children.setdefault(parent, []).append(pid)
     found: list[int] = []
     todo = [root]
@@ -495,8 +495,7 @@ class Processes:
             if parent == me and state == "Z" and pid not in mine and pid not in self._before:
                 with contextlib.suppress(ChildProcessError):
                     os.waitpid(pid, os.WNOHANG)
-        before = self._before | {d for pid in self._before for d in descendants(pid)}
-        return [pid for pid in descendants(me) if pid not in before]
+        return descendants(me, self._before)  # in one look: the processes of a module may start others meanwhile
 
     def close(self) -> list[str]:
         """Stop everything in reverse order; the command lines of what had to be killed."""
