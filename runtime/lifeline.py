@@ -108,6 +108,10 @@ class Child:
     def pid(self) -> int:
         return self._process.pid
 
+    @property
+    def has_ended(self) -> bool:
+        return self._process.poll() is not None
+
     async def send(self, message: Any) -> None:
         """Raises LifelineClosed."""
         try:

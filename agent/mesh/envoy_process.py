@@ -10,13 +10,15 @@ import asyncio
 import json
 import os
 import secrets
+import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from rostra.agent.mesh.envoy_admin import ask_admin
+from rostra.agent.mesh.envoy_admin import ask_admin, short_path
+from rostra.connect_proxy.xds.program import user_ids
 from rostra.runtime import log as _log
 from rostra.runtime.lifeline import Child, living
 from rostra.runtime.service import Ended
@@ -44,16 +46,27 @@ class EnvoyProcess:
         directory.mkdir(0o700, exist_ok=True)
         async with AsyncExitStack() as lives:
             lives.callback(Path(f"/dev/shm/envoy_shared_memory_{base_id}0").unlink, missing_ok=True)  # noqa: S108
+            # By epoch, those that may still be told to end. Envoy names their sockets by the epoch modulo 3.
+            formers: dict[int, Child] = {}
+
+            async def lives_on(child: Child) -> None:
+                for ended in [epoch for epoch, former in formers.items() if former.has_ended]:
+                    del formers[ended]
+                    lives.enter_context(_standing_in(directory / f"restart_parent_{base_id}{ended % 3}"))
+                await _lives_on(child)
+
             for epoch in range(1 << 16):
                 self.is_stale = False
+                formers.pop(epoch - 3, None)
                 child = await lives.enter_async_context(self._process(directory, base_id, epoch))
                 log.info("Envoy started", envoy=directory.name, pid=child.pid, epoch=epoch)
                 if epoch:
                     while not await _has_taken_over(directory, epoch):
-                        await _lives_on(child)
+                        await lives_on(child)
                     log.info("Envoy has taken over", envoy=directory.name, pid=child.pid)
                 while not (self.is_stale and await _has_taken_over(directory, epoch)):
-                    await _lives_on(child)
+                    await lives_on(child)
+                formers[epoch] = child
 
     @asynccontextmanager
     async def _process(self, directory: Path, base_id: int, epoch: int) -> AsyncIterator[Child]:
@@ -71,6 +84,17 @@ class EnvoyProcess:
                 left.unlink()
             async with living([self.python(), *program, *flags.split()], STOP_WITHIN_S, (file.fileno(),)) as child:
                 yield child
+
+
+def _standing_in(path: Path) -> socket.socket:
+    """Takes what is sent to an Envoy that has ended. A successor that cannot tell it to end stalls, and then aborts
+    (envoyproxy/envoy#7468)."""
+    deaf = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    with suppress(OSError), short_path(path) as short:  # at worst the successor is started again
+        path.unlink(missing_ok=True)
+        deaf.bind(short)
+        os.chown(path, *user_ids(), follow_symlinks=False)
+    return deaf
 
 
 async def _lives_on(child: Child) -> None:

@@ -151,9 +151,13 @@ def test_a_canary_loses_no_request_to_restarts_of_envoys_and_agent(fleet: Fleet,
             if "--restart-epoch 0" in command_line(pid):
                 send(pid, signal.SIGKILL)
     reaches(fleet.web, "near")
+    far = fleet.units["far"]
+    far.send(signal.SIGHUP)  # now its Envoy tells the killed one to end, as it would after END_S
+    eventually("it goes on or has ended", lambda: far.log.count("has taken over") == 2 or "assert" in far.log, 20)
     for unit in fleet.units.values():
         epochs = re.findall(r"Envoy started.*epoch=(\d+)", unit.log)
-        assert epochs[epochs.index("1") :] == ["1"], unit.log
+        assert epochs[epochs.index("1") :] == ["1", "2"][: 1 + (unit is far)], unit.log
+    assert "assert" not in far.log, far.log
 
 
 def test_a_new_root_comes_into_use_without_a_failed_request(fleet: Fleet) -> None:
