@@ -175,8 +175,9 @@ def test_the_real_consul_executes_commands_and_watches_here(agent: Agent) -> Non
     env = {**agent.env, "CONSUL_HTTP_ADDR": agent.api.address}
     done = run([CONSUL, "exec", "echo a; exit 3"], env=env)
     assert done.status == 2
-    assert "    w1: a\n" in done.out
-    assert "==> w1: finished with exit code 3\n1 / 1 node(s) completed / acknowledged\n" in done.out
+    # Where one list brings both, Consul prints them in the order of their keys: the end comes before the output.
+    assert {"    w1: a", "==> w1: finished with exit code 3"} <= set(done.out.splitlines())
+    assert done.out.endswith("1 / 1 node(s) completed / acknowledged\n")
     agent.said("kv", "put", "theirs", "1")
     for words in (
         "-type=key -key=theirs",
