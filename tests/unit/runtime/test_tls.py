@@ -201,19 +201,18 @@ def test_contexts_follow_certificate_and_anchors_without_being_made_again(tmp_pa
         run(exchange(server, stranger.client_context()))
 
 
-def test_a_greeting_that_has_come_whole_waits_for_no_timer(run):
-    async def is_taken_in_some_turns():
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            theirs.sendall(b"\x16\x03\x01\x00\x04abcd")
-            waiting = asyncio.ensure_future(tls._first_record(ours))
-            for _ in range(30):
-                await asyncio.sleep(0)
-            is_taken = waiting.done()
-            await waiting
-            return is_taken
+def test_a_greeting_that_has_come_whole_waits_for_no_timer(run, monkeypatch):
+    pauses = []
 
-    assert run(is_taken_in_some_turns())
+    async def pause(seconds):
+        pauses.append(seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", pause)
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.sendall(b"\x16\x03\x01\x00\x04abcd")
+        run(tls._first_record(ours))
+    assert pauses == []
 
 
 def test_no_session_is_kept_for_resumption(tmp_path):
