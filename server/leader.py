@@ -571,6 +571,9 @@ class LeaderDuties:
                 "port": member.rpc_port,
                 "meta": self._meta(member),
             }
+        # The row is the agent's, whose write may be in the log already. A missing one is made all the same.
+        row = tables.nodes.get(tables.node_name(member.name))
+        is_outdated = row is not None and (row.id, row.address) != (member.node_id.lower(), member.address)
         await self._node.own_write(
             Register(
                 node=member.name,
@@ -579,7 +582,7 @@ class LeaderDuties:
                 datacenter=self._node.datacenter,
                 tagged_addresses={k: member.address for k in ("lan", "lan_ipv4", "wan", "wan_ipv4")},
                 node_meta={"consul-network-segment": ""},
-                skip_node_update=not alive and tables.nodes.get(tables.node_name(member.name)) is not None,
+                skip_node_update=not (alive and is_outdated),
                 service=service,
                 checks=(serf_health(alive),),
             ),

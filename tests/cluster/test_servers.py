@@ -13,7 +13,7 @@ import pytest
 from rostra.runtime.tls import Handshakes
 from rostra.server.endpoint import Act
 from rostra.server.node import ServerNode
-from rostra.server.state.catalog import Register
+from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
 from rostra.wire.errors import BadRequest, Conflict, RostraError, Timeout
@@ -225,6 +225,22 @@ async def test_concurrent_increments_by_compare_and_set_lose_none_over_a_change_
         barrier = await sessions[0].barrier("consistent")
         answer = await sessions[0].read(GetKey("n"), min_index=barrier.index)
         assert answer.rows[0][1][1] == b"120"
+
+
+async def test_the_leader_takes_nothing_from_what_an_agent_has_said_of_its_node(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        leader = await cluster.leading()
+        session, tables = cluster.session(leader), leader.node.tables
+
+        def has_its_service() -> bool:
+            return bool(leader.node.store.evaluate(ServiceInstances("consul")).rows())
+
+        await eventually(has_its_service)
+        row = tables.nodes.rows["s1"]
+        await session.write(Register(node="s1", address=row.address, node_id=row.id, node_meta={"rack": "r1"}))
+        await session.write(Deregister("s1", service_id="consul"))
+        await eventually(has_its_service)
+        assert tables.nodes.rows["s1"].meta == {"rack": "r1"}
 
 
 async def test_a_crowd_at_the_door_takes_no_place_from_who_comes_from_the_host_of_a_server(
