@@ -89,13 +89,13 @@ async def test_a_result_is_given_only_when_the_disk_has_the_entry(machine: Machi
     assert any(b"precious" in data for data in written)
 
 
-async def test_a_slow_apply_is_cut_into_turns(machine: Machine) -> None:
+async def test_a_slow_apply_is_cut_into_turns(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rostra.server.raft.applying.APPLY_TURN_S", -1.0)  # each slice takes longer than a turn may
     slices = 0
 
     def apply(entries: Sequence[bytes]) -> list[Any]:
         nonlocal slices
         slices += 1
-        time.sleep(0.0004 * len(entries))
         return machine.apply(entries)
 
     raft = await machine.start(None, state=Applying(apply))
