@@ -507,6 +507,7 @@ async def test_a_server_that_is_removed_while_the_rows_follow_the_list_has_left(
 ) -> None:
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster)
+        await looked_at(cluster)  # a round that still writes the first rows could be past `gone` when it is held
         lead = await cluster.leading()
         *_, gone = [name for name in members(lead) if name != lead.settings.node_name]
         reached, go_on, after = asyncio.Event(), asyncio.Event(), list[Any]()

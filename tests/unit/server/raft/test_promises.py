@@ -15,7 +15,7 @@ from rostra.server.raft import RaftLog, Timing
 from rostra.server.raft.elections import LEASE, boottime_ns
 from rostra.server.raft.members import LEARNER, Member, encode_members
 from rostra.wire.errors import NoLeader, Timeout
-from tests.support.raft_peers import Machine, Peer
+from tests.support.raft_peers import STEADY, Machine, Peer
 
 
 class Clock:
@@ -347,7 +347,7 @@ async def test_a_leader_that_stood_still_reads_before_it_judges_who_is_silent(ma
 async def test_a_new_leader_changes_no_members_before_its_first_entry_is_committed(
     machine: Machine, tmp_path: Path
 ) -> None:
-    raft = await machine.start(tmp_path, ["b", "c"])
+    raft = await machine.start(tmp_path, ["b", "c"], timing=STEADY)
     peer = Peer(raft, "b")
     await peer.votes()
     append = await peer.hears("append_entries")

@@ -14,7 +14,7 @@ import msgpack
 import pytest
 
 from rostra.server.raft import DamagedJournal, Limits, Member, RaftLog, snapshotting
-from rostra.server.raft.core import BATCH, NO_OP
+from rostra.server.raft.core import BATCH, NO_OP, Timing
 from rostra.server.raft.disk import JOURNAL, DirectoryDisk
 from rostra.server.raft.guard import FULL_ASKS_EVERY
 from rostra.server.raft.messages import Message
@@ -25,6 +25,8 @@ from tests.support.waiting import eventually
 
 MEMBERS = tuple(Member(node, "127.0.0.1", 0, node, node) for node in "abc")
 SMALL = Limits(segment_bytes=16 << 10, snapshot_log_bytes=1 << 30, log_bytes_max=24 << 10, chunk_bytes=500)
+#: `Leader` sends no heartbeats. A follower that misses them while its disk works knows no leader to answer.
+PATIENT = Timing(heartbeat_s=0.02, election_min_s=600, election_max_s=601)
 
 
 @pytest.fixture
@@ -61,7 +63,6 @@ class Leader:
     """b leads term 3, and sends a snapshot that ends with entry (index, snap_term)."""
 
     def __init__(self, raft: RaftLog, directory: Path, applied: list[bytes], index: int = 900, term: int = 2) -> None:
-        raft._links._silent_after_s = 600  # this leader sends no heartbeats while a snapshot is installed
         self.peer = Peer(raft, "b")
         self.snapshot = written(directory, index, term, applied)
         self.data = (directory / self.snapshot.name).read_bytes()
@@ -373,7 +374,7 @@ async def test_h22_a_snapshot_leaves_a_part_of_the_log_for_followers_that_lag_a_
 
 
 async def test_a_snapshot_is_installed_whole_and_found_again_after_a_restart(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     everything = [b"%d" % number for number in range(600)]
     leader = Leader(raft, tmp_path / "b", everything)
     answer = await leader.sends_all()
@@ -384,14 +385,14 @@ async def test_a_snapshot_is_installed_whole_and_found_again_after_a_restart(mac
     await eventually(lambda: machine.applied[-1] == b"more")
     await raft.stop()
     again = Machine()
-    raft = await again.start(tmp_path / "a", ["b", "c"])
+    raft = await again.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     assert again.applied == [*everything, b"more"][: len(again.applied)]
     assert raft.applied_index >= 900
     await raft.stop()
 
 
 async def test_a_snapshot_is_acknowledged_only_when_the_disk_knows_of_it(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     answer = await leader.says(0, b"")
     go, submit = threading.Event(), raft._storage.disk.submit  # type: ignore[union-attr]
@@ -409,7 +410,7 @@ async def test_a_snapshot_is_acknowledged_only_when_the_disk_knows_of_it(machine
 
 
 async def test_h3_entries_that_fit_the_snapshot_stay_behind_it(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"s"], index=4, term=3)
     leader.append(1, 0, *((b"\0\x91\xc4\x01x", index, 3) for index in range(2, 8)))
     assert (await leader.sends_all())["done"]
@@ -420,7 +421,7 @@ async def test_h3_entries_that_fit_the_snapshot_stay_behind_it(machine: Machine,
 
 
 async def test_a_log_that_fits_the_snapshot_is_shortened_like_any_other(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"], limits=SMALL)
+    raft = await machine.start(tmp_path / "a", ["b", "c"], limits=SMALL, timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(100)], index=30, term=3)
     for index in range(2, 41):
         entry = (BATCH + msgpack.packb([b"x" * 500]), index, 3)
@@ -432,7 +433,7 @@ async def test_a_log_that_fits_the_snapshot_is_shortened_like_any_other(machine:
 
 
 async def test_h2_entries_that_contradict_the_snapshot_are_replaced_by_it(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     c = Peer(raft, "c")
     own = [(b"\0\x91\xc4\x01x", index, 1) for index in range(2, 8)]
     c.say(type="append_entries", term=1, commit_index=1, prevLogIdx=1, prevLogTerm=0, r=1, entries=own)
@@ -449,7 +450,7 @@ async def test_h9_a_snapshot_that_the_state_refuses_is_not_acknowledged_and_chan
             raise ValueError("a chunk of a later release")
 
     machine.loader = lambda: Refusing(machine)  # type: ignore[method-assign]
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     leader.append(1, 0, (b"\0\x91\xc4\x01x", 2, 3), commit=2)
     leader.piece(0, leader.data)
@@ -459,13 +460,13 @@ async def test_h9_a_snapshot_that_the_state_refuses_is_not_acknowledged_and_chan
     assert (machine.applied, raft.commit_index, machine.stops) == ([b"x"], 2, [])
     await raft.stop()
     again = Machine()
-    raft = await again.start(tmp_path / "a", ["b", "c"])
+    raft = await again.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     assert raft._journal.last_index == 2
     await raft.stop()
 
 
 async def test_a_snapshot_that_was_damaged_on_its_way_is_asked_for_again(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     bad = leader.data.replace(b"\xa3300", b"\xa3999").replace(b"\xc4\x03300", b"\xc4\x03999")
     assert bad != leader.data
@@ -479,7 +480,7 @@ async def test_a_snapshot_that_was_damaged_on_its_way_is_asked_for_again(machine
 
 
 async def test_h22_a_piece_that_does_not_follow_is_not_taken(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     assert (await leader.says(0, leader.data[:100]))["offset"] == 100
     assert (await leader.says(300, leader.data[300:400]))["offset"] == 100
@@ -490,12 +491,12 @@ async def test_h22_a_piece_that_does_not_follow_is_not_taken(machine: Machine, t
 
 
 async def test_h22_what_was_received_before_a_restart_is_not_sent_again(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     assert (await leader.says(0, leader.data[:1000]))["offset"] == 1000
     await raft.stop()
     again = Machine()
-    raft = await again.start(tmp_path / "a", ["b", "c"])
+    raft = await again.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     assert (await leader.says(0, b""))["offset"] == 1000
     assert (await leader.sends_all())["done"]
@@ -504,7 +505,7 @@ async def test_h22_what_was_received_before_a_restart_is_not_sent_again(machine:
 
 
 async def test_a_piece_that_comes_twice_is_taken_once(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     leader.piece(0, leader.data[:700])
     leader.piece(0, leader.data[:700])
@@ -517,14 +518,14 @@ async def test_a_piece_that_comes_twice_is_taken_once(machine: Machine, tmp_path
 async def test_what_was_complete_before_a_restart_is_installed_when_the_leader_asks(
     machine: Machine, tmp_path: Path
 ) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     raft._snapshots._finish = lambda incoming, message: None  # type: ignore[method-assign]  # the power goes here
     leader.piece(0, leader.data)
     await eventually(lambda: raft._snapshots._incoming and raft._snapshots._incoming.offset == len(leader.data))
     await raft.stop()
     again = Machine()
-    raft = await again.start(tmp_path / "a", ["b", "c"])
+    raft = await again.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     assert (await leader.says(0, b""))["done"]
     assert len(again.applied) == 600
@@ -532,7 +533,7 @@ async def test_what_was_complete_before_a_restart_is_installed_when_the_leader_a
 
 
 async def test_another_snapshot_takes_the_place_of_one_that_is_unfinished(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(600)])
     assert (await leader.says(0, leader.data[:1000]))["offset"] == 1000
     later = Leader(raft, tmp_path / "b", [b"%d" % number for number in range(700)], index=950)
@@ -552,7 +553,7 @@ async def test_a_snapshot_that_the_log_has_overtaken_meanwhile_takes_nothing_bac
                 leader.append(1, 0, *entries, commit=7)
 
     machine.loader = lambda: Slow(machine)  # type: ignore[method-assign]
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"s%d" % number for number in range(300)], index=4, term=3)
     assert (await leader.sends_all(1 << 20))["done"]
     await eventually(lambda: raft.applied_index == 7)
@@ -569,7 +570,7 @@ async def test_what_another_leaders_clock_said_is_not_told_to_the_next_one(machi
             c.say(type="append_entries", r=77, **said)
 
     machine.loader = lambda: Slow(machine)  # type: ignore[method-assign]
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     c = Peer(raft, "c")
     leader = Leader(raft, tmp_path / "b", [b"x"])
     leader.piece(0, leader.data)
@@ -578,7 +579,7 @@ async def test_what_another_leaders_clock_said_is_not_told_to_the_next_one(machi
 
 
 async def test_a_snapshot_of_what_this_server_has_already_changes_nothing(machine: Machine, tmp_path: Path) -> None:
-    raft = await machine.start(tmp_path / "a", ["b", "c"])
+    raft = await machine.start(tmp_path / "a", ["b", "c"], timing=PATIENT)
     leader = Leader(raft, tmp_path / "b", [b"old"], index=3, term=3)
     leader.append(1, 0, *((b"\0\x91\xc4\x01x", index, 3) for index in range(2, 6)), commit=5)
     await eventually(lambda: raft.applied_index == 5)
