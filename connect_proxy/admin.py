@@ -9,11 +9,13 @@ from __future__ import annotations
 import json
 import socket
 import threading
+import time
 from collections.abc import Callable
 from typing import Any, Final
 
 _REQUEST_BYTES_MAX: Final = 8192
 _REQUEST_TIMEOUT_S: Final = 2.0
+_ACCEPT_AGAIN_S: Final = 0.1
 
 
 def serve_admin(address: str, stats: Callable[[], dict[str, Any]]) -> str:
@@ -30,11 +32,11 @@ def serve_admin(address: str, stats: Callable[[], dict[str, Any]]) -> str:
         while True:
             try:
                 sock, _ = listener.accept()
-            except OSError:
-                return
+            except OSError:  # most likely no descriptor is free; the client waits in the kernel until one is
+                time.sleep(_ACCEPT_AGAIN_S)
+                continue
             with sock:
                 try:
-                    sock.settimeout(_REQUEST_TIMEOUT_S)
                     sock.sendall(_answer(_request_path(sock), stats))
                 except (OSError, RuntimeError):  # RuntimeError: a dict changed while we were counting; ask again
                     pass
@@ -45,8 +47,11 @@ def serve_admin(address: str, stats: Callable[[], dict[str, Any]]) -> str:
 
 
 def _request_path(sock: socket.socket) -> str:
-    data = b""
+    data, until = b"", time.monotonic() + _REQUEST_TIMEOUT_S
     while b"\r\n\r\n" not in data:
+        if (left_s := until - time.monotonic()) <= 0:
+            raise TimeoutError
+        sock.settimeout(left_s)
         piece = sock.recv(4096)
         if not piece or len(data) > _REQUEST_BYTES_MAX:
             return ""

@@ -11,12 +11,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
+import time
+from functools import partial
 from typing import Any
+
+from rostra.wire.turns import REST_S, turns
 
 #: A peer that does not end its side after ours is cut off then.
 CLOSING_S = 1.0
 #: The most that a record holds, and how much is encrypted before it is handed on.
 _RECORD_BYTES, _WRITE_BYTES = 16 << 10, 256 << 10
+#: A peer may send records of one byte, or ones that only change the keys: ten thousand in one read. So the layer looks
+#: at the time after each piece of this size, and what is left waits for its turn.
+_PIECE_BYTES = 8 << 10
 
 
 class Buffers:
@@ -32,7 +39,18 @@ class TlsLayer(asyncio.Protocol):
     It tells `above` of no flow control: that asks `get_write_buffer_size`.
     """
 
-    __slots__ = ("_above", "_below", "_buffers", "_error", "_is_closing", "_is_open", "_shaken", "_tls")
+    __slots__ = (
+        "_above",
+        "_below",
+        "_buffers",
+        "_error",
+        "_has_rest",
+        "_is_closing",
+        "_is_open",
+        "_is_paused",
+        "_shaken",
+        "_tls",
+    )
 
     def __init__(
         self, context: ssl.SSLContext, buffers: Buffers, above: asyncio.Protocol, shaken: asyncio.Future[None]
@@ -42,7 +60,7 @@ class TlsLayer(asyncio.Protocol):
         self._above: Any = above
         self._below: Any = None
         self._shaken: asyncio.Future[None] | None = shaken
-        self._is_open = self._is_closing = False
+        self._is_open = self._is_closing = self._is_paused = self._has_rest = False
         self._error: Exception | None = None
 
     # -- as a protocol ------------------------------------------------------------------------------------------
@@ -50,22 +68,19 @@ class TlsLayer(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._below = transport
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         if self._is_closing:
             return
         incoming, was_open = self._buffers.incoming, self._is_open
         plain: list[bytes] = []
-        is_ended = False
-        incoming.write(data)
+        left, is_ended, until = memoryview(data), False, time.perf_counter() + REST_S
         try:
-            if not was_open:
-                self._tls.do_handshake()
-                self._is_open = True
-            while incoming.pending and not is_ended:  # OpenSSL takes one record at a time, and gives all of it
-                plain.append(self._tls.read(_RECORD_BYTES))
-                is_ended = not plain[-1]
-        except ssl.SSLWantReadError:
-            pass
+            while True:
+                incoming.write(left[:_PIECE_BYTES])
+                left = left[_PIECE_BYTES:]
+                is_ended = self._decrypt(plain)
+                if is_ended or not left or time.perf_counter() > until:
+                    break
         except ssl.SSLZeroReturnError:
             is_ended = True
         except ssl.SSLError as e:
@@ -83,6 +98,34 @@ class TlsLayer(asyncio.Protocol):
             self.abort()
         elif is_ended:
             self.close()
+        elif left and not self.is_closing():
+            self._has_rest = True
+            self._below.pause_reading()
+            turns().queue(partial(self._go_on, left), of_many=True)
+
+    def _decrypt(self, plain: list[bytes]) -> bool:
+        """Add what has come to `plain`. Whether the peer has ended its side. Raises SSLError."""
+        try:
+            if not self._is_open:
+                self._tls.do_handshake()
+                self._is_open = True
+            while self._buffers.incoming.pending:  # OpenSSL takes one record at a time, and gives all of it
+                plain.append(self._tls.read(_RECORD_BYTES))
+                if not plain[-1]:
+                    return True
+        except ssl.SSLWantReadError:
+            pass
+        return False
+
+    def _go_on(self, rest: memoryview) -> None:
+        self._has_rest = False
+        try:
+            self.data_received(rest)
+        except BaseException:
+            self.abort()
+            raise
+        if not self._is_paused:
+            self.resume_reading()
 
     def eof_received(self) -> bool:
         """A plain transport that closes by itself waits for ever for a peer that takes nothing."""
@@ -152,10 +195,13 @@ class TlsLayer(asyncio.Protocol):
         return self._is_closing or bool(self._below.is_closing())
 
     def pause_reading(self) -> None:
+        self._is_paused = True
         self._below.pause_reading()
 
     def resume_reading(self) -> None:
-        self._below.resume_reading()
+        self._is_paused = False
+        if not self._has_rest and not self.is_closing():
+            self._below.resume_reading()
 
     def get_write_buffer_size(self) -> int:
         return int(self._below.get_write_buffer_size())

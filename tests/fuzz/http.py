@@ -352,7 +352,7 @@ async def run_clients(
 # -- by hand -----------------------------------------------------------------------------------------------------------
 
 
-async def in_process(seed: int, requests: int) -> Counter[str]:
+async def in_process(seed: int, requests: int, clients: int = 16) -> Counter[str]:
     from tests.unit.agent.http.conftest import make_api
 
     api = await make_api()
@@ -362,7 +362,7 @@ async def in_process(seed: int, requests: int) -> Counter[str]:
         counts = await run_clients(
             [(api.host, api.port)],
             random.Random(seed),
-            clients=16,
+            clients=clients,
             requests=requests,
             style=style,
         )
@@ -404,9 +404,9 @@ def main() -> int:
     for name, factory in (("asyncio", asyncio.new_event_loop), ("uvloop", uvloop.new_event_loop)):
         left = args.n // 2
         while left > 0:
-            n = min(left, 2000)
+            n = min(left, 125 * args.clients)
             with asyncio.Runner(loop_factory=factory) as runner:
-                counts = runner.run(in_process(seed, n))
+                counts = runner.run(in_process(seed, n, args.clients))
             print(f"{name}: seed {seed}: 0 wrong of {dict(counts)}", flush=True)
             left -= n
             seed += 1

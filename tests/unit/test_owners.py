@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-TREES = ("acl", "agent", "cli", "connect_proxy", "dns", "mesh", "runtime", "server", "wire")
+TREES = ("acl", "agent", "cli", "connect", "connect_proxy", "dns", "mesh", "runtime", "server", "wire")
 MAKERS = {"create_task", "ensure_future", "Thread"}
 
 #: (module, function): who sees the end.
@@ -22,6 +22,7 @@ SEEN = {
     ("connect_proxy.source", "start"): "the thread's hook ends the process",
     ("connect_proxy.flows", "_report"): "the thread's hook ends the process",
     ("connect_proxy.admin", "serve_admin"): "the thread's hook ends the process",
+    ("connect.service", "__init__"): "the hook for threads of the application that imports it",
     ("cli.handlers", "start"): "the thread's hook ends the process",
     ("cli.handlers", "_run_jobs"): "the thread's hook ends the process",
     ("cli.lock", "_hold"): "its last act is to end the program that needs the lock",

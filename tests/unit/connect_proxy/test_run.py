@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import resource
+import select
 import signal
 import socket
 import subprocess
@@ -79,20 +82,48 @@ def test_it_says_what_is_wrong_with_a_snapshot_file_and_fails(start, tmp_path):
 
 
 def test_few_file_descriptors_are_told(start):
-    import resource
-
     process = start(preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128)))
     assert process.log.read_text().count("few file descriptors: limit=128") == 1
 
 
-def test_the_admin_address_answers_stats_and_ready(start, eventually):
-    process = start("-admin-addr=127.0.0.1:0")
+def admin_port(process) -> int:
     line = next(x for x in process.log.read_text().splitlines() if "admin listening" in x)
-    base = "http://" + line.rpartition("address=")[2]
+    return int(line.rpartition(":")[2])
+
+
+def test_the_admin_address_answers_stats_and_ready(start, eventually):
+    base = f"http://127.0.0.1:{admin_port(start('-admin-addr=127.0.0.1:0'))}"
     assert urllib.request.urlopen(base + "/ready", timeout=60).status == 200
     stats = json.load(urllib.request.urlopen(base + "/stats", timeout=60))
     assert stats["service"] == "web"
     assert stats["inbound_open"] == 0
+
+
+def test_the_admin_address_answers_again_after_a_time_without_descriptors(start):
+    process = start("-admin-addr=127.0.0.1:0")
+    url = f"http://127.0.0.1:{admin_port(process)}/ready"
+    limits = resource.prlimit(process.pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (1, limits[1]))
+    with contextlib.suppress(TimeoutError):  # an accept that waits already has its descriptor
+        urllib.request.urlopen(url, timeout=0.3).close()
+    with pytest.raises(TimeoutError):
+        urllib.request.urlopen(url, timeout=0.3)
+
+    resource.prlimit(process.pid, resource.RLIMIT_NOFILE, limits)
+
+    assert urllib.request.urlopen(url, timeout=20).status == 200
+
+
+def test_a_client_that_drips_its_request_does_not_keep_the_admin_address(start):
+    port = admin_port(start("-admin-addr=127.0.0.1:0"))
+    with socket.create_connection(("127.0.0.1", port)) as drips, socket.create_connection(("127.0.0.1", port)) as waits:
+        waits.sendall(b"GET /ready HTTP/1.1\r\n\r\n")
+        for _ in range(60):
+            with contextlib.suppress(OSError):
+                drips.send(b"G")
+            if select.select([waits], [], [], 0.3)[0]:
+                break
+        assert waits.recv(12, socket.MSG_DONTWAIT) == b"HTTP/1.1 200"
 
 
 def test_the_admin_address_must_be_loopback(start):

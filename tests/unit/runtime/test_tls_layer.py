@@ -26,7 +26,7 @@ class Link(asyncio.Protocol):
         self.shaken = asyncio.get_running_loop().create_future()
         self.layer = TlsLayer(identity.server_context(), buffers, self, self.shaken)
         self.layer.connection_made(self)  # type: ignore[arg-type]
-        self.write, self.got, self.ended = self.incoming.write, b"", ""
+        self.write, self.got, self.ended, self.reads = self.incoming.write, b"", "", True
 
     def shake(self):
         with contextlib.suppress(ssl.SSLWantReadError):
@@ -52,8 +52,11 @@ class Link(asyncio.Protocol):
     def write_eof(self):
         self.ended = "closed"
 
+    def pause_reading(self):
+        self.reads = False
+
     def resume_reading(self):
-        pass
+        self.reads = True
 
 
 @pytest.fixture
@@ -87,6 +90,7 @@ async def test_each_gets_its_own_bytes_while_others_send_garbage_or_end(identity
         link = chance.choice(left)
         link.layer.data_received(link.outgoing.read(chance.choice((1, 3, 500, 20_000))))
         assert (buffers.incoming.pending, buffers.outgoing.pending) == (0, 0)
+        await eventually(lambda link=link: link.reads or link.ended)
 
     assert [link.got == sent[link] == link.read() for link in good] == [True] * 4
     assert (garbling.got, garbling.ended) == (b"", "aborted")
@@ -139,3 +143,23 @@ def test_a_peer_that_ends_its_side_and_takes_nothing_is_cut_off(identity, loop, 
 
     with asyncio.Runner(loop_factory=loop) as runner:
         runner.run(main())
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_records_of_one_byte_are_decrypted_over_many_turns_and_nothing_more_is_read_meanwhile(
+    identity, is_paused
+):
+    [link] = links(identity, Buffers(), 1)
+    sent = os.urandom(11_000)  # as many as one read brings
+    for byte in sent:
+        link.peer.write(bytes([byte]))
+
+    link.layer.data_received(link.outgoing.read())
+    link.layer.pause_reading()
+    if not is_paused:
+        link.layer.resume_reading()
+
+    assert 0 < len(link.got) < len(sent) // 2
+    assert not link.reads
+    await eventually(lambda: link.got == sent)
+    assert link.reads is not is_paused
