@@ -50,6 +50,7 @@ async def exchange(server_ssl, client_ssl):
     """One connection: (what the server saw of the client, what the client saw of the server)."""
     loop = asyncio.get_running_loop()
     server_side = loop.create_future()
+    server_side.add_done_callback(lambda done: done.cancelled() or done.exception())  # the client may fail first
 
     async def served(reader, writer):
         try:
