@@ -6,6 +6,7 @@ The library h2 speaks the protocol, this brings it the bytes: few of them, for b
 from __future__ import annotations
 
 import asyncio
+import importlib
 import ssl
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -16,14 +17,16 @@ from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
 from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
+from rostra.wire.http2_frames import Frames
 from rostra.wire.targets import ANYWHERE, Targets
+from rostra.wire.turns import turns
 
 if TYPE_CHECKING:
     from h2.connection import H2Connection
 
 _PING = b"rostra!?"
 #: More than any server has to say before its answer.
-_BYTES_MAX, _PIECE_BYTES = 64 << 10, 4096
+_BYTES_MAX, _HEADERS_BYTES_MAX, _PIECE_BYTES = 64 << 10, 4096, 4096
 #: `ServingStatus` of grpc.health.v1, by number.
 _SERVING = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
 
@@ -82,6 +85,8 @@ async def grpc(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
 
 async def _ask(spec: CheckSpec, address: str, use_tls: bool, targets: Targets, asked: Any) -> Result:
     """What `asked(connection, events)` says on a new connection."""
+    if not _load_h2.cache_info().currsize:
+        await asyncio.to_thread(_load_h2)
     from h2.config import H2Configuration
     from h2.connection import H2Connection
     from h2.exceptions import ProtocolError
@@ -119,16 +124,19 @@ async def _events(
     connection: H2Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> AsyncGenerator[Any]:
     """What comes, until the connection ends. Whatever `connection` has to send goes out before each wait."""
-    left = _BYTES_MAX
+    left, frames = _BYTES_MAX, Frames(_HEADERS_BYTES_MAX)
     while left > 0:
         writer.write(connection.data_to_send())
         await writer.drain()
-        data = await reader.read(_PIECE_BYTES)
+        data = memoryview(await reader.read(_PIECE_BYTES))
         if not data:
             return
         left -= len(data)
-        for event in connection.receive_data(data):
-            yield event
+        while data:
+            await turns().turn()  # `read` and `drain` return at once while the target keeps sending
+            piece, data = frames.cut(data)
+            for event in connection.receive_data(piece):
+                yield event
     raise _Failed("more comes than any answer has")
 
 
@@ -139,6 +147,12 @@ def _varint(number: int) -> bytes:
         out.append(number & 0x7F | 0x80)
         number >>= 7
     return bytes((*out, number))
+
+
+@lru_cache(maxsize=1)
+def _load_h2() -> None:
+    """It takes some 20 ms: done once, and not on the loop."""
+    importlib.import_module("h2.connection")
 
 
 @lru_cache(maxsize=2)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -32,12 +32,14 @@ from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, NotFound, RostraError, Timeout
+from rostra.wire.http2_frames import Frames
+from rostra.wire.turns import turns
 
 #: Connections that have shown no token yet; streams of one connection; Envoys of one proxy, with their successors.
 STRANGERS_MAX, STREAMS_MAX, OF_PROXY_MAX = 128, 4, 4
 HELLO_S, RIGHTS_EVERY_S, DUMP_S = 10.0, 5.0, 10.0
-#: HTTP/2 is parsed in Python: so much of one connection in a turn of the loop, and then a pause for each that waits.
-PIECE_BYTES, PAUSE_S = 512, 0.001
+#: Envoy's headers have some hundred bytes. A client's first frame comes after the preface.
+HEADERS_BYTES_MAX, _PREFACE_BYTES = 2048, 24
 #: grpclib holds a message of any size. So much may a connection send at once, and then each second.
 BURST_BYTES, BYTES_PER_S = 1 << 20, 64 << 10
 _SERVICE = "/envoy.service.discovery.v3.AggregatedDiscoveryService"
@@ -68,7 +70,7 @@ class Ads(Server):
         }
 
     def protocol(self) -> asyncio.Protocol:
-        return _Paced(self._protocol_factory(), self._connections, BURST_BYTES * (64 if self._is_own else 1))
+        return _Paced(self._protocol_factory(), self._connections, self._is_own)
 
     def hang_up(self) -> None:
         for connection in list(self._connections):
@@ -116,6 +118,7 @@ class Ads(Server):
                         envoys.trace_push(name, sent.kind, len(sent.names), clock() - sent.at, bool(asked.error))
                     feed.session.hear(asked, clock())
                     feed.wake()
+                    await turns().turn()  # one frame can hold thousands of requests
                     request = await stream.recv_message()
                 for task in tasks:
                     task.cancel()
@@ -215,14 +218,16 @@ def _connected(envoys: Envoys, feed: Feed, by_hand: str) -> Iterator[None]:
 class _Paced(asyncio.Protocol):
     """Stands before grpclib's protocol, which bounds neither time nor memory."""
 
-    def __init__(self, inner: Any, open_ones: dict[_Paced, None], burst_bytes: int) -> None:
-        self._inner, self._open_ones, self._burst_bytes = inner, open_ones, burst_bytes
-        self._loop = asyncio.get_running_loop()
-        self._waiting = memoryview(b"")
+    def __init__(self, inner: Any, open_ones: dict[_Paced, None], is_own: bool) -> None:
+        self._inner, self._open_ones, self._is_own = inner, open_ones, is_own
+        self._burst_bytes = BURST_BYTES * (64 if is_own else 1)
+        self._loop, self._turns = asyncio.get_running_loop(), turns()
+        self._frames, self._waiting = Frames(HEADERS_BYTES_MAX, _PREFACE_BYTES), memoryview(b"")
+        self._context = copy_context()  # the tasks of its streams inherit this one, not that of the turns
+        self._context.run(_connection.set, self)
         self.feeds = 0
         self._paid_until = 0.0
-        self._is_stuck = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._is_stuck = self._is_queued = False
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
@@ -244,6 +249,8 @@ class _Paced(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._is_stuck = False
         self._inner.resume_writing()
+        if self._waiting and not self._is_queued:
+            self._queue()
 
     def data_received(self, data: bytes) -> None:
         now = self._loop.time()
@@ -251,30 +258,41 @@ class _Paced(asyncio.Protocol):
         if (self._paid_until - now) * BYTES_PER_S > self._burst_bytes:
             self.transport.abort()
         self._waiting = memoryview(bytes(self._waiting) + data)
-        if self._timer is None:
+        if self._is_queued:
+            return
+        if self._turns.begin():
             self._go_on()
+        else:
+            self._queue()
 
     def _go_on(self) -> None:
-        self._timer = None
-        if self.transport.is_closing():
-            return
-        if not self._is_stuck:  # else each ping would add to what it does not read
-            piece, self._waiting = bytes(self._waiting[:PIECE_BYTES]), self._waiting[PIECE_BYTES:]
-            _connection.set(self)
-            try:
-                self._inner.data_received(piece)
-                if len(self._inner.processor.streams) > STREAMS_MAX:
-                    self.transport.abort()
-            except Exception:  # grpclib and h2 raise many kinds for what is no HTTP/2
-                self.transport.abort()
-        if self.transport.is_closing():
-            return
-        if self._waiting:
-            self.transport.pause_reading()
-            busy = 50 if self._is_stuck else sum(bool(one._waiting) for one in self._open_ones)
-            self._timer = self._loop.call_later(PAUSE_S * busy, self._go_on)
-        else:
+        self._is_queued = False
+        while self._waiting and not self.transport.is_closing():
+            if self._is_stuck:  # else each ping would add to what it does not read
+                self.transport.pause_reading()
+                return
+            self._handle_frame()
+            if self._waiting and not self._turns.room():
+                self._queue()
+                return
+        if not self.transport.is_closing():
             self.transport.resume_reading()
+
+    def _handle_frame(self) -> None:
+        try:
+            piece, self._waiting = self._frames.cut(self._waiting)
+            self._context.run(self._inner.data_received, piece)
+            if len(self._inner.processor.streams) > STREAMS_MAX:
+                self.transport.abort()
+        except Exception:  # grpclib and h2 raise many kinds for what is no HTTP/2
+            self.transport.abort()
+
+    def _queue(self) -> None:
+        """A known Envoy does not wait behind the floods of strangers. BYTES_PER_S bounds what it can make of that."""
+        if not self.transport.is_closing():
+            self._is_queued = True
+            self.transport.pause_reading()
+            self._turns.queue(self._go_on, of_many=self._is_own or self.feeds > 0)
 
     def _look(self) -> None:
         """Only a stream that is served entitles it to its place."""

@@ -1,0 +1,64 @@
+"""Counts the work that a reader does in each turn of the loop, by a clock that only this work moves."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from rostra.wire import turns
+
+#: So many units fill the readers' share of a turn.
+UNITS_OF_A_TURN = 15
+
+
+class Work:
+    """`of_turn`: units by the number of the turn."""
+
+    def __init__(self) -> None:
+        self.of_turn, self.turn, self.units = Counter[int](), 0, 0
+
+    def did(self, units: int = 1) -> None:
+        self.units += units
+        self.of_turn[self.turn] += units
+
+    @property
+    def most(self) -> int:
+        return max(self.of_turn.values())
+
+
+@contextmanager
+def counted_work() -> Iterator[Work]:
+    """On the running loop, which does not rest meanwhile."""
+    loop, work = asyncio.get_running_loop(), Work()
+    shared = turns.Turns(loop.call_soon, lambda: work.units * turns.TURN_S / UNITS_OF_A_TURN)
+
+    counting: asyncio.Handle
+
+    def count() -> None:
+        nonlocal counting
+        work.turn += 1
+        counting = loop.call_soon(count)
+
+    counting = loop.call_soon(count)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(turns._of_loop, loop, {turns.EVERYBODY: shared})
+        try:
+            yield work
+        finally:
+            counting.cancel()
+
+
+def before(patch: pytest.MonkeyPatch, owner: type, name: str, tell: Callable[..., object]) -> None:
+    """`tell` gets the arguments of each call of that method, which then runs as ever."""
+    method = getattr(owner, name)
+
+    def told(self: Any, *given: Any, **named: Any) -> Any:
+        tell(*given)
+        return method(self, *given, **named)
+
+    patch.setattr(owner, name, told)

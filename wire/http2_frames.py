@@ -1,0 +1,37 @@
+"""Where frames of HTTP/2 end (RFC 9113 §4.1), so that a reader can give the library h2 one at a time.
+
+h2 handles all that it is given at once, and a block of headers in one step: a second for a megabyte. The checks and
+xDS call this before it. It reads only the head of each frame, and leaves every other fault to h2.
+"""
+
+from __future__ import annotations
+
+_HEAD_BYTES = 9
+_HEADERS, _SETTINGS, _PUSH_PROMISE, _CONTINUATION = 1, 4, 5, 9
+
+
+class Frames:
+    """Of one connection. A byte of headers or settings costs up to a microsecond: one block has `block_bytes_max`."""
+
+    def __init__(self, block_bytes_max: int, preface_bytes: int = 0) -> None:
+        self._block_bytes_max, self._block_bytes = block_bytes_max, 0
+        self._head, self._left = b"", preface_bytes
+
+    def cut(self, data: memoryview) -> tuple[bytes, memoryview]:
+        """The first piece, which ends at most one frame, and the rest. Raises ValueError for too long a block."""
+        end = 0
+        if not self._left:
+            end = _HEAD_BYTES - len(self._head)
+            self._head += data[:end]
+            if len(self._head) == _HEAD_BYTES:
+                self._begin(int.from_bytes(self._head[:3], "big"), self._head[3])
+        piece = bytes(data[: end + self._left])
+        self._left -= max(0, len(piece) - end)
+        return piece, data[len(piece) :]
+
+    def _begin(self, size_bytes: int, kind: int) -> None:
+        self._head, self._left = b"", size_bytes
+        if kind in (_HEADERS, _SETTINGS, _PUSH_PROMISE, _CONTINUATION):
+            self._block_bytes = size_bytes + (self._block_bytes if kind == _CONTINUATION else 0)
+            if self._block_bytes > self._block_bytes_max:
+                raise ValueError(f"it sends headers or settings of more than {self._block_bytes_max} bytes")
