@@ -147,7 +147,10 @@ class Collector:
     def _socket(self, info: Any) -> socket.socket:
         if refusal := self._targets().refusal(info[4][0]):
             raise PermissionError(1, refusal)
-        return socket.socket(*info[:3])
+        sock = socket.socket(*info[:3])
+        # aiohttp parses all of one read at once. An answer is short, so the kernel need not gather much of a flood.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
+        return sock
 
 
 def _credentials(url: str) -> dict[str, str]:

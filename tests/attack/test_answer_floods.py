@@ -1,0 +1,52 @@
+"""An Envoy's admin and a collector of telemetry that answer the agent in the smallest pieces."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp.client_proto import ResponseHandler
+
+from rostra.agent.mesh.envoy_admin import ADMIN_SOCKET, ask_admin, short_path
+from rostra.agent.telemetry.outbox import Collector
+from rostra.wire.targets import ANYWHERE
+from tests.support.shares import UNITS_OF_A_TURN, before, counted_work
+
+
+def answering(answer: bytes) -> Any:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(answer)
+            await reader.read()
+        writer.close()
+
+    return serve
+
+
+async def test_chunks_of_an_envoys_admin_wait_for_their_turn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * 1000 + b"0\r\n\r\n"
+    monkeypatch.setattr("rostra.agent.mesh.envoy_admin.ANSWER_S", 120.0)
+    with short_path(tmp_path / ADMIN_SOCKET) as path, counted_work() as work:
+        before(monkeypatch, asyncio.StreamReader, "readline", work.did)
+        async with await asyncio.start_unix_server(answering(answer), path):
+            assert await ask_admin(tmp_path, "stats") == b"x" * 1000
+    assert work.most <= 3 * UNITS_OF_A_TURN
+
+
+async def test_a_collectors_answer_is_parsed_in_small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = b"HTTP/1.1 103 E\r\n\r\n" * 3000 + b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+    monkeypatch.setattr("rostra.agent.telemetry.outbox.ANSWER_S", 120.0)
+    sizes = list[int]()
+    before(monkeypatch, ResponseHandler, "data_received", lambda data: sizes.append(len(data)))
+    server = await asyncio.start_server(answering(answer), "127.0.0.1", 0)
+    async with server:
+        collector = Collector(lambda: ANYWHERE, "")
+        try:
+            await collector.post(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/v1/logs", b"{}")
+        finally:
+            await collector.close()
+    assert max(sizes) <= 8192
