@@ -1,7 +1,8 @@
 """Hostile clients, one process each, and what others notice of them: `bench/steps.py --hostile` measures with it.
 
-Each kind is one connection that sends as fast as it is taken, and opens the next one when it is ended. The attackers
-run at the lowest priority, so that what is measured is what the victim gives them, not what the machine does.
+Each kind is one connection that sends as fast as it is taken, and opens the next one when it is ended; `xds` has as
+many as an agent takes of strangers. The attackers run at the lowest priority, so that what is measured is what the
+victim gives them, not what the machine does.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ from rostra.runtime.secret import parse_secrets
 from rostra.wire.frames import frame, pack
 from rostra.wire.rpc import hello
 
-RPC = 8300
+RPC, GRPC = 8300, 8502
 SIDECAR = "attacked-sidecar-proxy"
-TARGET_PORT = 18_181
+XDS_CONNECTIONS = 128
 PIECE = 64 << 10
 
 
@@ -51,6 +52,7 @@ def watches() -> Iterator[bytes]:
 
 QUESTION = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x06consul\x07service\x06consul\x00\x00\x01\x00\x01"
 CHUNKED = b"PUT /v1/kv/hostile HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
+H2_PREFACE, H2_SETTINGS = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"\0\0\0\4\0\0\0\0\0"
 
 RPC_KINDS: dict[str, Callable[[], Iterator[bytes]]] = {
     "rpc-credit": lambda: again(frame(pack((7, "credit", 1)))),
@@ -66,7 +68,12 @@ TCP_KINDS: dict[str, tuple[int, Callable[[], Iterator[bytes]]]] = {
     "http-chunks": (HTTP, lambda: itertools.chain([CHUNKED], again(b"1\r\nx\r\n"))),
     "proxy": (HTTP, lambda: again(f"GET /v1/agent/connect/proxy/{SIDECAR} HTTP/1.1\r\nHost: x\r\n\r\n".encode())),
 }
-KINDS = ["dns-tcp", "dns-udp", *RPC_KINDS, "http-pipeline", "http-chunks", "check", "proxy"]
+#: Targets of checks: the port, what is sent first, and what is sent again and again.
+CHECK_KINDS = {
+    "check": (18_181, b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", b"1\r\nx\r\n"),
+    "check-h2": (18_182, b"", H2_SETTINGS),
+}
+KINDS = ["dns-tcp", "dns-udp", *RPC_KINDS, "http-pipeline", "http-chunks", *CHECK_KINDS, "proxy", "xds"]
 EIGHT = ["dns-tcp", "dns-udp", "rpc-credit", "rpc-unknown", "rpc-watch", "http-pipeline", "http-chunks", "check"]
 
 
@@ -82,8 +89,10 @@ def identity(fleet: Path) -> NodeIdentity:
 def attack(kind: str, host: str, directory: str) -> None:
     """For ever. `directory`: the fleet's."""
     os.nice(19)
-    if kind == "check":
-        be_target(host)
+    if kind in CHECK_KINDS:
+        be_target(host, *CHECK_KINDS[kind])
+    elif kind == "xds":
+        be_strangers(host)
     elif kind == "dns-udp":
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             udp.connect((host, DNS))
@@ -129,14 +138,26 @@ def flood(connection: Any, blobs: Iterator[bytes]) -> None:
     connection.close()
 
 
-def be_target(host: str) -> None:
-    listener = socket.create_server((host, TARGET_PORT))
+def be_target(host: str, port: int, head: bytes, one: bytes) -> None:
+    listener = socket.create_server((host, port))
     while True:
         connection, _ = listener.accept()
         with connection, contextlib.suppress(OSError):
-            connection.sendall(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
-            for blob in again(b"1\r\nx\r\n"):
+            connection.sendall(head)
+            for blob in again(one):
                 connection.sendall(blob)
+
+
+def be_strangers(host: str) -> None:
+    """All send together, and less than an agent ends a connection for."""
+    while True:
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            dialled = [stack.enter_context(socket.create_connection((host, GRPC), 10)) for _ in range(XDS_CONNECTIONS)]
+            for blob in itertools.chain([H2_PREFACE], itertools.repeat(H2_SETTINGS * 56)):
+                for connection in dialled:
+                    connection.sendall(blob)
+                time.sleep(0.05)
+        time.sleep(0.01)
 
 
 class Attackers:
@@ -148,22 +169,23 @@ class Attackers:
             [sys.executable, __file__, kind, server.address if kind in RPC_KINDS else agent.address, str(directory)]
             for kind in kinds
         ]
-        self._checks = "check" in kinds
+        self._checks = [kind for kind in kinds if kind in CHECK_KINDS]
         self._running: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> None:
         self._running = [subprocess.Popen(c, env=ENVIRONMENT, stderr=subprocess.DEVNULL) for c in self._commands]
-        if self._checks:
-            url = f"http://{self._agent.address}:{TARGET_PORT}/"
-            check = {"ID": "attacked", "Name": "attacked", "HTTP": url, "Interval": "1s", "Timeout": "10s"}
+        for kind in self._checks:
+            at = f"{self._agent.address}:{CHECK_KINDS[kind][0]}"
+            how = {"HTTP": f"http://{at}/"} if kind == "check" else {"GRPC": at}
+            check = {"ID": kind, "Name": "attacked", **how, "Interval": "1s", "Timeout": "10s"}
             self._agent.put("/v1/agent/check/register", check)
 
     def __exit__(self, *_: object) -> None:
         for process in self._running:
             process.kill()
             process.wait()
-        if self._checks:
-            self._agent.put("/v1/agent/check/deregister/attacked")
+        for kind in self._checks:
+            self._agent.put(f"/v1/agent/check/deregister/{kind}")
 
 
 # -- what others notice -----------------------------------------------------------------------------------------------

@@ -31,7 +31,7 @@ import time
 from typing import Any
 
 import uvloop
-from hostile import EIGHT, KINDS, Attackers, Others, resident_mb, sidecar
+from hostile import EIGHT, GRPC, KINDS, Attackers, Others, resident_mb, sidecar
 from processes import ENVIRONMENT, Fleet, Node, Verdicts, eventually, guarded, parser
 
 from rostra.runtime.steps import LoopSteps
@@ -346,7 +346,8 @@ def hostile(options: argparse.Namespace) -> int:
 
     def run() -> int:
         verdicts = Verdicts("Under attack")
-        with Fleet(keep=options.keep, prefix=options.network, log_level="info") as fleet:
+        extra = {"ports": {"grpc": GRPC}}
+        with Fleet(keep=options.keep, prefix=options.network, extra=extra, log_level="info") as fleet:
             fleet["c1"].put("/v1/agent/service/register", sidecar())
             for each in runs:
                 under_attack(fleet, each, options.seconds, verdicts)
