@@ -17,7 +17,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -253,8 +253,9 @@ class Handshakes:
         at_once: int = HANDSHAKES_AT_ONCE,
         strangers_max: int = STRANGERS_MAX,
         timeout_s: float = HANDSHAKE_S,
+        place_s: float = PLACE_S,
     ) -> None:
-        self._context, self._timeout_s = context, timeout_s
+        self._context, self._timeout_s, self._place_s = context, timeout_s, place_s
         self._places = asyncio.Semaphore(at_once)
         self._buffers = Buffers()
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # files and members need descriptors too
@@ -276,6 +277,15 @@ class Handshakes:
 
     async def shake(self, accepted: socket.socket, protocol: asyncio.Protocol) -> None:
         """Returns when `protocol` is connected by TLS. Raises OSError, ssl.SSLError or TimeoutError, and closes it."""
+        await self.admit(accepted, lambda: self._shake(accepted, protocol))
+
+    async def admit(
+        self, accepted: socket.socket, shake: Callable[[], Awaitable[object]], group: asyncio.Lock | None = None
+    ) -> None:
+        """The same with the caller's own TLS: `shake` is awaited when its turn has come, and may be cancelled.
+
+        Only one of a `group` stands in the line at a time, so others do not wait for all of it.
+        """
         loop = asyncio.get_running_loop()
         if len(self._pending) >= self._strangers_max:
             self.make_room()
@@ -284,17 +294,18 @@ class Handshakes:
                 self._pending[accepted] = limit
                 await _first_record(accepted)
                 left_s = (limit.when() or 0.0) - loop.time()
-                await self._places.acquire()
+                async with group or contextlib.nullcontext():
+                    await self._places.acquire()
                 with contextlib.ExitStack() as place:  # closed once, by the timer or at the end
                     place.callback(self._places.release)
                     await after_the_connected()
                     if accepted in self._pending:  # else the first in a long line would all be cut off half way
                         limit.reschedule(loop.time() + left_s)
-                    place.callback(loop.call_later(PLACE_S, place.close).cancel)
+                    place.callback(loop.call_later(self._place_s, place.close).cancel)
                     self._dawdling[accepted] = limit
                     if len(self._dawdling) > DAWDLERS_MAX:
                         _end_oldest(self._dawdling)
-                    await self._shake(accepted, protocol)
+                    await shake()
         except BaseException:
             accepted.close()
             raise

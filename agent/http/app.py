@@ -64,11 +64,13 @@ from rostra.agent.ui.serve import Page
 from rostra.runtime import notify
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
+from rostra.runtime.service import Tasks
 from rostra.wire.errors import Denied
 from rostra.wire.turns import turns
 
 log = get("http")
 
+BACKLOG = 1024
 KEEPALIVE_S = 300.0
 REQUEST_S = 30.0
 #: The log has a line of refusals for each address, so often, and how many there were meanwhile.
@@ -78,8 +80,6 @@ PATH_SHOWN_MAX = 200
 _CONSULS = {"PUT /v1/kv/{key}": "kvs.apply", "PUT /v1/txn": "txn.apply"}
 #: A stream goes on for so long after its token has lost the right to it.
 JUDGED_EVERY_S = 0.5
-#: Of TLS. A stranger who says nothing holds a connection for as long.
-HANDSHAKE_S = 10.0
 #: A body that its handler takes as it comes is whole within this, and done with.
 BODY_S = 3600.0
 
@@ -119,6 +119,7 @@ class HttpServer:
         self._fits = True
         self._server = Connections(self.handle, self._connection, self.gone, keepalive_s=KEEPALIVE_S)
         self._listeners: list[asyncio.Server] = []
+        self._tls_ports = Tasks("http")
         self._unix_paths: list[str] = []
         metrics = agent.metrics
         metrics.gauge("http.connections", lambda: float(len(self._server.connections)))
@@ -163,13 +164,18 @@ class HttpServer:
     ) -> tuple[str, int]:
         """Accept on `host:port` (0: any free one), or on a socket that is bound already; the address it got."""
         loop = asyncio.get_running_loop()
-        how: dict[str, Any] = {"backlog": 1024, "ssl": tls}
+        sock = sock or notify.kept_socket("http", host, port)
         if tls is not None:
-            how["ssl_handshake_timeout"] = HANDSHAKE_S
-        if sock := sock or notify.kept_socket("http", host, port):
-            listener = await loop.create_server(self._server, sock=sock, **how)
+            from rostra.runtime import tls_port
+
+            sock = sock or tls_port.listen("http", host, port, BACKLOG)
+            serving = self._tls_ports.keep(f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._server))
+            serving.add_done_callback(lambda _: sock.close())
+            return sock.getsockname()[:2]
+        if sock:
+            listener = await loop.create_server(self._server, sock=sock, backlog=BACKLOG)
         else:
-            listener = await loop.create_server(self._server, host, port, reuse_address=True, **how)
+            listener = await loop.create_server(self._server, host, port, reuse_address=True, backlog=BACKLOG)
             if len(listener.sockets) == 1:
                 notify.keep_socket("http", host, port, listener.sockets[0].fileno())
         self._listeners.append(listener)
@@ -186,7 +192,7 @@ class HttpServer:
                 os.unlink(path)
         before = os.umask(0o777 & ~mode)
         try:
-            listener = await asyncio.get_running_loop().create_unix_server(self._server, path, backlog=1024)
+            listener = await asyncio.get_running_loop().create_unix_server(self._server, path, backlog=BACKLOG)
         finally:
             os.umask(before)
         if any(owner):
@@ -202,6 +208,7 @@ class HttpServer:
         """Stop accepting, let answers in flight finish for `timeout_s`, close all connections."""
         for listener in self._listeners:
             listener.close()
+        await self._tls_ports.stop(timeout_s)
         await self.hot.close()
         self._deadlines.stop()
         self._attention.stop()

@@ -7,6 +7,7 @@ import importlib
 import os
 import socket
 import ssl
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -63,12 +64,16 @@ class AdsPorts:
             finally:
                 loop.remove_reader(sock)
         ads = (await load_ads()).Ads(self._envoys, is_own)
-        serve: Any = loop.create_unix_server if sock.family == socket.AF_UNIX else loop.create_server
-        server = await serve(ads.protocol, sock=sock.dup(), ssl=tls, ssl_handshake_timeout=tls and 10.0)
         try:
-            await asyncio.Event().wait()
+            if tls is not None:
+                from rostra.runtime import tls_port
+
+                await tls_port.serve(sock, tls, ads.protocol)
+            else:
+                serve: Any = loop.create_unix_server if sock.family == socket.AF_UNIX else loop.create_server
+                with closing(await serve(ads.protocol, sock=sock.dup())):
+                    await asyncio.Event().wait()
         finally:
-            server.close()
             ads.hang_up()
 
 

@@ -1,0 +1,64 @@
+"""Ports with TLS at which anybody may knock: HTTPS, and gRPC for Envoy. Only an agent that has one imports this.
+
+The loops' own servers handle all greetings that have come in one turn, and keep any number of stalled handshakes. Here
+`Handshakes` says when one may begin, and the clients' addresses take turns. TLS itself stays the loop's, because HTTP
+and gRPC need its flow control. So a handshake's later messages are handled as they come.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections.abc import Callable
+from functools import partial
+from weakref import WeakValueDictionary
+
+from rostra.runtime import log as _log
+from rostra.runtime import notify
+from rostra.runtime.service import Tasks
+from rostra.runtime.tls import Handshakes
+
+#: A stranger who says nothing holds a connection for as long.
+HANDSHAKE_S = 10.0
+#: The next handshake begins when this one is done, or after so long: a stranger who stalls holds the line no longer.
+PLACE_S = 0.002
+
+_limited = _log.RateLimited(_log.get("tls"), 10.0)
+
+
+def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
+    """A listener that systemd keeps over a restart. Raises OSError."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    listener = socket.create_server((host, port), family=family, backlog=backlog)
+    notify.keep_socket(what, host, port, listener.fileno())
+    return listener
+
+
+async def serve(listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol]) -> None:
+    """Accepts until it is cancelled, and then ends the unfinished handshakes. The listener stays the caller's."""
+    loop = asyncio.get_running_loop()
+    handshakes = Handshakes(lambda: context, at_once=1, place_s=PLACE_S, timeout_s=HANDSHAKE_S)
+    of_host: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def let_in(accepted: socket.socket, host: str) -> None:
+        shake = partial(
+            loop.connect_accepted_socket, protocol, accepted, ssl=context, ssl_handshake_timeout=HANDSHAKE_S
+        )
+        with contextlib.suppress(OSError):  # also ssl.SSLError and TimeoutError: the client learns of it, not our log
+            await handshakes.admit(accepted, shake, of_host.setdefault(host, asyncio.Lock()))
+
+    listener.setblocking(False)
+    async with Tasks("tls") as tasks:
+        while True:
+            try:
+                accepted, peer = await loop.sock_accept(listener)
+            except OSError as e:  # out of file descriptors: nothing is gained by spinning
+                _limited.warn("cannot accept a connection", error=str(e))
+                await asyncio.sleep(0.1)
+                continue
+            if accepted.family != socket.AF_UNIX:
+                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            tasks.start("handshake", let_in(accepted, peer[0] if isinstance(peer, tuple) else ""))
+            await asyncio.sleep(0)  # one in a turn; and the task has begun, so it closes the socket if we end

@@ -1,0 +1,148 @@
+"""The ports of HTTPS and of gRPC with TLS: what strangers' handshakes may cost, and that others still get in."""
+
+import asyncio
+import contextlib
+import os
+import select
+import socket
+import ssl
+from collections import Counter
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import uvloop
+
+from rostra.agent.mesh.ads_ports import AdsPorts
+from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.secret import Secret
+from rostra.runtime.tls import own_https_context
+from tests.support.waiting import eventually
+from tests.unit.agent.http.conftest import make_api
+from tests.unit.runtime.test_handshakes import hello_of
+
+STRANGERS = 24
+
+
+@contextlib.asynccontextmanager
+async def https(context):
+    api = await make_api()
+    try:
+        yield await api.server.listen_tcp("127.0.0.1", 0, tls=context)
+    finally:
+        await api.server.close(1.0)
+        await api.agent.results.close()
+
+
+@contextlib.asynccontextmanager
+async def grpc(context):
+    envoys: Any = SimpleNamespace(is_in_use=asyncio.Event())
+    ports = AdsPorts(envoys)
+    ports.listen("127.0.0.1", 0, context)
+    try:
+        yield ports._sockets[0].getsockname()
+    finally:
+        await ports.stop()
+
+
+class Port:
+    """Notes in which turn of the loop each greeting is handled."""
+
+    def __init__(self, node, is_http):
+        self.node, self.is_http, self.turn = node, is_http, 0
+        handing: Any = own_https_context(node, verify=True, oldest=ssl.TLSVersion.TLSv1_2)
+        self.context = handing._newest()
+        self.context.set_alpn_protocols(["h2"])
+        self.greetings: Counter[int] = Counter()
+        self.context.sni_callback = lambda *_: self.greetings.update([self.turn])
+        self._count()
+
+    def _count(self):
+        self.turn += 1
+        self.counting = asyncio.get_running_loop().call_soon(self._count)
+
+    async def let_in(self, address):
+        """A client with a certificate, until it has an answer."""
+        ours = self.node.client_context()._newest()
+        ours.set_alpn_protocols(["h2"])
+        reader, writer = await asyncio.open_connection(*address, ssl=ours, server_hostname="")
+        writer.write(b"GET /v1/kv/x HTTP/1.1\r\nHost: x\r\n\r\n" if self.is_http else b"")
+        assert await reader.read(1)
+        assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == "h2"
+        writer.transport.abort()
+
+
+@pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def new_loop(request):
+    return request.param
+
+
+@pytest.fixture(params=[https, grpc])
+def run(request, new_loop, tmp_path, monkeypatch):
+    """Runs `test(port, address, strangers)`. The strangers are connected, and have said nothing."""
+    monkeypatch.setattr("rostra.runtime.tls_port.HANDSHAKE_S", 600.0)
+
+    async def main(test):
+        port = Port(NodeIdentity.open(tmp_path / "a", "a", [Secret(os.urandom(32))]), request.param is https)
+        async with asyncio.timeout(120), request.param(port.context) as address:
+            with contextlib.ExitStack() as stack:
+                stack.callback(lambda: port.counting.cancel())
+                strangers = [stack.enter_context(socket.create_connection(address)) for _ in range(STRANGERS)]
+                port.counting.cancel()  # a loop that spins would starve the thread that imports
+                await port.let_in(address)  # it was accepted after them
+                port.greetings.clear()
+                port._count()
+                await test(port, address, strangers)
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        yield lambda test: runner.run(main(test))
+
+
+def is_closed(stranger):
+    try:
+        return not stranger.recv(1 << 16, socket.MSG_DONTWAIT)
+    except BlockingIOError:
+        return False
+    except ConnectionResetError:
+        return True
+
+
+def test_greetings_that_come_at_once_are_handled_in_turns(run):
+    async def test(port, address, strangers):
+        hello = hello_of(port.node)
+        for stranger in strangers:
+            stranger.sendall(hello)
+        await eventually(lambda: port.greetings.total() == STRANGERS)
+        assert max(port.greetings.values()) <= 2
+
+    run(test)
+
+
+def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
+    monkeypatch.setattr("rostra.runtime.tls.DAWDLERS_MAX", 4)
+
+    async def test(port, address, strangers):
+        hello = hello_of(port.node)
+        for stranger in strangers:
+            stranger.sendall(hello)
+        await eventually(lambda: sum(map(is_closed, strangers)) == STRANGERS - 4)
+        await port.let_in(address)
+
+    run(test)
+
+
+def test_a_client_does_not_wait_for_all_greetings_of_another_address(run):
+    async def test(port, address, strangers):
+        hello = hello_of(port.node)
+        with socket.create_connection(address, source_address=("127.0.0.2", 0)) as other:
+            await port.let_in(address)  # so that one was accepted, too
+            poll = select.poll()
+            poll.register(other, select.POLLIN)
+            answered = []  # for each greeting that is handled: whether the client has its answer by then
+            port.context.sni_callback = lambda *_: answered.append(bool(poll.poll(0)))
+            for one in (*strangers, other):
+                one.sendall(hello)
+            await eventually(lambda: len(answered) == STRANGERS + 1)
+            assert answered.count(False) <= STRANGERS // 2
+
+    run(test)
