@@ -17,7 +17,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -254,8 +254,10 @@ class Handshakes:
         strangers_max: int = STRANGERS_MAX,
         timeout_s: float = HANDSHAKE_S,
         place_s: float = PLACE_S,
+        closing_s: float | None = None,
     ) -> None:
         self._context, self._timeout_s, self._place_s = context, timeout_s, place_s
+        self._closing_s = closing_s
         self._places = asyncio.Semaphore(at_once)
         self._buffers = Buffers()
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # files and members need descriptors too
@@ -275,14 +277,10 @@ class Handshakes:
         _end_oldest(self._pending)
         return True
 
-    async def shake(self, accepted: socket.socket, protocol: asyncio.Protocol) -> None:
-        """Returns when `protocol` is connected by TLS. Raises OSError, ssl.SSLError or TimeoutError, and closes it."""
-        await self.admit(accepted, lambda: self._shake(accepted, protocol))
-
-    async def admit(
-        self, accepted: socket.socket, shake: Callable[[], Awaitable[object]], group: asyncio.Lock | None = None
+    async def shake(
+        self, accepted: socket.socket, protocol: asyncio.Protocol, group: asyncio.Lock | None = None
     ) -> None:
-        """The same with the caller's own TLS: `shake` is awaited when its turn has come, and may be cancelled.
+        """Returns when `protocol` is connected by TLS. Raises OSError, ssl.SSLError or TimeoutError, and closes it.
 
         Only one of a `group` stands in the line at a time, so others do not wait for all of it.
         """
@@ -305,7 +303,7 @@ class Handshakes:
                     self._dawdling[accepted] = limit
                     if len(self._dawdling) > DAWDLERS_MAX:
                         _end_oldest(self._dawdling)
-                    await shake()
+                    await self._shake(accepted, protocol)
         except BaseException:
             accepted.close()
             raise
@@ -316,7 +314,7 @@ class Handshakes:
     async def _shake(self, accepted: socket.socket, protocol: asyncio.Protocol) -> None:
         loop = asyncio.get_running_loop()
         shaken: asyncio.Future[None] = loop.create_future()
-        layer = TlsLayer(self._context(), self._buffers, protocol, shaken)
+        layer = TlsLayer(self._context(), self._buffers, protocol, shaken, self._closing_s)
         try:
             await loop.connect_accepted_socket(lambda: layer, accepted)
             await shaken

@@ -12,10 +12,11 @@ import asyncio
 import contextlib
 import ssl
 import time
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
-from rostra.wire.turns import REST_S, turns
+from rostra.wire.turns import EVERYBODY, HANDSHAKES, REST_S, turns
 
 #: A peer that does not end its side after ours is cut off then.
 CLOSING_S = 1.0
@@ -34,15 +35,13 @@ class Buffers:
 
 
 class TlsLayer(asyncio.Protocol):
-    """The protocol of a plain transport, and the transport of `above` once `shaken` is done.
-
-    It tells `above` of no flow control: that asks `get_write_buffer_size`.
-    """
+    """The protocol of a plain transport, and the transport of `above` once `shaken` is done."""
 
     __slots__ = (
         "_above",
         "_below",
         "_buffers",
+        "_closing_s",
         "_error",
         "_has_rest",
         "_is_closing",
@@ -53,10 +52,15 @@ class TlsLayer(asyncio.Protocol):
     )
 
     def __init__(
-        self, context: ssl.SSLContext, buffers: Buffers, above: asyncio.Protocol, shaken: asyncio.Future[None]
+        self,
+        context: ssl.SSLContext,
+        buffers: Buffers,
+        above: asyncio.Protocol,
+        shaken: asyncio.Future[None],
+        closing_s: float | None = None,
     ) -> None:
         self._tls = context.wrap_bio(buffers.incoming, buffers.outgoing, server_side=True)
-        self._buffers = buffers
+        self._buffers, self._closing_s = buffers, CLOSING_S if closing_s is None else closing_s
         self._above: Any = above
         self._below: Any = None
         self._shaken: asyncio.Future[None] | None = shaken
@@ -68,12 +72,18 @@ class TlsLayer(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._below = transport
 
-    def data_received(self, data: bytes | memoryview) -> None:
+    def data_received(self, data: bytes) -> None:
+        if self._is_open or turns(HANDSHAKES).begin():
+            self._take(memoryview(data))
+        else:  # peers that have dawdled may all go on at once
+            self._put_off(memoryview(data))
+
+    def _take(self, left: memoryview) -> None:
         if self._is_closing:
             return
         incoming, was_open = self._buffers.incoming, self._is_open
         plain: list[bytes] = []
-        left, is_ended, until = memoryview(data), False, time.perf_counter() + REST_S
+        is_ended, until = False, time.perf_counter() + REST_S
         try:
             while True:
                 incoming.write(left[:_PIECE_BYTES])
@@ -92,16 +102,20 @@ class TlsLayer(asyncio.Protocol):
         if self._is_open and not was_open:
             self._above.connection_made(self)
             self._settle(None)
-        if plain and plain[0]:
+        if plain and plain[0] and not self._is_closing:  # `above` may have refused the connection at once
             self._above.data_received(b"".join(plain))
         if self._error is not None:
             self.abort()
         elif is_ended:
             self.close()
-        elif left and not self.is_closing():
+        elif left:
+            self._put_off(left)
+
+    def _put_off(self, rest: memoryview) -> None:
+        if not self.is_closing():
             self._has_rest = True
             self._below.pause_reading()
-            turns().queue(partial(self._go_on, left), of_many=True)
+            turns(EVERYBODY if self._is_open else HANDSHAKES).queue(partial(self._go_on, rest), of_many=True)
 
     def _decrypt(self, plain: list[bytes]) -> bool:
         """Add what has come to `plain`. Whether the peer has ended its side. Raises SSLError."""
@@ -120,7 +134,7 @@ class TlsLayer(asyncio.Protocol):
     def _go_on(self, rest: memoryview) -> None:
         self._has_rest = False
         try:
-            self.data_received(rest)
+            self._take(rest)
         except BaseException:
             self.abort()
             raise
@@ -133,6 +147,14 @@ class TlsLayer(asyncio.Protocol):
             return False
         self.close()
         return True
+
+    def pause_writing(self) -> None:
+        if self._is_open:
+            self._above.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._is_open:
+            self._above.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
         above, error = self._above, self._error or exc
@@ -172,6 +194,9 @@ class TlsLayer(asyncio.Protocol):
             self._error = e.with_traceback(None)
             self.abort()
 
+    def writelines(self, pieces: Iterable[bytes]) -> None:
+        self.write(b"".join(pieces))
+
     def close(self) -> None:
         """What the peer still sends is read and dropped: a reset could take our last words from it."""
         if self.is_closing():
@@ -184,7 +209,7 @@ class TlsLayer(asyncio.Protocol):
             self._below.resume_reading()
             with contextlib.suppress(OSError):
                 self._below.write_eof()
-            asyncio.get_running_loop().call_later(CLOSING_S, self._below.abort)
+            asyncio.get_running_loop().call_later(self._closing_s, self._below.abort)
 
     def abort(self) -> None:
         self._is_closing = True
@@ -207,4 +232,6 @@ class TlsLayer(asyncio.Protocol):
         return int(self._below.get_write_buffer_size())
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        if name == "sslcontext":
+            return self._tls.context
         return self._tls if name == "ssl_object" else self._below.get_extra_info(name, default)

@@ -1,8 +1,7 @@
 """Ports with TLS at which anybody may knock: HTTPS, and gRPC for Envoy. Only an agent that has one imports this.
 
 The loops' own servers handle all greetings that have come in one turn, and keep any number of stalled handshakes. Here
-`Handshakes` says when one may begin, and the clients' addresses take turns. TLS itself stays the loop's, because HTTP
-and gRPC need its flow control. So a handshake's later messages are handled as they come.
+`Handshakes` says when one may begin, and the clients' addresses take turns.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ import contextlib
 import socket
 import ssl
 from collections.abc import Callable
-from functools import partial
 from weakref import WeakValueDictionary
 
 from rostra.runtime import log as _log
@@ -24,6 +22,8 @@ from rostra.runtime.tls import Handshakes
 HANDSHAKE_S = 10.0
 #: The next handshake begins when this one is done, or after so long: a stranger who stalls holds the line no longer.
 PLACE_S = 0.002
+#: A client has so long to take the end of an answer after which the connection is closed.
+CLOSING_S = 30.0
 
 _limited = _log.RateLimited(_log.get("tls"), 10.0)
 
@@ -39,15 +39,12 @@ def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
 async def serve(listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol]) -> None:
     """Accepts until it is cancelled, and then ends the unfinished handshakes. The listener stays the caller's."""
     loop = asyncio.get_running_loop()
-    handshakes = Handshakes(lambda: context, at_once=1, place_s=PLACE_S, timeout_s=HANDSHAKE_S)
+    handshakes = Handshakes(lambda: context, at_once=1, place_s=PLACE_S, timeout_s=HANDSHAKE_S, closing_s=CLOSING_S)
     of_host: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def let_in(accepted: socket.socket, host: str) -> None:
-        shake = partial(
-            loop.connect_accepted_socket, protocol, accepted, ssl=context, ssl_handshake_timeout=HANDSHAKE_S
-        )
         with contextlib.suppress(OSError):  # also ssl.SSLError and TimeoutError: the client learns of it, not our log
-            await handshakes.admit(accepted, shake, of_host.setdefault(host, asyncio.Lock()))
+            await handshakes.shake(accepted, protocol(), of_host.setdefault(host, asyncio.Lock()))
 
     listener.setblocking(False)
     async with Tasks("tls") as tasks:

@@ -171,6 +171,8 @@ class Turns:
 #: others send. Its turn is longer, so that commands that many callers have sent at once go into one entry of the log.
 EVERYBODY, CLUSTER = "everybody", "cluster"
 CLUSTER_TURN_S = 0.004
+#: Handshakes of TLS that have begun wait only for each other: one of them may be a server's.
+HANDSHAKES = "handshakes"
 
 _of_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, Turns]] = WeakKeyDictionary()
 

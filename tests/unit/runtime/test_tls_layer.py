@@ -28,10 +28,14 @@ class Link(asyncio.Protocol):
         self.layer.connection_made(self)  # type: ignore[arg-type]
         self.write, self.got, self.ended, self.reads = self.incoming.write, b"", "", True
 
-    def shake(self):
+    async def shake(self):
         with contextlib.suppress(ssl.SSLWantReadError):
             self.peer.do_handshake()
         self.layer.data_received(self.outgoing.read())
+        await self.is_read()
+
+    async def is_read(self):
+        await eventually(lambda: self.reads or self.ended)
 
     def read(self):
         data = b""
@@ -64,17 +68,17 @@ def identity(tmp_path):
     return NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))])
 
 
-def links(identity, buffers, count):
+async def links(identity, buffers, count):
     made = [Link(identity, buffers) for _ in range(count)]
     for link in made * 2:
-        link.shake()
+        await link.shake()
     assert all(link.shaken.done() for link in made)
     return made
 
 
 async def test_each_gets_its_own_bytes_while_others_send_garbage_or_end(identity):
     chance, buffers = random.Random(1), Buffers()
-    *good, garbling, ending = links(identity, buffers, 6)
+    *good, garbling, ending = await links(identity, buffers, 6)
     sent = {link: b"" for link in good}
     for link in good * 5:
         data = chance.randbytes(chance.choice((1, 100, 16_384, 40_000)))
@@ -90,7 +94,7 @@ async def test_each_gets_its_own_bytes_while_others_send_garbage_or_end(identity
         link = chance.choice(left)
         link.layer.data_received(link.outgoing.read(chance.choice((1, 3, 500, 20_000))))
         assert (buffers.incoming.pending, buffers.outgoing.pending) == (0, 0)
-        await eventually(lambda link=link: link.reads or link.ended)
+        await link.is_read()
 
     assert [link.got == sent[link] == link.read() for link in good] == [True] * 4
     assert (garbling.got, garbling.ended) == (b"", "aborted")
@@ -103,11 +107,11 @@ async def test_a_peer_that_is_not_trusted_is_told_so_and_reaches_nobody(identity
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.load_cert_chain(stranger.cert_path, stranger.key_path)
     link.peer = context.wrap_bio(link.incoming, link.outgoing)
-    link.shake()
+    await link.shake()
     link.peer.do_handshake()
     link.peer.write(b"with the end of the handshake")
 
-    link.shake()
+    await link.shake()
     link.layer.connection_lost(None)
 
     assert (link.got, link.ended) == (b"", "aborted")
@@ -149,7 +153,7 @@ def test_a_peer_that_ends_its_side_and_takes_nothing_is_cut_off(identity, loop, 
 async def test_records_of_one_byte_are_decrypted_over_many_turns_and_nothing_more_is_read_meanwhile(
     identity, is_paused
 ):
-    [link] = links(identity, Buffers(), 1)
+    [link] = await links(identity, Buffers(), 1)
     sent = os.urandom(11_000)  # as many as one read brings
     for byte in sent:
         link.peer.write(bytes([byte]))

@@ -14,6 +14,7 @@ import pytest
 import uvloop
 
 from rostra.agent.mesh.ads_ports import AdsPorts
+from rostra.runtime import tls_port
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import Secret
 from rostra.runtime.tls import own_https_context
@@ -118,6 +119,22 @@ def test_greetings_that_come_at_once_are_handled_in_turns(run):
     run(test)
 
 
+def test_stalled_handshakes_that_go_on_at_once_are_handled_in_turns(run):
+    async def test(port, address, strangers):
+        hello = hello_of(port.node)
+        halves = [hello[:3] + len(half).to_bytes(2, "big") + half for half in (hello[5:50], hello[50:])]
+        for stranger in strangers:
+            stranger.sendall(halves[0])
+        await port.let_in(address)  # it stood in line behind them
+        port.greetings.clear()
+        for stranger in strangers:
+            stranger.sendall(halves[1])
+        await eventually(lambda: port.greetings.total() == STRANGERS)
+        assert max(port.greetings.values()) <= STRANGERS // 2
+
+    run(test)
+
+
 def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
     monkeypatch.setattr("rostra.runtime.tls.DAWDLERS_MAX", 4)
 
@@ -146,3 +163,40 @@ def test_a_client_does_not_wait_for_all_greetings_of_another_address(run):
             assert answered.count(False) <= STRANGERS // 2
 
     run(test)
+
+
+class Large(asyncio.Protocol):
+    """It writes more than a socket holds, and closes."""
+
+    def __init__(self):
+        self.told = []
+
+    def connection_made(self, transport):
+        self.is_tls = transport.get_extra_info("sslcontext") is not None
+        transport.writelines([bytes(8 << 20), b"end"])
+        transport.close()
+
+    def pause_writing(self):
+        self.told.append("pause")
+
+    def resume_writing(self):
+        self.told.append("resume")
+
+
+def test_a_slow_reader_holds_the_writer_back_and_gets_all_that_was_written(new_loop, tmp_path, monkeypatch):
+    monkeypatch.setattr("rostra.runtime.tls_layer.CLOSING_S", 0.0)
+    node, large = NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))]), Large()
+
+    async def main():
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            serving = asyncio.create_task(tls_port.serve(listener, node.server_context(), lambda: large))
+            plain = socket.create_connection(listener.getsockname(), 60)
+            with await asyncio.to_thread(node.client_context().wrap_socket, plain) as client:
+                await eventually(lambda: large.told)
+                assert (large.is_tls, large.told) == (True, ["pause"])
+                got = await asyncio.to_thread(lambda: b"".join(iter(lambda: client.recv(1 << 16), b"")))
+            assert (len(got), got[-3:], large.told) == ((8 << 20) + 3, b"end", ["pause", "resume"])
+            serving.cancel()
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(main())
