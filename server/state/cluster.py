@@ -90,8 +90,9 @@ class BindNode(OfServers):
                 )
             if old.status == "alive":
                 raise Conflict(
-                    f"node name {self.name!r} belongs to another node key ({old.address}), and that node is alive: "
-                    f"choose another node name, or run `rostra force-leave {self.name}` if that node is gone for good"
+                    f"node name {self.name!r} belongs to another node key ({old.address}), and that node counts as"
+                    " alive until it has been silent for some seconds: if this one replaces it, repeat it then (a"
+                    " client does so by itself); else choose another node name"
                 )
             old = None
         row = old or MemberRow(self.name, self.node_id, self.role, self.address, self.key_hash)

@@ -268,5 +268,5 @@ async def test_a_name_bound_to_a_key_is_refused_with_what_to_do(tmp_path: Path) 
     async with Cluster(tmp_path, size=1) as cluster:
         core = await cluster.leading()
         await core.node.own_write(BindNode(name="x", key_hash="1" * 64, role="client", address="127.0.0.1"))
-        with pytest.raises(Conflict, match="force-leave x"):
+        with pytest.raises(Conflict, match=r"repeat it then .* else choose another node name"):
             await core.node.own_write(BindNode(name="x", key_hash="2" * 64, role="client", address="127.0.0.1"))

@@ -53,7 +53,7 @@ def test_a_name_is_bound_to_the_first_key_that_shows_it(log):
     assert log.do(BindNode("c1", "k1", "client", "10.0.0.9", node_id="id")) is True
     assert log.do(BindNode("c1", "k1", "client", "10.0.0.10")) is True
     assert member(log, "c1")[:6] == ("c1", "id", "client", "10.0.0.10", "k1", "alive")
-    with pytest.raises(Conflict, match="choose another node name, or run `rostra force-leave c1`"):
+    with pytest.raises(Conflict, match=r"counts as alive until .*: if this one replaces it, repeat it then"):
         log.do(BindNode("c1", "k2", "client", "10.0.0.11"))
     assert member(log, "c1").key_hash == "k1"
 
