@@ -404,7 +404,8 @@ class ServerLink:
                     refused[e.message] = None
                     continue
                 except RostraError as e:
-                    tried.append(f"{address}: {e.message}")
+                    # What a server finds wrong with this node, such as its datacenter, is said first.
+                    tried.insert(0 if isinstance(e, BadRequest) else len(tried), f"{address}: {e.message}")
                     continue
                 delay, tried, told, self.last_error = RECONNECT_MIN_S, [], 0.0, ""
                 refused, refusals = {}, RateLimited(log, REFUSED_TELL_S)

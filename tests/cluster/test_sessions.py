@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import gc
 import io
+import os
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -27,6 +29,22 @@ from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.cluster
+
+ANSWERED, HUNG_UP = 10, 11
+#: Connects to a socket as a user, sends these bytes, and tells by its exit status what came of it.
+CALL_AS = f"""
+import os, socket, sys
+path, uid, greeting = sys.argv[1:]
+os.chdir(os.path.dirname(path))  # the directories above are closed to other users
+os.setuid(int(uid))
+calling = socket.socket(socket.AF_UNIX)
+calling.connect(os.path.basename(path))
+try:
+    calling.sendall(bytes.fromhex(greeting))
+    sys.exit({ANSWERED} if calling.recv(1) else {HUNG_UP})
+except ConnectionError:
+    sys.exit({HUNG_UP})
+"""
 
 
 def isolate(core: Core) -> None:
@@ -327,3 +345,37 @@ async def test_a_server_with_another_key_than_expected_leaves_no_unseen_exceptio
         gc.collect()
         await asyncio.sleep(0)
         assert unseen == []
+
+
+async def test_a_node_of_another_datacenter_is_told_that_before_it_is_told_of_a_replaced_server(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        core = cluster.cores["s1"]
+        present = ServerAddress(host="127.0.0.1", port=core.rpc_port, key_hash=core._identity.key_hash)
+
+        async def addresses() -> list[ServerAddress]:
+            return [ServerAddress(host=present.host, port=present.port, key_hash="0" * 64), present]
+
+        session = cluster.session(core, "c1")
+        session._addresses = addresses
+        session._about = lambda: {"name": "c1", "role": "client", "address": "127.0.0.1", "datacenter": "dc2"}
+        await eventually(lambda: "-datacenter has to be the same" in session.last_error)
+        assert session.last_error.startswith(f"{present}: node c1 is in datacenter 'dc2'")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can connect as another user")
+async def test_the_local_socket_hangs_up_on_another_user_whatever_the_mode_of_its_file(tmp_path: Path) -> None:
+    async def call(uid: int) -> int:
+        """A process of that user, for the kernel tells whose it is."""
+        caller = await asyncio.create_subprocess_exec(
+            sys.executable, "-I", "-c", CALL_AS, str(path), str(uid), greeting
+        )
+        return await caller.wait()
+
+    async with Cluster(tmp_path, 1) as cluster, asyncio.timeout(200):
+        path = cluster.cores["s1"]._socket_path
+        path.chmod(0o666)
+        path.parent.chmod(0o711)
+        said = hello("rpc", name="s1", role="client", address="127.0.0.1")
+        greeting = (len(said).to_bytes(4, "big") + said).hex()
+        assert await call(0) == ANSWERED
+        assert await call(65534) == HUNG_UP
