@@ -114,6 +114,7 @@ class Connections:
         if only and not can.node_read(only):
             raise Denied(f"{DENIED}: it takes node:read on {only}")
         tables, found, hides = self._node.tables, dict[str, set[str]](), False
+        only = tables.node_name(only)
         may = can.service_write if ends else can.service_read
         for name in list(tables.meshed_for):
             await turns().turn()

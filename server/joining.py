@@ -169,7 +169,7 @@ class Joining:
         name = args["node"]
         if not isinstance(name, str):
             raise BadRequest("node is a name")
-        found = [one for one in self._attempts if one["node"] == name]
+        found = [one for one in self._attempts if one["node"].lower() == name.lower()]
         if peer.role == "server":
             return found
 

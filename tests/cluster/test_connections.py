@@ -59,6 +59,8 @@ async def test_an_order_reaches_the_hosts_of_all_servers_with_just_the_services_
             await ask(node="c")
         assert await orders(node="b") == {"b": {"web", "db", "secret"}}
         assert dict(await ask(node="mute")) == {"mute": None}
+        assert dict(await ask(node="MUTE")) == {"mute": None}
+        assert await orders(node="B") == {"b": {"web", "db", "secret"}}
 
         rules = RULES
         for core in cluster.cores.values():

@@ -131,6 +131,7 @@ def test_hosts_join_with_a_token_each_and_nobody_else_with_the_same(
     assert "was used by node c1, which has another key" in done.err
     why = founded.server.rostra("join", "why", "c2", token=founded.management).out
     assert "was used by node c1" in why
+    assert "was used by node c1" in founded.server.rostra("join", "why", "C2", token=founded.management).out
 
 
 def test_an_agent_joins_by_the_token_in_its_configuration(founded: Founded, module_processes: Processes) -> None:

@@ -210,6 +210,11 @@ def test_the_pictures_of_the_readme_show_real_traffic(tab: Visit, shop: Shop) ->
         shoot(tab, "allow", directory)
 
 
+def test_a_service_is_one_box_of_the_topology_however_it_is_spelled(tab: Visit) -> None:
+    tab.open("topology?service=BILLING", "reports")
+    tab.sees("billing", "1/1 passing", within=".box.chosen")
+
+
 def test_a_denied_edge_says_why_and_is_allowed_after_a_simulation_by_the_keyboard(tab: Visit, shop: Shop) -> None:
     tab.open("topology")
     tab.page.locator('.edge.bad[aria-label^="reports to stock"]').press("Enter")

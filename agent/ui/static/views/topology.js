@@ -19,8 +19,8 @@ const opened = (flow) => here({ source: flow.Source, destination: flow.Destinati
 
 /** Texts are made when they are read: of thousands of edges only a few are labelled. */
 class Edge {
-  constructor(flow) {
-    Object.assign(this, { flow, from: flow.Source, to: flow.Destination, tone: toneOfFlow(flow) });
+  constructor(flow, idOf) {
+    Object.assign(this, { flow, from: idOf(flow.Source), to: idOf(flow.Destination), tone: toneOfFlow(flow) });
     this.width = Math.min(4, 1.3 + Math.log10(1 + flow.Rate));
   }
 
@@ -44,17 +44,20 @@ class Edge {
 }
 
 function drawn(flows = [], services = [], { service, idle }) {
-  const known = new Map(services.map((one) => [one.Name, one]));
+  // Flows have destinations in lower case, and people type names in any. A box has the name of the catalog.
+  const known = new Map(services.map((one) => [one.Name.toLowerCase(), one]));
+  const idOf = (name) => known.get(name.toLowerCase())?.Name ?? name;
+  const chosen = service && idOf(service);
   const quiet = service ? [service] : idle ? services.filter((one) => one.Mesh).map((one) => one.Name) : [];
-  const names = new Set([...flows.flatMap((flow) => [flow.Source, flow.Destination]), ...quiet]);
+  const names = new Set([...flows.flatMap((flow) => [flow.Source, flow.Destination]), ...quiet].map(idOf));
   const nodes = [...names].sort().map((id) => {
-    const { Status, Passing, Instances } = known.get(id) ?? {};
+    const { Status, Passing, Instances } = known.get(id.toLowerCase()) ?? {};
     const isOfSidecar = Status !== "passing" && Passing === Instances;
     const count = isOfSidecar ? `sidecar ${Status}` : `${Passing}/${Instances} passing`;
-    const href = id === service ? to("services", { name: id }) : here({ service: id });
-    return { id, href, note: Status ? count : "", tone: toneOf(Status), isChosen: id === service };
+    const href = id === chosen ? to("services", { name: id }) : here({ service: id });
+    return { id, href, note: Status ? count : "", tone: toneOf(Status), isChosen: id === chosen };
   });
-  return { nodes, edges: flows.map((flow) => new Edge(flow)) };
+  return { nodes, edges: flows.map((flow) => new Edge(flow, idOf)) };
 }
 
 export default function Topology({ query }) {
