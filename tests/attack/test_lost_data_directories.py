@@ -20,7 +20,7 @@ from tests.support.lost_data import FORMER_LIFE, SAME_LIFE, Outcome, Servers, em
 
 T = TypeVar("T")
 
-#: Relative to the data directory. Sockets and locks are made anew at each start.
+#: Relative to the data directory. Sockets and locks are made anew at each start; `servers.json` is a client's.
 PARTS = (
     "node-id",
     "tls",
@@ -37,6 +37,7 @@ PARTS = (
     "server/raft",
     "server/raft/journal-00000001",
     "server/raft/witness.json",
+    "server/raft/snapshot-*",
 )
 #: What pairs are made of.
 HALVES = ("node-id", "tls", "tls/lived.json", "server", "server/bootstrap.json", "server/lived.json", "server/raft")
@@ -57,6 +58,9 @@ class Loss:
 
     def inflict(self, prepared: Servers, directory: Path) -> None:
         for part, way in self.parts:
+            if "*" in part:  # a snapshot's name has its index
+                (found,) = directory.glob(part)
+                part = str(found.relative_to(directory))
             self._how(prepared, part, way)(directory / part)
 
     def _how(self, prepared: Servers, part: str, way: str) -> Callable[[Path], None]:
