@@ -705,10 +705,21 @@ async def test_a_dead_server_keeps_its_place_until_another_makes_up_for_it_and_c
         await eventually(lambda: rows[dead].status == "failed", 20)
         await looked_at(cluster)
         assert dead in cluster.suffrages()  # of two servers both would be needed, of three two
+        first = await cluster.leading()
+        raft = first.node.raft
+        assert raft is not None
+        term = raft.term
         await cluster.grow("s4")
         left = {"s1", "s2", "s3", "s4"} - {dead}
         await votes(cluster, *left)
         await eventually(lambda: rows[dead].voter is False)
+
+        def is_remembered() -> bool:
+            """By the leader that removed it. An election may have cut that short."""
+            removed = [(one["id"], one["name"]) for one in first._roster.configuration()["removed"]]
+            return removed == [(rows[dead].node_id, dead)] or raft.term != term
+
+        await eventually(is_remembered)
         back = await cluster.start(dead)
         await votes(cluster, "s1", "s2", "s3", "s4")
         await eventually(lambda: rows[dead].status == "alive")

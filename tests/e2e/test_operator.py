@@ -15,6 +15,7 @@ from tests.support.processes import Agent, Cluster, Done, Processes, eventually,
 CONSUL = os.environ.get("ROSTRA_CONSUL_BIN", "")
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 RAFT = "/v1/operator/raft/configuration"
+MEMBERS = "/v1/agent/members"
 
 
 @pytest.fixture(scope="module")
@@ -188,6 +189,7 @@ def test_a_server_that_lost_its_disk_is_taken_out_and_let_in_as_a_new_one(cluste
 
 def test_without_a_majority_only_a_stale_question_is_answered(cluster: Cluster) -> None:
     left = cluster.leading()
+    eventually("a leader is known", lambda: left.api.get(MEMBERS).headers.get("X-Consul-KnownLeader") == "true")
     for other in cluster.others(left):
         other.process.kill_tree()
 
@@ -196,7 +198,13 @@ def test_without_a_majority_only_a_stale_question_is_answered(cluster: Cluster) 
             row["Leader"] for row in servers(left, "?stale").values()
         )
 
+    def members_are_old() -> bool:
+        headers = left.api.get(MEMBERS).headers
+        return headers.get("X-Consul-KnownLeader") == "false" and int(headers.get("X-Consul-LastContact", "0")) > 0
+
     eventually("the lead is given up", leaderless)
+    eventually("the list of members says how old it is", members_are_old)
+    eventually("?stale is advised", lambda: "ask with ?stale" in left.api.get(RAFT, timeout_s=40).text, 40)
     assert (set(servers(left, "?stale")), left.api.get(RAFT, timeout_s=40).status) == ({"s1", "s2", "s3"}, 500)
     done = left.rostra("operator", "raft", "list-peers")
     assert (done.status, "No cluster leader" in done.err) == (1, True)
