@@ -138,6 +138,20 @@ class Server:
             await asyncio.sleep(0)
 
 
+async def test_a_watcher_that_keeps_up_is_sent_each_value_without_waiting_for_the_next() -> None:
+    server = Server()
+    server.do(SetKey("k", b"first"))
+    number = server.watch(GetKey("k"))
+    await server.settled()
+    for value in range(20):
+        server.do(SetKey("k", b"%d" % value))
+        for _ in range(10):  # no timer gathers changes: a few turns of the loop are enough
+            turned = asyncio.Event()
+            asyncio.get_running_loop().call_soon(turned.set)
+            await turned.wait()
+        assert server.wire.views[number] == server.truth(GetKey("k"))
+
+
 async def test_deltas_arrive_in_order_however_many_subscribe_and_leave_meanwhile() -> None:
     server = Server()
     chance = random.Random(7)

@@ -81,8 +81,8 @@ async def test_a_target_with_a_wrong_escape_is_400_and_stores_nothing(api, targe
     assert (await api.get("/v1/kv/?keys")).json == []
 
 
-async def test_150_lines_of_headers_are_taken(api):
-    lines = b"".join(b"X-%d: y\r\n" % i for i in range(150))
+async def test_200_lines_of_headers_are_taken(api):
+    lines = b"".join(b"X-%d: y\r\n" % i for i in range(200))
     got = await api.raw(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\nConnection: close\r\n" + lines + b"\r\n")
     assert got.startswith(b"HTTP/1.1 200 ")
 
