@@ -11,12 +11,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-import time
 from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
-from rostra.wire.turns import EVERYBODY, HANDSHAKES, REST_S, turns
+from rostra.wire.turns import HANDSHAKES, Turns, turns
 
 #: A peer that does not end its side after ours is cut off then.
 CLOSING_S = 1.0
@@ -25,6 +24,8 @@ _RECORD_BYTES, _WRITE_BYTES = 16 << 10, 256 << 10
 #: A peer may send records of one byte, or ones that only change the keys: ten thousand in one read. So the layer looks
 #: at the time after each piece of this size, and what is left waits for its turn.
 _PIECE_BYTES = 8 << 10
+#: So little is decrypted at once: a ping counts as heard when it comes, however many wait.
+_SMALL_BYTES = 1 << 10
 
 
 class Buffers:
@@ -73,23 +74,29 @@ class TlsLayer(asyncio.Protocol):
         self._below = transport
 
     def data_received(self, data: bytes) -> None:
-        if self._is_open or turns(HANDSHAKES).begin():
+        if (self._is_open and len(data) <= _SMALL_BYTES) or self._turns().begin():
             self._take(memoryview(data))
-        else:  # peers that have dawdled may all go on at once
+        else:
             self._put_off(memoryview(data))
+
+    def _turns(self) -> Turns:
+        """Handshakes have their own, for peers that have dawdled may all go on at once. Then those of `above` count."""
+        if not self._is_open:
+            return turns(HANDSHAKES)
+        return getattr(self._above, "turns", None) or turns()
 
     def _take(self, left: memoryview) -> None:
         if self._is_closing:
             return
         incoming, was_open = self._buffers.incoming, self._is_open
         plain: list[bytes] = []
-        is_ended, until = False, time.perf_counter() + REST_S
+        is_ended = False
         try:
             while True:
                 incoming.write(left[:_PIECE_BYTES])
                 left = left[_PIECE_BYTES:]
                 is_ended = self._decrypt(plain)
-                if is_ended or not left or time.perf_counter() > until:
+                if is_ended or not left or not self._turns().room():
                     break
         except ssl.SSLZeroReturnError:
             is_ended = True
@@ -99,6 +106,8 @@ class TlsLayer(asyncio.Protocol):
             if incoming.pending:
                 incoming.read()
             self._hand_on()
+        if left and not is_ended and self._error is None:
+            self._put_off(left)
         if self._is_open and not was_open:
             self._above.connection_made(self)
             self._settle(None)
@@ -108,14 +117,12 @@ class TlsLayer(asyncio.Protocol):
             self.abort()
         elif is_ended:
             self.close()
-        elif left:
-            self._put_off(left)
 
     def _put_off(self, rest: memoryview) -> None:
         if not self.is_closing():
             self._has_rest = True
             self._below.pause_reading()
-            turns(EVERYBODY if self._is_open else HANDSHAKES).queue(partial(self._go_on, rest), of_many=True)
+            self._turns().queue(partial(self._go_on, rest))
 
     def _decrypt(self, plain: list[bytes]) -> bool:
         """Add what has come to `plain`. Whether the peer has ended its side. Raises SSLError."""

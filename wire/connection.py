@@ -39,7 +39,7 @@ class FrameConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._flush_scheduled = False
         self._lost = False
-        self._turns = turns()
+        self.turns = turns()
         self._waits = False  # for its turn, with frames; nothing is read meanwhile
         self._end_reason = ""  # why there will be no more bytes, while what came before is not handled yet
         #: How often bytes have come. Frames that came at once were sent before any of them was answered.
@@ -122,7 +122,7 @@ class FrameConnection(asyncio.Protocol):
 
     def is_of_the_cluster(self) -> None:
         """The peer is one of our own cluster, and no agent of another host: its frames wait for nobody else's."""
-        self._turns = turns(CLUSTER)
+        self.turns = turns(CLUSTER)
 
     # -- what asyncio calls -------------------------------------------------------------------------------------
 
@@ -135,15 +135,15 @@ class FrameConnection(asyncio.Protocol):
         self._decoder.feed(data)
         if self._waits:
             return
-        if not (self._turns.begin() and self._handle()):
+        if not (self.turns.begin() and self._handle()):
             self._waits = True
             if self._transport is not None and not self._transport.is_closing():
                 self._transport.pause_reading()
-            self._turns.queue(self._go_on)
+            self.turns.queue(self._go_on)
 
     def _handle(self) -> bool:
         """Handle what has come, as far as there is room in this turn. Whether that was all."""
-        decoder, room = self._decoder, self._turns.room
+        decoder, room = self._decoder, self.turns.room
         try:
             while (payload := decoder.take()) is not None:
                 if self.on_frame is not None:  # it may be another one after each frame
@@ -163,7 +163,7 @@ class FrameConnection(asyncio.Protocol):
         self.heard_at = self._loop.time()  # it was we who did not listen
         try:
             if not self._handle():
-                self._turns.queue(self._go_on)
+                self.turns.queue(self._go_on)
                 return
         except BaseException:
             self.abort("failed")

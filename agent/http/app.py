@@ -245,6 +245,7 @@ class HttpServer:
             self._agent.metrics.count("http.connections.refused")
             transport.write(_TOO_MANY)
             transport.close()
+            asyncio.get_running_loop().call_later(1.0, transport.abort)  # TLS waits for the client's end, uncounted
             return False
         self._clients[host] = n + 1
         return True

@@ -14,6 +14,10 @@ from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import Secret
 from rostra.runtime.tls import Handshakes
 from rostra.runtime.tls_layer import Buffers, TlsLayer
+from rostra.wire.connection import FrameConnection
+from rostra.wire.frames import frame
+from rostra.wire.turns import CLUSTER, turns
+from tests.support.shares import before, counted_work
 from tests.support.waiting import eventually
 
 
@@ -167,3 +171,38 @@ async def test_records_of_one_byte_are_decrypted_over_many_turns_and_nothing_mor
     assert not link.reads
     await eventually(lambda: link.got == sent)
     assert link.reads is not is_paused
+
+
+def flood(link, records):
+    for _ in range(records):
+        link.peer.write(b"x")
+    link.layer.data_received(link.outgoing.read())
+
+
+async def test_many_that_send_tiny_records_share_one_part_of_each_turn(identity, monkeypatch):
+    flooders = await links(identity, Buffers(), 40)
+    with counted_work() as work:
+        before(monkeypatch, TlsLayer, "_decrypt", lambda _: work.did(5))
+        for link in flooders:
+            flood(link, 300)
+        await eventually(lambda: all(len(link.got) == 300 for link in flooders))
+    assert work.most <= work.units // 4
+
+
+async def test_a_large_frame_of_the_cluster_does_not_wait_for_those_who_flood(identity, monkeypatch):
+    *flooders, server = await links(identity, Buffers(), 21)
+    connection, heard_after = FrameConnection(), []
+    server.layer._above = connection
+    connection.connection_made(server.layer)
+    connection.is_of_the_cluster()
+    turns(CLUSTER)._clock = lambda: 0.0  # a stall of this process ends no turn
+    server.peer.write(frame(bytes(200_000)))
+    with counted_work() as work:
+        before(monkeypatch, TlsLayer, "_decrypt", lambda _: work.did(5))
+        for link in flooders:
+            flood(link, 700)
+        connection.on_frame = lambda _: heard_after.append(sum(bool(link.got) for link in flooders))
+        server.layer.data_received(server.outgoing.read())
+        assert heard_after
+        await eventually(lambda: all(len(link.got) == 700 for link in flooders))
+    assert heard_after[0] < len(flooders) // 2

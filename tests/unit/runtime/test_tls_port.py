@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import uvloop
 
+from rostra.agent.config import Config
 from rostra.agent.mesh.ads_ports import AdsPorts
 from rostra.runtime import tls_port
 from rostra.runtime.identity import NodeIdentity
@@ -163,6 +164,25 @@ def test_a_client_does_not_wait_for_all_greetings_of_another_address(run):
             assert answered.count(False) <= STRANGERS // 2
 
     run(test)
+
+
+async def test_a_client_that_has_too_many_connections_cannot_keep_those_that_are_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr("rostra.runtime.tls_port.CLOSING_S", 600.0)
+    node = NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))])
+    api = await make_api(config=Config(http_max_conns_per_client=1))
+    address = await api.server.listen_tcp("127.0.0.1", 0, tls=node.server_context())
+    with socket.create_connection((api.host, api.port)):
+        await eventually(lambda: api.server._clients)
+        with await asyncio.to_thread(node.client_context().wrap_socket, socket.create_connection(address, 60)) as more:
+            assert await asyncio.to_thread(more.recv, 12) == b"HTTP/1.1 429"
+            await eventually(lambda: not takes_more(more))
+    await api.server.close(1.0)
+    await api.agent.results.close()
+
+
+def takes_more(client):
+    with contextlib.suppress(OSError):
+        return client.send(b"x")
 
 
 class Large(asyncio.Protocol):

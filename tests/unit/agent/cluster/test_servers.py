@@ -254,7 +254,7 @@ async def test_who_asks_while_the_last_frames_of_a_lost_connection_wait_for_thei
     connection._waits = True  # as when this turn of the loop had no room for them
     connection._transport.abort()
     await eventually(lambda: not connection.open)
-    connection._turns.queue(connection._go_on)
+    connection.turns.queue(connection._go_on)
     assert await session.write(SetKey("a", b"1"), timeout_s=60) is True
 
 
