@@ -155,12 +155,10 @@ class Child:
     async def stop(self, grace_s: float = 10.0) -> int:
         """SIGTERM, then after `grace_s` SIGKILL. The exit status."""
         self.signal(signal.SIGTERM)
-        try:
-            async with asyncio.timeout(grace_s):
-                status = await self.wait()
-        except TimeoutError:
-            self.signal(signal.SIGKILL)
-            status = await self.wait()
+        # In a task that is being cancelled, `asyncio.timeout` of Python 3.11.2 (Debian 12) raises no TimeoutError.
+        killing = asyncio.get_running_loop().call_later(grace_s, self.signal, signal.SIGKILL)
+        status = await self.wait()
+        killing.cancel()
         self.close()
         return status
 

@@ -152,7 +152,7 @@ CHECK = Table(
         Type.TEXT,
         alias_node="copies the state of this node",
         alias_service="copies the state of the service with this id",
-        grpc="`host:port`, or `host:port/service`, that must say SERVING",
+        grpc="`host:port`, or `host:port/service`, that must say SERVING, with at most 4 KiB of headers",
         udp="`host:port` that must not refuse a datagram",
         h2ping="`host:port` that must answer a ping over HTTP/2",
         os_service="unit of systemd that must be active",

@@ -7,7 +7,9 @@ such a gap counts as one tick. All else takes its real time. The wall clock and 
 
 from __future__ import annotations
 
+import _socket
 import asyncio
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -16,6 +18,8 @@ from contextlib import contextmanager
 import pytest
 import uvloop
 from pysyncobj import syncobj
+
+socket.inet_ntop = _socket.inet_ntop  # importing the library breaks it, see server/raft/core.py
 
 #: The loop looks at the clock so often. So a much longer gap between two looks is a stall.
 TICK_S, STALL_S = 0.01, 0.04
