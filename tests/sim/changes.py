@@ -157,13 +157,17 @@ class Operator:
 
         yield from self._change(admitted)
         leader = self._leader()
-        while leader is None or not any(m.id == member.id for m in leader.members):
+        # A new server would take a copy that runs for the real one, and rightly stop that when it is put back.
+        while leader is None or member.id not in [m.id for m in leader.members] or self._a_copy_runs():
             yield
             leader = self._leader()
         assert leader is not None
         machine.members = leader.members
         machine.is_gone = False
         machine.start()
+
+    def _a_copy_runs(self) -> bool:
+        return any(machine.is_copy for machine in self.cluster.machines)
 
     def _promote(self, machine: Machine) -> Job:
         while True:
