@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from rostra.wire.connection import FrameConnection
 from rostra.wire.turns import HANDSHAKES, Turns, turns
 
 #: A peer that does not end its side after ours is cut off then.
@@ -83,7 +84,7 @@ class TlsLayer(asyncio.Protocol):
         """Handshakes have their own, for peers that have dawdled may all go on at once. Then those of `above` count."""
         if not self._is_open:
             return turns(HANDSHAKES)
-        return getattr(self._above, "turns", None) or turns()
+        return self._above.turns if isinstance(self._above, FrameConnection) else turns()
 
     def _take(self, left: memoryview) -> None:
         if self._is_closing:

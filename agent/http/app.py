@@ -104,7 +104,7 @@ class HttpServer:
         self._agent = agent
         self._routes = list(routes) if routes is not None else all_routes()
         self._clients: dict[str, int] = {}
-        self.turns = WriteTurns()
+        self.write_turns = WriteTurns()
         self._deadlines = Deadlines()
         self._guesses, self._rightless = Guesses(), Guesses(each_second=RIGHTLESS_EACH_SECOND)
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
@@ -231,7 +231,7 @@ class HttpServer:
             plain=not self._fits,
             **options,
         )
-        connection.turns = self.turns
+        connection.write_turns = self.write_turns
         return connection
 
     def admit(self, transport: asyncio.Transport) -> bool:
@@ -300,7 +300,7 @@ class HttpServer:
         if response.hot is not None and keep_alive and base.version == (1, 1):
             self._remember(base, response)
         self._histogram(name).add((time.perf_counter() - started) * 1000.0)
-        return Reply(base, response, keep_alive, self.turns)
+        return Reply(base, response, keep_alive, self.write_turns)
 
     async def _respond(self, base: BaseRequest) -> tuple[Response, str]:
         method, target = base.method, base.raw_path
@@ -475,8 +475,8 @@ class _CloseAfter(HttpError):
 
 
 class _Connection(Connection):
-    __slots__ = ("turns",)
-    turns: WriteTurns
+    __slots__ = ("write_turns",)
+    write_turns: WriteTurns
 
     def handle_error(
         self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
@@ -486,12 +486,12 @@ class _Connection(Connection):
             status = 431
         elif message and exc is None:
             return Reply(
-                request, text_response(f"{status} {REASONS[status]}: {message}", status=status), False, self.turns
+                request, text_response(f"{status} {REASONS[status]}: {message}", status=status), False, self.write_turns
             )
         if status >= 500 and exc is not None and not isinstance(exc, TimeoutError):
-            return Reply(request, error_response(exc), False, self.turns)
+            return Reply(request, error_response(exc), False, self.write_turns)
         text = f"{status} {REASONS.get(status, 'Bad Request')}".encode()
-        return Reply(request, Response(status, text, {"Content-Type": TEXT_TYPE}), False, self.turns)
+        return Reply(request, Response(status, text, {"Content-Type": TEXT_TYPE}), False, self.write_turns)
 
 
 @dataclass(eq=False)

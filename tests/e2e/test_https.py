@@ -6,6 +6,7 @@ import http.client
 import os
 import ssl
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,11 @@ def test_clients_are_served_over_https_and_have_to_show_who_they_are(made: Path,
     agent = processes.dev("dev", f"-https-port={port}", f"-config-file={settings}", host=host)
     agent.api.write_key("a", "1")
     context = ssl.create_default_context(cafile=str(made / "consul-agent-ca.pem"))
+    large = os.urandom(400_000)
+    with closing(http.client.HTTPSConnection(host, port, context=context, timeout=10)) as writer:
+        writer.request("PUT", "/v1/kv/large", large)
+        assert writer.getresponse().status == 200
+    assert get(agent, port, context, "/v1/kv/large?raw") == large
     assert get(agent, port, context) == b"1"
     with pytest.raises(ssl.SSLCertVerificationError):
         get(agent, port, ssl.create_default_context())

@@ -1,6 +1,6 @@
 """Clients that speak HTTP in every odd but lawful way at once, and know what each must be told.
 
-    make fuzz-http N=20000 [SEED=…]                          in-process servers on asyncio and on uvloop
+    make fuzz-http N=20000 [SEED=…]                          in-process, on asyncio and uvloop, also by HTTPS
     python -m tests.fuzz.http --agent HOST:PORT[,HOST:PORT…]   agents that run already
 
 Values name their key and version; a key has one writer. An answer is wrong if it is another's, and stale if it is older
@@ -13,12 +13,16 @@ from __future__ import annotations
 import argparse
 import asyncio
 import math
+import os
 import random
 import socket
+import ssl
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from pathlib import Path
 
 KEYS_PER_CLIENT = 3
 GET, PUT, MISSING = "get", "put", "missing"
@@ -61,6 +65,7 @@ class Style:
     innocent: float = 0.3  # of clients that send plain GETs only, one by one
     pauses: tuple[float, ...] = (0, 0, 0, 0.001, 0.003)
     until: float = math.inf  # on the monotonic clock: no more requests then
+    tls: ssl.SSLContext | None = None
 
 
 # -- how a request is written ------------------------------------------------------------------------------------------
@@ -189,6 +194,8 @@ class Client:
                 else:
                     head += b"\r\nConnection: close"
                 asks[-1].data, asks[-1].last = head + end + body, True
+        if self.style.tls and not asks[-1].last:
+            ends = False  # TLS is not closed one way
         await self.send(asks, ends=ends, whole=self.neat)
 
     def any_key(self) -> str:
@@ -222,7 +229,7 @@ class Client:
             return
         self.n += len(asks)
         if self.writer is None:
-            self.reader, self.writer = await asyncio.open_connection(*self.address)
+            self.reader, self.writer = await asyncio.open_connection(*self.address, ssl=self.style.tls)
             self.writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.written = {}
             self.neat = whole or self.chance.random() < 0.5
@@ -269,7 +276,6 @@ class Client:
             pause = self.chance.choice(self.style.pauses)
             if pause or self.chance.random() < 0.5:
                 await asyncio.sleep(pause)
-        await self.writer.drain()
 
     async def read(self, asks: list[Ask]) -> None:
         for i, ask in enumerate(asks):
@@ -352,20 +358,21 @@ async def run_clients(
 # -- by hand -----------------------------------------------------------------------------------------------------------
 
 
-async def in_process(seed: int, requests: int, clients: int = 16) -> Counter[str]:
+async def in_process(seed: int, requests: int, clients: int, *, is_https: bool) -> Counter[str]:
+    from rostra.runtime.identity import NodeIdentity
+    from rostra.runtime.secret import Secret
     from tests.unit.agent.http.conftest import make_api
 
     api = await make_api()
     assert api.server.hot.enabled
     try:
-        style = Style()
-        counts = await run_clients(
-            [(api.host, api.port)],
-            random.Random(seed),
-            clients=clients,
-            requests=requests,
-            style=style,
-        )
+        address, style = (api.host, api.port), Style()
+        if is_https:
+            with tempfile.TemporaryDirectory() as directory:
+                node = NodeIdentity.open(Path(directory), "fuzzed", [Secret(os.urandom(32))])
+                address = await api.server.listen_tcp(api.host, 0, tls=node.server_context())
+                style.tls = node.client_context()
+        counts = await run_clients([address], random.Random(seed), clients=clients, requests=requests, style=style)
         counts["hot"] = int(api.agent.metrics.counter("http.hot"))
         return counts
     finally:
@@ -404,10 +411,10 @@ def main() -> int:
     for name, factory in (("asyncio", asyncio.new_event_loop), ("uvloop", uvloop.new_event_loop)):
         left = args.n // 2
         while left > 0:
-            n = min(left, 125 * args.clients)
+            n, is_https = min(left, 125 * args.clients), seed % 4 == 0
             with asyncio.Runner(loop_factory=factory) as runner:
-                counts = runner.run(in_process(seed, n, args.clients))
-            print(f"{name}: seed {seed}: 0 wrong of {dict(counts)}", flush=True)
+                counts = runner.run(in_process(seed, n, args.clients, is_https=is_https))
+            print(f"{name}{', HTTPS' if is_https else ''}: seed {seed}: 0 wrong of {dict(counts)}", flush=True)
             left -= n
             seed += 1
     return 0

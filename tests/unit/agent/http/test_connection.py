@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import socket
 import struct
 
@@ -17,7 +16,7 @@ from rostra.agent.http.connection import HEAD_BYTES_MAX, HELD_BYTES_MAX, PIECE_B
 from rostra.agent.http.permissions import anybody
 from rostra.agent.http.routing import Response, Route, text_response
 from rostra.server.state.kv import SetKey
-from tests.fuzz.http import Style, run_clients
+from tests.fuzz.http import in_process
 from tests.unit.agent.http.conftest import Api, make_api
 
 LOOPS = {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
@@ -26,23 +25,14 @@ CHUNKED = b"PUT /v1/kv/c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r
 
 
 @pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("is_https", [False, True], ids=["http", "https"])
 @settings(max_examples=3, deadline=None)
 @given(seed=st.integers(0, 2**32 - 1))
 def test_each_client_gets_its_own_answers_in_order_and_none_older_than_an_acknowledged_write(
-    loop: str, seed: int
+    loop: str, is_https: bool, seed: int
 ) -> None:
-    async def run() -> float:
-        api = await make_api()
-        try:
-            where = [(api.host, api.port)]
-            await run_clients(where, random.Random(seed), clients=8, requests=320, style=Style())
-            return api.agent.metrics.counter("http.hot")
-        finally:
-            await api.server.close(1.0)
-            await api.agent.results.close()
-
     with asyncio.Runner(loop_factory=LOOPS[loop]) as runner:
-        assert runner.run(run()) > 0  # or nothing was tried
+        assert runner.run(in_process(seed, 320, 8, is_https=is_https))["hot"] > 0  # or nothing was tried
 
 
 async def _with_parked(config=None) -> tuple[Api, asyncio.Event, asyncio.Event]:
