@@ -13,8 +13,8 @@ import ssl
 from collections.abc import Callable
 from weakref import WeakValueDictionary
 
-from rostra.runtime import log as _log
 from rostra.runtime import notify
+from rostra.runtime.accept import accept
 from rostra.runtime.service import Tasks
 from rostra.runtime.tls import Handshakes
 
@@ -24,8 +24,6 @@ HANDSHAKE_S = 10.0
 PLACE_S = 0.002
 #: A client has so long to take the end of an answer after which the connection is closed.
 CLOSING_S = 30.0
-
-_limited = _log.RateLimited(_log.get("tls"), 10.0)
 
 
 def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
@@ -38,7 +36,6 @@ def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
 
 async def serve(listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol]) -> None:
     """Accepts until it is cancelled, and then ends the unfinished handshakes. The listener stays the caller's."""
-    loop = asyncio.get_running_loop()
     handshakes = Handshakes(lambda: context, at_once=1, place_s=PLACE_S, timeout_s=HANDSHAKE_S, closing_s=CLOSING_S)
     of_host: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -49,13 +46,5 @@ async def serve(listener: socket.socket, context: ssl.SSLContext, protocol: Call
     listener.setblocking(False)
     async with Tasks("tls") as tasks:
         while True:
-            try:
-                accepted, peer = await loop.sock_accept(listener)
-            except OSError as e:  # out of file descriptors: nothing is gained by spinning
-                _limited.warn("cannot accept a connection", error=str(e))
-                await asyncio.sleep(0.1)
-                continue
-            if accepted.family != socket.AF_UNIX:
-                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            tasks.start("handshake", let_in(accepted, peer[0] if isinstance(peer, tuple) else ""))
+            tasks.start("handshake", let_in(*await accept(listener)))
             await asyncio.sleep(0)  # one in a turn; and the task has begun, so it closes the socket if we end

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.runtime.accept import accept
 from rostra.runtime.enrolment_ca import OF_FORMER_CA
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.tls import (
@@ -201,19 +202,13 @@ class Endpoint:
     async def _accept(self, listener: socket.socket, serve: Callable[[socket.socket, str], Awaitable[None]]) -> None:
         while True:
             try:
-                accepted, address = await self._loop.sock_accept(listener)
-            except OSError as e:
-                if listener.fileno() < 0:
-                    return
-                # Out of file descriptors: nothing is gained by spinning.
-                self._rejects.warn("cannot accept a connection", error=str(e))
-                await asyncio.sleep(0.1)
-                continue
+                accepted, address = await accept(listener)
+            except OSError:
+                return  # this server stops
             if has_hung_up(accepted):  # the door would find that, too, for the price of three pings
                 accepted.close()
                 continue
-            accepted.setblocking(False)
-            self._spawn(self._admit(accepted, address[0] if isinstance(address, tuple) and address else "local", serve))
+            self._spawn(self._admit(accepted, address or "local", serve))
 
     async def _admit(
         self, accepted: socket.socket, address: str, serve: Callable[[socket.socket, str], Awaitable[None]]
@@ -235,7 +230,6 @@ class Endpoint:
         self._rejects.warn("rejected a connection", peer=address, reason=reason)
 
     async def _tls(self, accepted: socket.socket, address: str, handshakes: Handshakes) -> None:
-        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection, first = self._expecting(address)
         try:
             await handshakes.shake(accepted, connection)

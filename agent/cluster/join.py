@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any
 
 from rostra.runtime import log as _log
+from rostra.runtime.accept import accept
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.proof import NONCE_BYTES, Prover
 from rostra.runtime.service import Tasks
@@ -116,20 +117,14 @@ class JoinListener:
             listener.close()
 
     async def _accept(self, listener: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
         while True:
-            try:
-                accepted, where = await loop.sock_accept(listener)
-            except OSError as e:  # out of file descriptors, or the peer is gone already
-                self._rejects.warn("connection not accepted", reason=str(e))
-                await asyncio.sleep(0.05)
-                continue
+            accepted, host = await accept(listener)
             if self.connections >= self._connections_max and not self._handshakes.make_room():
                 accepted.close()
-                self._reject(where[0], f"{self.connections} connections are open")
+                self._reject(host, f"{self.connections} connections are open")
                 continue
             self.connections += 1
-            self._tasks.start("connection", self._serve(accepted, where[0]))
+            self._tasks.start("connection", self._serve(accepted, host))
 
     async def _serve(self, accepted: socket.socket, host: str) -> None:
         session = _Asker(self._info, self._servers, self._prover)
