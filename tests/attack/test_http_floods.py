@@ -102,8 +102,9 @@ def test_five_thousand_connections_that_are_only_held_cost_others_nothing(agent:
 def test_a_head_that_trickles_for_30_s_is_refused(agent: Agent) -> None:
     with socket.create_connection((agent.host, agent.ports.http), timeout=0.5) as connection:
         told = b""
+        connection.sendall(b"GET /v1/kv/")
         for _ in range(80):
-            connection.sendall(b"G" if not told else b"")
+            connection.sendall(b"a")
             try:
                 told = connection.recv(1000)
                 break
