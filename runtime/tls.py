@@ -278,9 +278,9 @@ class Handshakes:
         return True
 
     async def shake(
-        self, accepted: socket.socket, protocol: asyncio.Protocol, group: asyncio.Lock | None = None
+        self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol], group: asyncio.Lock | None = None
     ) -> None:
-        """Returns when `protocol` is connected by TLS. Raises OSError, ssl.SSLError or TimeoutError, and closes it.
+        """Returns when TLS stands; only then is `protocol` made. Raises OSError, SSLError or TimeoutError, and closes.
 
         Only one of a `group` stands in the line at a time, so others do not wait for all of it.
         """
@@ -311,7 +311,7 @@ class Handshakes:
             self._pending.pop(accepted, None)
             self._dawdling.pop(accepted, None)
 
-    async def _shake(self, accepted: socket.socket, protocol: asyncio.Protocol) -> None:
+    async def _shake(self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol]) -> None:
         loop = asyncio.get_running_loop()
         shaken: asyncio.Future[None] = loop.create_future()
         layer = TlsLayer(self._context(), self._buffers, protocol, shaken, self._closing_s)

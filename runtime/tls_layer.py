@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -37,7 +37,7 @@ class Buffers:
 
 
 class TlsLayer(asyncio.Protocol):
-    """The protocol of a plain transport, and the transport of `above` once `shaken` is done."""
+    """The protocol of a plain transport, and the transport of what `above` makes once `shaken` is done."""
 
     __slots__ = (
         "_above",
@@ -57,13 +57,13 @@ class TlsLayer(asyncio.Protocol):
         self,
         context: ssl.SSLContext,
         buffers: Buffers,
-        above: asyncio.Protocol,
+        above: Callable[[], asyncio.Protocol],
         shaken: asyncio.Future[None],
         closing_s: float | None = None,
     ) -> None:
         self._tls = context.wrap_bio(buffers.incoming, buffers.outgoing, server_side=True)
         self._buffers, self._closing_s = buffers, CLOSING_S if closing_s is None else closing_s
-        self._above: Any = above
+        self._above: Any = above  # from the end of the handshake on: what it has made
         self._below: Any = None
         self._shaken: asyncio.Future[None] | None = shaken
         self._is_open = self._is_closing = self._is_paused = self._has_rest = False
@@ -130,7 +130,7 @@ class TlsLayer(asyncio.Protocol):
         try:
             if not self._is_open:
                 self._tls.do_handshake()
-                self._is_open = True
+                self._above, self._is_open = self._above(), True
             while self._buffers.incoming.pending:  # OpenSSL takes one record at a time, and gives all of it
                 plain.append(self._tls.read(_RECORD_BYTES))
                 if not plain[-1]:

@@ -41,7 +41,7 @@ async def serve(listener: socket.socket, context: ssl.SSLContext, protocol: Call
 
     async def let_in(accepted: socket.socket, host: str) -> None:
         with contextlib.suppress(OSError):  # also ssl.SSLError and TimeoutError: the client learns of it, not our log
-            await handshakes.shake(accepted, protocol(), of_host.setdefault(host, asyncio.Lock()))
+            await handshakes.shake(accepted, protocol, of_host.setdefault(host, asyncio.Lock()))
 
     listener.setblocking(False)
     async with Tasks("tls") as tasks:

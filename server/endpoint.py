@@ -232,7 +232,7 @@ class Endpoint:
     async def _tls(self, accepted: socket.socket, address: str, handshakes: Handshakes) -> None:
         connection, first = self._expecting(address)
         try:
-            await handshakes.shake(accepted, connection)
+            await handshakes.shake(accepted, lambda: connection)
         except BaseException:
             connection.abort("no TLS")  # its callbacks hold it
             raise

@@ -129,7 +129,7 @@ class JoinListener:
     async def _serve(self, accepted: socket.socket, host: str) -> None:
         session = _Asker(self._info, self._servers, self._prover)
         try:
-            await self._handshakes.shake(accepted, session)
+            await self._handshakes.shake(accepted, lambda: session)
             peer_key_hash(session.ssl_object)
             await session.until_idle(self._idle_s)
         except TimeoutError:

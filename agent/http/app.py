@@ -467,6 +467,9 @@ def _failed(error: BaseException, method: str) -> Response:
     response = error_response(error)
     if method not in READS:
         response.headers = {**response.headers, OUTCOME_HEADER: outcome(error)}
+    cause: BaseException | None = error
+    while cause is not None:  # else an error that came by a future is in a cycle with it
+        cause = cause.with_traceback(None).__context__
     return response
 
 

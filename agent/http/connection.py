@@ -58,6 +58,12 @@ def _escaped_target(piece: bytes) -> bytes:
     return _NOT_ASCII.sub(lambda found: b"%%%02X" % found[0][0], line) + newline + rest
 
 
+def _take_cancellation(task: asyncio.Task[None]) -> None:
+    """A task holds its cancellation until somebody asks; aiohttp's frame in that holds the task."""
+    with suppress(asyncio.CancelledError):
+        task.result()
+
+
 class PayloadBroken(TimeoutError):
     """The rest of this body cannot come: it is malformed, or the client has closed its sending side.
 
@@ -224,6 +230,11 @@ class Connection(RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         self._drop_held()
         self._attention.gone(self._fd, self)
+        # Cycles are collected in one long step, so none may be left (`agent/run.py`). A body holds its connection.
+        if self._task_handler is not None and not self._payload.is_eof():
+            self._task_handler.add_done_callback(_take_cancellation)
+        self._messages.clear()
+        self._payload = EMPTY_PAYLOAD
         if not self._refused:
             super().connection_lost(exc)
 
@@ -437,16 +448,18 @@ class Connection(RequestHandler):
             assert self._parser is not None
             self._parser.set_upgraded(False)  # type: ignore[attr-defined]
             self._upgraded = False
-        if began and not self._plain and isinstance(self._messages[-1][0], _ErrInfo):
+        if began and not self._plain and isinstance(error := self._messages[-1][0], _ErrInfo):
+            error.exc.with_traceback(None)  # that holds the frame that holds the error
             self._stop_understanding()
             if not self._payload.is_eof():
                 self._break_payload("malformed")
         return began
 
     def _break_payload(self, why: str) -> None:
-        payload = self._payload
-        payload.set_exception(PayloadBroken(why))
+        payload, error = self._payload, PayloadBroken(why)
+        payload.set_exception(error)
         payload.feed_eof()
+        self._loop.call_soon(error.with_traceback, None)  # after its reader, whose frame holds the error
 
     def _stop_understanding(self) -> None:
         self._broken = True

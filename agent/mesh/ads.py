@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -241,6 +241,7 @@ class _Paced(asyncio.Protocol):
         del self._open_ones[self]
         self._looking.cancel()
         self._inner.connection_lost(exc)
+        self._context = Context()
 
     def pause_writing(self) -> None:
         self._is_stuck = True

@@ -53,7 +53,7 @@ class Door:
 
     async def _shake(self, accepted):
         try:
-            await self.handshakes.shake(accepted, asyncio.Protocol())
+            await self.handshakes.shake(accepted, asyncio.Protocol)
         except (OSError, ssl.SSLError) as e:
             self.errors.append(e)
         else:
@@ -188,7 +188,7 @@ async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_
     ours, theirs = socket.socketpair()
     with ours, theirs:
         handshakes = Handshakes(context, timeout_s=600)
-        shaking = asyncio.create_task(handshakes.shake(ours, asyncio.Protocol()))
+        shaking = asyncio.create_task(handshakes.shake(ours, asyncio.Protocol))
         await eventually(lambda: handshakes.pending)
         due = handshakes._pending[ours].when() or math.inf
         for waiting in range(1, 201):  # noqa: B007 - `answer_a_ping` counts it down

@@ -28,7 +28,7 @@ class Link(asyncio.Protocol):
         self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.peer = identity.client_context().wrap_bio(self.incoming, self.outgoing)
         self.shaken = asyncio.get_running_loop().create_future()
-        self.layer = TlsLayer(identity.server_context(), buffers, self, self.shaken)
+        self.layer = TlsLayer(identity.server_context(), buffers, lambda: self, self.shaken)
         self.layer.connection_made(self)  # type: ignore[arg-type]
         self.write, self.got, self.ended, self.reads = self.incoming.write, b"", "", True
 
@@ -143,7 +143,7 @@ def test_a_peer_that_ends_its_side_and_takes_nothing_is_cut_off(identity, loop, 
 
     async def main():
         (ours, theirs), above = socket.socketpair(), Flood()
-        shaking = Handshakes(identity.server_context, timeout_s=600).shake(ours, above)
+        shaking = Handshakes(identity.server_context, timeout_s=600).shake(ours, lambda: above)
         _, peer = await asyncio.gather(shaking, asyncio.to_thread(identity.client_context().wrap_socket, theirs))
         with peer:
             peer.shutdown(socket.SHUT_WR)

@@ -1,0 +1,94 @@
+"""Connections that end in every bad way leave nothing for the collector of cycles.
+
+An agent collects when 100,000 objects have gathered, in one step: 120 ms for what 4,000 malformed requests left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
+
+import pytest
+import uvloop
+
+from rostra.agent.http.connection import Connection
+from rostra.agent.http.permissions import anybody
+from rostra.agent.http.routing import Route
+from rostra.agent.mesh.ads import _Paced
+from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.secret import Secret
+from rostra.wire.errors import BadRequest
+from tests.support.waiting import eventually
+from tests.unit.agent.http.conftest import make_api
+from tests.unit.runtime.test_tls_port import grpc, https
+
+PUT = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n"
+#: Each is answered, so that the client knows when it has been read.
+CONTINUED = PUT + b"Expect: 100-continue\r\n"
+REQUESTS = {
+    "lawful body": PUT + b"Content-Length: 1\r\n\r\nx",
+    "malformed": b"GET\r\n\r\n",
+    "long line": b"GET /" + b"a" * 70_000,
+    "half a body": CONTINUED + b"Content-Length: 9\r\n\r\nx",
+    "too large": PUT + b"Content-Length: 99999999\r\n\r\nx",
+    "bad chunk": PUT + b"Transfer-Encoding: chunked\r\n\r\nzz\r\n",
+    "bodies that wait": CONTINUED + b"Content-Length: 1\r\n\r\nx" + (PUT + b"Content-Length: 1\r\n\r\nx") * 9,
+    "refused by a future": b"GET /v1/refused HTTP/1.1\r\nHost: x\r\n\r\n",
+}
+
+
+@pytest.fixture(autouse=True)
+def _nothing_is_collected() -> Iterator[None]:
+    gc.collect(0)
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def left() -> int:
+    """Connections that were made since the test began, and that something still holds."""
+    return sum(issubclass(type(one), Connection | _Paced) for one in gc.get_objects(0))
+
+
+def say(address: tuple[str, int], data: bytes) -> None:
+    for linger in (0, 1):  # an end, and a reset
+        with socket.create_connection(address, 60) as client, suppress(ConnectionError):
+            client.sendall(data)
+            client.recv(1 << 16)
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", linger, 0))
+
+
+async def refused(request, agent):
+    future = asyncio.get_running_loop().create_future()
+    future.set_exception(BadRequest("no"))
+    return await future
+
+
+@pytest.mark.parametrize("kind", REQUESTS)
+def test_a_connection_of_http_is_freed_when_it_ends(kind: str) -> None:
+    async def run() -> None:
+        api = await make_api([Route("GET", "/v1/refused", refused, anybody)])
+        gc.collect(0)
+        await asyncio.to_thread(say, (api.host, api.port), REQUESTS[kind])
+        await eventually(lambda: not left())
+        await api.server.close(1.0)
+        await api.agent.results.close()
+
+    uvloop.run(run())
+
+
+@pytest.mark.parametrize(("port", "is_tls"), [(https, True), (grpc, True), (grpc, False)])
+def test_a_stranger_who_speaks_neither_tls_nor_http_2_leaves_nothing(port, is_tls: bool, tmp_path) -> None:
+    async def run() -> None:
+        context = NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))]).server_context() if is_tls else None
+        async with port(context) as address:
+            gc.collect(0)
+            await asyncio.to_thread(say, address, b"neither this nor that, and longer than a preface")
+            await eventually(lambda: not left())
+
+    uvloop.run(run())
