@@ -45,7 +45,8 @@ def main(argv: Sequence[str]) -> int:
     """`rostra agent`. The exit status: 0 after a signal to stop, 1 where it could not start."""
     core_dumps.switch_off()
     # A collection walks all young objects in one step of the loop: 300 parked watchers have 40,000 (8 ms).
-    # Reference counts free all that requests and rows leave behind, so only cycles and growth reach this bound.
+    # Reference counts free all that requests and rows leave behind, so only growth reaches this bound
+    # (tests/attack/test_cycles.py).
     gc.set_threshold(100_000, 20, 1000)
     try:
         config = load(argv)

@@ -17,6 +17,7 @@ import socket
 import ssl
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
@@ -237,34 +238,44 @@ class Speechless(ConnectionResetError):
     """The peer has opened a connection and closed it: it wanted to know whether, or how fast, it is let in."""
 
 
+class Pace(NamedTuple):
+    """How handshakes begin at a door. `gives_way`: each lets the peers that are connected go first."""
+
+    at_once: int
+    place_s: float
+    gives_way: bool
+
+
+#: Nodes give way: else agents whose pings wait behind handshakes would leave, and come back with more handshakes.
+OF_NODES = Pace(HANDSHAKES_AT_ONCE, PLACE_S, gives_way=True)
+
+
 class Handshakes:
     """Brings accepted connections through TLS: few at a time, each in bounded time, no matter who is at the other end.
 
     TLS begins when a whole first record has arrived, and a place among the few is lent for PLACE_S only. So silence,
     half a greeting or a stalled handshake cost a file descriptor for HANDSHAKE_S and nothing else. The time in line is
-    as long at most, and counts apart. Peers that are connected go first: else agents whose pings wait behind handshakes
-    would leave, and come back with more handshakes.
+    as long at most, and counts apart.
     """
 
     def __init__(
         self,
         context: Callable[[], ssl.SSLContext],
         *,
-        at_once: int = HANDSHAKES_AT_ONCE,
+        pace: Pace = OF_NODES,
         strangers_max: int = STRANGERS_MAX,
         timeout_s: float = HANDSHAKE_S,
-        place_s: float = PLACE_S,
         closing_s: float | None = None,
     ) -> None:
-        self._context, self._timeout_s, self._place_s = context, timeout_s, place_s
-        self._closing_s = closing_s
-        self._places = asyncio.Semaphore(at_once)
+        self._context, self._pace, self._timeout_s, self._closing_s = context, pace, timeout_s, closing_s
+        self._places = asyncio.Semaphore(pace.at_once)
         self._buffers = Buffers()
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # files and members need descriptors too
         most = strangers_max if soft == resource.RLIM_INFINITY else max(64, soft // 4)
         self._strangers_max = min(strangers_max, most)
         self._pending: dict[socket.socket, asyncio.Timeout] = {}
         self._dawdling: dict[socket.socket, asyncio.Timeout] = {}
+        self._groups: dict[socket.socket, asyncio.Lock] = {}
 
     @property
     def pending(self) -> int:
@@ -274,15 +285,24 @@ class Handshakes:
         """Send away who has been at the door longest. False: nobody is there."""
         if not self._pending:
             return False
-        _end_oldest(self._pending)
+        self._end_oldest(self._pending)
         return True
+
+    def _end_oldest(self, limits: dict[socket.socket, asyncio.Timeout]) -> None:
+        """Of the group that has the most there."""
+        group_of = self._groups.get
+        largest = Counter(map(group_of, limits)).most_common(1)[0][0] if self._groups else None
+        oldest = next(one for one in limits if group_of(one) is largest)
+        with contextlib.suppress(RuntimeError):  # its time is up already
+            limits.pop(oldest).reschedule(asyncio.get_running_loop().time())
 
     async def shake(
         self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol], group: asyncio.Lock | None = None
     ) -> None:
         """Returns when TLS stands; only then is `protocol` made. Raises OSError, SSLError or TimeoutError, and closes.
 
-        Only one of a `group` stands in the line at a time, so others do not wait for all of it.
+        Only one of a `group` stands in the line at a time, so others do not wait for all of it, and the largest
+        group makes room.
         """
         loop = asyncio.get_running_loop()
         if len(self._pending) >= self._strangers_max:
@@ -290,19 +310,22 @@ class Handshakes:
         try:
             async with asyncio.timeout(self._timeout_s) as limit:
                 self._pending[accepted] = limit
+                if group is not None:
+                    self._groups[accepted] = group
                 await _first_record(accepted)
                 left_s = (limit.when() or 0.0) - loop.time()
                 async with group or contextlib.nullcontext():
                     await self._places.acquire()
                 with contextlib.ExitStack() as place:  # closed once, by the timer or at the end
                     place.callback(self._places.release)
-                    await after_the_connected()
+                    if self._pace.gives_way:
+                        await after_the_connected()
                     if accepted in self._pending:  # else the first in a long line would all be cut off half way
                         limit.reschedule(loop.time() + left_s)
-                    place.callback(loop.call_later(self._place_s, place.close).cancel)
+                    place.callback(loop.call_later(self._pace.place_s, place.close).cancel)
                     self._dawdling[accepted] = limit
                     if len(self._dawdling) > DAWDLERS_MAX:
-                        _end_oldest(self._dawdling)
+                        self._end_oldest(self._dawdling)
                     await self._shake(accepted, protocol)
         except BaseException:
             accepted.close()
@@ -310,6 +333,7 @@ class Handshakes:
         finally:
             self._pending.pop(accepted, None)
             self._dawdling.pop(accepted, None)
+            self._groups.pop(accepted, None)
 
     async def _shake(self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol]) -> None:
         loop = asyncio.get_running_loop()
@@ -332,11 +356,6 @@ async def after_the_connected() -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(GIVE_WAY_S):
             await turns().give_way()
-
-
-def _end_oldest(limits: dict[socket.socket, asyncio.Timeout]) -> None:
-    with contextlib.suppress(RuntimeError):  # its time is up already
-        limits.pop(next(iter(limits))).reschedule(asyncio.get_running_loop().time())
 
 
 async def _first_record(accepted: socket.socket) -> None:

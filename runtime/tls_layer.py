@@ -27,6 +27,8 @@ _RECORD_BYTES, _WRITE_BYTES = 16 << 10, 256 << 10
 _PIECE_BYTES = 8 << 10
 #: So little is decrypted at once: a ping counts as heard when it comes, however many wait.
 _SMALL_BYTES = 1 << 10
+#: What comes after our end is dropped with such pauses: a peer could send gigabytes in a second.
+_DROPPING_S = 0.05
 
 
 class Buffers:
@@ -75,10 +77,18 @@ class TlsLayer(asyncio.Protocol):
         self._below = transport
 
     def data_received(self, data: bytes) -> None:
-        if (self._is_open and len(data) <= _SMALL_BYTES) or self._turns().begin():
+        if self._is_closing:
+            if len(data) > _SMALL_BYTES:
+                self._below.pause_reading()
+                asyncio.get_running_loop().call_later(_DROPPING_S, self._drop_more)
+        elif (self._is_open and len(data) <= _SMALL_BYTES) or self._turns().begin():
             self._take(memoryview(data))
         else:
             self._put_off(memoryview(data))
+
+    def _drop_more(self) -> None:
+        if not self._below.is_closing():
+            self._below.resume_reading()
 
     def _turns(self) -> Turns:
         """Handshakes have their own, for peers that have dawdled may all go on at once. Then those of `above` count."""

@@ -16,12 +16,13 @@ from weakref import WeakValueDictionary
 from rostra.runtime import notify
 from rostra.runtime.accept import accept
 from rostra.runtime.service import Tasks
-from rostra.runtime.tls import Handshakes
+from rostra.runtime.tls import Handshakes, Pace
 
 #: A stranger who says nothing holds a connection for as long.
 HANDSHAKE_S = 10.0
-#: The next handshake begins when this one is done, or after so long: a stranger who stalls holds the line no longer.
-PLACE_S = 0.002
+#: The next handshake begins when this one is done, or after 2 ms: a stranger who stalls holds the line no longer. One
+#: at a time takes no more of the loop than any reader, so it waits for none.
+PACE = Pace(at_once=1, place_s=0.002, gives_way=False)
 #: A client has so long to take the end of an answer after which the connection is closed.
 CLOSING_S = 30.0
 
@@ -36,7 +37,7 @@ def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
 
 async def serve(listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol]) -> None:
     """Accepts until it is cancelled, and then ends the unfinished handshakes. The listener stays the caller's."""
-    handshakes = Handshakes(lambda: context, at_once=1, place_s=PLACE_S, timeout_s=HANDSHAKE_S, closing_s=CLOSING_S)
+    handshakes = Handshakes(lambda: context, pace=PACE, timeout_s=HANDSHAKE_S, closing_s=CLOSING_S)
     of_host: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def let_in(accepted: socket.socket, host: str) -> None:

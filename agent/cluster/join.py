@@ -33,7 +33,7 @@ log = _log.get("join")
 
 PORT = 8301
 CONNECTIONS_MAX = 512
-#: Asked or answered at a time: more handshakes would hold the loop, each costs it a millisecond.
+#: Asked at a time: more handshakes would hold the loop, each costs it a millisecond.
 HANDSHAKES_MAX = 16
 TIMEOUT_S = 3.0
 IDLE_S = 30.0
@@ -97,7 +97,7 @@ class JoinListener:
         self._sockets: list[socket.socket] = []
         self._tasks = Tasks("join")
         self.connections = 0
-        self._handshakes = Handshakes(identity.server_context, at_once=HANDSHAKES_MAX, timeout_s=timeout_s)
+        self._handshakes = Handshakes(identity.server_context, timeout_s=timeout_s)
         self._rejects = _log.RateLimited(log, 10.0)
 
     async def start(self, host: str, port: int = PORT) -> int:

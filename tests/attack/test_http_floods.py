@@ -77,8 +77,9 @@ def _hold(agent: Agent, count: int) -> None:
             elif i % 3 == 2:
                 connection.sendall(b"GET /v1/kv/mine?index=99999999&wait=60s HTTP/1.1\r\nHost: x\r\n\r\n")
         eventually("all are there", lambda: metric(agent, "http.connections") > count, 30)
-        for _ in range(20):
-            assert agent.api.get("/v1/kv/mine?raw").body == b"mine"
+        for _ in until_no_step_is_long(agent):
+            for _ in range(200):
+                assert agent.api.get("/v1/kv/mine?raw").body == b"mine"
     finally:
         for connection in kept:  # by a reset: who only closes may have closed its sending side only
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -93,8 +94,8 @@ def test_connections_that_are_only_held_cost_others_nothing(agent: Agent, unhurt
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_five_thousand_connections_that_are_only_held_cost_others_nothing(agent: Agent, unhurt: None) -> None:
-    for _ in until_no_step_is_long(agent):
-        _hold(agent, 5000)
+    """That so many come and go in one moment does cost: SECURITY.md says how much."""
+    _hold(agent, 5000)
 
 
 @pytest.mark.long

@@ -124,6 +124,15 @@ async def test_a_peer_that_is_not_trusted_is_told_so_and_reaches_nobody(identity
         link.read()
 
 
+async def test_what_a_peer_sends_after_our_end_is_dropped_with_pauses(identity):
+    (link,) = await links(identity, Buffers(), 1)
+    link.layer.close()
+    link.layer.data_received(bytes(100_000))
+    assert not link.reads
+    await eventually(lambda: link.reads)
+    assert link.got == b""
+
+
 class Flood(asyncio.Protocol):
     """It sends more than a socket holds."""
 

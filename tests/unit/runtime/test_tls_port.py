@@ -19,6 +19,7 @@ from rostra.runtime import tls_port
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import Secret
 from rostra.runtime.tls import own_https_context
+from rostra.wire.turns import turns
 from tests.support.waiting import eventually
 from tests.unit.agent.http.conftest import make_api
 from tests.unit.runtime.test_handshakes import hello_of
@@ -145,6 +146,44 @@ def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
             stranger.sendall(hello)
         await eventually(lambda: sum(map(is_closed, strangers)) == STRANGERS - 4)
         await port.let_in(address)
+
+    run(test)
+
+
+def test_stalled_handshakes_of_one_address_end_none_of_another(run, monkeypatch):
+    monkeypatch.setattr("rostra.runtime.tls.DAWDLERS_MAX", 4)
+
+    async def test(port, address, strangers):
+        hello = hello_of(port.node)
+        with socket.create_connection(address, source_address=("127.0.0.2", 0)) as slow:
+            slow.sendall(hello)
+            await eventually(lambda: port.greetings.total() == 1)
+            for stranger in strangers:
+                stranger.sendall(hello)
+            await eventually(lambda: sum(map(is_closed, strangers)) == STRANGERS - 3)
+            assert not any(is_closed(slow) for _ in range(3))
+
+    run(test)
+
+
+def test_a_handshake_does_not_wait_for_all_readers_of_a_busy_agent(run, monkeypatch):
+    monkeypatch.setattr("rostra.runtime.tls.GIVE_WAY_S", 600)
+
+    async def test(port, address, strangers):
+        waiting = 5000
+
+        def read():
+            nonlocal waiting
+            waiting -= 1
+            while not port.greetings and turns().room():  # its whole slice
+                pass
+
+        for _ in range(waiting):
+            turns().queue(read, of_many=True)
+        port.context.sni_callback = lambda *_: port.greetings.update([waiting])
+        strangers[0].sendall(hello_of(port.node))
+        await eventually(lambda: port.greetings)
+        assert min(port.greetings) > 0
 
     run(test)
 
