@@ -89,6 +89,9 @@ def identity(fleet: Path) -> NodeIdentity:
 def attack(kind: str, host: str, directory: str) -> None:
     """For ever. `directory`: the fleet's."""
     os.nice(19)
+    os.setsid()
+    with contextlib.suppress(OSError):  # where Linux shares the processors by sessions, `nice` counts only within one
+        Path("/proc/self/autogroup").write_text("19")
     if kind in CHECK_KINDS:
         be_target(host, *CHECK_KINDS[kind])
     elif kind == "xds":
