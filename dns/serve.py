@@ -1,6 +1,6 @@
 """The sockets: UDP and TCP on one port, for as many addresses as configured.
 
-A query that `Resolver.hot` knows is answered in three lines. `Resolver.resolve` answers the others, but only so many
+A query that `Resolver.hot` knows is answered at once. `Resolver.resolve` answers the others, but only so many
 per turn of the loop (`wire/turns.py`): then a connection is read no further, and datagrams wait in line. Queries that
 wait for a view are parked together, one task per view. All is bounded: parked queries, datagrams in line, connections,
 what one connection may send and leave unread. No packet can raise past this module.
@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import struct
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -21,6 +22,7 @@ from typing import Any
 
 from rostra.dns.alias import Ask
 from rostra.dns.answer import DnsConfig
+from rostra.dns.backlog import Backlog
 from rostra.dns.message import Found
 from rostra.dns.recurse import Recursor
 from rostra.dns.resolver import Count, Draw, Explain, Look, Resolver, Wait
@@ -57,6 +59,10 @@ UDP_BUFFER_BYTES = 4 << 20
 #: Datagrams that may stand in line, by their bytes and what it costs to keep each; the kernel drops no sooner.
 LINE_BYTES_MAX = 2 << 20
 _KEPT_BYTES = 300
+#: After so many datagrams we look whether we are behind.
+_LOOK_EVERY = 64
+#: Linux's option for the memory of a socket. It begins with the bytes that wait, and how many may.
+_SO_MEMINFO, _MEMINFO = 55, struct.Struct("II")
 
 #: 127.0.0.53:53, where systemd-resolved listens, as the kernel's table of sockets has it.
 _RESOLVED = ": 3500007F:0035 "
@@ -126,7 +132,7 @@ class DnsServer:
             while pairs:
                 udp, tcp = pairs[0]
                 protocol = _OpenUdpProtocol if self.strangers.can_reach(udp.getsockname()[0]) else _UdpProtocol
-                transport, _ = await loop.create_datagram_endpoint(partial(protocol, self), sock=udp)
+                transport, _ = await loop.create_datagram_endpoint(partial(protocol, self, udp), sock=udp)
                 self._udp.append(transport)
                 self._tcp.append(await loop.create_server(lambda: _TcpConnection(self), sock=tcp, backlog=256))
                 pairs.pop(0)
@@ -189,6 +195,14 @@ class DnsServer:
             self.turns.queue(self._answer_line, of_many=True)
         self._line.append((packet, reply))
         self._line_bytes += size
+
+    def fill(self, udp: socket.socket) -> float:
+        """How full this socket is, or the line, from 0 to 1."""
+        try:
+            waiting, most = _MEMINFO.unpack(udp.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))
+        except OSError:  # a kernel that does not say
+            waiting, most = 0, 1
+        return float(max(waiting / most, self._line_bytes / LINE_BYTES_MAX))
 
     def _answer_line(self) -> None:
         line, room = self._line, self.turns.room
@@ -334,8 +348,9 @@ def _recursor_of(config: DnsConfig) -> Recursor | None:
 
 
 class _UdpProtocol(asyncio.DatagramProtocol):
-    def __init__(self, server: DnsServer) -> None:
+    def __init__(self, server: DnsServer, udp: socket.socket) -> None:
         self._server = server
+        self._backlog, self._until_look = Backlog(partial(server.fill, udp), perf_counter), _LOOK_EVERY
         self._resolver = server.resolver
         self._hot: dict[bytes, Draw] = server.resolver.hot
         self._blocked = False
@@ -345,6 +360,12 @@ class _UdpProtocol(asyncio.DatagramProtocol):
         self._sendto: Callable[[bytes, Any], None] = transport.sendto  # type: ignore[attr-defined]
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
+        self._until_look -= 1
+        if self._until_look <= 0:
+            if not self._backlog.admits(addr):
+                self._resolver.dropped += 1
+                return
+            self._until_look = 0 if self._backlog.is_behind else _LOOK_EVERY
         draw = self._hot.get(data[2:])
         if draw is not None and not self._blocked:
             self._resolver.hot_hits += 1
@@ -380,6 +401,8 @@ class _OpenUdpProtocol(_UdpProtocol):
         strangers = self._server.strangers
         if strangers.is_trusted(addr[0]):
             _UdpProtocol.datagram_received(self, data, addr)
+        elif not self._backlog.admits(addr):
+            self._resolver.dropped += 1
         elif strangers.admits(addr[0]):
             self._server.receive(data, partial(self._reply_if_small, data, addr))
         else:

@@ -401,6 +401,33 @@ def test_datagrams_beyond_a_turns_share_stand_in_line_and_all_are_answered(
         runner.run(body())
 
 
+@both_loops
+@pytest.mark.parametrize("trusted", ["127.0.0.0/8", "10.0.0.0/8"])
+def test_who_fills_the_socket_loses_datagrams_and_the_client_behind_it_none(
+    new_loop: Any, trusted: str, web: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(serve, "UDP_BUFFER_BYTES", 200_000)
+    monkeypatch.setattr(serve, "perf_counter", lambda: 1.0)  # one window, however slow this machine is
+
+    async def body() -> None:
+        async with serving(web, trusted_networks=(trusted,), rate_limit=0) as server:
+            assert server._ticker is not None
+            server._ticker.cancel()  # it takes the count away
+            flooder, other = await UdpClient.connect(server), await UdpClient.connect(server)
+            packet, udp, sent = question("web.service.consul"), server._udp[0].get_extra_info("socket"), 0
+            while server.fill(udp) < 0.9 and sent < 10_000:
+                flooder.send(packet)
+                sent += 1
+            other.send(packet)
+            assert (await other.next()).rr
+            assert server.resolver.dropped > sent // 2
+            flooder.close()
+            other.close()
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(body())
+
+
 async def test_the_line_of_datagrams_is_bounded_and_what_does_not_fit_is_counted(
     web: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
