@@ -8,10 +8,12 @@ victim gives them, not what the machine does.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import http.client
 import itertools
 import json
 import os
+import signal
 import socket
 import statistics
 import subprocess
@@ -33,6 +35,7 @@ RPC, GRPC = 8300, 8502
 SIDECAR = "attacked-sidecar-proxy"
 XDS_CONNECTIONS = 128
 PIECE = 64 << 10
+PR_SET_PDEATHSIG = 1
 
 
 # -- what is sent -----------------------------------------------------------------------------------------------------
@@ -90,6 +93,7 @@ def attack(kind: str, host: str, directory: str) -> None:
     """For ever. `directory`: the fleet's."""
     os.nice(19)
     os.setsid()
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # no signal to the bench's group reaches us now
     with contextlib.suppress(OSError):  # where Linux shares the processors by sessions, `nice` counts only within one
         Path("/proc/self/autogroup").write_text("19")
     if kind in CHECK_KINDS:

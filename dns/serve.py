@@ -61,8 +61,8 @@ LINE_BYTES_MAX = 2 << 20
 _KEPT_BYTES = 300
 #: After so many datagrams we look whether we are behind.
 _LOOK_EVERY = 64
-#: Linux's option for the memory of a socket. It begins with the bytes that wait, and how many may.
-_SO_MEMINFO, _MEMINFO = 55, struct.Struct("II")
+#: Linux's option for the memory of a socket: of its nine numbers, the bytes that wait and the datagrams that were lost.
+_SO_MEMINFO, _MEMINFO = 55, struct.Struct("I28xI")
 
 #: 127.0.0.53:53, where systemd-resolved listens, as the kernel's table of sockets has it.
 _RESOLVED = ": 3500007F:0035 "
@@ -195,14 +195,6 @@ class DnsServer:
             self.turns.queue(self._answer_line, of_many=True)
         self._line.append((packet, reply))
         self._line_bytes += size
-
-    def fill(self, udp: socket.socket) -> float:
-        """How full this socket is, or the line, from 0 to 1."""
-        try:
-            waiting, most = _MEMINFO.unpack(udp.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))
-        except OSError:  # a kernel that does not say
-            waiting, most = 0, 1
-        return float(max(waiting / most, self._line_bytes / LINE_BYTES_MAX))
 
     def _answer_line(self) -> None:
         line, room = self._line, self.turns.room
@@ -347,10 +339,18 @@ def _recursor_of(config: DnsConfig) -> Recursor | None:
     return Recursor(config.recursors, timeout_s=config.recursor_timeout_s, is_random=config.is_recursor_random)
 
 
+def _waiting_and_lost(udp: socket.socket) -> tuple[int, int]:
+    try:
+        waiting, lost = _MEMINFO.unpack(udp.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))
+    except (OSError, struct.error):  # a kernel that does not say
+        return 0, 0
+    return waiting, lost
+
+
 class _UdpProtocol(asyncio.DatagramProtocol):
     def __init__(self, server: DnsServer, udp: socket.socket) -> None:
         self._server = server
-        self._backlog, self._until_look = Backlog(partial(server.fill, udp), perf_counter), _LOOK_EVERY
+        self._backlog, self._until_look = Backlog(partial(_waiting_and_lost, udp), perf_counter), _LOOK_EVERY
         self._resolver = server.resolver
         self._hot: dict[bytes, Draw] = server.resolver.hot
         self._blocked = False
@@ -395,7 +395,7 @@ class _UdpProtocol(asyncio.DatagramProtocol):
 
 
 class _OpenUdpProtocol(_UdpProtocol):
-    """At an address that strangers can reach. Other sockets do not look at who asks."""
+    """At an address that strangers can reach. Other sockets trust all who ask."""
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         strangers = self._server.strangers

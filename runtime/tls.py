@@ -20,6 +20,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from datetime import datetime
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -41,6 +42,8 @@ GIVE_WAY_S = 0.1
 DAWDLERS_MAX = 256
 #: Strangers that are connected at a time. One more, and the one who has been here longest must go.
 STRANGERS_MAX = 4096
+#: Who must go is chosen among so many.
+_OLDEST = 64
 RECORD_BYTES_MAX = (16 << 10) + 256
 #: X509_V_FLAG_NO_CHECK_TIME of OpenSSL, which Python has no name for.
 _NO_CHECK_TIME = 0x200000
@@ -253,7 +256,7 @@ OF_NODES = Pace(HANDSHAKES_AT_ONCE, PLACE_S, gives_way=True)
 class Handshakes:
     """Brings accepted connections through TLS: few at a time, each in bounded time, no matter who is at the other end.
 
-    TLS begins when a whole first record has arrived, and a place among the few is lent for PLACE_S only. So silence,
+    TLS begins when a whole first record has arrived, and a place among the few is lent for a moment only. So silence,
     half a greeting or a stalled handshake cost a file descriptor for HANDSHAKE_S and nothing else. The time in line is
     as long at most, and counts apart.
     """
@@ -289,10 +292,10 @@ class Handshakes:
         return True
 
     def _end_oldest(self, limits: dict[socket.socket, asyncio.Timeout]) -> None:
-        """Of the group that has the most there."""
-        group_of = self._groups.get
-        largest = Counter(map(group_of, limits)).most_common(1)[0][0] if self._groups else None
-        oldest = next(one for one in limits if group_of(one) is largest)
+        """Of the group that has the most among the oldest: a young handshake is never ended for its neighbour."""
+        old = {one: self._groups.get(one) for one in islice(limits, _OLDEST)}
+        largest = Counter(old.values()).most_common(1)[0][0]
+        oldest = next(one for one, group in old.items() if group is largest)
         with contextlib.suppress(RuntimeError):  # its time is up already
             limits.pop(oldest).reschedule(asyncio.get_running_loop().time())
 

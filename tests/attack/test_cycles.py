@@ -22,6 +22,7 @@ from rostra.agent.http.routing import Route
 from rostra.agent.mesh.ads import _Paced
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import Secret
+from rostra.runtime.tls_layer import TlsLayer
 from rostra.wire.errors import BadRequest
 from tests.support.waiting import eventually
 from tests.unit.agent.http.conftest import make_api
@@ -38,6 +39,7 @@ REQUESTS = {
     "too large": PUT + b"Content-Length: 99999999\r\n\r\nx",
     "bad chunk": PUT + b"Transfer-Encoding: chunked\r\n\r\nzz\r\n",
     "bodies that wait": CONTINUED + b"Content-Length: 1\r\n\r\nx" + (PUT + b"Content-Length: 1\r\n\r\nx") * 9,
+    "parked": b"GET /x HTTP/1.1\r\nHost: x\r\n\r\nGET /v1/kv/a?index=999&wait=200ms HTTP/1.1\r\nHost: x\r\n\r\n",
     "refused by a future": b"GET /v1/refused HTTP/1.1\r\nHost: x\r\n\r\n",
 }
 
@@ -52,7 +54,7 @@ def _nothing_is_collected() -> Iterator[None]:
 
 def left() -> int:
     """Connections that were made since the test began, and that something still holds."""
-    return sum(issubclass(type(one), Connection | _Paced) for one in gc.get_objects(0))
+    return sum(issubclass(type(one), Connection | _Paced | TlsLayer) for one in gc.get_objects(0))
 
 
 def say(address: tuple[str, int], data: bytes) -> None:

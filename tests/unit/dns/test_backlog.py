@@ -1,26 +1,47 @@
-"""Who is answered while a socket fills."""
+"""Who is answered while a socket overflows."""
 
-from rostra.dns.backlog import SHARE, WINDOW_S, Backlog
+from rostra.dns.backlog import OVERFLOWS, SHARE, WINDOW_S, Backlog
+
+MANY = "a" * 100
 
 
-class Filling:
+class Socket:
     def __init__(self) -> None:
-        self.fill = self.now = 0.0
-        self.backlog = Backlog(lambda: self.fill, lambda: self.now)
+        self.waiting, self.lost, self.now = 0, 7, 0.0
+        self.backlog = Backlog(lambda: (self.waiting, self.lost), lambda: self.now)
 
-    def window(self, fill: float, senders: str) -> str:
+    def window(self, senders: str = MANY, *, waiting: int = 1, lost: int = 0, after_s: float = 2 * WINDOW_S) -> str:
         """Those that are answered, of the datagrams of one window."""
-        self.fill, self.now = fill, self.now + WINDOW_S * 2
+        self.waiting, self.lost, self.now = waiting, self.lost + lost, self.now + after_s
         return "".join(filter(self.backlog.admits, senders))
 
+    def flooded(self) -> "Socket":
+        for _ in range(5 * OVERFLOWS):
+            self.window(lost=1)
+        return self
 
-def test_a_sender_is_not_limited_while_the_socket_is_at_most_half_full() -> None:
-    assert Filling().window(0.5, "a" * 1000) == "a" * 1000
+
+def test_what_fits_in_the_socket_is_answered_however_long_it_is_full() -> None:
+    socket = Socket()
+    assert {socket.window(waiting=1 << 20) for _ in range(1000)} == {MANY}
 
 
-def test_from_half_full_until_empty_each_sender_has_its_share_of_each_window() -> None:
-    socket = Filling()
-    for fill in (0.6, 0.01):
-        assert socket.window(fill, "a" * 100 + "bab") == "a" * SHARE + "bb"
-    assert socket.window(0.0, "a" * 100) == "a" * 100
-    assert socket.window(0.4, "a" * 100) == "a" * 100
+def test_bursts_that_overflow_now_and_then_lose_nothing_more() -> None:
+    socket = Socket()
+    assert {socket.window(lost=1000, after_s=0.2) for _ in range(100)} == {MANY}
+
+
+def test_in_a_flood_each_sender_has_its_share_of_each_window_until_the_socket_is_empty() -> None:
+    socket = Socket().flooded()
+    for _ in range(2):
+        assert socket.window(MANY + "bab") == "a" * SHARE + "bb"
+    assert socket.window(waiting=0) == MANY
+    assert socket.window() == MANY
+
+
+def test_a_flood_that_goes_on_is_known_by_its_next_overflow_and_one_that_has_ended_is_forgotten() -> None:
+    socket = Socket().flooded()
+    socket.window(waiting=0)
+    assert socket.window(lost=1) == "a" * SHARE
+    socket.window(waiting=0)
+    assert socket.window(lost=1, after_s=2.0) == MANY

@@ -17,10 +17,12 @@ import uvloop
 
 from rostra.dns import serve
 from rostra.dns.answer import DnsConfig
+from rostra.dns.backlog import OVERFLOWS, WINDOW_S
 from rostra.dns.serve import DnsServer, way_out
 from rostra.dns.source import Instance
 from rostra.wire.errors import Conflict, NoLeader
 from rostra.wire.turns import SLICE_S, TURN_S, Turns
+from tests.support.waiting import eventually
 
 both_loops = pytest.mark.parametrize(
     "new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
@@ -403,24 +405,31 @@ def test_datagrams_beyond_a_turns_share_stand_in_line_and_all_are_answered(
 
 @both_loops
 @pytest.mark.parametrize("trusted", ["127.0.0.0/8", "10.0.0.0/8"])
-def test_who_fills_the_socket_loses_datagrams_and_the_client_behind_it_none(
+def test_who_floods_the_socket_loses_datagrams_and_the_client_behind_it_none(
     new_loop: Any, trusted: str, web: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(serve, "UDP_BUFFER_BYTES", 200_000)
-    monkeypatch.setattr(serve, "perf_counter", lambda: 1.0)  # one window, however slow this machine is
+    now = [0.0]
+    monkeypatch.setattr(serve, "perf_counter", lambda: now[0])  # a window for each burst, however slow this machine is
 
     async def body() -> None:
         async with serving(web, trusted_networks=(trusted,), rate_limit=0) as server:
             assert server._ticker is not None
             server._ticker.cancel()  # it takes the count away
             flooder, other = await UdpClient.connect(server), await UdpClient.connect(server)
-            packet, udp, sent = question("web.service.consul"), server._udp[0].get_extra_info("socket"), 0
-            while server.fill(udp) < 0.9 and sent < 10_000:
-                flooder.send(packet)
-                sent += 1
-            other.send(packet)
+            packet, udp = question("web.service.consul"), server._udp[0].get_extra_info("socket")
+            for bursts in range(2 * OVERFLOWS):
+                assert bursts > OVERFLOWS or not server.resolver.dropped
+                now[0] += 2 * WINDOW_S
+                for _ in range(1500):
+                    flooder.send(packet)
+                await eventually(lambda: not serve._waiting_and_lost(udp)[0] and not server._line)
+            dropped = server.resolver.dropped
+            assert dropped > 0
+            for client in (flooder, flooder, other):
+                client.send(packet)
             assert (await other.next()).rr
-            assert server.resolver.dropped > sent // 2
+            assert server.resolver.dropped == dropped + 2
             flooder.close()
             other.close()
 
