@@ -1,0 +1,88 @@
+"""Has a change made anything slower, by a few percent?
+
+    python bench/before_after.py BEFORE/.venv/bin/rostra AFTER/.venv/bin/rostra --runs 5 --dur 1 kv-put health …
+
+A machine's speed drifts by a third within a minute, so one run after the other shows nothing so small. Here the shared
+harness runs twice at once, each in a network namespace of its own, and the two take turns at each single measurement.
+What follows the two programs is for the harness. Needs root, and ROSTRA_SHARED. The clusters' data is in bench/out.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from processes import ENVIRONMENT
+
+OUT = Path(__file__).resolve().with_name("out")
+SIDES = ("before", "after")
+NAMES = ("measure", "via", "mode", "qtype", "edns", "instances", "watchers", "conns")
+#: A row's figure is the first of these that it has, and this says whether more of it is faster.
+FIGURES = {"rps": True, "qps": True, "p50_ms": False}
+SLOWEST = 0.97
+
+
+def be_one_side(shared: str, fd: int) -> None:
+    """The harness waits for a quiet machine before each measurement: now it lets the other side measure."""
+    other = socket.socket(fileno=fd)
+
+    def take_turns() -> None:
+        with suppress(OSError):  # the other side has finished
+            other.send(b"!")
+            other.recv(1)
+
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    sys.path.insert(0, f"{shared}/bench")
+    harness: Any = importlib.import_module("bench")
+    harness.quiet, harness.measured = take_turns, partial(harness.measured, tries=1)
+    other.recv(1)
+    harness.main()
+
+
+def rows(side: str) -> Iterator[tuple[str, str, float]]:
+    """(name, unit, figure)"""
+    for row in map(json.loads, (OUT / f"{side}.jsonl").read_text().splitlines()):
+        if unit := next((unit for unit in FIGURES if unit in row), ""):
+            yield " ".join("edns" if row[n] is True else str(row[n]) for n in NAMES if row.get(n)), unit, row[unit]
+
+
+def main() -> int:
+    shared = os.environ.get("ROSTRA_SHARED")
+    if len(sys.argv) < 4 or not shared:
+        print(__doc__)
+        return 0 if "--help" in sys.argv else 2
+    if sys.argv[1] == "--side":
+        fd, sys.argv[1:] = int(sys.argv[2]), sys.argv[3:]
+        be_one_side(shared, fd)
+        return 0
+    OUT.mkdir(exist_ok=True)
+    ends, running = socket.socketpair(), []
+    ends[1].send(b"!")  # `before` begins
+    for side, program, end in zip(SIDES, sys.argv[1:3], ends):
+        (figures := OUT / f"{side}.jsonl").write_text("")
+        command = ["unshare", "--net", sys.executable, __file__, "--side", str(end.fileno()), "--out", str(figures)]
+        command += ["--target", f"{shared}/bench/targets/rostra.sh", *sys.argv[3:]]
+        environment = ENVIRONMENT | {"ROSTRA_BIN": program, "BENCH_STATE": str(OUT / side)}
+        with end:
+            running.append(
+                subprocess.Popen(command, pass_fds=[end.fileno()], env=environment, stdout=subprocess.DEVNULL)
+            )
+    has_failed = any([process.wait() for process in running])  # noqa: C419 - both are waited for
+    for (name, unit, before), (_, _, after) in zip(*map(rows, SIDES)):
+        speed = after / before if FIGURES[unit] else before / after
+        has_failed |= speed < SLOWEST
+        print(f"{name:<48}{before:>10.1f}{after:>10.1f} {unit:<7} x {speed:.2f}{'  SLOWER' * (speed < SLOWEST)}")
+    return int(has_failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
