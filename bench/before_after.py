@@ -76,7 +76,7 @@ def main() -> int:
             running.append(
                 subprocess.Popen(command, pass_fds=[end.fileno()], env=environment, stdout=subprocess.DEVNULL)
             )
-    has_failed = any([process.wait() for process in running])  # noqa: C419 - both are waited for
+    has_failed = any([process.wait() for process in running])
     for (name, unit, before), (_, _, after) in zip(*map(rows, SIDES)):
         speed = after / before if FIGURES[unit] else before / after
         has_failed |= speed < SLOWEST
