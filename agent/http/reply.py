@@ -20,7 +20,7 @@ from rostra.wire.errors import RostraError
 log = get("http")
 
 WRITE_S = 60.0
-WRITE_BYTES = 32 << 10
+WRITE_BYTES = 64 << 10
 TURN_BYTES = 128 << 10
 #: Large bodies on their way at once: each socket that takes more is one more thing to do in a turn of the loop.
 LARGE_AT_ONCE = 8
