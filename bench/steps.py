@@ -349,6 +349,9 @@ def hostile(options: argparse.Namespace) -> int:
         extra = {"ports": {"grpc": GRPC}}
         with Fleet(keep=options.keep, prefix=options.network, extra=extra, log_level="info") as fleet:
             fleet["c1"].put("/v1/agent/service/register", sidecar())
+            # The first caller makes the agent load Envoy's definitions, which stay: that is no flood's memory.
+            with socket.create_connection((fleet["c1"].address, GRPC), 30) as first:
+                first.recv(1)
             for each in runs:
                 under_attack(fleet, each, options.seconds, verdicts)
         return verdicts.finish()
