@@ -414,7 +414,8 @@ class Live(RowSet):
         """Resume a few of those who wait for an older version, then let the loop turn before the next few."""
         heaviest = max((len(s.rendered.body) for s in self._views.values() if s.rendered), default=0)
         batch = max(1, min(WAKE_BATCH, WAKE_BYTES // (heaviest + 1)))
-        due = [w for w, seen in self._waiters.items() if (seen != self.version or self.error) and not w.done()]
+        behind = (w for w, seen in self._waiters.items() if (seen != self.version or self.error) and not w.done())
+        due = list(islice(behind, batch + 1))
         for waiter in due[:batch]:
             waiter.set_result(True)
         self._waking = len(due) > batch
