@@ -17,7 +17,7 @@ test: compiled  ## every test that this machine can run
 unit: compiled  ## the tests of single parts
 	@$(VENV)/bin/pytest -q -n 4 --dist loadfile tests/unit
 
-attack: compiled  ## every attack of tests/attack, the long forms too; about ten minutes
+attack: compiled  ## every attack of tests/attack, the long forms too; about twenty minutes
 	@$(VENV)/bin/pytest -q -m "long or not long" tests/attack
 
 fuzz-http: venv  ## N=20000 requests in every odd but lawful form, on asyncio and on uvloop; SEED=

@@ -13,6 +13,7 @@ import os
 import resource
 import signal
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -143,7 +144,7 @@ def test_the_core_comes_back_from_a_fault_of_a_minute_that_is_said_once(processe
     pid = agent.core_pid()
     with no_descriptors(agent.process.pid):
         send(pid, signal.SIGKILL)
-        with contextlib.suppress(AssertionError):
-            eventually("a minute is over", lambda: False, 60)
+        over_at = time.monotonic() + 60
+        eventually("a minute is over", lambda: time.monotonic() > over_at, 60)
     eventually("the core is back", lambda: came_back(agent, pid), ATTEMPTS_S)
     assert failures_said(agent, "Too many open files") == 1
