@@ -38,9 +38,9 @@ HANDSHAKE_S = 3.0
 PLACE_S = 0.02
 #: So long at most each waits for peers that are connected: it may be a server that comes back, or a probe.
 GIVE_WAY_S = 0.1
-#: That many may have begun and dawdle; each costs 50 KiB. One more, and the first of them must go.
+#: That many may have begun and dawdle; each costs 50 KiB. One more, and one of the oldest must go.
 DAWDLERS_MAX = 256
-#: Strangers that are connected at a time. One more, and the one who has been here longest must go.
+#: Strangers that are connected at a time. One more, and one of the oldest must go.
 STRANGERS_MAX = 4096
 #: Who must go is chosen among so many.
 _OLDEST = 64
@@ -285,7 +285,7 @@ class Handshakes:
         return len(self._pending)
 
     def make_room(self) -> bool:
-        """Send away who has been at the door longest. False: nobody is there."""
+        """Send away one of those who have been at the door longest. False: nobody is there."""
         if not self._pending:
             return False
         self._end_oldest(self._pending)
