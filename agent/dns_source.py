@@ -22,7 +22,7 @@ from rostra.dns.answer import DnsConfig
 from rostra.dns.message import Subnet
 from rostra.dns.source import AddressesView, Instance, Node, PreparedQuery, QueriesView, Status
 from rostra.mesh.virtual import virtual_address
-from rostra.server.state.catalog import Nodes, ServiceAddresses, ServiceNames
+from rostra.server.state.catalog import BARE_SERVICE_NAMES, Nodes, ServiceAddresses
 from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances, ServiceInstances
@@ -76,7 +76,7 @@ class CatalogSource:
         self._datacenter = datacenter
         self._token = token
         self.prepare: Callable[[str, Sequence[Instance]], None] = _nothing
-        self._names = results.live(ServiceNames(), token=token)
+        self._names = results.live(BARE_SERVICE_NAMES, token=token)
         self._spelling = _Spelling(self._names)
         self._nodes: _Nodes | None = None
         self._removers = [self._names.on_change(_nothing)]  # held: it is always in use

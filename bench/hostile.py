@@ -8,12 +8,10 @@ victim gives them, not what the machine does.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import http.client
 import itertools
 import json
 import os
-import signal
 import socket
 import statistics
 import subprocess
@@ -24,7 +22,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from processes import DNS, ENVIRONMENT, HTTP, Node, rss_mb
+from processes import DNS, ENVIRONMENT, HTTP, Node, die_with_parent, rss_mb
 
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import parse_secrets
@@ -35,7 +33,6 @@ RPC, GRPC = 8300, 8502
 SIDECAR = "attacked-sidecar-proxy"
 XDS_CONNECTIONS = 128
 PIECE = 64 << 10
-PR_SET_PDEATHSIG = 1
 
 
 # -- what is sent -----------------------------------------------------------------------------------------------------
@@ -93,7 +90,7 @@ def attack(kind: str, host: str, directory: str) -> None:
     """For ever. `directory`: the fleet's."""
     os.nice(19)
     os.setsid()
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # no signal to the bench's group reaches us now
+    die_with_parent()
     with contextlib.suppress(OSError):  # where Linux shares the processors by sessions, `nice` counts only within one
         Path("/proc/self/autogroup").write_text("19")
     if kind in CHECK_KINDS:

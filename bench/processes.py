@@ -31,7 +31,7 @@ from typing import Any, Self, TypeVar
 
 ROSTRA = Path(os.environ.get("ROSTRA_BIN") or Path(sys.executable).with_name("rostra"))
 HTTP, DNS = 8500, 8600
-PR_SET_CHILD_SUBREAPER = 36
+PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 CLONE_NEWNET = 0x40000000
 
 #: What is installed has its bytecode; an environment that forbids to write it measures the compiler.
@@ -321,6 +321,11 @@ def send(pid: int, number: int) -> None:
         os.kill(pid, number)
     except ProcessLookupError:
         pass
+
+
+def die_with_parent() -> None:
+    """For a process in a session of its own, which no signal to the bench's group reaches."""
+    _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
 def reap() -> None:

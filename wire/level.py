@@ -84,14 +84,23 @@ class Needs:
         newer = self.newer.get(kind)
         if newer is None:
             return FIRST_LEVEL
-        used = {"", *args}
-        for name, value in args.items():
-            for each in value if isinstance(value, (tuple, list)) else (value,):
-                if isinstance(each, dict):
-                    used.update(f"{name}.{field}" for field in each)
-        parts = args.get(self._made_of[kind], ()) if kind in self._made_of else ()
-        levels = [*(level for name, level in newer.items() if name in used), *(self.level(*part) for part in parts)]
-        return max(levels, default=FIRST_LEVEL)
+        needed = FIRST_LEVEL
+        for what, level in newer.items():
+            if level > needed and _is_used(what, args):
+                needed = level
+        if kind in self._made_of:
+            needed = max([needed, *(self.level(*part) for part in args.get(self._made_of[kind], ()))])
+        return needed
+
+
+def _is_used(what: str, args: Mapping[str, Any]) -> bool:
+    """`what`: as in `Needs.newer`."""
+    name, _, field = what.partition(".")
+    if not field:
+        return not name or name in args
+    value = args.get(name)
+    rows = value if isinstance(value, (tuple, list)) else (value,)
+    return any(isinstance(row, dict) and field in row for row in rows)
 
 
 def level_in(hello: Mapping[str, Any]) -> int:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
+import weakref
 from bisect import bisect_left, insort
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
@@ -244,16 +245,22 @@ class Live(RowSet):
     # -- for readers ----------------------------------------------------------------------------------------------
 
     @property
+    def is_current(self) -> bool:
+        """Whether it has its answer and its servers."""
+        return self.is_ready and self.error is None and self._results.servers.connected
+
+    @property
     def age_s(self) -> float:
         """Seconds since the rows were last known to be the newest: 0 while the servers are connected."""
-        now = self._loop.time()
-        if self._results.servers.connected and self.is_ready and self.error is None:
+        if self.is_current:
             return 0.0
-        return now - max(self._fresh_at, self._results.connected_at if self.is_ready else 0.0)
+        return self._loop.time() - max(self._fresh_at, self._results.connected_at if self.is_ready else 0.0)
 
     async def ready(self, timeout_s: float) -> bool:
         """Wait for the first answer. Raises what the servers refused it with."""
         self.touch()
+        if self.is_ready:
+            return True
         try:
             async with asyncio.timeout(timeout_s):
                 while not self.is_ready:
@@ -427,6 +434,24 @@ class Live(RowSet):
         for waiter in list(self._waiters):
             _resolve(waiter, False)
         await asyncio.gather(self._task, return_exceptions=True)
+
+
+class Moment:
+    """A watch as it is now. `valid`: it is still so, and still has its servers. Who asks that uses the watch."""
+
+    __slots__ = ("_live", "_shown")
+
+    def __init__(self, live: Live) -> None:
+        self._live = weakref.ref(live)  # the rows of a watch that has ended are counted by nobody
+        self._shown = live.version, live.index, live.hides
+
+    @property
+    def valid(self) -> bool:
+        live = self._live()
+        if live is None or live._task.done() or not live.is_current:
+            return False
+        live.touch()
+        return (live.version, live.index, live.hides) == self._shown
 
 
 def _resolve(waiter: asyncio.Future[bool], value: bool) -> None:
@@ -606,7 +631,7 @@ class Results:
     def live_if_ready(self, query: Any, *, token: str = "") -> Live | None:
         """The watch if there is one that has its answer and its servers. Never starts one."""
         found = self._lives.get((query, self._token_key(token)))
-        if found is None or not found.is_ready or found.error is not None or not self.servers.connected:
+        if found is None or not found.is_current:
             return None
         found.touch()
         return found

@@ -207,8 +207,9 @@ class ServerLink:
         while True:
             client = await self._connected_by(deadline)
             try:
-                return await self._told(_by(self._read(client, kind, args, min_index, Caller(token)), deadline))
-            except Timeout:
+                async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
+                    return await self._told(self._read(client, kind, args, min_index, Caller(token)))
+            except (Timeout, TimeoutError):
                 raise NoLeader from None
             except Lost:
                 if time.monotonic() >= deadline:
@@ -629,10 +630,15 @@ class _Begun:
             self._outcome.set_exception(error)
 
 
-async def _by(work: Awaitable[Any], deadline: float) -> Any:
-    """`work`, or Timeout at `deadline` (monotonic seconds)."""
+async def _by(call: asyncio.Future[Any], deadline: float) -> Any:
+    """The answer to `call`, or Timeout at `deadline` (monotonic seconds). `asyncio.timeout` costs thrice as much."""
+    timer = call.get_loop().call_later(max(0.0, deadline - time.monotonic()), _give_up, call)
     try:
-        async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
-            return await work
-    except TimeoutError:
-        raise Timeout(NOT_IN_TIME) from None
+        return await call
+    finally:
+        timer.cancel()
+
+
+def _give_up(call: asyncio.Future[Any]) -> None:
+    if not call.done():
+        call.set_exception(Timeout(NOT_IN_TIME))

@@ -85,9 +85,10 @@ def _only(*types: type) -> Callable[[Any], Any]:
 
 
 def _integer(value: Any) -> int:
-    if type(value) is float and value.is_integer():  # 80.0 and 1e2 of a program that knows floats only
-        return int(value)
-    return cast(int, _only(int)(value))
+    # 80.0 and 1e2 come from programs that know floats only.
+    if type(value) is not int and not (type(value) is float and value.is_integer()):
+        raise TypeError
+    return int(value)
 
 
 def _number(value: Any) -> float:

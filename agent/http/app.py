@@ -108,7 +108,7 @@ class HttpServer:
         self._deadlines = Deadlines()
         self._guesses, self._rightless = Guesses(), Guesses(each_second=RIGHTLESS_EACH_SECOND)
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
-        self.hot = HotReads(agent.servers, agent.metrics, date_line)
+        self.hot = HotReads(agent.results, agent.metrics, date_line)
         self._histograms: dict[str, Histogram] = {}
         self.hot_writes = HotWrites(agent.servers, date_line, self._refused, self._histogram("PUT /v1/kv/{key}"))
         agent.tokens.on_change.append(self._forget_hot)

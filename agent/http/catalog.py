@@ -255,38 +255,36 @@ def _node_of(body: dict[str, Any], agent: Agent) -> str:
 
 
 def service_map(given: dict[str, Any]) -> dict[str, Any]:
-    """The fields of ServiceRow, by name, that a catalog registration's Service describes. Raises HttpError."""
+    """The fields of ServiceRow, by name, that a catalog registration's Service describes. Raises HttpError.
+
+    What is empty is left out, here and of a check: each server checks, logs and decodes all that it is sent.
+    """
     if given["address"] in ("0.0.0.0", "::", "[::]"):
         raise HttpError(500, "Invalid service address")
-    weights, connect, proxy = given["weights"], given["connect"], given["proxy"]
-    passing, warning = (weights["passing"], weights["warning"]) if weights else (0, 0)
     same = ("address", "port", "tags", "meta", "tagged_addresses", "enable_tag_override", "kind")
-    return {name: given[name] for name in same} | {
-        "id": given["id"] or given["service"],
-        "name": given["service"],
-        "weight_passing": max(1, passing),
-        "weight_warning": warning if passing >= 1 else 1,
-        "proxy": None if proxy is None else stored(proxy, _PROXY),
-        "native": bool(connect and connect["native"]),
-    }
+    row = {name: given[name] for name in same if given[name]}
+    row["id"], row["name"] = given["id"] or given["service"], given["service"]
+    if (weights := given["weights"]) and weights["passing"] >= 1:
+        row["weight_passing"], row["weight_warning"] = weights["passing"], weights["warning"]
+    if given["proxy"] is not None:
+        row["proxy"] = stored(given["proxy"], _PROXY)
+    if given["connect"] and given["connect"]["native"]:
+        row["native"] = True
+    return row
 
 
 def check_map(given: dict[str, Any]) -> dict[str, Any]:
     """The fields of CheckRow, by name, that a catalog registration's Check describes."""
-    definition = {name: value for name, value in (given["definition"] or {}).items() if value}
-    return {
-        "id": given["check_id"] or given["name"],
-        "name": given["name"],
-        "status": given["status"] or "critical",
-        "notes": given["notes"],
-        "output": given["output"],
-        "service_id": given["service_id"],
-        "type": given["type"] or kinds.shown_as({**definition, "args": definition.get("script_args")}),
-        "definition": {
+    row = {name: given[name] for name in ("name", "notes", "output", "service_id", "type") if given[name]}
+    row["id"], row["status"] = given["check_id"] or given["name"], given["status"] or "critical"
+    if given["definition"]:
+        definition = {name: value for name, value in given["definition"].items() if value}
+        row["type"] = given["type"] or kinds.shown_as({**definition, "args": definition.get("script_args")})
+        row["definition"] = {
             api_name(name): format_duration(value) if name in _SHOWN_AS_TEXT else value
             for name, value in definition.items()
-        },
-    }
+        }
+    return row
 
 
 _SHOWN_AS_TEXT = frozenset(("interval", "timeout", "deregister_critical_service_after"))

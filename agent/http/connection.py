@@ -246,7 +246,7 @@ class Connection(RequestHandler):
             self._hold(data)
         elif (
             (answer := self._answers.get(data)) is not None
-            and answer.entry.valid
+            and answer.source.valid
             and self._idle()
             and self._at_boundary()
         ):

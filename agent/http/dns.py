@@ -26,7 +26,7 @@ from rostra.dns.name import Kind, Lookup, parse_name
 from rostra.dns.resolver import Forward, Resolver, Wait
 from rostra.dns.source import Instance
 from rostra.dns.text import read_reply, type_of
-from rostra.server.state.catalog import ServiceNames
+from rostra.server.state.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.wire.errors import BadRequest, NoLeader
 
@@ -82,7 +82,7 @@ async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str
     except ValueError as e:
         raise BadRequest(str(e)) from None
     config = dns_config(agent.config)
-    names = agent.results.live(ServiceNames(), token=token)
+    names = agent.results.live(BARE_SERVICE_NAMES, token=token)
     if not await names.ready(READY_S):
         raise NoLeader
     if names.refusal:

@@ -4,7 +4,8 @@ An answer is stored under the bytes that its own request, as aiohttp parsed it, 
 not matter when a connection received which bytes, and in what pieces. A request is hot when a connection that has
 nothing else to do and expects a request (`connection.py`) receives exactly such bytes. It waits for a barrier of its
 mode like every other read. If the entry is still valid then, the stored answer is written, else aiohttp gets the bytes.
-Tokens are part of the bytes; `index`, `near`, `cached` and `hash` never get here.
+What came from a watch (`cached`) waits for no barrier, and is valid while the watch is as it was and has its servers.
+Tokens are part of the bytes; `index`, `near` and `hash` never get here.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from aiohttp.web_request import BaseRequest
 
-from rostra.agent.cluster.servers_port import Barrier, Mode, Servers
+from rostra.agent.cluster.results import Results
+from rostra.agent.cluster.servers_port import Barrier, Mode
 from rostra.runtime.metrics import Metrics
 
 if TYPE_CHECKING:
@@ -50,11 +52,11 @@ def key_of(request: BaseRequest) -> bytes | None:
 class StoredAnswer:
     """`before` and `after` the two values that each barrier brings; then the date; then the body."""
 
-    __slots__ = ("after", "before", "body", "cost", "entry", "mode")
+    __slots__ = ("after", "before", "body", "cost", "mode", "source")
 
     def __init__(self, hot: Hot, before: bytes, after: bytes, body: bytes, request_bytes: int) -> None:
-        self.entry = hot.entry
-        self.mode: Mode = hot.mode
+        self.source = hot.source
+        self.mode = hot.mode
         self.before = before
         self.after = after
         self.body = body
@@ -78,14 +80,14 @@ class Asker(Protocol):
 class HotReads:
     """The stored answers, bounded by bytes, and the batches that wait for a barrier."""
 
-    _servers: Servers
+    _results: Results
     _metrics: Metrics
     _date: Callable[[], bytes]
     bytes_max: int = 16 << 20
     bytes_used: int = 0
     enabled: bool = True
     answers: dict[bytes, StoredAnswer] = field(default_factory=dict)  # oldest first
-    _waiting: dict[Mode, list[tuple[Asker, bytes, StoredAnswer]]] = field(default_factory=dict)
+    _waiting: dict[Mode | None, list[tuple[Asker, bytes, StoredAnswer]]] = field(default_factory=dict)
     _asked: set[asyncio.Future[Barrier]] = field(default_factory=set)
 
     def remember(self, request: bytes, answer: StoredAnswer) -> None:
@@ -114,8 +116,11 @@ class HotReads:
             asyncio.get_running_loop().call_soon(self._ask, answer.mode)
         batch.append((connection, request, answer))
 
-    def _ask(self, mode: Mode) -> None:
-        asked = asyncio.ensure_future(self._servers.barrier(mode))
+    def _ask(self, mode: Mode | None) -> None:
+        if mode is None:
+            self._write_some(self._results.last_barrier, self._waiting.pop(mode))
+            return
+        asked = asyncio.ensure_future(self._results.servers.barrier(mode))
         self._asked.add(asked)
         asked.add_done_callback(partial(self._answer, self._waiting.pop(mode)))
 
@@ -138,7 +143,7 @@ class HotReads:
         date = self._date()
         written = 0
         for connection, request, answer in batch:
-            if barrier is not None and answer.entry.valid and connection.transport is not None:
+            if barrier is not None and answer.source.valid and connection.transport is not None:
                 connection.hot_answer(b"".join((answer.before, between, date, answer.after, answer.body)))
                 written += 1
             else:

@@ -14,7 +14,7 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from rostra.agent.cluster.results import Entry, Live, Rendered, Rendering, RowSet
+from rostra.agent.cluster.results import Entry, Live, Moment, Rendered, Rendering, RowSet
 from rostra.agent.cluster.servers_port import Barrier, Mode
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
@@ -45,10 +45,10 @@ class ReadOptions:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Hot:
-    """Why the same bytes may be answered again: what was read, and in which mode."""
+    """Why the same bytes may be answered again: what was read, and in which mode. None: from a watch, without a barrier."""
 
-    entry: Entry
-    mode: Mode
+    source: Entry | Moment
+    mode: Mode | None
 
 
 _PLAIN = ReadOptions("default", 0, 0.0, False)
@@ -139,16 +139,18 @@ async def answer(
             hit = False if cached else None
             entry, barrier = await agent.results.fetch_with_barrier(query, mode=options.mode, token=request.token)
             source = entry
-            if hit is None and not (near or is_explained):
+            if hit is None:
                 hot = Hot(entry, options.mode)
         ready = source.rendered(view)
         rendered, index = (ready, source.index) if ready is not None else await source.render(view)
+        if source is live and not age_s:
+            hot = Hot(Moment(live), None)
     out = consistency_headers(options.mode, index, barrier) | not_all(request, source.hides)
     if hit is not None:
         out["X-Cache"] = "HIT" if hit else "MISS"
         if hit:
             out["Age"] = str(int(age_s))
-    if hot is not None and len(rendered.body) > HOT_BODY_BYTES_MAX:
+    if near or is_explained or len(rendered.body) > HOT_BODY_BYTES_MAX:
         hot = None
     if missing_is_404 and not rendered.count and not is_explained:
         return Response(404, b"", out, hot)

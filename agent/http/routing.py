@@ -100,7 +100,7 @@ def load_json(body: bytes) -> Any:
         value = orjson.loads(body)
     except orjson.JSONDecodeError as e:
         raise BadRequest(f"Request decode failed: {e.msg} at line {e.lineno} column {e.colno}") from None
-    if _is_too_deep(value):
+    if body.count(b"{") + body.count(b"[") > JSON_DEPTH_MAX and _is_too_deep(value):
         raise BadRequest(f"Request decode failed: nested deeper than {JSON_DEPTH_MAX}")
     return value
 

@@ -35,7 +35,7 @@ from rostra.mesh.kinds.parts import LIMITS, can_be_service
 from rostra.mesh.merge import snake
 from rostra.mesh.virtual import OUTBOUND_PORT, virtual_address
 from rostra.server.state.authority import Holder
-from rostra.server.state.catalog import ServiceNames
+from rostra.server.state.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.config_entry import ChainEntries, ConfigEntries, ProxyEntries
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.intention import Intentions, IntentionsFor
@@ -200,7 +200,7 @@ class EnvoyProxy(FollowedProxy):
         others = [one.destination for one in rules] + [
             one["Name"] for entry in outside for one in entry.get("Services", ())
         ]
-        listed = {str(name).lower() for name in watched.rows(ServiceNames())}
+        listed = {str(name).lower() for name in watched.rows(BARE_SERVICE_NAMES)}
         known = {name.lower(): name for name in (*(one for one in others if one.lower() in listed), *self._meshed())}
         allowed = [name for name in known.values() if decide(own, name, rules, self._owner.default_allow).allowed]
         named = {one["destination_name"].lower() for one in upstreams}
@@ -268,7 +268,7 @@ class EnvoyProxy(FollowedProxy):
 
     def _meshed(self) -> list[str]:
         """The services whose sidecars have the usual name."""
-        names = map(str, self._of_entries.rows(ServiceNames()))
+        names = map(str, self._of_entries.rows(BARE_SERVICE_NAMES))
         return [name.removesuffix(SIDECAR_SUFFIX) for name in names if name.endswith(SIDECAR_SUFFIX)]
 
     def _few(self, names: Iterable[str]) -> list[str]:
@@ -306,7 +306,7 @@ class EnvoyProxy(FollowedProxy):
     def _of_terminating(self) -> Iterator[Linked]:
         def outside() -> set[str]:
             inside = {name + end for name in self._meshed() for end in ("", SIDECAR_SUFFIX)}
-            return {*map(str, self._of_entries.rows(ServiceNames()))} - inside - {"consul", self.row.name}
+            return {*map(str, self._of_entries.rows(BARE_SERVICE_NAMES))} - inside - {"consul", self.row.name}
 
         named = {one["Name"]: one for one in self._own.entry(self.row.kind).get("Services", ())}
         links, leaves = self._expanded(named, outside), self._owner.leaves

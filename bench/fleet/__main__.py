@@ -9,7 +9,6 @@ processes, mounts), so nothing outlives it, however it ends. Exit status 1: a ba
 from __future__ import annotations
 
 import argparse
-import ctypes
 import json
 import os
 import resource
@@ -26,9 +25,8 @@ sys.path += [str(HERE.parent), str(HERE.parents[1])]  # for `processes`, and `te
 
 import scenarios  # noqa: E402
 from layout import Layout  # noqa: E402
-from processes import ENVIRONMENT, Failure, Verdicts, guarded  # noqa: E402
+from processes import ENVIRONMENT, Failure, Verdicts, die_with_parent, guarded  # noqa: E402
 
-PR_SET_PDEATHSIG = 1
 #: What differs from the defaults of the options.
 SCENARIOS: dict[str, dict[str, Any]] = {
     "rest": {},
@@ -105,7 +103,7 @@ def launch(argv: list[str], options: argparse.Namespace) -> tuple[int, dict[str,
     child = subprocess.Popen(
         [*apart, sys.executable, str(HERE), *argv, f"--inside={figures}"],
         env={**os.environ, "TMPDIR": str(directory)},
-        preexec_fn=lambda: ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL),
+        preexec_fn=die_with_parent,
         start_new_session=True,
     )
     try:

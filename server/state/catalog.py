@@ -229,9 +229,10 @@ class Nodes(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class ServiceNames(OpenToAll):
-    """{service name: (its tags over all instances, sorted,)}."""
+    """{service name: (its tags over all instances, sorted,)}. An older server gives the tags in any case."""
 
     kind: ClassVar[str] = "catalog.services"
+    with_tags: bool = True
 
     def keys(self, view: View) -> list[str]:
         view.reads("table:service-names")
@@ -239,10 +240,14 @@ class ServiceNames(OpenToAll):
 
     def row(self, view: View, key: str) -> tuple[tuple[str, ...]] | None:
         name = view.tables.service_names.get(key)
-        return name.row if name is not None else None
+        return None if name is None else name.row if self.with_tags else ((),)
 
     def visible(self, can: Authorizer, key: str, row: tuple[tuple[str, ...]]) -> bool:
         return can.service_read(key)
+
+
+#: Every agent watches this. With tags, each new one would be sent to the whole fleet, with all others of its service.
+BARE_SERVICE_NAMES = ServiceNames(with_tags=False)
 
 
 @dataclass(frozen=True, slots=True)

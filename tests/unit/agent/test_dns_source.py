@@ -101,6 +101,11 @@ async def test_a_node_is_found_whatever_its_spelling(dns: Dns) -> None:
     assert await dns.addresses("node1.node.consul") == ["10.0.0.1"]
 
 
+async def test_the_names_that_every_agent_watches_come_without_their_tags(dns: Dns) -> None:
+    dns.register("n1", "web", tags=("v1",))
+    assert await eventually(lambda: dns.source._names.rows) == {"web": ((),)}
+
+
 async def test_unknown_names_start_no_watch(dns: Dns) -> None:
     before = len(dns.results._lives)
     for n in range(100):

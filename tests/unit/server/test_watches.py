@@ -13,7 +13,7 @@ import pytest
 
 from rostra.acl.authorizer import EVERYTHING
 from rostra.server.answers import LONG_AT_ONCE, Answers, Line
-from rostra.server.state.catalog import Deregister, Nodes, Register, ServiceNames
+from rostra.server.state.catalog import BARE_SERVICE_NAMES, Deregister, Nodes, Register, ServiceNames
 from rostra.server.state.cluster import Bootstrap
 from rostra.server.state.health import Checks, ServiceInstances
 from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
@@ -150,6 +150,19 @@ async def test_a_watcher_that_keeps_up_is_sent_each_value_without_waiting_for_th
             asyncio.get_running_loop().call_soon(turned.set)
             await turned.wait()
         assert server.wire.views[number] == server.truth(GetKey("k"))
+
+
+async def test_who_watches_the_names_of_services_without_tags_hears_nothing_of_new_tags() -> None:
+    server = Server()
+    server.do(Register("n", "10.0.0.1", service={"name": "web", "tags": ("a",)}))
+    bare, tagged = server.watch(BARE_SERVICE_NAMES), server.watch(ServiceNames())
+    await server.settled()
+    server.do(Register("n", "10.0.0.1", service={"name": "web", "tags": ("b",)}))
+    await server.settled()
+    assert (server.wire.chunks[bare], server.wire.chunks[tagged]) == (1, 2)
+    server.do(Register("n", "10.0.0.1", service={"name": "db", "tags": ("c",)}))
+    await server.settled()
+    assert server.wire.views[bare] == {"db": ((),), "web": ((),)}
 
 
 async def test_deltas_arrive_in_order_however_many_subscribe_and_leave_meanwhile() -> None:

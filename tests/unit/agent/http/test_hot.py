@@ -9,10 +9,14 @@ import pytest
 
 from rostra.agent.http.connection import Attention, Connection, insides_fit
 from rostra.server.state.catalog import Register
+from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import SetKey
+from rostra.wire.errors import Denied
+from tests.support.waiting import eventually
 from tests.unit.agent.http.conftest import Api
 
 GET = b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n"
+CACHED = GET.replace(b"/v1/kv/a", b"/v1/health/service/web?cached")
 
 
 class Client:
@@ -120,13 +124,79 @@ async def test_without_servers_a_hot_read_is_500_like_any_other(api, client):
     assert body == b"No cluster leader"
 
 
-@pytest.mark.parametrize("query", [b"index=1", b"near=_agent", b"cached", b"index=1&wait=1ms"])
+@pytest.mark.parametrize("query", [b"index=1", b"near=_agent", b"explain", b"cached&near=_agent", b"cached&index=1"])
 async def test_queries_that_depend_on_more_than_the_rows_are_never_hot(api, client, query):
     api.servers.apply(Register("n", "10.0.0.1", service={"id": "web", "name": "web"}))
     request = GET.replace(b"/v1/kv/a ", b"/v1/health/service/web?" + query + b" ")
     for _ in range(3):
         await client.ask(request)
     assert hot_count(api) == 0
+
+
+def web(port: int) -> Register:
+    return Register("n", "10.0.0.1", service={"id": "web", "name": "web", "port": port})
+
+
+@pytest.fixture
+async def watch(api, client):
+    """The one from which CACHED is answered, now the short way."""
+    api.servers.apply(web(80))
+
+    async def is_hot() -> bool:
+        await client.ask(CACHED)
+        return hot_count(api) > 0
+
+    await eventually(is_hot)
+    return api.agent.results.live(ServiceInstances("web"))
+
+
+async def test_a_cached_answer_is_hot_says_the_same_and_asks_no_server(api, client, watch):
+    asked, before = (api.servers.reads, api.servers.barriers), hot_count(api)
+    hot = await client.ask(CACHED)
+    plain = await client.ask(CACHED.replace(b"Host: x", b"Host: y"))
+    assert (hot_count(api), api.servers.reads, api.servers.barriers) == (before + 1, *asked)
+    assert (without_date(hot[0]), hot[1]) == (without_date(plain[0]), plain[1])
+    assert {b"X-Cache: HIT", b"Age: 0"} <= without_date(hot[0])
+
+
+async def test_a_cached_answer_is_never_older_than_its_watch(api, client, watch):
+    api.servers.apply(web(81))
+    await eventually(lambda: watch.index == api.servers.store.index)
+    for _ in range(2):
+        assert b'"Port":81' in (await client.ask(CACHED))[1]
+
+
+async def test_without_servers_a_cached_answer_says_its_age_each_time(api, client, watch):
+    api.servers.disconnect()
+    for age_s in (70, 140):
+        watch._fresh_at = api.agent.results.connected_at = asyncio.get_running_loop().time() - age_s
+        head, _ = await client.ask(CACHED)
+        assert int(head.partition(b"Age: ")[2].split()[0]) >= age_s
+
+
+async def test_a_cached_answer_ends_when_the_servers_refuse_its_token(api, client, watch, monkeypatch):
+    def refuse(*_: object) -> None:
+        raise Denied("ACL not found")
+
+    monkeypatch.setattr(api.servers.store, "evaluate", refuse)
+    api.servers.reconnect()
+    await eventually(lambda: watch.error)
+    assert (await client.ask(CACHED))[0].startswith(b"HTTP/1.1 403")
+
+
+async def test_a_cached_answer_ends_with_its_watch(api, client, watch):
+    api.agent.results._end_one()
+    await eventually(lambda: not api.servers._watches)
+    api.servers.apply(web(81))
+    assert b'"Port":81' in (await client.ask(CACHED))[1]
+
+
+async def test_a_hot_answer_counts_as_a_use_of_its_watch(api, client, watch):
+    used, before = watch.last_used, hot_count(api)
+    watch.last_used -= 100
+    await client.ask(CACHED)
+    assert hot_count(api) == before + 1
+    assert watch.last_used >= used
 
 
 async def test_other_methods_and_other_headers_are_other_requests(api, client):
