@@ -45,7 +45,7 @@ class ReadOptions:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Hot:
-    """Why the same bytes may be answered again: what was read, and in which mode. None: from a watch, without a barrier."""
+    """Why the same bytes may be answered again: what was read, and the mode of its barrier. A watch needs none."""
 
     source: Entry | Moment
     mode: Mode | None
