@@ -64,6 +64,7 @@ DISCOVER_MAX_S = 1.0
 _NOT_KNOWN = ("unknown verb", "unknown stream", "unknown act", "unknown kind")
 #: A refusal is not a passing thing: an operator has to act, or another node has to be found dead.
 REFUSED_RETRY_S, REFUSED_TELL_S = 5.0, 60.0
+_GIVEN_UP = object()
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,9 +186,8 @@ class ServerLink:
                         name, version = self.server_hello.get("name", ""), client.version or "an older version"
                         why = f"{kind} needs level {needed}: upgrade server {name}, which runs {version}"
                         raise Timeout(UNKNOWN) if is_unknown else Conflict(why)
-                    first = next(iter(self._outstanding))
-                    call = client.call("write", (self._client_id, sequence, first), kind, args, caller.packed())
-                    return await _by(call, deadline)
+                    origin = self._client_id, sequence, next(iter(self._outstanding))
+                    return await _by(client.call("write", origin, kind, args, caller.packed()), deadline)
                 except Lost as e:
                     is_unknown |= e.was_sent
                     if time.monotonic() >= deadline:
@@ -634,11 +634,16 @@ async def _by(call: asyncio.Future[Any], deadline: float) -> Any:
     """The answer to `call`, or Timeout at `deadline` (monotonic seconds). `asyncio.timeout` costs thrice as much."""
     timer = call.get_loop().call_later(max(0.0, deadline - time.monotonic()), _give_up, call)
     try:
-        return await call
+        answer = await call
     finally:
         timer.cancel()
+        del call, timer  # its error holds this frame: that would be a cycle
+    if answer is _GIVEN_UP:
+        raise Timeout(NOT_IN_TIME)
+    return answer
 
 
 def _give_up(call: asyncio.Future[Any]) -> None:
+    """The client keeps `call` until the server answers. With an error, it would keep the frames of who waited."""
     if not call.done():
-        call.set_exception(Timeout(NOT_IN_TIME))
+        call.set_result(_GIVEN_UP)

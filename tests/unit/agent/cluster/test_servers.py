@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -266,3 +269,22 @@ async def test_a_watch_that_was_answered_believes_a_refusal_only_of_a_server_tha
     with pytest.raises(Denied):
         await anext(watch)
     assert server.awaited == [0, 10, 50, 10, 50]
+
+
+@pytest.mark.parametrize("answer", [SILENT, UNKNOWN])
+async def test_a_write_that_fails_leaves_nothing_for_the_collector_of_cycles(start: Any, answer: Any) -> None:
+    class Value(bytearray):
+        """One that can be referred to weakly."""
+
+    session, _ = await start(answer)
+    await eventually(lambda: session.connected)
+    value: Any = Value()
+    kept = weakref.ref(value)
+    gc.disable()
+    try:
+        with suppress(Timeout):
+            await session.write(SetKey("k", value), timeout_s=0.05)
+        del value
+        await eventually(lambda: kept() is None, 2)
+    finally:
+        gc.enable()

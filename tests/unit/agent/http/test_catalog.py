@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -333,3 +334,16 @@ async def test_an_address_that_stands_for_all_addresses_is_none_of_a_service(api
     assert (reply.status, reply.text) == (500, "Invalid service address")
     assert "s" not in (await api.get("/v1/catalog/services")).json
     assert (await api.put("/v1/catalog/register", {"Node": "n", "Address": address})).status == 200  # as Consul
+
+
+async def test_what_a_registration_leaves_out_is_not_sent_and_does_not_stay_as_it_was(api, monkeypatch):
+    await api.put("/v1/catalog/register", REGISTRATION)
+    monkeypatch.setattr(api.servers, "apply", applied := Mock(wraps=api.servers.apply))
+    bare = {"Service": {"ID": "web-2", "Service": "web"}, "Checks": [{"CheckID": "c1", "ServiceID": "web-2"}]}
+    await api.put("/v1/catalog/register", REGISTRATION | bare)
+    (command,) = applied.call_args.args
+    assert command.service == {"id": "web-2", "name": "web"}
+    assert command.checks == ({"id": "c1", "service_id": "web-2", "status": "critical"},)
+    (instance,) = (await api.get("/v1/health/service/web")).json
+    shown = [instance["Service"][name] for name in ("Port", "Address", "Weights")]
+    assert shown == [0, "", {"Passing": 1, "Warning": 1}]
