@@ -29,6 +29,20 @@ NAMES = ("measure", "via", "mode", "qtype", "edns", "instances", "watchers", "co
 #: A row's figure is the first of these that it has, and this says whether more of it is faster.
 FIGURES = {"rps": True, "qps": True, "p50_ms": False}
 SLOWEST = 0.97
+RESTARTS_MAX = 20
+
+
+def with_its_client_at_a_follower(cluster: Any) -> Any:
+    """A client agent takes any server, and reads twice as fast from the leader: both sides have to be alike."""
+    for _ in range(RESTARTS_MAX):
+        to_the_leader = ["ss", "-Htnp", "dst", f"{cluster.leader().addr}:8300"]
+        if f"pid={cluster.client.pid}," not in subprocess.check_output(to_the_leader, text=True):
+            return cluster
+        cluster.kill(cluster.client)
+        cluster.start(cluster.client.name)
+        cluster.wait_ready()
+    cluster.close()
+    sys.exit(f"the client agent took the leader {RESTARTS_MAX} times")
 
 
 def be_one_side(shared: str, fd: int) -> None:
@@ -44,6 +58,8 @@ def be_one_side(shared: str, fd: int) -> None:
     sys.path.insert(0, f"{shared}/bench")
     harness: Any = importlib.import_module("bench")
     harness.quiet, harness.measured = take_turns, partial(harness.measured, tries=1)
+    start = harness.Cluster
+    harness.Cluster = lambda *how: with_its_client_at_a_follower(start(*how))
     other.recv(1)
     harness.main()
 
