@@ -35,11 +35,12 @@ RESTARTS_MAX = 20
 def with_its_client_at_a_follower(cluster: Any) -> Any:
     """A client agent takes any server, and reads twice as fast from the leader: both sides have to be alike."""
     for _ in range(RESTARTS_MAX):
-        to_the_leader = ["ss", "-Htnp", "dst", f"{cluster.leader().addr}:8300"]
+        leader = cluster.leader()
+        to_the_leader = ["ss", "-Htnp", "dst", f"{leader.addr}:8300"]
         if f"pid={cluster.client.pid}," not in subprocess.check_output(to_the_leader, text=True):
             return cluster
-        cluster.kill(cluster.client)
-        cluster.start(cluster.client.name)
+        cluster.kill(leader)  # the agent would take the same server again
+        cluster.start(leader.name)
         cluster.wait_ready()
     cluster.close()
     sys.exit(f"the client agent took the leader {RESTARTS_MAX} times")
