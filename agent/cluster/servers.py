@@ -631,7 +631,7 @@ class _Begun:
 
 
 async def _by(call: asyncio.Future[Any], deadline: float) -> Any:
-    """The answer to `call`, or Timeout at `deadline` (monotonic seconds). `asyncio.timeout` costs thrice as much."""
+    """The answer to `call`, or Timeout at `deadline` (monotonic seconds). `asyncio.timeout` costs 4 µs more."""
     timer = call.get_loop().call_later(max(0.0, deadline - time.monotonic()), _give_up, call)
     try:
         answer = await call

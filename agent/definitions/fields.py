@@ -52,7 +52,7 @@ def _take(
     found: dict[str, Any], table: Table, raw: Any, path: str, unread: list[str] | None, *, has_null: bool
 ) -> None:
     raw = _block(raw) if unread is None else raw
-    if not isinstance(raw, (dict, Mapping)):  # the first is ten times as quick to find
+    if not isinstance(raw, (dict, Mapping)):  # the first is three times as quick to find
         raise _wrong(path.rstrip(".") or "a definition", "an object")
     for name, value in raw.items():
         field = table.in_body(str(name)) if unread is None else table.in_json(name)

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import weakref
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -282,7 +281,7 @@ async def test_a_write_that_fails_leaves_nothing_for_the_collector_of_cycles(sta
     kept = weakref.ref(value)
     gc.disable()
     try:
-        with suppress(Timeout):
+        with pytest.raises(Timeout):
             await session.write(SetKey("k", value), timeout_s=0.05)
         del value
         await eventually(lambda: kept() is None, 2)

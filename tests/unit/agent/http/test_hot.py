@@ -124,7 +124,9 @@ async def test_without_servers_a_hot_read_is_500_like_any_other(api, client):
     assert body == b"No cluster leader"
 
 
-@pytest.mark.parametrize("query", [b"index=1", b"near=_agent", b"explain", b"cached&near=_agent", b"cached&index=1"])
+@pytest.mark.parametrize(
+    "query", [b"index=1", b"index=1&wait=1ms", b"near=_agent", b"explain", b"cached&near=_agent", b"cached&index=1"]
+)
 async def test_queries_that_depend_on_more_than_the_rows_are_never_hot(api, client, query):
     api.servers.apply(Register("n", "10.0.0.1", service={"id": "web", "name": "web"}))
     request = GET.replace(b"/v1/kv/a ", b"/v1/health/service/web?" + query + b" ")
