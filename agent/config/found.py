@@ -41,6 +41,7 @@ class Found:
         self.origins: dict[str, tuple[str, str]] = {}  # field → (where, key)
         self.problems: list[Problem] = []
         self.warnings: list[str] = []
+        self.concerns: list[str] = []
         self.unused: dict[str, None] = {}
         self.services: list[Definition] = []
         self.checks: list[Definition] = []
@@ -49,6 +50,13 @@ class Found:
 
     def problem(self, where: str, key: str, message: str) -> None:
         self.problems.append(Problem(where, key, message))
+
+    def concern(self, where: str, key: str, message: str) -> None:
+        """Add a warning that `rostra doctor` repeats: the agent starts, but does not do all that its files ask for."""
+        text = str(Problem(where, key, message))
+        if text not in self.concerns:
+            self.warnings.append(text)
+            self.concerns.append(text)
 
     def named(self, key: str) -> bool:
         return any(p.key == key for p in self.problems)

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rostra.agent.config.directory import SUFFIXES, files_in
 from rostra.agent.config.found import BAD, ConfigErrors, Found, describe
 from rostra.agent.config.rules import settle, settle_definitions
 from rostra.agent.config.settings import (
@@ -123,23 +124,10 @@ class Loading(Found):
 
     def config_paths(self, flags: list[tuple[str, str]]) -> Iterator[str]:
         for flag, path in flags:
-            if flag not in ("config-file", "config-dir"):
-                continue
-            if not os.path.isdir(path):
-                if flag == "config-dir":
-                    self.is_incomplete = True
-                    self.problem("", "", f"cannot read the configuration directory {path}: it is not a directory")
-                else:
-                    yield path
-                continue
-            try:
-                names = sorted(os.listdir(path))
-            except OSError as e:
-                self.problem("", "", f"cannot read the configuration directory {path}: {e.strerror}")
-                continue
-            for name in names:
-                if name.endswith((".json", ".hcl")) and os.path.isfile(os.path.join(path, name)):
-                    yield os.path.join(path, name)
+            if flag == "config-dir" or (flag == "config-file" and _may_be_directory(path)):
+                yield from files_in(self, path, has_format="config-format" in dict(flags))
+            elif flag == "config-file":
+                yield path
 
     def read_file(self, path: str, format: str) -> None:
         if not format:
@@ -310,6 +298,7 @@ class Loading(Found):
             checks=tuple(self.checks),
             watches=tuple(self.watches),
             warnings=tuple(self.warnings),
+            concerns=tuple(self.concerns),
             needs_restart=needs_restart,
         )
 
@@ -352,6 +341,11 @@ def _tree() -> dict[str, Any]:
             here = here.setdefault(block, {})
         here[last] = leaf
     return tree
+
+
+def _may_be_directory(path: str) -> bool:
+    """A link that leads nowhere and has no file's suffix stands for a directory."""
+    return os.path.isdir(path) or (os.path.islink(path) and not os.path.exists(path) and not path.endswith(SUFFIXES))
 
 
 def _find(raw: str, known: Mapping[str, Any]) -> str | None:

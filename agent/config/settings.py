@@ -326,6 +326,8 @@ class Config:
     checks: tuple[Definition, ...] = ()
     watches: tuple[Definition, ...] = ()
     warnings: tuple[str, ...] = ()
+    #: Those of the warnings that `rostra doctor` repeats.
+    concerns: tuple[str, ...] = ()
     #: Settings that differ from those of the running agent, which keeps its own until it is started anew.
     needs_restart: tuple[str, ...] = ()
 

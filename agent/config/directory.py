@@ -1,0 +1,69 @@
+"""Which entries of a configuration directory are read.
+
+An entry that is named like a configuration file and cannot be read is an error: it may be the one that enables ACLs.
+Other entries are named in a warning, except for hidden files and editors' backups.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+
+from rostra.agent.config.found import Found
+
+SUFFIXES = (".hcl", ".json")
+#: How many skipped entries one warning names.
+NAMED_MAX = 20
+
+
+def files_in(found: Found, directory: str, *, has_format: bool) -> list[str]:
+    """Return the files to read, sorted by name. With `-config-format` they need no suffix, as in Consul."""
+    try:
+        names = sorted(os.listdir(directory))
+    except OSError as e:
+        cannot_read(found, "directory", directory, why_not(directory, e))
+        return []
+    files, skipped = [], []
+    for name in names:
+        path, has_suffix = os.path.join(directory, name), name.endswith(SUFFIXES)
+        if name.startswith(".#") or (not has_suffix and (name.startswith((".", "#")) or name.endswith("~"))):
+            continue  # `.#a.hcl` is the lock of Emacs, a link that leads nowhere
+        if has_suffix or (has_format and not os.path.isdir(path)):
+            if reason := _why_no_file(path):
+                cannot_read(found, "file", path, reason)
+            else:
+                files.append(path)
+        elif name.lower().rstrip().endswith(SUFFIXES):
+            found.concern(path, "", "skipped: the name must end in .hcl or .json, in lower case")
+        else:
+            skipped.append(f"{name}/" if os.path.isdir(path) else name)
+    if skipped:
+        more = f" and {len(skipped) - NAMED_MAX} more" if len(skipped) > NAMED_MAX else ""
+        found.warnings.append(
+            f"{directory}: skipped, because only files named *.hcl and *.json are read:"
+            f" {', '.join(skipped[:NAMED_MAX])}{more}"
+        )
+    return files
+
+
+def cannot_read(found: Found, what: str, path: str, reason: str) -> None:
+    found.is_incomplete = True
+    found.problem("", "", f"cannot read the configuration {what} {path}: {reason}")
+
+
+def why_not(path: str, error: OSError) -> str:
+    """Describe the error. For a link, name its target: `ls` shows the link, so "No such file" alone would mislead."""
+    try:
+        return f"it is a link to {os.readlink(path)}: {error.strerror}"
+    except OSError:
+        return str(error.strerror)
+
+
+def _why_no_file(path: str) -> str:
+    try:
+        mode = os.stat(path).st_mode
+    except OSError as e:
+        return why_not(path, e)
+    if stat.S_ISDIR(mode):
+        return "it is a directory"
+    return "" if stat.S_ISREG(mode) else "it is not a regular file"
