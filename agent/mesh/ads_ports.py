@@ -70,8 +70,9 @@ class AdsPorts:
 
                 await tls_port.serve(sock, tls, ads.protocol)
             else:
-                serve: Any = loop.create_unix_server if sock.family == socket.AF_UNIX else loop.create_server
-                with closing(await serve(ads.protocol, sock=sock.dup())):
+                # Also for Unix sockets. From Python 3.13 on, `create_unix_server` looks up the path that the socket
+                # was bound to, which is no longer valid after `short_path`, and removes the file when it is closed.
+                with closing(await loop.create_server(ads.protocol, sock=sock.dup())):
                     await asyncio.Event().wait()
         finally:
             ads.hang_up()

@@ -4,6 +4,8 @@ Three servers, two client agents, two services over mutual TLS, an intention tha
 without loss. Each address 127.0.10.x plays a host. Every command is shown with what it truly answered, every step is
 checked, and the first that fails is named (exit 1). `KEEP=1` leaves everything running until Ctrl-C. No process stays,
 whatever happens: this one adopts all its descendants and ends them. It needs Linux and `dig`.
+
+Steps 12 to 15 need Envoy and are skipped without it. With `ROSTRA_REQUIRE_ENVOY=1` a missing Envoy is a failure.
 """
 
 from __future__ import annotations
@@ -513,6 +515,8 @@ def check_prerequisites() -> None:
         raise Failure(f"{ROSTRA} is not there: run `make demo`, which installs it, or set ROSTRA_BIN")
     if shutil.which("dig") is None:
         raise Failure("`dig` is missing: install bind9-dnsutils (Debian) or bind-utils (Fedora)")
+    if os.environ.get("ROSTRA_REQUIRE_ENVOY") and (why := unusable(find_envoy())):
+        raise Failure(f"ROSTRA_REQUIRE_ENVOY is set, but {why}")
     wanted = [(host, port) for host in HOSTS.values() for port in (8300, 8301, 8500, 8600)]
     wanted += [(HOSTS[node], port) for node, port in APPLICATIONS.values()] + [UPSTREAM]
     for host, port in wanted:
