@@ -110,7 +110,10 @@ def otlp_line(at_ns: int, level: str, text: str, fields: Json, trace: str = "", 
 
 
 def otlp_metrics(page: str, since_ns: int, now_ns: int) -> Iterator[Json]:
-    """One for each series of a page for Prometheus. Names stay, so that a query is the same on both ways."""
+    """Yield one OTLP metric for each series of a Prometheus page, under the same name.
+
+    A backend that translates OTLP to Prometheus appends `_total` to counters unless its suffixes are turned off.
+    """
     for (name, kind, labels), values in _series(page).items():
         point: Json = {"attributes": _attributes(dict(labels)), "timeUnixNano": str(now_ns)}
         point |= {"startTimeUnixNano": str(since_ns)} if kind != "gauge" else {}

@@ -1,20 +1,25 @@
 """What waits to be sent or written, within bounds, and the way to a collector.
 
 Nobody who adds an item waits. Where the other end is away or slow, the oldest items go, and are counted.
+Retries and partial success follow OTLP/HTTP (https://opentelemetry.io/docs/specs/otlp/#otlphttp), for every backend.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import random
 import socket
 import ssl
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any
+from email.utils import mktime_tz, parsedate_tz
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
+import orjson
 from aiohttp.client import ClientSession, ClientTimeout
 from aiohttp.client_exceptions import ClientError
 from aiohttp.connector import TCPConnector
@@ -22,6 +27,7 @@ from aiohttp.cookiejar import DummyCookieJar
 
 from rostra import __version__
 from rostra.agent.telemetry.formats import Batch
+from rostra.runtime.client_tls import client_context
 from rostra.runtime.log import RateLimited
 from rostra.runtime.metrics import Metrics
 from rostra.wire.targets import Targets
@@ -30,18 +36,46 @@ WAITING_BYTES_MAX, BATCH_BYTES, BATCH_ITEMS_MAX = 4 << 20, 256 << 10, 512
 #: What an item costs besides its bytes.
 _ITEM_BYTES = 128
 GATHER_S, AGAIN_S_MAX, ANSWER_S = 0.25, 5.0, 10.0
+#: A longer `Retry-After` is shortened to this, so that one wrong response cannot stop telemetry for good.
+RETRY_AFTER_S_MAX = 3600.0
+_RESPONSE_BYTES_MAX = 64 << 10
+_REJECTED_FIELDS = ("rejectedSpans", "rejectedLogRecords", "rejectedDataPoints")
 
 
 class Refused(Exception):
     """Another attempt with the same items would fare no better."""
 
 
+class Throttled(OSError):
+    """The collector asks for a pause of `wait_s` before the next request."""
+
+    def __init__(self, message: str, wait_s: float) -> None:
+        super().__init__(f"{message}, and asks to retry after {wait_s:.0f} s")
+        self.wait_s = wait_s
+
+
+class PartialSuccess(NamedTuple):
+    """The collector took a batch, but rejected some items or has a warning. The batch must not be sent again."""
+
+    rejected: int
+    message: str
+
+
 class Outbox:
     """`deliver` raises Refused, or OSError where it may work later."""
 
     def __init__(
-        self, signal: str, deliver: Callable[[Batch], Awaitable[None]], metrics: Metrics, log: RateLimited
+        self,
+        signal: str,
+        deliver: Callable[[Batch], Awaitable[PartialSuccess | None]],
+        metrics: Metrics,
+        log: RateLimited,
+        *,
+        now: Callable[[], float] = time.monotonic,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
+        self._now, self._sleep = now, sleep
+        self._throttled_until = 0.0
         self._signal, self._deliver, self._metrics, self._log = signal, deliver, metrics, log
         self._waiting: deque[tuple[str, bytes]] = deque()
         self._bytes = 0
@@ -59,24 +93,37 @@ class Outbox:
     def clear(self) -> None:
         self._trim(0)
 
+    def reset(self) -> None:
+        """Start over for another collector: drop what waits, and forget the previous collector's `Retry-After`."""
+        self.clear()
+        self._throttled_until = 0.0
+
     async def run(self) -> None:
-        pause_s = GATHER_S
+        """Deliver for ever. Retries back off with jitter, so that agents do not all return to a collector at once."""
+        backoff_s = pause_s = GATHER_S
         while True:
             await self._came.wait()
-            await asyncio.sleep(pause_s)
-            pause_s = GATHER_S if await self.flush() else min(2 * pause_s, AGAIN_S_MAX)
+            await self._sleep(max(0.0, self._throttled_until - self._now()) + pause_s)
+            if await self.flush():
+                backoff_s = pause_s = GATHER_S
+            else:
+                backoff_s = min(2 * backoff_s, AGAIN_S_MAX)
+                pause_s = random.uniform(backoff_s / 2, backoff_s)  # noqa: S311 - jitter, not a secret
 
     async def flush(self) -> bool:
         """Delivers what waits now. False where that has to be tried again."""
+        if self._now() < self._throttled_until:
+            return False
         left = len(self._waiting)
         while left > 0 and (batch := self._take()):
             left -= len(batch)
             try:
-                await self._deliver(batch)
-                self._count("sent", len(batch))
+                self._count_delivered(len(batch), await self._deliver(batch))
             except (OSError, Refused) as error:
                 self._count("failures", 1)
                 self._log.warn("telemetry cannot be delivered", signal=self._signal, reason=str(error))
+                if isinstance(error, Throttled):
+                    self._throttled_until = self._now() + error.wait_s
                 if isinstance(error, OSError):
                     self._waiting.extendleft(reversed(batch))
                     self._bytes += sum(len(item) + _ITEM_BYTES for _, item in batch)
@@ -86,6 +133,14 @@ class Outbox:
         if not self._waiting:
             self._came.clear()
         return True
+
+    def _count_delivered(self, items: int, partial: PartialSuccess | None) -> None:
+        rejected = min(partial.rejected, items) if partial else 0
+        self._count("sent", items - rejected)
+        if partial:
+            self._count("dropped", rejected)
+            event = "the collector rejected some telemetry" if rejected else "the collector sent a warning"
+            self._log.warn(event, signal=self._signal, rejected=rejected, of=items, reason=partial.message)
 
     def _take(self) -> Batch:
         batch, until = Batch(), max(0, self._bytes - BATCH_BYTES)
@@ -110,7 +165,10 @@ class Outbox:
 
 
 class Collector:
-    """Posts JSON, only to where checks may connect. It follows no redirect, and shows nothing of an answer's body."""
+    """Posts JSON, only to addresses that checks may connect to, and follows no redirect.
+
+    The URL may name any server that the agent reaches, so only OTLP's `partialSuccess` is shown of a response's body.
+    """
 
     def __init__(self, targets: Callable[[], Targets], roots_pem: str) -> None:
         self._targets, self._roots_pem = targets, roots_pem
@@ -119,30 +177,37 @@ class Collector:
             connector=TCPConnector(socket_factory=self._socket),
             timeout=ClientTimeout(ANSWER_S),
             cookie_jar=DummyCookieJar(),
-            headers={"User-Agent": f"Rostra/{__version__}"},
+            headers={"User-Agent": f"Rostra/{__version__}", "Accept-Encoding": "identity"},
             auto_decompress=False,
         )
 
     async def close(self) -> None:
         await self._session.close()
 
-    async def post(self, url: str, body: bytes) -> None:
+    async def post(self, url: str, body: bytes) -> PartialSuccess | None:
         """Raises as an `Outbox` expects it."""
         headers = {"Content-Type": "application/json"} | _credentials(url)
         try:
-            if self._roots_pem and self._tls is None:
-                self._tls = await asyncio.to_thread(ssl.create_default_context, cadata=self._roots_pem)
+            if self._tls is None and url.lower().startswith("https:"):
+                self._tls = await asyncio.to_thread(client_context, ca_pem=self._roots_pem)
             asked = self._session.post(url, data=body, headers=headers, ssl=self._tls or True, allow_redirects=False)
             async with asked as answer:
-                with suppress(EOFError):  # a connection is kept only where its answer was read
-                    await answer.content.readexactly(4096)
+                try:  # a connection is reused only if its response was read
+                    content = await answer.content.readexactly(_RESPONSE_BYTES_MAX)
+                except asyncio.IncompleteReadError as end:
+                    content = end.partial
         except TimeoutError:
             raise OSError(f"{url} gives no answer within {ANSWER_S:g} s") from None
         except (OSError, ValueError, TypeError, ClientError) as error:
             why = error if isinstance(error, OSError) else type(error).__name__
             raise OSError(f"{url}: {why}; see Backend of telemetry/global") from None
-        if answer.status >= 300:
-            raise (OSError if answer.status in (429, 502, 503, 504) else Refused)(f"{url} answers {answer.status}")
+        if answer.status < 300:
+            return _partial_success(content)
+        failure = f"{url} answers {answer.status}"
+        if answer.status not in (429, 502, 503, 504):
+            raise Refused(failure)
+        wait_s = _retry_after_s(answer.headers.get("Retry-After", ""))
+        raise Throttled(failure, wait_s) if wait_s else OSError(failure)
 
     def _socket(self, info: Any) -> socket.socket:
         if refusal := self._targets().refusal(info[4][0]):
@@ -151,6 +216,28 @@ class Collector:
         # aiohttp parses all of one read at once. An answer is short, so the kernel need not gather much of a flood.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
         return sock
+
+
+def _partial_success(content: bytes) -> PartialSuccess | None:
+    """Read an OTLP export response. Any other body, such as Zipkin's or Datadog's, means full success."""
+    with suppress(ValueError, TypeError, LookupError, AttributeError):
+        partial = orjson.loads(content)["partialSuccess"]
+        rejected = max(0, *(int(partial.get(name) or 0) for name in _REJECTED_FIELDS))  # a string or a number
+        message = str(partial.get("errorMessage") or "")[:300]
+        if rejected or message:
+            return PartialSuccess(rejected, message)
+    return None
+
+
+def _retry_after_s(header: str) -> float:
+    """Read seconds or an HTTP date (RFC 9110, 10.2.3). Return 0 if the header is neither, or the date is past."""
+    wait_s = 0.0
+    with suppress(ValueError, OverflowError):
+        if header.isdecimal():
+            wait_s = float(header)
+        elif date := parsedate_tz(header):
+            wait_s = mktime_tz(date) - time.time()
+    return min(max(0.0, wait_s), RETRY_AFTER_S_MAX)
 
 
 def _credentials(url: str) -> dict[str, str]:

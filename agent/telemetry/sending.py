@@ -21,7 +21,7 @@ from rostra.agent.measured import as_prometheus
 from rostra.agent.telemetry import formats
 from rostra.agent.telemetry.control import ControlPlane
 from rostra.agent.telemetry.formats import ROSTRA, Batch, Dialect, Span
-from rostra.agent.telemetry.outbox import Collector, Outbox, Refused
+from rostra.agent.telemetry.outbox import Collector, Outbox, PartialSuccess, Refused
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import tracing_of
 from rostra.runtime import log as _log
@@ -96,16 +96,16 @@ class Sending:
         self._tracer = next((name for name in formats.TRACES if name in backend), "")
         self._collector = Collector(lambda: self._agent.local.targets, backend.get("CACert", "")) if backend else None
         for signal, box in self._boxes.items():
-            box.clear()
+            box.reset()
             if backend:
                 self._of_backend.keep(f"send {signal}", box.run)
 
-    async def _deliver(self, dialect: Dialect | None, batch: Batch) -> None:
+    async def _deliver(self, dialect: Dialect | None, batch: Batch) -> PartialSuccess | None:
         url = self._backend.get("OTLP" if dialect else self._tracer)
         if not url or self._collector is None:
             raise Refused("telemetry/global names no collector for it")
         path, body = dialect or formats.TRACES[self._tracer][0]
-        await self._collector.post(url.rstrip("/").removesuffix(path) + path, body(batch, self._host))
+        return await self._collector.post(url.rstrip("/").removesuffix(path) + path, body(batch, self._host))
 
     async def _push(self, every_s: float) -> None:
         """A page can be larger than the queue, so it is delivered as it is made. The next one makes up for a loss."""
