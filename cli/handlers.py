@@ -16,7 +16,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from http.client import HTTPException
 from typing import Any
 
@@ -122,11 +122,9 @@ class HandlersProgram:
 
 def post(given: Mapping[str, Any], change: News) -> tuple[str, str]:
     """Send the news to a URL: what went wrong, and the beginning of the answer."""
-    ways: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]
-    if given.get("tls_skip_verify"):
-        context = ssl.create_default_context()
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        ways.append(urllib.request.HTTPSHandler(context=context))
+    # An http:// handler needs the context too, because it may redirect to https://.
+    context = _tls_context(bool(given.get("tls_skip_verify")))
+    ways = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
     headers = {name: ", ".join(values) for name, values in (given.get("header") or {}).items()}
     headers |= {"Content-Type": "application/json", "X-Consul-Index": str(change.at_index)}
     timeout_s = parse_duration(given.get("timeout") or "10s") / SECOND
@@ -140,6 +138,13 @@ def post(given: Mapping[str, Any], change: News) -> tuple[str, str]:
             return f"{e.code} {e.reason}", e.read1(_TAIL_BYTES).decode(errors="replace")
     except (OSError, ValueError, HTTPException) as e:
         return str(getattr(e, "reason", None) or e) or type(e).__name__, ""
+
+
+@lru_cache(maxsize=2)
+def _tls_context(skip_verify: bool) -> ssl.SSLContext:
+    from rostra.runtime.client_tls import client_context
+
+    return client_context(verify=not skip_verify)
 
 
 def main(argv: list[str]) -> int:

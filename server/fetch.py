@@ -17,7 +17,8 @@ class Unreachable(Exception):
 def fetch(url: str, ca_pem: str, headers: Mapping[str, str], posted: str | None = None) -> tuple[int, bytes]:
     """Status and body. It follows no redirects. Blocks. Raises Unreachable."""
     import http.client
-    import ssl
+
+    from rostra.runtime.client_tls import client_context
 
     try:
         parts = urlsplit(url)
@@ -26,7 +27,7 @@ def fetch(url: str, ca_pem: str, headers: Mapping[str, str], posted: str | None 
         if parts.scheme == "http":
             connection = http.client.HTTPConnection(parts.hostname, parts.port or 80, timeout=FETCH_S)
         else:
-            tls = ssl.create_default_context(cadata=ca_pem or None)
+            tls = client_context(ca_pem=ca_pem)
             connection = http.client.HTTPSConnection(parts.hostname, parts.port or 443, timeout=FETCH_S, context=tls)
         with closing(connection):
             target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")

@@ -18,6 +18,7 @@ from rostra.agent.checks.check import CRITICAL, PASSING, WARNING, Result
 from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.url import Url, joined, masked, parse
+from rostra.runtime.client_tls import client_context, describe
 from rostra.wire.response import Malformed, Response
 from rostra.wire.targets import ANYWHERE, Targets
 from rostra.wire.turns import turns
@@ -58,7 +59,7 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
         reason = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
         return Result(CRITICAL, _failed(method, url, reason))
     except ssl.SSLError as error:
-        return Result(CRITICAL, _failed(method, url, f"tls: {error.reason or error}"))
+        return Result(CRITICAL, _failed(method, url, f"tls: {describe(error)}"))
     except ConnectionResetError as error:
         return Result(CRITICAL, _failed(method, url, f"read: {error.strerror or error}".lower()))
     except OSError as error:
@@ -234,8 +235,4 @@ def _request(spec: CheckSpec, method: str, parts: Url, first: Url, location: str
 @lru_cache(maxsize=2)
 def _tls_context(skip_verify: bool) -> ssl.SSLContext:
     """Loading the system's roots takes tens of milliseconds: done once, and not on the loop."""
-    context = ssl.create_default_context()
-    if skip_verify:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    return context
+    return client_context(verify=not skip_verify)

@@ -17,6 +17,7 @@ from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
 from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
+from rostra.runtime.client_tls import client_context, describe
 from rostra.wire.http2_frames import Frames
 from rostra.wire.targets import ANYWHERE, Targets
 from rostra.wire.turns import turns
@@ -111,7 +112,7 @@ async def _ask(spec: CheckSpec, address: str, use_tls: bool, targets: Targets, a
             finally:
                 writer.transport.abort()
     except ssl.SSLError as error:
-        return Result(CRITICAL, f"tls: {error.reason or error}")
+        return Result(CRITICAL, f"tls: {describe(error)}")
     except (OSError, TimeoutError) as error:
         return Result(CRITICAL, tcp.describe(error, host, port))
     except ProtocolError as error:
@@ -158,9 +159,6 @@ def _load_h2() -> None:
 @lru_cache(maxsize=2)
 def _tls_context(skip_verify: bool) -> ssl.SSLContext:
     """Loading the system's roots takes tens of milliseconds: done once, and not on the loop."""
-    context = ssl.create_default_context()
+    context = client_context(verify=not skip_verify)
     context.set_alpn_protocols(["h2"])
-    if skip_verify:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
     return context

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import ssl
 import time
 import urllib.error
 import uuid
@@ -12,11 +13,13 @@ from contextlib import contextmanager
 from http.client import HTTPException
 from urllib.parse import quote, urlencode
 
-from ansible.module_utils.urls import open_url
+from ansible.module_utils.urls import Request, make_context
 
 ANSWER_S = 30
 #: So long a module waits for an agent that starts, or for a cluster that elects a leader.
 READY_S = 30
+#: ssl.VERIFY_X509_PARTIAL_CHAIN, which has no name before Python 3.10.
+_PARTIAL_CHAIN = 0x80000
 
 ARGUMENTS = {
     "address": {"type": "str", "default": "http://127.0.0.1:8500"},
@@ -80,12 +83,11 @@ class Api:
             try:
                 how = {
                     "headers": headers,
-                    "method": method,
                     "timeout": ANSWER_S,
-                    "ca_path": self._ca_file,
+                    "context": _tls_context(self._ca_file),
                     "unix_socket": socket,
                 }
-                with open_url(url, data, **how) as answer:
+                with Request().open(method, url, data, **how) as answer:
                     if answer.headers["X-Rostra-Synced"] == "false":
                         why = answer.headers["X-Rostra-Sync-Error"]
                         raise Refused(200, f"the agent has it and goes on trying, but the catalog has not: {why}")
@@ -97,6 +99,17 @@ class Api:
                 if not is_early or time.monotonic() > deadline:
                     raise refused from None
             time.sleep(0.2)
+
+
+def _tls_context(ca_file):
+    """Verify certificates as the rostra command does, whichever Python runs the module.
+
+    The collection cannot import rostra, so this repeats the two flags of runtime/client_tls.py.
+    """
+    context = make_context(cafile=ca_file)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= _PARTIAL_CHAIN
+    return context
 
 
 def _refusal(error):
