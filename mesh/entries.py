@@ -79,6 +79,11 @@ def decode(given: Any, findings: Findings | None = None) -> Decoded:
 
 def too_large(decoded: Any) -> list[str]:
     """Why it is more than one entry may be. An entry is one row, which has to fit answers and saved snapshots."""
+    return size_problems(*size_of(decoded))
+
+
+def size_of(decoded: Any) -> tuple[int, int]:
+    """The number of values in a decoded entry or a part of one, itself included, and the number of characters."""
     values, chars = [decoded], 0
     for value in values:
         if type(value) is str:
@@ -88,7 +93,12 @@ def too_large(decoded: Any) -> list[str]:
             chars += sum(map(len, value))
         elif type(value) is tuple:
             values += value
-    fits = len(values) <= VALUES_MAX and chars <= CHARS_MAX
+    return len(values), chars
+
+
+def size_problems(values: int, chars: int) -> list[str]:
+    """As `too_large`, for a size that is already known."""
+    fits = values <= VALUES_MAX and chars <= CHARS_MAX
     return [] if fits else [f"the entry is too large: it may have {VALUES_MAX} values and {CHARS_MAX} characters"]
 
 

@@ -1,7 +1,7 @@
 """What each caller may do, by the tokens, roles and policies in this server's state.
 
-`TokenRights` answers for every read, write and act. It remembers what it has found until anything of the ACLs changes,
-so that a right that was taken back is gone with the next question. Tokens with equal rules have one `Rights`.
+`TokenRights` answers for every read, write and act. It caches the result until a token, or a role or policy in use,
+changes, so a revoked permission is gone with the next request. Tokens with equal rules have one `Rights`.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ wins.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -142,10 +142,10 @@ async def read_by_id(request: Request, agent: Agent) -> Response:
     if len(wanted) != 36:
         raise BadRequest("Bad request: failed intention lookup: index error: UUID must be 36 characters")
     read_options(request, agent)
-    row = await _find(request, agent, lambda row: row.id == wanted.lower())
-    if row is None:
+    rows = await _with_id(request, agent, wanted.lower())
+    if not rows:
         raise HttpError(404, "Intention not found")
-    return json_response(intention_json(row))
+    return json_response(intention_json(rows[0]))
 
 
 async def update_by_id(request: Request, agent: Agent) -> Response:
@@ -155,17 +155,17 @@ async def update_by_id(request: Request, agent: Agent) -> Response:
         given, _ = await _parse(request)
     except BadRequest as e:
         raise BadRequest(f"Bad request: {e.message}") from None
-    if await _find(request, agent, lambda row: row.id == wanted) is None:
+    if not await _with_id(request, agent, wanted):
         raise HttpError(500, f"Cannot modify non-existent intention: '{wanted}'")
     await _set(request, agent, replace(given, id=wanted))
-    await _drop_former(request, agent, given, lambda row: row.id == wanted)
+    await _drop_former(request, agent, given, await _with_id(request, agent, wanted))
     return json_response({"ID": wanted}, headers=await _warnings(request, agent, given))
 
 
 async def delete_by_id(request: Request, agent: Agent) -> Response:
     """Deletes an intention."""
     wanted = _intention_id(request)
-    olds = await _those(request, agent, lambda row: row.id == wanted)
+    olds = await _with_id(request, agent, wanted)
     if not olds:
         raise HttpError(500, f"Cannot delete non-existent intention: '{wanted}'")
     return await _delete(request, agent, [(row.source, row.destination) for row in olds])
@@ -181,7 +181,7 @@ async def read_exact(request: Request, agent: Agent) -> Response:
         keep=lambda key, row: (key[0].lower(), key[1].lower()) == pair,
         join=lambda parts: _ranked(parts)[0][3] if parts else b"",
     )
-    response = await answer(request, agent, IntentionsFor(destination), view, missing_is_404=True)
+    response = await answer(request, agent, IntentionsFor(destination, source), view, missing_is_404=True)
     if response.status == 404:
         response.body, response.hot = b"Intention not found", None
     return response
@@ -198,7 +198,7 @@ async def put_exact(request: Request, agent: Agent) -> Response:
     if (given.source, given.destination) != pair:
         raise BadRequest("SourceName and DestinationName must be those of ?source= and ?destination=")
     await _set(request, agent, given)
-    await _drop_former(request, agent, given, lambda row: _folded(row) == _folded(pair))
+    await _drop_former(request, agent, given, await _of_pair(request, agent, pair))
     return json_response(True, headers=await _warnings(request, agent, given))
 
 
@@ -214,19 +214,17 @@ async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict
 async def delete_exact(request: Request, agent: Agent) -> Response:
     """Deletes the intention about these two services."""
     pair = _pair(request)
-    there = await _those(request, agent, lambda row: _folded(row) == _folded(pair))
+    there = await _of_pair(request, agent, pair)
     return await _delete(request, agent, [(row.source, row.destination) for row in there] or [pair])
 
 
-async def _drop_former(
-    request: Request, agent: Agent, given: SetIntention, is_it: Callable[[IntentionRow], bool]
-) -> None:
+async def _drop_former(request: Request, agent: Agent, given: SetIntention, found: list[IntentionRow]) -> None:
     """Delete what `given` has replaced and is still there: older servers tell spellings apart and do not move ids.
 
     The new one is written first: what is refused, or lost in between, must not leave the connection without any rule.
     """
     pair = (given.source, given.destination)
-    for old in await _those(request, agent, is_it):
+    for old in found:
         if (old.source, old.destination) != pair:
             try:
                 await write(agent.servers, DeleteIntention(old.source, old.destination), request.caller)
@@ -253,9 +251,11 @@ async def match(request: Request, agent: Agent) -> Response:
         raise HttpError(500, "required query parameter 'name' not set")
     for name in names:
         _name("name", name)
-    if len(names) == 1 and by == "destination":
-        return await answer(request, agent, IntentionsFor(_name("name", names[0])), _matched(names, by), cacheable=True)
-    return await answer(request, agent, Intentions(), _matched(names, by), cacheable=True)
+    asked: Intentions | IntentionsFor = Intentions()
+    if len(names) == 1:
+        name = _name("name", names[0])
+        asked = IntentionsFor(name) if by == "destination" else Intentions(source=name)
+    return await answer(request, agent, asked, _matched(names, by), cacheable=True)
 
 
 def _matched(names: list[str], by: str) -> Rendering:
@@ -281,7 +281,7 @@ async def check(request: Request, agent: Agent) -> Response:
     if source_type != "consul":
         raise HttpError(500, f'unsupported SourceType: "{source_type}"')
     options = read_options(request, agent)
-    entry = await agent.results.fetch(IntentionsFor(destination), mode=options.mode, token=request.token)
+    entry = await agent.results.fetch(IntentionsFor(destination, source), mode=options.mode, token=request.token)
     rows = [read_row(IntentionRow, row) for row in entry.rows.values()]
     return json_response({"Allowed": decide(source, destination, rows, agent.config.intentions_default_allow).allowed})
 
@@ -383,9 +383,9 @@ async def _set(request: Request, agent: Agent, command: SetIntention) -> str:
     if problems := command.problems():
         raise _refused(*problems)
     if command.id:  # servers of this version refuse that themselves, older ones would overwrite it
-        pair = _folded((command.source, command.destination))
-        for other in await _those(request, agent, lambda row: _folded(row) == pair and row.id != command.id):
-            raise HttpError(500, duplicate(other))
+        for other in await _of_pair(request, agent, (command.source, command.destination)):
+            if other.id != command.id:
+                raise HttpError(500, duplicate(other))
     try:
         return str(await agent.servers.write(command, caller=request.caller))
     except BadRequest as e:
@@ -396,13 +396,19 @@ async def _set(request: Request, agent: Agent, command: SetIntention) -> str:
         raise
 
 
-async def _find(request: Request, agent: Agent, is_it: Callable[[IntentionRow], bool]) -> IntentionRow | None:
-    return next(iter(await _those(request, agent, is_it)), None)
+async def _with_id(request: Request, agent: Agent, wanted: str) -> list[IntentionRow]:
+    """The intention with this ID. Older servers can have several."""
+    return [row for row in await _rows(request, agent, Intentions(id=wanted)) if row.id == wanted]
 
 
-async def _those(request: Request, agent: Agent, is_it: Callable[[IntentionRow], bool]) -> list[IntentionRow]:
-    entry = await agent.results.fetch(Intentions(), token=request.token)
-    return [row for row in (read_row(IntentionRow, row) for row in entry.rows.values()) if is_it(row)]
+async def _of_pair(request: Request, agent: Agent, pair: tuple[str, str]) -> list[IntentionRow]:
+    """The intention of this source and destination, in any case. Older servers can have several spellings."""
+    return [row for row in await _rows(request, agent, Intentions(pair=pair)) if _folded(row) == _folded(pair)]
+
+
+async def _rows(request: Request, agent: Agent, query: Intentions) -> list[IntentionRow]:
+    entry = await agent.results.fetch(query, token=request.token)
+    return [read_row(IntentionRow, row) for row in entry.rows.values()]
 
 
 _PAIR = "source destination"

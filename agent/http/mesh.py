@@ -66,7 +66,7 @@ async def authorize(request: Request, agent: Agent) -> Response:
     if trust[0] and client.trust_domain != trust[0]:
         reason = f"Identity from an external trust domain: {client.trust_domain}"
         return json_response({"Authorized": False, "Reason": reason})
-    rows = (await agent.results.fetch(IntentionsFor(target), token=request.token)).rows
+    rows = (await agent.results.fetch(IntentionsFor(target, client.service), token=request.token)).rows
     intentions: list[Intention] = [read_row(IntentionRow, row) for row in rows.values()]
     decision = decide(client.service, target, intentions, agent.config.intentions_default_allow)
     if isinstance(decision.winner, IntentionRow):

@@ -8,14 +8,16 @@ a token may do touches RIGHTS: what was answered with it is not valid any more.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Any, ClassVar, NamedTuple
 
 from sortedcontainers import SortedList
 
 from rostra.acl import templates
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.resource import Resource, Table
+from rostra.server.state.resource import Resource, Table, regroup
 from rostra.server.state.transaction import Leader, OfServers, Tables, Tx, Undivided, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied
@@ -71,6 +73,9 @@ class TokenRow(NamedTuple):
     create_index: int = 0
     modify_index: int = 0
     method: str = ""  # the auth method of the login that made it
+
+
+_NO_TOKEN = TokenRow("")
 
 
 class AclRow(NamedTuple):
@@ -359,50 +364,83 @@ class DeleteTokens(OfServers):
         rights_changed(tx)
 
 
-class _Listed(Undivided):
+class AclQuery(Undivided):
+    """A query for ACL objects of one type: all of them, unless one of its fields narrows the answer.
+
+    Older servers ignore the fields and send all objects, so the caller filters the rows, too.
+    """
+
     __slots__ = ()
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_read()
 
 
+def keys_among(table: Table[str, Any], only: Iterable[str] | None, ids: Mapping[str, str] | None = None) -> list[str]:
+    """The sorted keys of a table: all, or those that `only` has. With `ids` (name -> key), `only` may have names."""
+    if only is None:
+        return list(table.order or ())
+    return sorted({key for one in only for key in (one, (ids or {}).get(one)) if key and key in table.rows})
+
+
+def _first(group: Iterable[str], limit: int) -> list[str]:
+    return sorted(islice(group, limit) if limit > 0 else group)
+
+
 @dataclass(frozen=True, slots=True)
-class Policies(_Listed):
-    """{id: PolicyRow} of all policies."""
+class Policies(AclQuery):
+    """{id: PolicyRow} of all policies, or `only` of those with these IDs or names."""
 
     kind: ClassVar[str] = "acl.policies"
+    only: tuple[str, ...] | None = None
 
     def keys(self, view: View) -> list[str]:
         view.reads("table:acl")
-        return list(view.tables.policies.order or ())
+        return keys_among(view.tables.policies, self.only, view.tables.policy_ids)
 
     def row(self, view: View, key: str) -> PolicyRow | None:
         return view.tables.policies.get(key)
 
 
 @dataclass(frozen=True, slots=True)
-class Roles(_Listed):
-    """{id: RoleRow} of all roles."""
+class Roles(AclQuery):
+    """{id: RoleRow} of all roles, or `only` of those with these IDs or names.
+
+    With `linked_to`, of those that have the policy with this ID: at most `limit` of them, unless that is 0.
+    """
 
     kind: ClassVar[str] = "acl.roles"
+    only: tuple[str, ...] | None = None
+    linked_to: str = ""
+    limit: int = 0
 
     def keys(self, view: View) -> list[str]:
         view.reads("table:acl")
-        return list(view.tables.roles.order or ())
+        if self.linked_to:
+            return _first(view.tables.roles_linked_to.get(self.linked_to, ()), self.limit)
+        return keys_among(view.tables.roles, self.only, view.tables.role_ids)
 
     def row(self, view: View, key: str) -> RoleRow | None:
         return view.tables.roles.get(key)
 
 
 @dataclass(frozen=True, slots=True)
-class Tokens(_Listed):
-    """{accessor: TokenRow} of all tokens, without the hashes of their secrets."""
+class Tokens(AclQuery):
+    """{accessor: TokenRow} of all tokens, or `only` of those with these accessors, without the hashes of their secrets.
+
+    With `linked_to`, of those that have the policy or role with this ID: at most `limit` of them, unless that is 0.
+    """
 
     kind: ClassVar[str] = "acl.tokens"
+    only: tuple[str, ...] | None = None
+    linked_to: str = ""
+    limit: int = 0
 
     def keys(self, view: View) -> list[str]:
         view.reads("table:acl")
-        return list(view.tables.tokens.order or ())
+        if self.linked_to:
+            return _first(view.tables.tokens_linked_to.get(self.linked_to, ()), self.limit)
+        return keys_among(view.tables.tokens, self.only)
 
     def row(self, view: View, key: str) -> TokenRow | None:
         row = view.tables.tokens.get(key)
@@ -424,14 +462,17 @@ class AclResource(
     ),
     queries=(Policies, Roles, Tokens),
 ):
-    """Policies and roles by name, tokens by the hash of their secret and by their end."""
+    """Policies and roles by name, tokens by the hash of their secret and by their expiry, and who links to what."""
 
     def declare(self) -> None:
         self.policy_ids: dict[str, str] = {}
         self.role_ids: dict[str, str] = {}
         self.accessors: dict[str, str] = {}
         self.ends: SortedList = SortedList()  # (when in milliseconds, accessor) of tokens that have one
-        self.acl_changes = 0  # grows with each change of these tables
+        self.roles_linked_to: dict[str, dict[str, None]] = {}  # by the ID of a policy
+        self.tokens_linked_to: dict[str, dict[str, None]] = {}  # by the ID of a policy or a role
+        self.tokens_of_method: dict[str, dict[str, None]] = {}  # in the order of the table's rows
+        self.acl_changes = 0  # grows with each change that can alter the permissions of an existing token
         self.acl: Table[str, AclRow] = Table("acl", AclRow, self._acl_changed, key=lambda _: "", part="acl")
         self.policies: Table[str, PolicyRow] = Table(
             "policies", PolicyRow, self._policy_changed, key=lambda row: row.id, ordered=True, part="acl"
@@ -447,20 +488,26 @@ class AclResource(
         self.acl_changes += 1
 
     def _policy_changed(self, key: str, old: PolicyRow | None, new: PolicyRow | None) -> None:
-        self.acl_changes += 1
+        if key in self.tokens_linked_to or key in self.roles_linked_to:
+            self.acl_changes += 1
         if old is not None:
             del self.policy_ids[old.name]
         if new is not None:
             self.policy_ids[new.name] = key
 
     def _role_changed(self, key: str, old: RoleRow | None, new: RoleRow | None) -> None:
-        self.acl_changes += 1
+        if key in self.tokens_linked_to:
+            self.acl_changes += 1
+        regroup(self.roles_linked_to, key, old.policies if old else (), new.policies if new else ())
         if old is not None:
             del self.role_ids[old.name]
         if new is not None:
             self.role_ids[new.name] = key
 
     def _token_changed(self, key: str, old: TokenRow | None, new: TokenRow | None) -> None:
+        before, after = old or _NO_TOKEN, new or _NO_TOKEN
+        regroup(self.tokens_linked_to, key, before.policies + before.roles, after.policies + after.roles)
+        regroup(self.tokens_of_method, key, filter(None, [before.method]), filter(None, [after.method]))
         if old is not None:
             self.acl_changes += 1
             self.accessors.pop(old.hash, None)

@@ -7,9 +7,9 @@ from typing import Any, ClassVar, NamedTuple
 
 from rostra.acl.auth_method import SECRETS, TYPES, BadMethod, check_binding, read_settings
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.acl import HIDDEN, TEXT_CHARS_MAX, begun, rights_changed
-from rostra.server.state.resource import Resource, Table
-from rostra.server.state.transaction import Leader, Tables, Tx, Undivided, View
+from rostra.server.state.acl import HIDDEN, TEXT_CHARS_MAX, AclQuery, begun, keys_among, rights_changed
+from rostra.server.state.resource import Resource, Table, regroup
+from rostra.server.state.transaction import Leader, Tables, Tx, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 
@@ -126,9 +126,9 @@ class DeleteMethod:
         tables = tx.tables
         if tx.delete(tables.methods, self.name) is None:
             return False
-        for binding in [i for i, row in tables.bindings.rows.items() if row.method == self.name]:
+        for binding in list(tables.bindings_of_method.get(self.name, ())):
             tx.delete(tables.bindings, binding)
-        for accessor in [a for a, row in tables.tokens.rows.items() if row.method == self.name]:
+        for accessor in list(tables.tokens_of_method.get(self.name, ())):
             tx.delete(tables.tokens, accessor)
         rights_changed(tx)
         return True
@@ -207,22 +207,16 @@ class DeleteBinding:
         return tx.delete(tx.tables.bindings, self.id) is not None
 
 
-class _Listed(Undivided):
-    __slots__ = ()
-
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        return can.acl_read()
-
-
 @dataclass(frozen=True, slots=True)
-class Methods(_Listed):
-    """{name: MethodRow} of all auth methods."""
+class Methods(AclQuery):
+    """{name: MethodRow} of all auth methods, or `only` of those with these names."""
 
     kind: ClassVar[str] = "acl.methods"
+    only: tuple[str, ...] | None = None
 
     def keys(self, view: View) -> list[str]:
         view.reads("table:acl")
-        return list(view.tables.methods.order or ())
+        return keys_among(view.tables.methods, self.only)
 
     def row(self, view: View, key: str) -> MethodRow | None:
         """Without its secrets: whoever lists methods need not know them."""
@@ -232,14 +226,15 @@ class Methods(_Listed):
 
 
 @dataclass(frozen=True, slots=True)
-class Bindings(_Listed):
-    """{id: BindingRow} of all binding rules."""
+class Bindings(AclQuery):
+    """{id: BindingRow} of all binding rules, or `only` of those with these IDs."""
 
     kind: ClassVar[str] = "acl.bindings"
+    only: tuple[str, ...] | None = None
 
     def keys(self, view: View) -> list[str]:
         view.reads("table:acl")
-        return list(view.tables.bindings.order or ())
+        return keys_among(view.tables.bindings, self.only)
 
     def row(self, view: View, key: str) -> BindingRow | None:
         return view.tables.bindings.get(key)
@@ -254,6 +249,10 @@ class AuthMethodResource(
         self.methods: Table[str, MethodRow] = Table(
             "auth_methods", MethodRow, key=lambda row: row.name, ordered=True, part="acl"
         )
+        self.bindings_of_method: dict[str, dict[str, None]] = {}  # in the order of the table's rows
         self.bindings: Table[str, BindingRow] = Table(
-            "binding_rules", BindingRow, key=lambda row: row.id, ordered=True, part="acl"
+            "binding_rules", BindingRow, self._binding_changed, key=lambda row: row.id, ordered=True, part="acl"
         )
+
+    def _binding_changed(self, key: str, old: BindingRow | None, new: BindingRow | None) -> None:
+        regroup(self.bindings_of_method, key, [old.method] if old else (), [new.method] if new else ())

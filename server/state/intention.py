@@ -7,7 +7,6 @@ which wins, for the proxies and the API alike.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Annotated, Any, ClassVar
@@ -15,7 +14,7 @@ from typing import Annotated, Any, ClassVar
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, precedence
 from rostra.acl.permission import connection_action
-from rostra.mesh.entries import CHARS_MAX, INTENTIONS, decode, lines, too_large
+from rostra.mesh.entries import CHARS_MAX, INTENTIONS, decode, lines, size_of, size_problems
 from rostra.mesh.graph import missing_providers
 from rostra.mesh.kinds.intentions import SOURCES_MAX, open_connections
 from rostra.server.state.given import canonical
@@ -29,6 +28,27 @@ from rostra.wire.level import Since
 DUPLICATE = "duplicate intention found:"
 #: The names of a source's fields, and its action.
 _SOURCE_CHARS = 32
+
+
+@dataclass(slots=True)
+class _Size:
+    """Running totals of one destination's intentions, so that a write checks the limits without reading them all."""
+
+    source_chars: int = 0
+    permission_values: int = 0
+    permission_chars: int = 0
+
+    def count(self, row: IntentionRow, sign: int) -> None:
+        """Add a row (`sign` 1) or subtract it (-1)."""
+        self.source_chars += sign * _source_chars(row)
+        if row.permissions:
+            values, chars = size_of(row.permissions)
+            self.permission_values += sign * values
+            self.permission_chars += sign * chars
+
+
+def _source_chars(intention: IntentionRow | SetIntention) -> int:
+    return _SOURCE_CHARS + len(intention.source) + len(intention.description)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,12 +109,9 @@ class SetIntention:
         rows, pairs = tables.intentions.rows, tables.intentions_for.get(self.destination.lower(), ())
         replaced = {*tables.intentions_like(self.source, self.destination), *tables.intentions_by_id.get(self.id, ())}
         own = [pair for pair in replaced if pair[1].lower() == self.destination.lower()]
-
-        def chars(those: Sequence[Pair]) -> int:
-            return sum(_SOURCE_CHARS + len(pair[0]) + len(rows[pair].description) for pair in those)
-
-        more = _SOURCE_CHARS + len(self.source) + len(self.description) - chars(own)
-        if (not own and len(pairs) >= SOURCES_MAX) or (more > 0 and chars(pairs) + more > CHARS_MAX):
+        chars = tables.intention_sizes.get(self.destination.lower(), _Size()).source_chars
+        more = _source_chars(self) - sum(_source_chars(rows[pair]) for pair in own)
+        if (not own and len(pairs) >= SOURCES_MAX) or (more > 0 and chars + more > CHARS_MAX):
             raise BadRequest(
                 f"too many intentions for {self.destination}: it may have {SOURCES_MAX} sources, and {CHARS_MAX}"
                 " characters with their descriptions; delete some, or let * stand for them"
@@ -105,8 +122,8 @@ class SetIntention:
             raise BadRequest(problem)
         made, tables = self.put(tx), tx.tables
         if self.permissions:  # all of one destination are shown as one entry
-            rows = [tables.intentions.rows[pair] for pair in tables.intentions_for[self.destination.lower()]]
-            for problem in too_large(tuple(row.permissions for row in rows if row.permissions)):
+            size = tables.intention_sizes[self.destination.lower()]
+            for problem in size_problems(1 + size.permission_values, size.permission_chars):  # 1: the list of sources
                 raise BadRequest(f"with the other permissions for {self.destination}, {problem}")
         return made
 
@@ -174,16 +191,39 @@ class DeleteIntention:
 
 @dataclass(frozen=True, slots=True)
 class Intentions(OpenToAll):
-    """{(source, destination): IntentionRow} of all intentions."""
+    """{(source, destination): IntentionRow} of all intentions.
+
+    One of the fields may narrow the answer. Older servers ignore them, so the caller filters the rows, too.
+    """
 
     kind: ClassVar[str] = "intention.list"
+    id: str = ""
+    #: A source and a destination, in any case.
+    pair: tuple[str, str] | None = None
+    #: Only the intentions of this source, in any case, and of "*".
+    source: str = ""
 
     def keys(self, view: View) -> list[Pair]:
         view.reads("table:intentions")
-        return list(view.tables.intentions.order or ())
+        tables = view.tables
+        if self.id:
+            return list(tables.intentions_by_id.get(self.id, ()))
+        if self.pair:
+            return sorted(tables.intentions_like(*self.pair))
+        if self.source:
+            return sorted(key for name in _or_any(self.source) for key in tables.intentions_from.get(name, ()))
+        return list(tables.intentions.order or ())
 
     def row(self, view: View, key: Pair) -> IntentionRow | None:
-        return view.tables.intentions.get(key)
+        row = view.tables.intentions.get(key)
+        return row if row is not None and self._selects(row) else None
+
+    def _selects(self, row: IntentionRow) -> bool:
+        if self.id:
+            return row.id == self.id
+        if self.pair:
+            return (row.source.lower(), row.destination.lower()) == (self.pair[0].lower(), self.pair[1].lower())
+        return not self.source or row.source.lower() in _or_any(self.source)
 
     def visible(self, can: Authorizer, key: Pair, row: IntentionRow) -> bool:
         return can.intention_read(row.destination)
@@ -191,23 +231,39 @@ class Intentions(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class IntentionsFor(Undivided):
-    """{(source, destination): IntentionRow} of those that can decide about connections to `destination`."""
+    """{(source, destination): IntentionRow} of those that can decide about connections to `destination`.
+
+    With `source`, only those that can decide about connections from it. Older servers ignore that field, so the caller
+    filters the rows, too.
+    """
 
     kind: ClassVar[str] = "intention.match"
     destination: str
+    source: str = ""
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.intention_read(self.destination)
 
     def keys(self, view: View) -> list[Pair]:
         found: list[Pair] = []
-        for destination in sorted({self.destination.lower(), ANY}):
+        for destination in sorted(_or_any(self.destination)):
             view.reads("intention:" + destination)
-            found += view.tables.intentions_for.get(destination, ())
+            if self.source:
+                for source in _or_any(self.source):
+                    found += view.tables.intentions_like(source, destination)
+            else:
+                found += view.tables.intentions_for.get(destination, ())
         return sorted(found)
 
     def row(self, view: View, key: Pair) -> IntentionRow | None:
-        return view.tables.intentions.get(key) if key[1].lower() in (self.destination.lower(), ANY) else None
+        if self.source and key[0].lower() not in _or_any(self.source):
+            return None
+        return view.tables.intentions.get(key) if key[1].lower() in _or_any(self.destination) else None
+
+
+def _or_any(name: str) -> set[str]:
+    """The names in lower case by which an intention can apply to a service."""
+    return {name.lower(), ANY}
 
 
 class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), queries=(Intentions, IntentionsFor)):
@@ -216,6 +272,8 @@ class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), quer
     def declare(self) -> None:
         self.intentions_for: dict[str, list[Pair]] = {}  # folded destination -> (source, destination)
         self.intentions_by_fold: dict[Pair, list[Pair]] = {}  # folded source and destination -> how they are spelled
+        self.intentions_from: dict[str, list[Pair]] = {}  # folded source -> (source, destination)
+        self.intention_sizes: dict[str, _Size] = {}  # by folded destination
         self.intentions_by_id: dict[str, list[Pair]] = {}
         self.intentions: Table[Pair, IntentionRow] = Table(
             "intentions",
@@ -236,11 +294,20 @@ class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), quer
         source, destination = key[0].lower(), key[1].lower()
         if old is None:
             add(self.intentions_for, destination, key)
+            add(self.intentions_from, source, key)
             add(self.intentions_by_fold, (source, destination), key)
         elif new is None:
             take(self.intentions_for, destination, key)
+            take(self.intentions_from, source, key)
             take(self.intentions_by_fold, (source, destination), key)
         move(self.intentions_by_id, key, old.id if old else "", new.id if new else "")
+        size = self.intention_sizes.setdefault(destination, _Size())
+        if old is not None:
+            size.count(old, -1)
+        if new is not None:
+            size.count(new, 1)
+        if destination not in self.intentions_for:
+            del self.intention_sizes[destination]
 
 
 def duplicate(row: IntentionRow) -> str:

@@ -8,7 +8,7 @@ from the rows. Only rows are captured; the rest follows from them while loading.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from sortedcontainers import SortedList
@@ -252,6 +252,17 @@ def move(groups: dict[Any, list[Any]], item: Any, before: Any, after: Any) -> No
             take(groups, before, item)
         if after:
             add(groups, after, item)
+
+
+def regroup(groups: dict[str, dict[K, None]], item: K, before: Iterable[str], after: Iterable[str]) -> None:
+    """Move `item` from the groups `before` to the groups `after`. These groups keep the order in which items came."""
+    before, after = set(before), set(after)
+    for name in before - after:
+        del groups[name][item]
+        if not groups[name]:
+            del groups[name]
+    for name in after - before:
+        groups.setdefault(name, {})[item] = None
 
 
 def discard(items: list[Any], item: Any) -> None:
