@@ -41,9 +41,11 @@ from rostra.server.listeners import has_hung_up, listen_locally
 from rostra.server.node import ServerNode
 from rostra.server.outcomes import AgentWrite, Proposed
 from rostra.server.requests import Peer, caller_of_peer, index_in, origin_in, text_in
+from rostra.server.state.acl import RIGHTS, last_expiry_ms
 from rostra.server.state.clients import clients_max
 from rostra.server.state.cluster_ca import is_trusted
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
+from rostra.server.state.granules import granule_hash
 from rostra.server.state.operator import SetAutopilot
 from rostra.server.state.tables import Tables
 from rostra.server.state.txn import Transact
@@ -598,6 +600,12 @@ class Endpoint:
     def _reply_barrier(self, served: Served, request_id: int, since: int) -> None:
         store = self._node.store
         touched = store.touched_since(since) if since else None
+        if store.tables.ends:
+            # A token stops working when it expires, a moment before the leader's command removes it.
+            expiry_ms = last_expiry_ms(store.tables, self._node.wall_ms())
+            if touched is not None and expiry_ms > served.peer.reported_expiry_ms:
+                served.peer.reported_expiry_ms = expiry_ms
+                touched |= {granule_hash(RIGHTS)}
         known, contact_ms = self._node.contact()
         packed = None if touched is None else b"".join(h.to_bytes(8, "big") for h in touched)
         served.reply(request_id, (store.index, packed, known, contact_ms))

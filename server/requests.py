@@ -39,6 +39,8 @@ class Peer:
     level: int = 1
     version: str = ""
     clients: set[str] = field(default_factory=set)
+    #: The newest expiry of a token that a barrier has reported to it, in milliseconds since 1970.
+    reported_expiry_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -146,15 +146,21 @@ class SharedWatch:
         for at, subscriber in enumerate([s for s in self.subscribers if s.caller is not None]):
             if at % SLICE_SUBSCRIBERS == 0:
                 await self._hub.turns.turn()
-            if subscriber not in self.subscribers:
-                continue
-            try:
-                if self._hub.may_see(self.query, subscriber.caller) == subscriber.can:  # type: ignore[arg-type]
-                    continue
-                subscriber.stream.fail(NoLeader("its token has other rights now: ask again"))
-            except RostraError as e:
-                subscriber.stream.fail(e)
-            self._unsubscribe(subscriber)
+            if subscriber in self.subscribers:
+                self._check(subscriber)
+
+    def _check(self, subscriber: _Subscriber) -> bool:
+        """End the stream of a subscriber whose permissions have changed. True if it goes on."""
+        if subscriber.caller is None:
+            return True
+        try:
+            if self._hub.may_see(self.query, subscriber.caller) == subscriber.can:
+                return True
+            subscriber.stream.fail(NoLeader("its token has other rights now: ask again"))
+        except RostraError as e:
+            subscriber.stream.fail(e)
+        self._unsubscribe(subscriber)
+        return False
 
     def _unsubscribe(self, subscriber: _Subscriber) -> None:
         self.subscribers.pop(subscriber, None)
@@ -300,6 +306,8 @@ class SharedWatch:
             self._send_some()
 
     def _tell(self, subscriber: _Subscriber, change: _Change) -> None:
+        if self._hub.is_checking and not self._check(subscriber):
+            return  # the change is newer than the write that took its permission
         seen = change.seen.get(subscriber.can)
         if seen is None:
             shown, gone = self._seen(subscriber.can, change.changed, change.removed)
@@ -531,9 +539,14 @@ class Watches:
 
     def rights_changed(self) -> None:
         """Of the token of somebody who may be watching."""
-        if self._by_query and (self._asking is None or self._asking.done()):
+        if self._by_query and not self.is_checking:
             self._asking = self.spawn(self._ask_again())
         self._is_to_ask = True
+
+    @property
+    def is_checking(self) -> bool:
+        """Whether permissions have changed and some subscribers have not been checked against them yet."""
+        return self._asking is not None and not self._asking.done()
 
     async def _ask_again(self) -> None:
         while self._is_to_ask:

@@ -5,6 +5,9 @@ that it read was touched since, else one read for all who ask. `Results.live` gi
 row deltas. Both are a `RowSet`, which renders views. Each row is encoded once, each body is joined once per change, and
 long work is cut into slices so that it never holds the loop. No HTTP here; what a fragment looks like is the view's
 business.
+
+`Results.cached` gives a watch to answer `?cached` from. A watch learns of a revoked permission a moment after the write
+was acknowledged, so with ACLs it is used only after a barrier has shown that its token's permissions are unchanged.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import time
 import weakref
 from bisect import bisect_left, insort
 from collections.abc import Callable, Hashable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from operator import itemgetter
@@ -24,7 +28,9 @@ from rostra.agent.cluster.servers_port import Barrier, Delta, Key, Mode, ReadAns
 from rostra.runtime.log import get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.service import Tasks
-from rostra.wire.errors import Denied, RostraError
+from rostra.server.state.acl import RIGHTS
+from rostra.server.state.granules import granule_hash
+from rostra.wire.errors import Denied, NoLeader, RostraError
 
 log = get("agent.results")
 
@@ -40,6 +46,12 @@ VIEWS_MAX = 64
 BYTES_MAX = 64 << 20
 LIVES_MAX = 4096
 TOUCHED_MAX = 65536
+#: An unused watch whose token is refused ends this soon, so that it does not keep retrying.
+REFUSED_IDLE_S = 2.0
+#: How long a cached read waits for the barrier that reports changed permissions. After that, the servers count as
+#: unreachable and no cached read waits until they answer again.
+CHECK_S = 0.5
+_RIGHTS = granule_hash(RIGHTS)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -188,6 +200,7 @@ class Entry(RowSet):
         self.keys = list(self.rows)
         self.granules = answer.granules
         self.valid = True
+        self.rights_version = -1  # that of `Results` when the read was sent
         self.bytes_used = 256 + _estimate(answer.rows)
         self._on_grown: Callable[[Entry, int], None] | None = None
 
@@ -233,7 +246,10 @@ class Live(RowSet):
         self.error: RostraError | None = None
         self.refusal: Denied | None = None  # of its token, until the next answer; the rows stay as they were
         self.epoch = 0
+        self._rights_version = results.rights_version  # the last one at which its token could see these rows
         self.last_used = self._loop.time()
+        #: Keys of the rows that the latest change added, replaced or removed. For callbacks of `on_change`.
+        self.changed_keys: list[Key] = []
         self.granules: tuple[int, ...] = ()
         self._fresh_at = self._loop.time()
         self._callbacks: dict[object, Callable[[], None]] = {}
@@ -248,6 +264,17 @@ class Live(RowSet):
     def is_current(self) -> bool:
         """Whether it has its answer and its servers."""
         return self.is_ready and self.error is None and self._results.servers.connected
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether no barrier has reported changed permissions since the watch began, or since `confirm` succeeded."""
+        return self._rights_version == self._results.rights_version
+
+    def confirm(self, entry: Entry) -> bool:
+        """As `is_confirmed`, after comparing the rows with `entry`, a new answer to the same query and token."""
+        if entry.rights_version > self._rights_version and (self.hides, self.rows) == (entry.hides, entry.rows):
+            self._rights_version = entry.rights_version
+        return self.is_confirmed
 
     @property
     def age_s(self) -> float:
@@ -292,8 +319,8 @@ class Live(RowSet):
         return moved
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after the first answer, or why there is none, after each change and a `refusal`, until the
-        function returned is called. Keeps the watch alive."""
+        """Call `callback` after the first answer, or why there is none, after each change, and when a `refusal` begins
+        or ends, until the function returned is called. Keeps the watch alive."""
         handle = object()
         self._callbacks[handle] = callback
 
@@ -313,16 +340,22 @@ class Live(RowSet):
     # -- the watch ------------------------------------------------------------------------------------------------
 
     async def _follow(self) -> None:
-        self._building, pause_s = None, 0.2
+        self._building, pause_s, was_refused = None, 0.2, False
         while True:
             try:
                 async for delta in self._results.servers.watch(self._query, token=self._token):
                     pause_s = 0.2
+                    version = self.version
+                    was_refused |= self.is_ready and self.refusal is not None
                     if self.error is not None:
                         self.error = self.refusal = None
                         if not self.is_ready:
                             self._ready_or_error.clear()
                     self._take(delta)
+                    if was_refused and delta.done:
+                        was_refused = False
+                        if self.version == version:
+                            self._tell()
             except RostraError as e:
                 self.error = e
                 self._ready_or_error.set()
@@ -371,6 +404,7 @@ class Live(RowSet):
         # Other rows at the same index: of another past, or for other rights. Nobody who waits would learn of them.
         went_back = self.is_ready and (index < self.index or (index == self.index and bool(changed or removed)))
         self.rows, self.keys, self.index = new, sorted(new), max(1, index)
+        self.changed_keys = [*changed, *removed]
         self._forget_rows(changed, removed)
         if went_back:
             self.epoch += 1
@@ -396,6 +430,7 @@ class Live(RowSet):
                 del self.keys[bisect_left(self.keys, key)]
             for key in new_keys:
                 insort(self.keys, key)
+        self.changed_keys = [*(key for key, _ in changed), *gone]
         self._forget_rows([key for key, _ in changed], gone)
         self._changed()
 
@@ -439,9 +474,11 @@ class Live(RowSet):
 class Moment:
     """A watch as it is now. `valid`: it is still so, and still has its servers. Who asks that uses the watch."""
 
-    __slots__ = ("_live", "_shown")
+    __slots__ = ("_has_acls", "_live", "_shown")
 
-    def __init__(self, live: Live) -> None:
+    def __init__(self, live: Live, *, has_acls: bool = False) -> None:
+        """With `has_acls`, a reported change of permissions makes it invalid, too."""
+        self._has_acls = has_acls
         self._live = weakref.ref(live)  # the rows of a watch that has ended are counted by nobody
         self._shown = live.version, live.index, live.hides
 
@@ -449,6 +486,8 @@ class Moment:
     def valid(self) -> bool:
         live = self._live()
         if live is None or live._task.done() or not live.is_current:
+            return False
+        if self._has_acls and not live.is_confirmed:
             return False
         live.touch()
         return (live.version, live.index, live.hides) == self._shown
@@ -464,7 +503,7 @@ class _Read:
     """A read on its way. Requests may join it whose barrier it satisfies."""
 
     min_index: int
-    epoch: int
+    rights_version: int
     task: asyncio.Task[Entry]
 
 
@@ -482,7 +521,9 @@ class Results:
         self._by_granule: dict[int, dict[tuple[Any, bytes], None]] = {}
         self._touched: dict[int, int] = {}  # granule → index at or after its last touch; oldest first
         self._floor = 0  # every granule not in _touched may have been touched up to here
-        self._epoch = 0
+        #: Grows whenever the permissions of any token may have changed, which includes every new connection.
+        self.rights_version = 0
+        self._awaiting_servers: asyncio.Task[None] | None = None  # since a barrier of `check_rights` was late
         self._reads: dict[tuple[Any, bytes], _Read] = {}
         self._lives: dict[tuple[Any, bytes], Live] = {}
         self._token_keys: dict[str, bytes] = {"": b""}
@@ -515,18 +556,20 @@ class Results:
             return entry, barrier
         self.misses += 1
         read = self._reads.get(key)
-        if read is None or read.min_index < barrier.index or read.epoch != self._epoch:
-            task = asyncio.create_task(self._read(key, token, barrier.index, self._epoch), name="read")
-            read = self._reads[key] = _Read(barrier.index, self._epoch, task)
+        if read is None or read.min_index < barrier.index or read.rights_version != self.rights_version:
+            task = asyncio.create_task(self._read(key, token, barrier.index, self.rights_version), name="read")
+            read = self._reads[key] = _Read(barrier.index, self.rights_version, task)
             task.add_done_callback(lambda _: self._read_done(key, read))
         return await asyncio.shield(read.task), barrier
 
-    async def _read(self, key: tuple[Any, bytes], token: str, min_index: int, epoch: int) -> Entry:
+    async def _read(self, key: tuple[Any, bytes], token: str, min_index: int, rights_version: int) -> Entry:
         answer = await self.servers.read(key[0], min_index=min_index, token=token)
         entry = Entry(answer)
+        entry.rights_version = rights_version
         # The answer was evaluated at min_index or later, and every touch up to there was reported before the read left.
         evaluated_at = max(answer.index, min_index)
-        if epoch != self._epoch or not answer.granules or not self._untouched_since(answer.granules, evaluated_at):
+        is_outdated = rights_version != self.rights_version or not self._untouched_since(answer.granules, evaluated_at)
+        if is_outdated or not answer.granules:
             entry.valid = False
         else:
             self._store(key, entry)
@@ -548,6 +591,8 @@ class Results:
         if hashes is None:
             self._forget_everything(index)
             return
+        if _RIGHTS in hashes:
+            self.rights_version += 1
         touched, by_granule = self._touched, self._by_granule
         for granule in hashes:
             # Barriers of two modes can overlap: what the later one reports may be older.
@@ -569,7 +614,7 @@ class Results:
         self._by_granule.clear()
         self._touched.clear()
         self._floor = index
-        self._epoch += 1
+        self.rights_version += 1
         self.bytes_used = 0
 
     def _store(self, key: tuple[Any, bytes], entry: Entry) -> None:
@@ -636,6 +681,45 @@ class Results:
         found.touch()
         return found
 
+    async def cached(self, query: Any, *, token: str = "", has_acls: bool) -> Live | None:
+        """The shared watch of `query` if a cached read may be answered from it, else None. Starts the watch.
+
+        With `has_acls`, raises Denied for a token that has lost the permission. While the servers are unreachable, the
+        watch is returned unchecked.
+        """
+        is_checked = has_acls and await self.check_rights()
+        live = self.live(query, token=token)
+        if not live.is_ready or live.error is not None:
+            return None
+        if is_checked and not live.is_confirmed:
+            with suppress(NoLeader):
+                if not live.confirm(await self.fetch(query, token=token)):
+                    return None
+        return live
+
+    async def check_rights(self) -> bool:
+        """Bring `rights_version` up to date with all acknowledged writes. False if no server answers in time."""
+        if not self.servers.connected or self._awaiting_servers is not None:
+            return False
+        try:
+            async with asyncio.timeout(CHECK_S):
+                self.last_barrier = await self.servers.barrier("default")
+        except (NoLeader, TimeoutError):
+            if self._awaiting_servers is None:
+                self._awaiting_servers = self.tasks.start("await servers", self._await_servers())
+            return False
+        return True
+
+    async def _await_servers(self) -> None:
+        try:
+            while True:
+                with suppress(RostraError):
+                    await self.servers.barrier("default")
+                    return
+                await asyncio.sleep(0.05)
+        finally:
+            self._awaiting_servers = None
+
     async def _sweep(self) -> None:
         while True:
             await asyncio.sleep(min(1.0, self.idle_s))
@@ -643,7 +727,8 @@ class Results:
             if self.servers.connected:
                 self.connected_at = now
             for key, live in list(self._lives.items()):
-                if not live.held and now - live.last_used > self.idle_s:
+                idle_s = self.idle_s if live.refusal is None else min(self.idle_s, REFUSED_IDLE_S)
+                if not live.held and now - live.last_used > idle_s:
                     del self._lives[key]
                     await live.close()
 
@@ -655,9 +740,8 @@ class Results:
 
     async def close(self) -> None:
         """End every watch and read."""
-        tasks = [read.task for read in self._reads.values()]
-        if self._janitor is not None:
-            tasks.append(self._janitor)  # type: ignore[arg-type]
+        tasks: list[asyncio.Task[Any]] = [read.task for read in self._reads.values()]
+        tasks += filter(None, (self._janitor, self._awaiting_servers))
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, *(live.close() for live in self._lives.values()), return_exceptions=True)

@@ -262,7 +262,9 @@ class ServerLink:
             except Lost:
                 await asyncio.sleep(self._jitter(0.0, 0.05) if full else 0)
             except NoLeader:
-                await asyncio.sleep(self._jitter(0.05, 0.2))  # the server only starts
+                # Before the first answer: the server is starting. After it: the rows that callers hold are outdated,
+                # for example because the token has other permissions now.
+                await asyncio.sleep(self._jitter(0.05, 0.2) if full else 0)
             except Denied:
                 if present or not (seen and full):
                     raise

@@ -17,6 +17,7 @@ from typing import Any
 import orjson
 
 from rostra.acl.authorizer import Authorizer
+from rostra.agent.cluster.results import RowSet
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.declared import parameters, read_parameters
@@ -267,7 +268,9 @@ async def chain(request: Request, agent: Agent) -> Response:
     if request.query.has("explain"):
         request.query.drop("explain")  # `answer` would explain which rows there are
     how = read_options(request, agent)
-    roots = await agent.results.fetch(Roots(), mode="stale" if how.cached else how.mode, token=request.token)
+    roots: RowSet | None = await agent.results.cached(Roots(), has_acls=False) if how.cached else None  # public
+    if roots is None:
+        roots = await agent.results.fetch(Roots(), mode="stale" if how.cached else how.mode, token=request.token)
     if "" not in roots.rows:
         raise HttpError(500, "no cluster ca config setup: the first leader makes it, so ask again")
     options = Options(

@@ -4,7 +4,8 @@ An answer is stored under the bytes that its own request, as aiohttp parsed it, 
 not matter when a connection received which bytes, and in what pieces. A request is hot when a connection that has
 nothing else to do and expects a request (`connection.py`) receives exactly such bytes. It waits for a barrier of its
 mode like every other read. If the entry is still valid then, the stored answer is written, else aiohttp gets the bytes.
-What came from a watch (`cached`) waits for no barrier, and is valid while the watch is as it was and has its servers.
+What came from a watch (`cached`) is valid while the watch is as it was and has its servers. It waits for a barrier only
+with ACLs, to learn of changed permissions, and is also written if that barrier fails.
 Tokens are part of the bytes; `index`, `near` and `hash` never get here.
 """
 
@@ -15,7 +16,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from aiohttp.web_request import BaseRequest
 
@@ -87,7 +88,7 @@ class HotReads:
     bytes_used: int = 0
     enabled: bool = True
     answers: dict[bytes, StoredAnswer] = field(default_factory=dict)  # oldest first
-    _waiting: dict[Mode | None, list[tuple[Asker, bytes, StoredAnswer]]] = field(default_factory=dict)
+    _waiting: dict[str | None, list[tuple[Asker, bytes, StoredAnswer]]] = field(default_factory=dict)
     _asked: set[asyncio.Future[Barrier]] = field(default_factory=set)
 
     def remember(self, request: bytes, answer: StoredAnswer) -> None:
@@ -116,13 +117,17 @@ class HotReads:
             asyncio.get_running_loop().call_soon(self._ask, answer.mode)
         batch.append((connection, request, answer))
 
-    def _ask(self, mode: Mode | None) -> None:
+    def _ask(self, mode: Mode | Literal["rights"] | None) -> None:
         if mode is None:
             self._write_some(self._results.last_barrier, self._waiting.pop(mode))
             return
-        asked = asyncio.ensure_future(self._results.servers.barrier(mode))
+        asked = asyncio.ensure_future(self._check_rights() if mode == "rights" else self._results.servers.barrier(mode))
         self._asked.add(asked)
         asked.add_done_callback(partial(self._answer, self._waiting.pop(mode)))
+
+    async def _check_rights(self) -> Barrier:
+        await self._results.check_rights()
+        return self._results.last_barrier
 
     def _answer(self, batch: list[tuple[Asker, bytes, StoredAnswer]], asked: asyncio.Future[Barrier]) -> None:
         self._asked.discard(asked)

@@ -225,8 +225,8 @@ def _find(request: Request, definitions: RowSet) -> QueryRow:
 async def _rows(request: Request, agent: Agent, query: Any, options: ReadOptions) -> tuple[RowSet, Barrier, bool]:
     """The rows; and with `?cached` whether they are those of a watch, which are there without any server."""
     if options.cached:
-        live = agent.results.live(query, token=request.token)
-        if live.is_ready and live.error is None:
+        live = await agent.results.cached(query, token=request.token, has_acls=agent.config.acl_enabled)
+        if live is not None:
             return live, agent.results.last_barrier, True
     return *await agent.results.fetch_with_barrier(query, mode=options.mode, token=request.token), False
 

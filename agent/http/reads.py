@@ -12,7 +12,7 @@ import math
 import random
 import re
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from rostra.agent.cluster.results import Entry, Live, Moment, Rendered, Rendering, RowSet
 from rostra.agent.cluster.servers_port import Barrier, Mode
@@ -45,10 +45,13 @@ class ReadOptions:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Hot:
-    """Why the same bytes may be answered again: what was read, and the mode of its barrier. A watch needs none."""
+    """Why the same bytes may be answered again: what was read, and what a request has to wait for first.
+
+    That is a barrier of its mode, or for a watch "rights" (`Results.check_rights`), or without ACLs nothing.
+    """
 
     source: Entry | Moment
-    mode: Mode | None
+    mode: Mode | Literal["rights"] | None
 
 
 _PLAIN = ReadOptions("default", 0, 0.0, False)
@@ -114,7 +117,8 @@ async def answer(
 ) -> Response:
     """The view of `query`'s rows as the request asks for it.
 
-    `cacheable`: `?cached` is honoured; `always_cached`: as if it were given. `missing_is_404`: no rows is an empty 404.
+    `cacheable`: `?cached` is honoured; `always_cached`: as if it were given, for public data, so permissions are not
+    checked again. `missing_is_404`: no rows is an empty 404.
     """
     options = options or read_options(request, agent)
     is_explained, near = False, ""
@@ -132,8 +136,9 @@ async def answer(
         hit = index > options.index if cached else None
     else:
         oldest_s = age_s_max(request) if options.cached else math.inf
-        live = agent.results.live(query, token=request.token) if cached else None
-        if live is not None and live.is_ready and live.error is None and live.age_s <= oldest_s:
+        has_acls = cached and not always_cached and agent.config.acl_enabled
+        live = await agent.results.cached(query, token=request.token, has_acls=has_acls) if cached else None
+        if live is not None and live.age_s <= oldest_s:
             hit, age_s, source, barrier = True, live.age_s, live, agent.results.last_barrier
         else:
             hit = False if cached else None
@@ -144,7 +149,7 @@ async def answer(
         ready = source.rendered(view)
         rendered, index = (ready, source.index) if ready is not None else await source.render(view)
         if source is live and not age_s:
-            hot = Hot(Moment(live), None)
+            hot = Hot(Moment(live, has_acls=has_acls), "rights" if has_acls else None)
     out = consistency_headers(options.mode, index, barrier) | not_all(request, source.hides)
     if hit is not None:
         out["X-Cache"] = "HIT" if hit else "MISS"
@@ -241,5 +246,5 @@ async def _block(
 
 
 def _shared(entry: Entry, live: Live | None) -> RowSet:
-    """Equal index, equal rows: then the watch's fragments, which are encoded already, serve as well."""
-    return live if live is not None and live.is_ready and live.index == entry.index else entry
+    """The watch if it has the same rows, because they are encoded already: same index, and same permissions."""
+    return live if live is not None and live.is_ready and live.index == entry.index and live.confirm(entry) else entry

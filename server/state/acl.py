@@ -528,6 +528,12 @@ def rights_changed(tx: Tx, *, rights: bool = True) -> None:
         tx.effect("rights-changed")
 
 
+def last_expiry_ms(tables: Tables, now_ms: int) -> int:
+    """When the most recently expired token that is still stored expired; 0 if there is none."""
+    expired = tables.ends.bisect_left((now_ms + 1, ""))
+    return int(tables.ends[expired - 1][0]) if expired else 0
+
+
 def begun(tables: Tables) -> AclRow:
     state = tables.acl.get("")
     if state is None:

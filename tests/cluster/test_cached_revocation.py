@@ -1,0 +1,158 @@
+"""Once the write that revokes a permission is acknowledged, no agent answers a cached read with the old rows."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+from rostra.agent.cluster import results
+from rostra.agent.dns_source import CatalogSource
+from rostra.server.state.catalog import Register
+from tests.support.acl_cluster import acl_cluster, manage
+from tests.support.waiting import eventually
+
+RULES = 'service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }'
+#: In the response of each of READS while the token has RULES.
+MARK = "zq9xw7k"
+READS = (
+    "health/service/db?cached",
+    "health/connect/db?cached",
+    "catalog/service/db?cached",
+    "catalog/services?cached",
+    "connect/intentions/match?by=destination&name=db&cached",
+    "connect/intentions/match?by=source&name=web&cached",
+    "discovery-chain/db?cached",
+    "query/dbs/execute?cached",
+    "health/service/db?cached&index=1",
+    "health/service/db?index=1",
+    "health/service/db",
+)
+
+
+@pytest.fixture
+async def world(tmp_path, monkeypatch):
+    monkeypatch.setattr(results, "CHECK_S", 60.0)  # a busy machine is no outage
+    async with acl_cluster(tmp_path, agents=2) as (core, (api, other)):
+        service = {"id": "db", "name": "db", "tags": (MARK,), "native": True}
+        await core.node.own_write(Register("n1", "192.0.2.1", service=service))
+        intention = {"SourceName": "web", "DestinationName": "db", "Action": "deny", "Description": MARK}
+        await manage(api, "POST", "connect/intentions", intention)
+        await manage(api, "POST", "query", {"Name": "dbs", "Service": {"Service": "db"}})
+        resolver = {"Kind": "service-resolver", "Name": "db", "DefaultSubset": MARK, "Subsets": {MARK: {}}}
+        await manage(api, "PUT", "config", resolver)
+        yield World(core, api, other)
+
+
+class World:
+    def __init__(self, core, api, other):
+        self.core, self.api, self.other = core, api, other
+        self.made = 0
+
+    async def new_token(self):
+        """A token that has RULES through a role, and whose cached reads are all warm."""
+        self.made += 1
+        self.name = f"readers-{self.made}"
+        self.policy = (await manage(self.api, "PUT", "acl/policy", {"Name": self.name, "Rules": RULES}))["ID"]
+        role = {"Name": self.name, "Policies": [{"ID": self.policy}]}
+        self.role = (await manage(self.api, "PUT", "acl/role", role))["ID"]
+        token = await manage(self.api, "PUT", "acl/token", {"Roles": [{"ID": self.role}], "ExpirationTTL": "1h"})
+        self.accessor, self.secret = token["AccessorID"], token["SecretID"]
+        await self.showing()
+        await eventually(lambda: all(live.is_ready or live.error for live in self.api.agent.results._lives.values()))
+        assert await self.showing() == list(READS)
+
+    async def read(self, path):
+        return await self.api.call("GET", f"/v1/{path}", headers={"X-Consul-Token": self.secret})
+
+    async def showing(self, reads=READS):
+        return [path for path in reads if MARK in (await self.read(path)).text]
+
+    def hot_reads(self):
+        return self.api.agent.metrics.counter("http.hot")
+
+
+REVOCATIONS = {
+    "rules replaced": lambda w, at: manage(at, "PUT", f"acl/policy/{w.policy}", {"Name": w.name, "Rules": ""}),
+    "policy deleted": lambda w, at: manage(at, "DELETE", f"acl/policy/{w.policy}"),
+    "role narrowed": lambda w, at: manage(at, "PUT", f"acl/role/{w.role}", {"Name": w.name}),
+    "role deleted": lambda w, at: manage(at, "DELETE", f"acl/role/{w.role}"),
+    "token narrowed": lambda w, at: manage(at, "PUT", f"acl/token/{w.accessor}", {}),
+    "token deleted": lambda w, at: manage(at, "DELETE", f"acl/token/{w.accessor}"),
+}
+
+
+async def test_no_cached_read_shows_the_old_rows_after_a_revocation_at_any_agent(world, monkeypatch):
+    monkeypatch.setattr(world.core.node.watches, "rights_changed", lambda: None)  # the watches are told late
+    for number, (how, revoke) in enumerate(REVOCATIONS.items()):
+        await world.new_token()
+        await revoke(world, world.api if number % 2 else world.other)
+        assert await world.showing() == [], how
+
+
+async def test_no_read_shows_the_old_rows_once_the_token_has_expired(world, monkeypatch):
+    await world.new_token()
+    node, later = world.core.node, lambda: time.time() + 7200
+    removing = asyncio.Event()
+
+    async def never_write(command, **_):
+        removing.set()
+
+    monkeypatch.setattr(node, "own_write", never_write)  # the leader has not removed the token yet
+    monkeypatch.setattr(node, "_wall", later)
+    monkeypatch.setattr(node._authorize, "_wall", later)
+    await removing.wait()
+    assert world.accessor in node.tables.tokens.rows
+    assert await world.showing() == []
+
+
+async def test_cached_reads_stay_hits_on_the_fast_path_when_another_token_is_deleted(world):
+    await world.new_token()
+    token = await manage(world.other, "PUT", "acl/token", {})
+    await manage(world.other, "DELETE", f"acl/token/{token['AccessorID']}")
+    assert (await world.read(READS[0])).headers["X-Cache"] == "HIT"
+    reads, hot = world.core.node.counts["reads"], world.hot_reads()
+    assert await world.showing(READS[:1] * 3) == [READS[0]] * 3
+    assert (world.core.node.counts["reads"], world.hot_reads()) == (reads, hot + 3)
+
+
+async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwards(world, monkeypatch):
+    await world.new_token()
+    link, cached = world.api.agent.servers, READS[:8]
+    barrier, back, asked = link.barrier, asyncio.Event(), []
+
+    async def stalled(mode):
+        asked.append(mode)
+        await back.wait()
+        return await barrier(mode)
+
+    monkeypatch.setattr(link, "barrier", stalled)
+    monkeypatch.setattr(results, "CHECK_S", 0.01)
+    assert await world.showing(cached[:6] * 2) == list(cached[:6] * 2)
+    assert len(asked) == 2  # the first read waited, and one barrier waits in the background
+    assert await world.showing(cached) == list(cached)
+
+    monkeypatch.setattr(results, "CHECK_S", 60.0)
+    monkeypatch.setattr(world.core.node.watches, "rights_changed", lambda: None)
+    back.set()
+    await eventually(world.api.agent.results.check_rights)
+    await REVOCATIONS["rules replaced"](world, world.other)
+    assert await world.showing() == []
+
+
+async def test_a_watch_gets_no_change_that_is_newer_than_the_revocation(world, monkeypatch):
+    await world.new_token()
+    watches, go_on = world.core.node.watches, asyncio.Event()
+    monkeypatch.setattr(watches, "_ask_again", go_on.wait)  # there are many other subscribers to check first
+    source = CatalogSource(world.api.agent.results, token=world.secret)
+    assert await source.ready(30)
+    names = source._names
+    seen = set(names.rows)
+    names.on_change(lambda: seen.update(names.rows))
+    await REVOCATIONS["rules replaced"](world, world.other)
+    await world.core.node.own_write(Register("n1", "192.0.2.1", service={"id": "new", "name": "new"}))
+    await eventually(lambda: source.service("db") is None or "new" in seen)
+    go_on.set()
+    source.close()
+    assert "new" not in seen

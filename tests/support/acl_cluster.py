@@ -1,0 +1,52 @@
+"""One real server with default-deny ACLs and the HTTP API of agents in front of it, all in the test's own process."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from rostra.agent.cluster.results import Results
+from rostra.agent.config import Config
+from rostra.agent.context import Agent, InForce
+from rostra.agent.http.app import HttpServer, all_routes
+from rostra.agent.rights import AgentRights
+from rostra.server.run import Core
+from tests.support.cores import Cluster
+from tests.support.waiting import eventually
+from tests.unit.agent.http.conftest import Api
+
+MANAGEMENT_TOKEN = "3c1d5e0a-7b52-4c1e-9d0f-6a8b2e4f7c91"
+
+
+class AclCluster(Cluster):
+    async def start(self, name: str, **changed: Any) -> Core:
+        acls = {"acl_enabled": True, "acl_default_allow": False, "acl_management": MANAGEMENT_TOKEN}
+        return await super().start(name, **acls, **changed)
+
+
+@asynccontextmanager
+async def acl_cluster(directory: Path, agents: int = 1) -> AsyncIterator[tuple[Core, list[Api]]]:
+    """The server, and an API for each agent. Every agent has its own connection and its own caches."""
+    async with AclCluster(directory, size=1) as cluster, AsyncExitStack() as stack:
+        core = await cluster.leading()
+        await eventually(lambda: core.node.tables.accessors, what="the management token exists")
+        apis = []
+        for _ in range(agents):
+            link: Any = cluster.session(core)
+            in_force = InForce(Config(acl_enabled=True, acl_default_policy="deny"))
+            agent = Agent(link, Results(link), node_name="s1", in_force=in_force, authorize=AgentRights(link))
+            server = HttpServer(agent, routes=all_routes())
+            await server.start()
+            stack.push_async_callback(agent.results.close)
+            stack.push_async_callback(server.close, 1.0)
+            apis.append(Api(*await server.listen_tcp("127.0.0.1", 0), link, agent, server))
+        yield core, apis
+
+
+async def manage(api: Api, method: str, path: str, body: Any = None) -> Any:
+    """The JSON response to a request with the management token, which must succeed."""
+    reply = await api.call(method, f"/v1/{path}", body, {"X-Consul-Token": MANAGEMENT_TOKEN})
+    assert reply.status == 200, (method, path, reply.text)
+    return reply.json
