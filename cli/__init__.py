@@ -2,7 +2,8 @@
 
     main.py      the table of nouns; exit codes; nothing heavy is imported before the noun is known
     command.py   what a command is: its flags, its arguments, its help text
-    api.py       the HTTP client (http.client)          output.py   tables and JSON as Consul prints them
+    api.py       the HTTP client (http.client)          output.py   all printing, with control characters escaped
+    arguments.py  data given as @FILE, - or itself; `runtime/inputs.py` reads every file
     agent.py server.py connect.py                       programs, whose modules are imported when they run
     kv.py members.py …                                  one file per noun
     follow.py    a watch, from change to change         program.py  a program that is run for somebody else

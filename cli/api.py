@@ -1,7 +1,7 @@
 """The CLI's way to the agent: one small HTTP client on http.client (aiohttp costs 150 ms to import).
 
 `client_for(flags)` settles address, token and TLS from flags and environment. Every failure is a `Failed` with one
-line: the request, the agent's address, and the way out. ROSTRA_HTTP_ADDR and ROSTRA_HTTP_TOKEN win over Consul's names.
+line: the request, the agent's address, and the way out.
 """
 
 from __future__ import annotations
@@ -18,6 +18,9 @@ from typing import IO, Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 from rostra.cli.errors import Failed
+from rostra.cli.output import joined
+from rostra.runtime.client_settings import address_from, choose_token, tls_context
+from rostra.runtime.inputs import InputError, clean_secret
 
 _DEFAULT_ADDRESS = "127.0.0.1:8500"
 _TIMEOUT_S = 70.0
@@ -49,7 +52,8 @@ class ApiError(Failed):
         hint = ""
         if code == 403 and ("Permission denied" in text or "ACL" in text):  # else a token would not help
             hint = "; give a token with -token or CONSUL_HTTP_TOKEN"
-        super().__init__(f"Unexpected response code: {code} ({text}){hint}")
+        # The agent lists several errors on several lines. Indented, none can pass for a message of its own.
+        super().__init__(joined(f"Unexpected response code: {code} ({text}){hint}".split("\n"), "\n  "))
         self.code, self.text = code, text
 
 
@@ -163,11 +167,14 @@ class Client:
     ) -> Iterator[tuple[socket.socket, HTTPResponse]]:
         pairs = [(k, v) for k, v in {**(query or {}), **self._always}.items() if v is not None]
         url = path + (f"?{urlencode(pairs, doseq=True)}" if pairs else "")
-        headers = {"Connection": "close", "User-Agent": "rostra-cli"}
+        headers: dict[str, str | bytes] = {"Connection": "close", "User-Agent": "rostra-cli"}
         if body is not None and not isinstance(body, bytes):
             headers["Content-Length"] = str(os.fstat(body.fileno()).st_size)  # or it would go in chunks
         if self.secret:
-            headers["X-Consul-Token"] = self.secret
+            try:  # http.client would repeat an invalid header in its error
+                headers["X-Consul-Token"] = clean_secret(self.secret, "ACL token").encode()
+            except InputError as e:
+                raise Failed(str(e)) from None
         connection = self._connection()
         try:
             try:
@@ -247,6 +254,10 @@ def key_path(key: str) -> str:
 
 def client_for(flags: Mapping[str, Any]) -> Client:
     """The client that these flags and the environment ask for."""
+    try:
+        token = choose_token(os.environ, flags["token"] or "", flags["token-file"] or "").secret
+    except InputError as e:
+        raise Failed(str(e)) from None
     tls = {
         "ca_file": flags["ca-file"] or os.environ.get("CONSUL_CACERT", ""),
         "ca_path": flags["ca-path"] or os.environ.get("CONSUL_CAPATH", ""),
@@ -256,17 +267,13 @@ def client_for(flags: Mapping[str, Any]) -> Client:
         "verify": os.environ.get("CONSUL_HTTP_SSL_VERIFY", "true"),
     }
     return Client(
-        parse_address(flags["http-addr"] or _environment("HTTP_ADDR") or _DEFAULT_ADDRESS),
-        token=_token(flags),
+        parse_address(flags["http-addr"] or address_from(os.environ) or _DEFAULT_ADDRESS),
+        token=token,
         datacenter=flags.get("datacenter") or "",
         namespace=flags.get("namespace") or "",
         stale=flags.get("stale", False),
         tls=tls,
     )
-
-
-def _environment(name: str) -> str:
-    return os.environ.get(f"ROSTRA_{name}") or os.environ.get(f"CONSUL_{name}") or ""
 
 
 def parse_address(text: str) -> str:
@@ -278,25 +285,6 @@ def parse_address(text: str) -> str:
     if scheme not in ("http", "https", "unix"):
         raise Failed(f"{text}: the address of an agent is host:port, http://…, https://… or unix://PATH")
     return text if scheme == "unix" else f"{scheme}://{rest.rstrip('/')}"
-
-
-def _token(flags: Mapping[str, Any]) -> str:
-    if flags["token"]:
-        return str(flags["token"])
-    file = flags["token-file"]
-    if not file and _environment("HTTP_TOKEN"):
-        return _environment("HTTP_TOKEN")
-    file = file or _environment("HTTP_TOKEN_FILE")
-    return read_token(file) if file else ""
-
-
-def read_token(file: str) -> str:
-    """What this file holds. Raises Failed."""
-    try:
-        with open(file, encoding="utf-8") as f:
-            return f.read().strip()
-    except (OSError, UnicodeDecodeError) as e:
-        raise Failed(f"cannot read the token file {file}: {_reason(e)}") from e
 
 
 def _host_port(text: str, default: int) -> tuple[str, int]:
@@ -329,11 +317,9 @@ def _tls_connection(host: str, port: int, tls: Mapping[str, str], timeout_s: flo
     from http.client import HTTPSConnection
 
     try:
-        context = ssl.create_default_context(cafile=tls["ca_file"] or None, capath=tls["ca_path"] or None)
-        if tls["cert"]:
-            context.load_cert_chain(tls["cert"], tls["key"] or None)
-    except (OSError, ssl.SSLError) as e:
-        raise Failed(f"cannot use the certificates given: {_reason(e)}") from e
+        context = tls_context(tls["ca_file"], tls["ca_path"], tls["cert"], tls["key"])
+    except InputError as e:
+        raise Failed(f"cannot use the certificates given: {e}") from e
     if tls["verify"].lower() in ("0", "f", "false"):
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

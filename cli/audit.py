@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns
+from rostra.cli.output import as_json, columns, say
+from rostra.runtime.inputs import InputError, read_lines
 
 #: How long a server may look through its files before the first line.
 SILENT_S = 300.0
@@ -34,7 +34,7 @@ def _show(call: Call) -> None:
     entries = [one for one in found if "End" not in one]
     if call["format"] == "json":
         for one in entries:
-            say(json.dumps(one))
+            say(as_json(one))
         return
     rows = [[one["At"], one["Actor"], one["Source"], one["Kind"], " ".join(one["On"])] for one in entries]
     say(columns([["At", "Actor", "From", "Kind", "On"], *rows]) if rows else "Nothing fits.")
@@ -70,13 +70,11 @@ def _verify_file(name: str) -> int:
     from rostra.server.audit.read import check_lines
 
     try:
-        with open(name, "rb") as file:
-            count, certificate = check_lines(file)
-    except OSError as e:
-        raise Failed(f"{name}: {e.strerror}") from None
-    except ValueError as e:
-        print(f"{name}: {e}", file=sys.stderr)
-        return 1
+        count, certificate = check_lines(line.encode() for line in read_lines(name))
+    except InputError as e:
+        raise Failed(str(e)) from None
+    except (ValueError, RecursionError) as e:
+        raise Failed(f"{name}: {e}") from None
     from cryptography import x509
 
     signer = x509.load_pem_x509_certificate(certificate.encode())

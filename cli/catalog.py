@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns, pairs, wide_columns
+from rostra.cli.output import columns, note, pairs, say, wide_columns
 
 _NODE_META = Flag("node-meta", "Only nodes with this metadata. Repeatable.", "pairs")
 
@@ -15,7 +15,7 @@ _NODE_META = Flag("node-meta", "Only nodes with this metadata. Repeatable.", "pa
 def _datacenters(call: Call) -> None:
     found = _ask(call, "datacenters", path("catalog", "datacenters"), {})
     if not call.said_as_json(found):
-        say("\n".join(found))
+        say(*found)
 
 
 def _nodes(call: Call) -> None:

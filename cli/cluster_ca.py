@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import failing
-from rostra.cli.output import columns
+from rostra.cli.output import columns, note, say
 
 _CA = path("operator", "cluster-ca")
 _STEPS = {
@@ -23,7 +23,7 @@ def _status(call: Call) -> None:
     if call.said_as_json(found):
         return
     secret = "lets nodes in, where the servers have it" if found["TrustsSecret"] else "lets nobody in"
-    say(f"CA:        {found['Hash']}\nencrypt:   {secret}\n{_STEPS[found['Step']]}")
+    say(f"CA:        {found['Hash']}", f"encrypt:   {secret}", _STEPS[found["Step"]])
     _say_awaited(found)
 
 

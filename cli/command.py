@@ -7,12 +7,12 @@ every command.
 
 from __future__ import annotations
 
-import re
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.cli.errors import HelpWanted, UsageError
+from rostra.cli.output import block as plain  # noqa: F401
+from rostra.cli.output import note, progress, say, tabbed_json  # noqa: F401
 from rostra.runtime.flags import BOOLEANS, take_flags
 
 if TYPE_CHECKING:
@@ -36,8 +36,8 @@ FORMAT = Flag("format", "pretty or json. Default: pretty.", default="pretty", va
 
 _AGENT_FLAGS = (
     Flag("http-addr", "Address of the agent: host:port, http://…, https://… or unix://PATH. Also CONSUL_HTTP_ADDR."),
-    Flag("token", "ACL token. Also CONSUL_HTTP_TOKEN."),
-    Flag("token-file", "File that holds the ACL token. Also CONSUL_HTTP_TOKEN_FILE."),
+    Flag("token", "ACL token. Takes precedence over CONSUL_HTTP_TOKEN_FILE and CONSUL_HTTP_TOKEN."),
+    Flag("token-file", "File that holds the ACL token. Takes precedence over -token and the environment."),
     Flag("ca-file", "CA certificates to trust for https. Also CONSUL_CACERT."),
     Flag("ca-path", "Directory of CA certificates to trust for https. Also CONSUL_CAPATH."),
     Flag("client-cert", "Client certificate for https. Also CONSUL_CLIENT_CERT."),
@@ -75,8 +75,6 @@ class Call:
         """Whether -format=json was given; then the value has been said."""
         if self.flags["format"] != "json":
             return False
-        from rostra.cli.output import tabbed_json
-
         say(tabbed_json(value))
         return True
 
@@ -162,7 +160,9 @@ def _take(values: dict[str, Any], flag: Flag, text: str) -> None:
     elif flag.kind == "whole":
         if not text.isascii() or not text.isdigit():
             raise UsageError(f'invalid value "{text}" for flag -{flag.name}: not a whole number')
-        values[flag.name] = int(text)
+        if len(text.lstrip("0")) > 20 or (number := int(text.lstrip("0") or "0")) >= 1 << 64:
+            raise UsageError(f"invalid value for flag -{flag.name}: the number does not fit into 64 bits")
+        values[flag.name] = number
     elif flag.kind == "duration":
         values[flag.name] = _seconds(flag, text)
     elif flag.kind == "texts":
@@ -224,33 +224,3 @@ def did_you_mean(word: str, known: Mapping[str, Any], prefix: str = "") -> str:
 
     close = difflib.get_close_matches(word, [k for k in known if k], n=1, cutoff=0.6)
     return f'; did you mean "{prefix}{close[0]}"?' if close else ""
-
-
-_progress = ""
-
-
-def progress(text: str) -> None:
-    """How far long work is: one line on stderr, where that is a terminal, until anything else is said or "" ends it."""
-    global _progress
-    if text != _progress and sys.stderr.isatty():
-        _progress = text
-        sys.stderr.write(f"\r\033[K{plain(text)}")
-        sys.stderr.flush()
-
-
-def plain(text: str) -> str:
-    """What others have named or said, without what a terminal would obey."""
-    return re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]", "\N{REPLACEMENT CHARACTER}", text)
-
-
-def say(line: str = "") -> None:
-    """One line of the command's answer."""
-    progress("")
-    sys.stdout.write(f"{line}\n")
-
-
-def note(line: str) -> None:
-    """One line for the person, which is not part of the answer."""
-    progress("")
-    sys.stdout.flush()
-    sys.stderr.write(f"{plain(line)}\n")

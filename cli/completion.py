@@ -10,8 +10,9 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from rostra.cli.command import Call, Command, Flag, help_text, say
+from rostra.cli.command import Call, Command, Flag, help_text
 from rostra.cli.errors import Failed
+from rostra.cli.output import block, joined, say
 
 _BASH = """
 _rostra() {
@@ -49,12 +50,12 @@ _FISH_LINE = "rostra completion fish | source\n"
 def _script(call: Call) -> None:
     if len(call.args) != 1 or call.args[0] not in _SCRIPTS:
         raise Failed(f"Name your shell: rostra completion {'|'.join(_SCRIPTS)}")
-    say(_SCRIPTS[call.args[0]].strip())
+    say(block(_SCRIPTS[call.args[0]].strip()))
 
 
 def _words(call: Call) -> None:
     for word, meaning in candidates(" ".join(call.args)):
-        say(f"{word}\t{meaning}")
+        say(joined([word, meaning], "\t"))
 
 
 def candidates(line: str) -> list[tuple[str, str]]:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import difflib
 import hashlib
-import json
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, note, plain, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.entry_files import OWNERSHIP, applied, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.output import columns
-from rostra.mesh.entries import KINDS, EntryKey, kind_named, lines, schema, show, title
+from rostra.cli.output import as_json, columns, joined, note, say
+from rostra.mesh.entries import KINDS, EntryKey, kind_named, schema, show, title
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions_among
 from rostra.wire.errors import BadRequest
@@ -33,14 +32,14 @@ def _write(call: Call) -> None:
 def _read(call: Call) -> None:
     kind, name = _needed(call, "kind"), _needed(call, "name")
     with failing(f"Error reading config entry {kind}/{name}"):
-        say(json.dumps(call.client.get(path("config", kind, name)), indent=4, ensure_ascii=False))
+        say(as_json(call.client.get(path("config", kind, name)), 4))
 
 
 def _list(call: Call) -> None:
     with failing("Error listing config entries"):
         for kind in [call["kind"]] if call["kind"] else KINDS:
             for entry in call.client.get(path("config", kind)) or ():
-                say(plain(entry["Name"] if call["kind"] else title(entry)))
+                say(entry["Name"] if call["kind"] else title(entry))
 
 
 def _delete(call: Call) -> None:
@@ -58,7 +57,7 @@ def _delete(call: Call) -> None:
 def _validate(call: Call) -> None:
     entries = read_files(call.args).entries
     if call["complete"] and (problems := contradictions_among(entries)):
-        raise Failed(lines(problems))
+        raise Failed(joined(dict.fromkeys(map(str, problems))))
     say(f"Valid entries: {len(entries)}")
 
 
@@ -91,7 +90,7 @@ def _changes(call: Call) -> Json:
         if old != new:
             name = "/".join(key)
             ends = (name if old else "(new)", name if new else "(deleted)")
-            say(plain("\n".join(difflib.unified_diff(old, new, *ends, lineterm=""))))
+            say(*difflib.unified_diff(old, new, *ends, lineterm=""))
             changes["Write" if new else "Delete"].append(after.get(key, name))
             changes["CAS"][name] = indexes.get(key, 0)
     if not changes["CAS"]:
@@ -105,7 +104,7 @@ def _lines(entries: dict[EntryKey, Json], key: EntryKey) -> list[str]:
     shown = show(entries[key])
     if key[0] == "inline-certificate":  # a diff gets into the logs of CI
         shown["PrivateKey"] = f"(hidden, {hashlib.sha256(shown['PrivateKey'].encode()).hexdigest()[:16]})"
-    return json.dumps(shown, indent=2, ensure_ascii=False).splitlines()
+    return as_json(shown, 2).splitlines()
 
 
 def _schema(call: Call) -> None:
@@ -113,7 +112,7 @@ def _schema(call: Call) -> None:
         say(columns([[kind.name, kind.help] for kind in KINDS.values()]))
         return
     try:
-        say(json.dumps(schema(kind_named(call.args[0])), indent=2))
+        say(as_json(schema(kind_named(call.args[0])), 2))
     except BadRequest as e:
         raise Failed(e.message) from None
 

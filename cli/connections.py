@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, plain, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import UsageError, failing
-from rostra.cli.output import columns
+from rostra.cli.output import columns, note, say
 
 _COLUMNS = ("Node", "Proxy", "Direction", "Source", "Destination", "Peer", "Open", "BytesSent", "BytesReceived")
 
@@ -16,7 +16,7 @@ def _list(call: Call) -> int:
     told = _ask(call, "GET")
     if not call.said_as_json(told):
         rows = [[str(row[name]) for name in _COLUMNS] for row in told["Connections"]]
-        say(plain(columns([_COLUMNS, *rows])) if rows else "No open connections")
+        say(columns([_COLUMNS, *rows]) if rows else "No open connections")
     if told["Truncated"]:
         note(f"not all of the {told['Open']} are shown: name a -node, a -source or a -destination")
     _say_what_is_missing(told)
@@ -43,9 +43,9 @@ def _ask(call: Call, method: str) -> Any:
 def _say_what_is_missing(told: Any) -> None:
     for one in told["Silent"]:
         why = "it does not run, or is no built-in proxy of this version" if one["Proxy"] else "ask it there with -local"
-        note(plain(f"{one['Node']}: {one['Proxy'] or 'its agent'} did not answer: {why}"))
+        note(f"{one['Node']}: {one['Proxy'] or 'its agent'} did not answer: {why}")
     for one in told["OfEnvoy"]:
-        note(plain(f"{one['Node']}: {one['Proxy']} has listeners in Envoy, which neither lists nor ends connections"))
+        note(f"{one['Node']}: {one['Proxy']} has listeners in Envoy, which neither lists nor ends connections")
     if told["FilteredByACLs"]:
         note("the proxies of some services were not asked: the token lacks the right to them")
 

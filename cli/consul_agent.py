@@ -16,6 +16,8 @@ from urllib.parse import quote
 
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.errors import Failed
+from rostra.cli.output import joined
+from rostra.runtime.inputs import read_json, read_text
 
 Json = dict[str, Any]
 
@@ -151,8 +153,7 @@ def _of_directory(told: Json) -> Json:
     try:
         for entry in os.scandir(directory):
             if entry.is_file():
-                with open(entry.path, encoding="utf-8") as file:
-                    kept = json.load(file)
+                kept = read_json(entry.path)
                 if not kept["ChkType"].get("ScriptArgs"):  # files may run programs where requests may not
                     found[kept["Check"]["CheckID"]] = kept["ChkType"]
     except (OSError, ValueError, KeyError, TypeError):
@@ -194,7 +195,9 @@ def defined_besides(file: str) -> set[str]:
     try:
         found = config.validate([directory])
     except config.ConfigErrors as e:
-        raise Failed(f"{directory} is not the configuration of an agent: {e}") from None
+        raise Failed(
+            joined([f"{directory} is not the configuration of an agent", joined(map(str, e.problems))], ": ")
+        ) from None
     own = os.path.join(directory, os.path.basename(file)) + ":"
     others = [one.value for one in (*found.services, *found.checks) if not one.where.startswith(own)]
     return {str(one.get("id") or one.get("check_id") or one.get("name")) for one in others}
@@ -210,10 +213,8 @@ def write(file: str, taken: Json, *, is_preview: bool = False) -> bool:
     text = json.dumps(taken, indent=2, ensure_ascii=False) + "\n"
     directory = os.path.dirname(os.path.abspath(file))
     try:
-        if os.path.exists(file):
-            with open(file, encoding="utf-8") as present:
-                if present.read() == text:
-                    return False
+        if os.path.exists(file) and read_text(file) == text:
+            return False
         fd, new = tempfile.mkstemp(
             prefix=".from-consul.", dir=directory
         )  # the directory may be the agent's: no known name
@@ -230,7 +231,8 @@ def write(file: str, taken: Json, *, is_preview: bool = False) -> bool:
             with suppress(FileNotFoundError):
                 os.unlink(new)
     except config.ConfigErrors as e:
-        raise Failed(f"the agent would refuse what Consul has, so {file} stays as it was: {e}") from None
+        refusal = f"the agent would refuse what Consul has, so {file} stays as it was"
+        raise Failed(joined([refusal, joined(map(str, e.problems))], ": ")) from None
     except OSError as e:
         raise Failed(f"cannot write {file}: {e.strerror}") from None
     return True

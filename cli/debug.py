@@ -9,8 +9,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, note, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed
+from rostra.cli.output import note, say
 
 #: Of the log: it may be written faster than anybody reads it.
 LOG_BYTES_MAX = 64 << 20

@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rostra.cli.api import ApiError, Client, client_for, path
-from rostra.cli.command import FORMAT, Call, Command, Flag, plain, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed
+from rostra.cli.output import say
 from rostra.cli.proxy import proxies_of
+from rostra.runtime.client_settings import address_from
 
 if TYPE_CHECKING:
     from rostra.agent.config import Config
@@ -87,13 +89,13 @@ def _tell(findings: list[Finding]) -> None:
     for one in findings:
         if one.status != UNKNOWN:
             mark = "FAULT" if one.status == FAULT else "ok"
-            say(f"{mark:<5}  {one.name:<{width}}  {plain(one.found or one.holds)}")
+            say(f"{mark:<5}  {one.name:<{width}}  {one.found or one.holds}")
         if one.mend:
-            say(f"{'':<5}  {'':<{width}}  To mend it: {plain(one.mend)}")
+            say(f"{'':<5}  {'':<{width}}  To mend it: {one.mend}")
     if unknown := [one.name for one in findings if one.status == UNKNOWN]:
-        say(f"\nNothing can be said of: {', '.join(unknown)}")
+        say("", f"Nothing can be said of: {', '.join(unknown)}")
     faults = sum(one.status == FAULT for one in findings)
-    say(f"\n{faults or 'No'} fault{'' if faults == 1 else 's'}")
+    say("", f"{faults or 'No'} fault{'' if faults == 1 else 's'}")
 
 
 # -- the agent ---------------------------------------------------------------------------------------------------------
@@ -132,7 +134,7 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
     from rostra.agent.node_settings import api_socket
 
     own = dict(flags)
-    if not own["http-addr"] and not any(map(os.environ.get, ("ROSTRA_HTTP_ADDR", "CONSUL_HTTP_ADDR"))):
+    if not own["http-addr"] and not address_from(os.environ):
         socket = api_socket(config.data_dir)
         own["http-addr"] = f"unix://{socket}" if listens(socket) else http_address(config)
         if not own["http-addr"]:

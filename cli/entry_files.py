@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Flag
 from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import joined
 from rostra.mesh.entries import EntryKey, decode, key_of, title
 from rostra.mesh.fields import Findings, Json, Path, Place, folded
 from rostra.mesh.kinds.intentions import SOURCE
+from rostra.runtime.inputs import InputError, read_text
 from rostra.wire.hcl import Document, SyntaxProblem, parse_hcl
 
 #: The key in `Meta` by which `apply -prune` knows its own.
@@ -53,7 +54,7 @@ class Files(NamedTuple):
     def entries(self) -> dict[EntryKey, Json]:
         """Raises Failed with all faults."""
         if self.faults:
-            raise Failed("\n".join(f"{where}: {what}" for where, what in self.faults))
+            raise Failed(joined(f"{where}: {what}" for where, what in self.faults))
         return {key: one.entry for key, one in self.written.items()}
 
 
@@ -66,7 +67,10 @@ def read_files(names: Sequence[str]) -> Files:
     found = Files({}, [])
     for name in dict.fromkeys(file for given in names for file in _files(given)):
         try:
-            document = parse_hcl(text_of(name), name)
+            document = parse_hcl(read_text(name, _FILE_CHARS_MAX), name)
+        except InputError as e:
+            found.faults.append((e.where, e.reason))
+            continue
         except SyntaxProblem as e:
             found.faults.append((f"{e.file}:{e.line}:{e.column}", e.message))
             continue
@@ -149,20 +153,6 @@ def _files(name: str) -> Iterator[str]:
     for directory, below, files in os.walk(name, onerror=fail, followlinks=True):
         below[:] = sorted(one for one in below if one[0] != ".")
         yield from (os.path.join(directory, f) for f in sorted(files) if f.endswith((".hcl", ".json")) and f[0] != ".")
-
-
-def text_of(name: str) -> str:
-    try:
-        if name == "-":
-            text = sys.stdin.read(_FILE_CHARS_MAX + 1)
-        else:
-            with open(name, encoding="utf-8") as file:
-                text = file.read(_FILE_CHARS_MAX + 1)
-    except (OSError, UnicodeDecodeError) as e:
-        raise Failed(f"{name}: {getattr(e, 'strerror', None) or 'it is no text in UTF-8'}") from None
-    if len(text) > _FILE_CHARS_MAX:
-        raise Failed(f"{name}: it has more than {_FILE_CHARS_MAX} characters")
-    return text
 
 
 def _below(value: Any, step: str | int) -> tuple[Any, Any]:

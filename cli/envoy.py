@@ -10,10 +10,11 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
-from rostra.cli.output import tabbed_json
+from rostra.cli.output import as_json, say, tabbed_json
 from rostra.cli.proxy import Json, of_envoy
+from rostra.runtime.inputs import read_pem
 
 
 def _run(call: Call) -> None:
@@ -24,7 +25,7 @@ def _run(call: Call) -> None:
         return say(tabbed_json(call.client.get(of_envoy("config", proxy["ID"]))))
     try:
         if call["bootstrap"]:
-            return say(json.dumps(_bootstrap(call, proxy), indent=2))
+            return say(as_json(_bootstrap(call, proxy), 2))
         program = call["envoy-binary"] or find_envoy()
         start = _bootstrap(call, proxy, features_of(program))
         if not (program and call["ignore-envoy-compatibility"]) and (why := unusable(program)):
@@ -139,8 +140,8 @@ def _roots(call: Call, *, is_needed: bool) -> str:
     directory = call["grpc-ca-path"] or os.environ.get("CONSUL_GRPC_CAPATH")
     if is_needed and not (file or directory) and not (file := call["ca-file"] or os.environ.get("CONSUL_CACERT")):
         raise Failed("who signs the agent's certificate? Give -grpc-ca-file")
-    files = [Path(file)] if file else sorted(Path(directory).iterdir()) if directory else []
-    return "\n".join(one.read_text() for one in files)
+    files = [Path(file)] if file else sorted(filter(Path.is_file, Path(directory).iterdir())) if directory else []
+    return "\n".join(read_pem(str(one)) for one in files)
 
 
 _IDLE = "Accepted, without effect."

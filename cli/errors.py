@@ -5,17 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from rostra.cli.output import joined
+from rostra.runtime.inputs import InputError
+
 
 class UsageError(Exception):
     """The command line itself is wrong; `str(e)` is one line for the user."""
 
 
 class Failed(Exception):
-    """The command was understood and did not work; `status` is the exit status."""
+    """The command was understood and did not work; `status` is the exit status.
+
+    `message` is printed as one line, unless it comes from `output.joined`.
+    """
 
     def __init__(self, message: str, status: int = 1) -> None:
         super().__init__(message)
-        self.status = status
+        self.message, self.status = message, status
 
 
 @contextmanager
@@ -24,6 +30,8 @@ def failing(doing: str, status: int = 1) -> Iterator[None]:
     try:
         yield
     except Failed as e:
+        raise Failed(joined([doing, e.message], ": "), status) from e
+    except InputError as e:
         raise Failed(f"{doing}: {e}", status) from e
 
 

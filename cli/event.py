@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
+from rostra.cli.output import say
 
 
 def _fire(call: Call) -> None:

@@ -8,17 +8,19 @@ from __future__ import annotations
 import binascii
 import json
 import math
-import sys
 import time
 from typing import Any
 
 from rostra.cli.api import key_path, path
-from rostra.cli.command import Call, Command, Flag, note, progress, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.kept_session import TTL_S, WAIT_S, Session
+from rostra.cli.output import block, flush, joined, note, progress, say
 from rostra.cli.remote_job import EVENT
+from rostra.runtime.inputs import STDIN, read_bytes
 
 _AGAIN_S = 0.5
+_SCRIPT_BYTES_MAX = 16 << 20
 _NO_ANSWER = "No node has answered: agents run commands only with disable_remote_exec = false in their configuration"
 
 
@@ -55,7 +57,7 @@ def _exec(call: Call) -> int:
 
 def _job(call: Call) -> dict[str, Any]:
     if call.args == ["-"]:
-        return {"Script": binascii.b2a_base64(sys.stdin.buffer.read(), newline=False).decode()}
+        return {"Script": binascii.b2a_base64(read_bytes(STDIN, _SCRIPT_BYTES_MAX), newline=False).decode()}
     return {"Command": " ".join(call.args)} if call["shell"] else {"Args": call.args}
 
 
@@ -145,8 +147,8 @@ class _Answers:
         elif rest:
             self._lines[node] = rest
         for line in lines:
-            say(f"    {node}: {line.decode(errors='replace')}")
-        sys.stdout.flush()
+            say(joined([f"    {node}: ", block(line.removesuffix(b"\r").decode(errors="surrogateescape"))], ""))
+        flush()
 
 
 COMMANDS = {

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, did_you_mean, note, say
+from rostra.cli.command import FORMAT, Call, Command, Flag, did_you_mean
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns
+from rostra.cli.output import columns, note, say
 
 
 def _service(call: Call) -> None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from rostra.cli.command import Flag, plain, say
+from rostra.cli.command import Flag
+from rostra.cli.output import as_json, joined, say
 
 FORMAT = Flag(
     "format",
@@ -32,14 +32,14 @@ def report(findings: Sequence[Finding], form: str, tool: str, nothing: str) -> i
     """Says them, or for people `nothing`. The exit status: 0 for none, 1 with an error among them, else 2."""
     if form == "json":
         rows = [{"Rule": f.rule, "Level": f.level, "Message": f.message, "Where": f.where} | f.more for f in findings]
-        say(json.dumps(rows, indent=2))
+        say(as_json(rows, 2))
     elif form == "sarif":
         run = {"tool": {"driver": {"name": tool}}, "results": [_result(finding) for finding in findings]}
-        say(json.dumps({"version": "2.1.0", "runs": [run]}, indent=2))
+        say(as_json({"version": "2.1.0", "runs": [run]}, 2))
     elif form == "junit":
         say(_junit(findings, tool))
     else:
-        say(plain("\n".join(": ".join(filter(None, (f.where, f.rule, f.message))) for f in findings) or nothing))
+        say(joined(": ".join(filter(None, (f.where, f.rule, f.message))) for f in findings) or nothing)
     return 1 if any(finding.level == "error" for finding in findings) else 2 if findings else 0
 
 
@@ -60,4 +60,4 @@ def _junit(findings: Sequence[Finding], tool: str) -> str:
         SubElement(case, "failure", type=finding.rule, message=finding.message)
     if not findings:
         SubElement(suite, "testcase", classname=tool, name="nothing was found")
-    return plain(tostring(suite, encoding="unicode"))
+    return tostring(suite, encoding="unicode")

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -12,10 +10,10 @@ from typing import Any
 from urllib.parse import quote
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, plain, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.entry_files import read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError
-from rostra.cli.output import columns
+from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say
 from rostra.cli.rehearsal import default_allows
 from rostra.mesh import replay
 from rostra.mesh.entries import GLOBAL, INTENTIONS, decode, lines, show
@@ -80,22 +78,22 @@ def _show(name: str, call: Call) -> None:
         answer = _ask(call, by=by, since=call["since"])
         if name == "top":
             answer["Flows"] = sorted(answer["Flows"], key=lambda row: -row["Requests"])[:_TOP_ROWS]
-        if call["follow"] and sys.stdout.isatty():
-            say("\x1b[H\x1b[J")
+        if call["follow"]:
+            clear_screen()
         if not call.said_as_json(answer):
             rows, is_wide = answer["Flows"], call.flags.get("wide")
             rows = _with_identities(call, rows) if is_wide else rows
             if not rows:
                 say(f"no {'denied ' * call['denied']}traffic in the last {call['since']}")
             elif call["explain"]:
-                say("\n".join(plain(line) for row in rows for line in _explained(row, by, answer)))
+                say(joined(line for row in rows for line in _explained(row, by, answer)))
             else:
                 say(_table([*headings, *("CLIENT_ID", "SERVER_ID") * bool(is_wide)], rows))
         for gap in _gaps(answer):
             note(f"Warning: {gap}")
         if not call["follow"]:
             return
-        sys.stdout.flush()
+        flush()
         time.sleep(_EVERY_S)
 
 
@@ -109,14 +107,14 @@ def _tap(call: Call) -> None:
             how = f"{row['Decision']} by {row['Rule']}" if row["Decision"] else f"tries={row['Tries']}"
             ends = f"{row['Source']} -> {'.'.join(filter(None, (row['Subset'], row['Destination'])))}"
             line = f"{row['Time'][11:19]} {row['Node']} {'in ' if row['Decision'] else 'out'} {ends} {what}"
-            say(json.dumps(row) if call["format"] == "json" else _one_line(f"{line} x{row['Requests']} {how}"))
+            say(as_json(row) if call["format"] == "json" else f"{line} x{row['Requests']} {how}")
         for gap in set(_gaps(answer)) - said:
             said.add(gap)
             note(f"Warning: {gap}")
         if not call["follow"]:
             return note(f"no traffic in the last {call['since']}; -follow waits for some") if not rows else None
         seen = set(rows)
-        sys.stdout.flush()
+        flush()
         time.sleep(_EVERY_S / 2)
 
 
@@ -142,13 +140,9 @@ def _gaps(answer: Json, *, with_clocks: bool = True) -> Iterator[str]:
 def _table(headings: list[str], rows: list[Json]) -> str:
     def cell(row: Json, heading: str) -> str:
         field, shown = _COLUMNS.get(heading, (heading if heading in row else heading.capitalize(), str))
-        return _one_line(shown(row[field])) or "-"
+        return shown(row[field]) or "-"
 
     return columns([headings, *([cell(row, heading) for heading in headings] for row in rows)])
-
-
-def _one_line(text: str) -> str:
-    return plain(text).replace("\n", " ")
 
 
 def _with_identities(call: Call, rows: list[Json]) -> list[Json]:
@@ -205,9 +199,7 @@ def _suggest(call: Call) -> None:
         {f"{row['Destination']} had too many flows to name all callers" for row in rows if row["Source"] == OTHERS}
     )
     if gaps and not call["force"]:
-        raise Failed(
-            plain("\n".join([*gaps, "A suggestion could deny callers that are needed; -force makes one anyway"]))
-        )
+        raise Failed(joined([*gaps, "A suggestion could deny callers that are needed; -force makes one anyway"]))
     present, _ = read_cluster(call.client, (INTENTIONS, "service-defaults", GLOBAL[0]))
     intentions = {name: entry for (kind, name), entry in present.items() if kind == INTENTIONS}
     found = list(replay.suggest(rows, Policy(present, default_allows(call.client)), intentions))
@@ -227,18 +219,18 @@ def _suggest(call: Call) -> None:
         gaps += [f"{entry['Name']}: {lines(faults)}"] if (faults := decode(entry)[1]) else []
         _give(entry, call["out"])
     for gap in dict.fromkeys(gaps):
-        note(plain(f"Warning: {gap}"))
+        note(f"Warning: {gap}")
 
 
 def _give(entry: Json, directory: str) -> None:
-    text = json.dumps(entry, indent=2)
+    text = as_json(entry, 2)
     if not directory:
         return say(text)
     name = os.path.join(directory, f"intentions-{quote(entry['Name'], '')}.json")
     try:
         os.makedirs(directory, exist_ok=True)
         with open(name, "w", encoding="utf-8") as file:
-            print(text, file=file)
+            file.write(f"{text}\n")
     except OSError as error:
         raise Failed(f"{name}: {error.strerror}") from None
     return say(name)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns
+from rostra.cli.output import columns, note, say
 
 _GUARD = path("operator", "guard")
 

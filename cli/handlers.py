@@ -24,6 +24,7 @@ from rostra.agent.definitions.watch import Watch, read_watch
 from rostra.cli.api import Client
 from rostra.cli.errors import Failed
 from rostra.cli.follow import News, news
+from rostra.cli.output import note
 from rostra.cli.program import by_shell, end_all, started
 from rostra.cli.remote_job import EVENT, run_job
 from rostra.wire.durations import SECOND, parse_duration
@@ -152,7 +153,7 @@ def main(argv: list[str]) -> int:
     from rostra.runtime.service import EXIT_FAIL_STOP
 
     if len(argv) != 2 or argv[0] != FLAG:
-        print("an agent starts this program for its `watches`; rostra watch is for people", file=sys.stderr)
+        note("an agent starts this program for its `watches`; rostra watch is for people")
         return 1
     lifeline = Lifeline(int(argv[1]))
     signal.signal(signal.SIGINT, lambda *_: None)  # what is ignored, handlers would ignore too

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, say
+from rostra.cli.command import Call, Command
 from rostra.cli.errors import failing
+from rostra.cli.output import joined, say
 
 
 def _info(call: Call) -> None:
@@ -13,7 +14,7 @@ def _info(call: Call) -> None:
     for group, values in sorted(stats.items()):
         say(f"{group}:")
         for key, value in sorted(values.items()):
-            say(f"\t{key} = {value}")
+            say(joined(["", f"{key} = {value}"], "\t"))
 
 
 COMMANDS = {

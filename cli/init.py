@@ -17,8 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from rostra.cli.api import Client, path
-from rostra.cli.command import Call, Command, Flag, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed
+from rostra.cli.output import joined, say
+from rostra.runtime.inputs import STDIN, read_secret
 
 FILE_NAME = "rostra.hcl"
 READY_S = 30.0
@@ -54,14 +56,14 @@ def _join(call: Call, file: Path, data_dir: Path, node: str) -> int:
     from rostra.runtime.join_token import parse_join_token
     from rostra.wire.errors import RostraError
 
-    text = sys.stdin.readline() if call["join"] == "-" else call["join"]
+    text = read_secret(STDIN) if call["join"] == STDIN else call["join"]
     try:
         answer = asyncio.run(join(parse_join_token(text), data_dir, node, address=call["bind"]))
     except RostraError as e:
         raise Failed(f"{node} has not joined: {e.message}") from None
     servers = [one["host"] for one in answer["servers"]]
     _write(file, call, data_dir, node, answer["datacenter"], server=answer["role"] == "server", retry_join=servers)
-    say(f"{node} has joined the cluster as {answer['role']}. Start it:\n\n    {_start(file)}")
+    say(f"{node} has joined the cluster as {answer['role']}. Start it:", "", f"    {_start(file)}")
     return 0
 
 
@@ -87,17 +89,17 @@ def _found(call: Call, file: Path, data_dir: Path, node: str) -> int:
         file.unlink()  # nothing stands in the way of another try, but the data directory
         if isinstance(e, Failed):
             last = log.read_text(errors="replace").splitlines()[-3:]
-            raise Failed("\n".join([f"no cluster was founded: {e}", *last])) from None
+            raise Failed(joined([f"no cluster was founded: {e}", *last])) from None
         raise
-    say(f"{node} is the first server of a new cluster, which lets nobody do anything without a token.\n")
-    say(f"Keep this one: it may do everything, and is not shown again.\n\n    {management}\n")
-    say(f"For the next host, within an hour: rostra init -join=-, and there this line:\n\n    {invitation}\n")
+    say(f"{node} is the first server of a new cluster, which lets nobody do anything without a token.", "")
+    say("Keep this one: it may do everything, and is not shown again.", "", f"    {management}", "")
+    say("For the next host, within an hour: rostra init -join=-, and there this line:", "", f"    {invitation}", "")
     say("More of them: rostra join-token create [-role=server]")
     if call["run"]:
         return _stay(agent)
     agent.terminate()
     agent.wait()
-    say(f"\nStart the server:\n\n    {_start(file)}")
+    say("", "Start the server:", "", f"    {_start(file)}")
     return 0
 
 

@@ -7,15 +7,15 @@ does not know the exact path and takes "exact" for an ID. Such an agent is asked
 from __future__ import annotations
 
 import json
-import sys
 from datetime import datetime
 from typing import Any
 
 from rostra.cli import flows, rehearsal
 from rostra.cli.api import ApiError, Client, path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns
+from rostra.cli.output import columns, note, say
+from rostra.runtime.inputs import InputError, parse_json, read_text
 
 _LIST = path("connect", "intentions")
 _EXACT = path("connect", "intentions", "exact")
@@ -55,18 +55,12 @@ def _wanted(call: Call) -> list[dict[str, Any]]:
 
 
 def _from_file(name: str) -> dict[str, Any]:
-    try:
-        if name == "-":
-            text = sys.stdin.read()
-        else:
-            with open(name, encoding="utf-8") as file:
-                text = file.read()
-    except (OSError, UnicodeDecodeError) as e:
-        raise Failed(f"Error: cannot read {name}: {getattr(e, 'strerror', None) or 'not UTF-8 text'}") from e
-    try:
-        found = json.loads(text)
-    except json.JSONDecodeError as e:
-        raise Failed(f"Error: {name}:{e.lineno}:{e.colno}: {e.msg}") from None
+    with failing("Error"):
+        try:
+            text = read_text(name)
+        except InputError as e:
+            raise Failed(f"cannot read {e}") from None
+        found = parse_json(text, name)
     if not isinstance(found, dict):
         raise Failed(f"Error: {name}: expected an object with SourceName, DestinationName and Action")
     known = {"sourcename": "SourceName", "destinationname": "DestinationName", "action": "Action", "meta": "Meta"}
@@ -74,6 +68,10 @@ def _from_file(name: str) -> dict[str, Any]:
     for key in ("SourceName", "DestinationName"):
         if not intention.get(key):
             raise Failed(f"Error: {name}: {key} is missing")
+        if not isinstance(intention[key], str):
+            raise Failed(f"Error: {name}: {key} must be a string")
+    if not isinstance(intention.get("Permissions") or [], list):
+        raise Failed(f"Error: {name}: Permissions must be a list")
     has_permissions = any(key.lower() == "permissions" and value for key, value in intention.items())
     return {"SourceType": "consul", "Action": "" if has_permissions else "allow", **intention}
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import failing
-from rostra.cli.output import columns
+from rostra.cli.output import columns, note, say
 
 
 def _create(call: Call) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import binascii
 import os
 
-from rostra.cli.command import Call, Command, say
+from rostra.cli.command import Call, Command
+from rostra.cli.output import say
 
 
 def _keygen(_call: Call) -> None:

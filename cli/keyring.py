@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from rostra.cli.api import ApiError, path
-from rostra.cli.command import Call, Command, Flag, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed
+from rostra.cli.output import joined, say
 
 #: Flag → what it says that it does, and the method that asks for it.
 _ACTIONS = {
@@ -16,7 +17,7 @@ _ACTIONS = {
 }
 
 
-_HINT = "\nNodes speak TLS, not gossip: `encrypt` is changed in their files (docs/operations.md, Changing the secret)"
+_HINT = "Nodes speak TLS, not gossip: `encrypt` is changed in their files (docs/operations.md, Changing the secret)"
 
 
 def _keyring(call: Call) -> None:
@@ -34,7 +35,7 @@ def _keyring(call: Call) -> None:
     try:
         call.client.put(path("operator", "keyring"), body, query, method=method)
     except Failed as e:
-        raise Failed(f"error: {e}{_HINT if isinstance(e, ApiError) else ''}") from e
+        raise Failed(joined([f"error: {e}", *([_HINT] if isinstance(e, ApiError) else [])])) from e
 
 
 COMMANDS = {

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import binascii
-import json
-import os
-import sys
+import re
 from typing import Any
 
 from rostra.cli.api import key_path
-from rostra.cli.command import Call, Command, Flag, progress, say
+from rostra.cli.arguments import bytes_argument, json_argument, text_argument
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import tabbed_json, wide_columns
+from rostra.cli.output import block, is_terminal, progress, say, say_raw, tabbed_json, wide_columns
+
+#: How much `kv put` reads at most. The agent has its own limit, `limits.kv_max_value_size`.
+VALUE_BYTES_MAX = 16 << 20
+IMPORT_CHARS_MAX = 256 << 20
 
 
 def _get(call: Call) -> int | None:
@@ -29,25 +32,30 @@ def _get(call: Call) -> int | None:
         raise Failed(f"Error! No key exists at: {key}")
     for i, row in enumerate(rows):
         value = (row["Value"] or "").encode() if call["base64"] else binascii.a2b_base64(row["Value"] or "")
+        text = value.decode(errors="surrogateescape")
         if call["detailed"]:
-            _write((b"\n" if i else b"") + _details(row, value))
+            say(*([""] if i else []), _details(row, text))
+        elif call["recurse"]:
+            say(f"{row['Key']}:{text}")
         else:
-            _write((f"{row['Key']}:".encode() if call["recurse"] else b"") + value + b"\n")
+            say_raw(value + b"\n")
     return 0
 
 
-def _details(row: dict[str, Any], value: bytes) -> bytes:
+def _details(row: dict[str, Any], value: str) -> str:
     head = [(name, str(row[name])) for name in ("CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex")]
-    text = wide_columns([*head, ("Session", row.get("Session") or "-"), ("Value", "")]).encode()
-    return (text + value if value else text.rstrip()) + b"\n"
+    table = wide_columns([*head, ("Session", row.get("Session") or "-"), ("Value", value)])
+    return table if value else block(table.rstrip())
 
 
 def _put(call: Call) -> None:
     key = _key(call, is_read=False)
-    data = read_data(call.args[1]) if len(call.args) > 1 else b""
+    argument = call.args[1] if len(call.args) > 1 else ""
+    with failing("Error! Failed to read file"):
+        data = text_argument(argument).encode() if call["base64"] else bytes_argument(argument, VALUE_BYTES_MAX)
     if call["base64"]:
         try:
-            data = binascii.a2b_base64(data.strip(), strict_mode=True)
+            data = binascii.a2b_base64(data.strip().replace(b"\n", b""), strict_mode=True)
         except binascii.Error as e:
             raise Failed(f"Error! Cannot base 64 decode data: {e}") from None
     if key.startswith("/"):
@@ -98,12 +106,8 @@ def _export(call: Call) -> None:
 def _import(call: Call) -> None:
     if not call.args:
         raise Failed("Error! Missing DATA argument")
-    try:
-        entries = json.loads(read_data(call.args[0]))
-    except json.JSONDecodeError as e:
-        raise Failed(f"Cannot import data: line {e.lineno}, column {e.colno}: {e.msg}") from None
-    except UnicodeDecodeError as e:
-        raise Failed(f"Cannot import data: not UTF-8 text at byte {e.start}") from None
+    with failing("Cannot import data"):
+        entries = json_argument(call.args[0], IMPORT_CHARS_MAX)
     for i, entry in enumerate(_checked(entries)):
         key, flags, value = entry
         try:
@@ -111,7 +115,7 @@ def _import(call: Call) -> None:
         except Failed as e:
             raise Failed(f"Error! Failed writing data for key {key}: {e} ({i} of {len(entries)} imported)") from e
         say(f"Imported: {key}")
-        if not sys.stdout.isatty():
+        if not is_terminal():
             progress(f"{i + 1} of {len(entries)} keys")
 
 
@@ -124,11 +128,14 @@ def _checked(entries: Any) -> list[tuple[str, int, bytes]]:
         try:
             entry = {name.lower(): given for name, given in entry.items()}  # the API's "Key" is export's "key"
             value = binascii.a2b_base64(entry.get("value") or "", strict_mode=True)
-            if not entry["key"]:
+            key, flags = entry["key"], entry.get("flags") or 0
+            if not key or type(key) not in (str, int):
                 raise ValueError
-            found.append((str(entry["key"]), int(entry.get("flags") or 0), value))
         except (AttributeError, KeyError, TypeError, ValueError):
             raise Failed(f"Cannot import data: entry {i} needs a key, flags and a value in base64") from None
+        if not re.fullmatch(r"[0-9]{1,20}(\.0)?", str(flags)) or int(flags := str(flags).removesuffix(".0")) >= 1 << 64:
+            raise Failed(f"Cannot import data: entry {i}: flags must be a whole number from 0 to {(1 << 64) - 1}")
+        found.append((str(key), int(flags), value))
     return found
 
 
@@ -143,21 +150,7 @@ def _key(call: Call, *, is_read: bool = True, optional: bool = False) -> str:
 
 
 def read_data(text: str) -> bytes:
-    """The bytes meant by an argument: @file, - for stdin, or itself."""
-    if text == "-":
-        return sys.stdin.buffer.read()
-    if text.startswith("@"):
-        try:
-            with open(text[1:], "rb") as file:
-                return file.read()
-        except OSError as e:
-            raise Failed(f"Error! Failed to read file: {text[1:]}: {e.strerror}") from e
-    return os.fsencode(text)
-
-
-def _write(data: bytes) -> None:
-    sys.stdout.flush()
-    sys.stdout.buffer.write(data)
+    return text_argument(text).encode()
 
 
 _BASE64 = Flag("base64", "The value is shown, or was given, in base 64.", "switch")

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, say
+from rostra.cli.command import Call, Command
 from rostra.cli.errors import failing
+from rostra.cli.output import say
 
 
 def _leave(call: Call) -> None:

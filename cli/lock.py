@@ -11,7 +11,6 @@ import os
 import select
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -20,11 +19,11 @@ from functools import partial
 from typing import Any
 
 from rostra.cli.api import Client, client_for, key_path
-from rostra.cli.command import Call, Command, Flag, note, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.kept_session import TTL_S, WAIT_S, Session
 from rostra.cli.mutex import Lock, Semaphore, below, holders_in
-from rostra.cli.output import wide_columns
+from rostra.cli.output import flush, joined, note, say, wide_columns
 from rostra.cli.program import by_shell
 
 #: A program may take so long to end after SIGTERM.
@@ -75,7 +74,7 @@ def _on_stop(handler: Callable[[int, Any], Any]) -> None:
 def _tell(call: Call, line: str) -> None:
     if call["verbose"]:
         say(line)
-        sys.stdout.flush()
+        flush()
 
 
 def _set_up(call: Call, client: Client, prefix: str, session: Session) -> Lock | Semaphore:
@@ -197,7 +196,7 @@ def _why(call: Call) -> None:
         found = [about for name in (key, below(key, ".lock")) for about in _about(call.client, name)]
     if not found:
         raise Failed(f"Nobody holds a lock at {key}, and none is remembered")
-    say("\n\n".join(map(_shown, found)))
+    say(joined(map(_shown, found), "\n\n"))
 
 
 def _about(client: Client, key: str) -> Iterator[dict[str, Any]]:

@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, note
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
+from rostra.cli.output import note
+from rostra.runtime.client_settings import read_token_file
 
 #: How long the browser may take.
 BROWSER_S = 300.0
@@ -28,11 +30,14 @@ def _login(call: Call) -> None:
         made = _with_browser(call) if is_oidc else _with_file(call)
         from rostra.runtime.files import write_durably
 
-        write_durably(Path(call["token-sink-file"]), made["SecretID"].encode())
+        try:
+            write_durably(Path(call["token-sink-file"]), made["SecretID"].encode())
+        except OSError as e:
+            raise Failed(f"cannot write {call['token-sink-file']}: {e.strerror}") from None
 
 
 def _with_file(call: Call) -> Any:
-    bearer = Path(call["bearer-token-file"]).read_text().strip()
+    bearer = read_token_file(call["bearer-token-file"])
     if not bearer:
         raise Failed(f"No bearer token found in {call['bearer-token-file']}")
     body = {"AuthMethod": call["method"], "BearerToken": bearer, "Meta": call["meta"]}
@@ -73,7 +78,7 @@ def _with_browser(call: Call) -> Any:
         body = {"AuthMethod": call["method"], "RedirectURI": redirect, "ClientNonce": nonce, "Meta": call["meta"]}
         url = json.loads(call.client.put(path("acl", "oidc", "auth-url"), body, method="POST").body)["AuthURL"]
         state = parse_qs(urlsplit(url).query)["state"][0]
-        note(f"Log in with your browser:\n\n    {url}\n")
+        note("Log in with your browser:", "", f"    {url}", "")
         if not call["oidc-skip-browser"]:
             import webbrowser
 

@@ -8,9 +8,13 @@ environment but its arguments. Every failure is one line on stderr: 1 for what d
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
+
+from rostra.cli.output import block, discard_output, flush, note, open_standard_files, progress, say
+from rostra.runtime.inputs import InputError
 
 if TYPE_CHECKING:
     from rostra.cli.command import Command
@@ -70,33 +74,24 @@ NOUNS = {
 def main(argv: list[str] | None = None) -> int:
     """Runs the command of these words (default: the process's) and returns its exit status."""
     if argv is None:
-        _open_standard_files()
+        open_standard_files()
         _insist_on_utf8()
     words = sys.argv[1:] if argv is None else argv
     try:
         "".join([] if words[:1] == ["kv"] else words).encode()  # keys and values are bytes
     except UnicodeEncodeError:
-        return _fail(f"rostra: an argument is not UTF-8: {next(w for w in words if not w.isprintable())!a}")
+        at, word = next((at, word) for at, word in enumerate(words) if re.search("[\ud800-\udfff]", word))
+        may_be_secret = re.search("token|secret|encrypt|join", " ".join(words[max(0, at - 2) : at + 1]))
+        return _fail("rostra: an argument is not UTF-8: " + (f"number {at + 1}" if may_be_secret else ascii(word)))
     try:
         status = _run(words)
-        sys.stdout.flush()
+        flush()
         return status
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:
-        # Python flushes stdout once more at exit; give it somewhere to go.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        discard_output()
         return 141
-
-
-def _open_standard_files() -> None:
-    """Something may have started us with one of them closed: a file that we open later must not take its number, nor
-    our lines."""
-    while (fd := os.open(os.devnull, os.O_RDWR)) < 3:
-        os.set_inheritable(fd, True)
-    os.close(fd)
-    sys.stdout = sys.stdout or open(1, "w", closefd=False)  # noqa: SIM115
-    sys.stderr = sys.stderr or open(2, "w", closefd=False)  # noqa: SIM115
 
 
 def _insist_on_utf8() -> None:
@@ -110,7 +105,7 @@ def _run(words: list[str]) -> int:
     if len(words) > 1 and words[0] == "help":
         return _run([*words[1:], "-h"])
     if not words or words[0] in ("-h", "-help", "--help", "help"):
-        (sys.stdout if words else sys.stderr).write(_overview())
+        (say if words else note)(*_overview())
         return 0 if words else 127
     noun, rest = words[0], words[1:]
     if noun.startswith("--"):
@@ -150,7 +145,7 @@ def commands_of(noun: str) -> dict[str, Command]:
 
 
 def _run_noun(noun: str, words: list[str]) -> int:
-    from rostra.cli.command import check_arguments, did_you_mean, help_text, parse, progress
+    from rostra.cli.command import check_arguments, did_you_mean, help_text, parse
     from rostra.cli.errors import Failed, HelpWanted, UsageError
 
     module = _module_of(noun)
@@ -159,10 +154,10 @@ def _run_noun(noun: str, words: list[str]) -> int:
     title = f"rostra {noun} {name}".rstrip()
     if name not in commands:
         if rest and rest[0] in ("-h", "-help", "--help"):
-            sys.stdout.write(_noun_overview(noun, name, module))
+            say(*_noun_overview(noun, name, module))
             return 0
         if not rest:
-            sys.stderr.write(_noun_overview(noun, name, module))
+            note(*_noun_overview(noun, name, module))
             return 1
         not_yet: dict[str, str] = getattr(module, "NOT_YET", {})
         if rest[0] in not_yet:
@@ -184,12 +179,14 @@ def _run_noun(noun: str, words: list[str]) -> int:
         finally:
             progress("")
     except HelpWanted:
-        sys.stdout.write(help_text(command))
+        say(block(help_text(command).removesuffix("\n")))
         return 0
     except UsageError as e:
         return _fail(f"{title}: {e} ({title} -h)")
     except Failed as e:
-        return _fail(str(e), e.status)
+        return _fail(e.message, e.status)
+    except InputError as e:
+        return _fail(str(e))
     except (KeyboardInterrupt, BrokenPipeError):
         raise
     except Exception as e:
@@ -207,24 +204,21 @@ def choose(commands: Iterable[str], words: list[str]) -> tuple[str, list[str]]:
     return name, rest
 
 
-def _overview() -> str:
+def _overview() -> list[str]:
     lines = [f"    {noun:<{max(map(len, NOUNS))}}    {summary}" for noun, summary in NOUNS.items()]
-    return "\n".join(["Usage: rostra [-version] [-help] <command> [<args>]", "", "Available commands are:", *lines, ""])
+    return ["Usage: rostra [-version] [-help] <command> [<args>]", "", "Available commands are:", *lines]
 
 
-def _noun_overview(noun: str, name: str, module: object) -> str:
+def _noun_overview(noun: str, name: str, module: object) -> list[str]:
     commands = {c: command for c, command in module.COMMANDS.items() if c.startswith(name)}  # type: ignore[attr-defined]
     width = max(map(len, commands))
     lines = [f"    {c:<{width}}    {command.summary}" for c, command in sorted(commands.items())]
     title = f"rostra {noun} {name}".rstrip()
-    return "\n".join(
-        [f"Usage: {title} <subcommand> [options] [args]", "", f"  {NOUNS[noun]}.", "", "Subcommands:", *lines, ""]
-    )
+    return [f"Usage: {title} <subcommand> [options] [args]", "", f"  {NOUNS[noun]}.", "", "Subcommands:", *lines]
 
 
 def _fail(message: str, status: int = 1) -> int:
-    sys.stdout.flush()
-    sys.stderr.write(f"{message}\n")
+    note(message)
     return status
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
+from rostra.cli.output import say
 
 _NODE_CHECK = "_node_maintenance"
 _SERVICE_CHECK = "_service_maintenance:"
@@ -35,10 +36,10 @@ def _show(call: Call) -> None:
         checks = call.client.get(path("agent", "checks"))
         name = call.client.get(path("agent", "self"))["Config"]["NodeName"] if _NODE_CHECK in checks else ""
     if _NODE_CHECK in checks:
-        say(f"Node:\n  Name:   {name}\n  Reason: {checks[_NODE_CHECK]['Notes']}\n")
+        say("Node:", f"  Name:   {name}", f"  Reason: {checks[_NODE_CHECK]['Notes']}", "")
     for check_id, check in sorted(checks.items()):
         if check_id.startswith(_SERVICE_CHECK):
-            say(f"Service:\n  ID:     {check['ServiceID']}\n  Reason: {check['Notes']}\n")
+            say("Service:", f"  ID:     {check['ServiceID']}", f"  Reason: {check['Notes']}", "")
 
 
 COMMANDS = {

@@ -7,9 +7,9 @@ import time
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns, pairs
+from rostra.cli.output import columns, note, pairs, say
 
 _STATUS = {0: "none", 1: "alive", 2: "leaving", 3: "left", 4: "failed"}
 _TYPE = {"consul": "server", "node": "client"}

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections import deque
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, plain, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.output import columns, tabbed_json
+from rostra.cli.output import block, columns, say, tabbed_json
+from rostra.runtime.inputs import read_json, read_pem
 
 _STATUS = path("connect", "ca", "status")
 _NAMED_MAX = 8
@@ -32,24 +32,22 @@ def _get_config(call: Call) -> None:
 def _set_config(call: Call) -> None:
     if not call["config-file"]:
         raise UsageError("The -config-file flag is required")
-    try:
-        config = json.loads(_text_of(call["config-file"]))
-    except (ValueError, RecursionError) as error:
-        raise Failed(f"Error parsing config file: {error}") from None
+    with failing("Error parsing config file"):
+        config = read_json(call["config-file"])
     with failing("Error setting CA configuration"):
         has_begun = _change(call, "configuration", config)
-    say("Configuration updated!" + (f"\n{_BEGUN}" if has_begun else ""))
+    say("Configuration updated!", *([_BEGUN] if has_begun else []))
 
 
 def _csr(call: Call) -> None:
     with failing("Error making the request"):
-        say(call.client.decoded(call.client.put(path("connect", "ca", "csr")))["CSR"].strip())
+        say(block(call.client.decoded(call.client.put(path("connect", "ca", "csr")))["CSR"].strip()))
 
 
 def _import(call: Call) -> None:
     if not call.args:
         raise UsageError("name the files with the certificates: the intermediate first, the root last")
-    chain = "\n".join(map(_text_of, call.args))
+    chain = "\n".join(map(read_pem, call.args))
     if "PRIVATE KEY" in chain:
         raise Failed("there is a private key in these files; it stays with you: give certificates only")
     with failing("Error importing the chain"):
@@ -100,14 +98,14 @@ def _follow(call: Call) -> int:
 
 
 def _say_status(found: dict[str, Any]) -> None:
-    say(f"Provider: {found['Provider']}\nHealth:   {found['Health']}")
+    say(f"Provider: {found['Provider']}", f"Health:   {found['Health']}")
     for alarm in found["Alarms"]:
         say(f"  {alarm}")
     roots = [
         (one["ID"][:11], one["Role"], one["Key"], one["TrustedUntil"], one["IntermediateEnds"])
         for one in found["Roots"]
     ]
-    say("\n" + columns([("Root", "Role", "Key", "Trusted until", "Intermediate ends"), *roots]))
+    say("", columns([("Root", "Role", "Key", "Trusted until", "Intermediate ends"), *roots]))
     bundles = [
         (
             " + ".join(root_id[:11] for root_id in one["Roots"]) or "unknown",
@@ -116,7 +114,7 @@ def _say_status(found: dict[str, Any]) -> None:
         )
         for one in found["Bundles"]
     ]
-    say("\n" + columns([("Bundle", "Count", "Nodes"), *bundles]) + f"\n\n{_STEPS[found['Step']]}")
+    say("", columns([("Bundle", "Count", "Nodes"), *bundles]), "", _STEPS[found["Step"]])
     _say_stragglers(found)
 
 
@@ -129,7 +127,7 @@ def _say_stragglers(found: dict[str, Any]) -> None:
         )
     )
     for one in found["Stragglers"]:
-        say(plain(f"  {one['Node']}: {one['Holder'] or 'its agent'} {one['Why']}"))
+        say(f"  {one['Node']}: {one['Holder'] or 'its agent'} {one['Why']}")
     if found["More"]:
         say(f"  and {found['More']} more")
     if found["Step"] == "distributing":
@@ -146,12 +144,6 @@ def _change(call: Call, what: str, body: Any = None, **query: str) -> bool:
     """Whether a rotation has begun."""
     answer = call.client.put(path("connect", "ca", what), body, {**query, "force": call["force"]})
     return "x-rostra-rotation" in map(str.lower, answer.headers)
-
-
-def _text_of(name: str) -> str:
-    from rostra.cli.entry_files import text_of  # a proxy starts through this noun, and is to stay small
-
-    return text_of(name)
 
 
 def _command(usage: str, summary: str, run: Any, *flags: Flag, text: str = "", takes: int | None = 0) -> Command:

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
-from rostra.cli.api import ApiError, Client, parse_address, path, read_token
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, plain, progress, say
+from rostra.cli.api import ApiError, Client, parse_address, path
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.consul_agent import defined_besides, definitions, write
 from rostra.cli.errors import Failed, failing
 from rostra.cli.migration_record import Record, digest
-from rostra.cli.output import columns
+from rostra.cli.output import as_json, columns, note, progress, say
 from rostra.cli.resources import RESOURCES, Keys, Resource, check_sides, each, left_behind, may_miss
+from rostra.runtime.client_settings import read_token_file
 
 DIFFERS = 2  # exit status
 _SHOWN_MAX = 20
@@ -152,7 +152,7 @@ def _show(found: Mapping[Resource, Pass], left: list[str]) -> None:
     table = [["", "in Consul", "written", "differ", "only here"]]
     for of, one in found.items():
         table.append([of.name, *map(str, (one.there, one.written, len(one.differ), len(one.only_here)))])
-    say(plain(columns(table)))
+    say(columns(table))
     for of, one in found.items():
         _show_some(f"These {of.name} differ", [f"{name}: {why}" for name, why in one.differ.items()])
         if of.can_prune:
@@ -163,7 +163,7 @@ def _show(found: Mapping[Resource, Pass], left: list[str]) -> None:
 def _show_some(title: str, lines: list[str]) -> None:
     if lines:
         more = [f"and {len(lines) - _SHOWN_MAX} more"] if len(lines) > _SHOWN_MAX else []
-        say(plain("\n".join(["", f"{title}:", *(f"    {line}" for line in lines[:_SHOWN_MAX] + more)])))
+        say("", f"{title}:", *(f"    {line}" for line in lines[:_SHOWN_MAX] + more))
 
 
 def _agent(call: Call) -> None:
@@ -173,7 +173,7 @@ def _agent(call: Call) -> None:
     for line in taken.notes:
         note(line)
     if not call["out"]:
-        say(json.dumps(taken.definitions, indent=2, ensure_ascii=False))
+        say(as_json(taken.definitions, 2))
         return
     is_new = write(call["out"], taken.definitions, is_preview=call["preview"])
     done = "Unchanged" if not is_new else "It would be written" if call["preview"] else "Written"
@@ -186,7 +186,7 @@ def _source(call: Call) -> Client:
     if not call["from"]:
         raise Failed("-from is missing: the address of an agent of Consul, such as http://127.0.0.1:8500")
     tls = {name: call[f"from-{flag}"] or "" for name, flag in _TLS.items()}
-    token = read_token(call["from-token-file"]) if call["from-token-file"] else ""
+    token = read_token_file(call["from-token-file"]) if call["from-token-file"] else ""
     return Client(parse_address(call["from"]), token=token, tls={"ca_path": "", "server_name": "", "verify": "", **tls})
 
 

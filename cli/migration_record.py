@@ -13,6 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from rostra.cli.errors import Failed
+from rostra.runtime.inputs import read_json
+
+#: Enough for several million keys.
+_CHARS_MAX = 512 << 20
 
 
 class Record:
@@ -22,11 +26,9 @@ class Record:
         self._file, self._sides = file, sides
         self.of: dict[str, dict[str, str]] = defaultdict(dict)
         try:
-            found = json.loads(Path(file).read_bytes()) if file else {}
+            found = read_json(file, _CHARS_MAX) if file and Path(file).exists() else {}
             if found and found["sides"] == sides:
                 self.of.update({resource: dict(digests) for resource, digests in found["copied"].items()})
-        except FileNotFoundError:
-            pass
         except (OSError, ValueError, LookupError, TypeError, AttributeError) as e:
             raise Failed(f"-record: {file} cannot be read ({e}): without it, Consul's side counts in all") from None
 

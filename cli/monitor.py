@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import math
-import sys
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, note
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed
+from rostra.cli.output import block, flush, json_text, note, say
 
 
 def _monitor(call: Call) -> int:
     query = {"loglevel": call["log-level"], "logjson": "1" if call["log-json"] else None}
+    rest = b""
     try:
         for data in call.client.follow(path("agent", "monitor"), query, silent_s=math.inf):
-            sys.stdout.buffer.write(data)
-            sys.stdout.buffer.flush()
+            lines, has_line, rest = (rest + data).rpartition(b"\n")
+            if has_line:
+                text = lines.decode(errors="replace")
+                say(json_text(text) if call["log-json"] else block(text))
+                flush()
     except KeyboardInterrupt:  # its ordinary end
         return 0
     except Failed as e:

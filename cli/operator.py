@@ -6,9 +6,9 @@ from typing import Any
 
 from rostra.cli import cluster_ca, guard
 from rostra.cli.api import ApiError, path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns
+from rostra.cli.output import columns, joined, note, say
 
 _RAFT = path("operator", "raft", "configuration")
 _PEER = path("operator", "raft", "peer")
@@ -171,7 +171,7 @@ def _pretty(state: dict[str, Any]) -> str:
             lines.append(f"      {name + ':':<16} {_shown(server.get(name.replace(' ', ''), ''))}")
         if server.get("Meta"):
             lines += ["      Meta", *(f'         "{key}": "{value}"' for key, value in sorted(server["Meta"].items()))]
-    return "\n".join(lines)
+    return joined(lines)
 
 
 _OF_SERVER = (
@@ -251,7 +251,7 @@ def _instances(call: Call) -> None:
 def _say_table(title: str, head: list[str], rows: list[list[Any]], shows_datacenter: bool) -> None:
     """Each row begins with its datacenter."""
     lines = [["Datacenter", *head], *([str(cell) for cell in row] for row in rows)]
-    say(f"\n{title}\n{columns(lines if shows_datacenter else [line[1:] for line in lines])}")
+    say("", title, columns(lines if shows_datacenter else [line[1:] for line in lines]))
 
 
 COMMANDS = {

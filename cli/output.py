@@ -1,28 +1,132 @@
-"""Answers in the shapes Consul prints them, so that scripts which cut columns keep working. Pure."""
+"""The output layer: all that a command prints passes through here, and is escaped here.
+
+Names, tags, keys and error messages are chosen by other people. `say` and `note` therefore print each argument as one
+line, with its control characters and line breaks made visible. Text of several lines comes from `columns`, `as_json`,
+`joined` or `block`, which return `Escaped`. No other module of the CLI uses `sys.stdout` or `sys.stderr`.
+
+Tables have Consul's layout, so that scripts which cut columns keep working.
+"""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping, Sequence
+import os
+import sys
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from rostra.runtime.escape import escape, escape_block, escape_json
 
-def columns(rows: Sequence[Sequence[str]]) -> str:
-    """A table: two spaces between columns, the last one not padded."""
-    widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
-    return "\n".join("  ".join([*(c.ljust(w) for c, w in zip(row[:-1], widths)), row[-1]]) for row in rows)
+_progress = ""
 
 
-def wide_columns(rows: Sequence[tuple[str, str]]) -> str:
-    """Two columns with six spaces between them."""
-    width = max(len(name) for name, _value in rows) + 6
-    return "\n".join(name.ljust(width) + value for name, value in rows)
+class Escaped(str):
+    """Text that is safe to print as it is. Any string operation on it gives a plain `str`, which is escaped again."""
+
+    __slots__ = ()
 
 
-def tabbed_json(value: Any) -> str:
-    return json.dumps(value, indent="\t", ensure_ascii=False)
+# -- formatting --------------------------------------------------------------------------------------------------------
+
+
+def joined(lines: Iterable[str], separator: str = "\n") -> Escaped:
+    """Escape each item as one line, unless it is `Escaped`, and join them."""
+    return Escaped(separator.join(line if isinstance(line, Escaped) else escape(line) for line in lines))
+
+
+def block(text: str) -> Escaped:
+    """Escape text whose own line breaks and tabs are to be shown, such as ACL rules or a certificate."""
+    return Escaped(escape_block(text))
+
+
+def columns(rows: Sequence[Sequence[str]]) -> Escaped:
+    """Format a table: two spaces between columns, the last one not padded."""
+    cells = [[escape(cell) for cell in row] for row in rows]
+    widths = [max(len(row[i]) for row in cells) for i in range(len(cells[0]))]
+    return joined("  ".join([*(c.ljust(w) for c, w in zip(row[:-1], widths)), row[-1]]) for row in cells)
+
+
+def wide_columns(rows: Sequence[tuple[str, str]]) -> Escaped:
+    """Format two columns with six spaces between them."""
+    width = max(len(escape(name)) for name, _value in rows) + 6
+    return joined(escape(name).ljust(width) + value for name, value in rows)
+
+
+def as_json(value: Any, indent: int | str | None = None) -> Escaped:
+    """Format a value as JSON, in which control characters are JSON escapes."""
+    import json
+
+    return json_text(json.dumps(value, indent=indent, ensure_ascii=False))
+
+
+def tabbed_json(value: Any) -> Escaped:
+    return as_json(value, "\t")
+
+
+def json_text(document: str) -> Escaped:
+    """Escape a JSON document that is already encoded, without changing its value."""
+    return block(escape_json(document))
 
 
 def pairs(values: Mapping[str, str], separator: str = ", ") -> str:
     """`a=1, b=2`, sorted."""
     return separator.join(f"{key}={value}" for key, value in sorted(values.items()))
+
+
+# -- printing ----------------------------------------------------------------------------------------------------------
+
+
+def say(*lines: str) -> None:
+    """Print lines of the command's result to stdout; without any, an empty line."""
+    progress("")
+    sys.stdout.write(f"{joined(map(block, lines))}\n")
+
+
+def note(*lines: str) -> None:
+    """Print warnings, hints or errors to stderr."""
+    progress("")
+    sys.stdout.flush()
+    sys.stderr.write(f"{joined(map(block, lines))}\n")
+
+
+def say_raw(data: bytes) -> None:
+    """Write bytes to stdout unchanged. Only for a value that the user has asked for by its key."""
+    sys.stdout.flush()
+    sys.stdout.buffer.write(data)
+
+
+def progress(text: str) -> None:
+    """Show one line of progress on stderr, if that is a terminal, until anything else is printed. "" removes it."""
+    global _progress
+    if text != _progress and sys.stderr.isatty():
+        _progress = text
+        sys.stderr.write(f"\r\033[K{escape(text)}")
+        sys.stderr.flush()
+
+
+def clear_screen() -> None:
+    """Clear the screen, if stdout is a terminal."""
+    if is_terminal():
+        say(Escaped("\x1b[H\x1b[J"))
+
+
+def is_terminal() -> bool:
+    return sys.stdout.isatty()
+
+
+def flush() -> None:
+    """Write out what is buffered: before a command waits, or starts a program that shares stdout."""
+    sys.stdout.flush()
+
+
+def open_standard_files() -> None:
+    """Open /dev/null for each standard file that is closed, so that no file opened later takes its number."""
+    while (fd := os.open(os.devnull, os.O_RDWR)) < 3:
+        os.set_inheritable(fd, True)
+    os.close(fd)
+    sys.stdout = sys.stdout or open(1, "w", closefd=False)  # noqa: SIM115
+    sys.stderr = sys.stderr or open(2, "w", closefd=False)  # noqa: SIM115
+
+
+def discard_output() -> None:
+    """Point stdout at /dev/null after its reader has gone: Python flushes it once more at exit."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

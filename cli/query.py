@@ -6,10 +6,11 @@ import json
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, note, say
+from rostra.cli.arguments import json_argument
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.kv import read_data
-from rostra.cli.output import columns, tabbed_json
+from rostra.cli.output import columns, note, say, tabbed_json
+from rostra.runtime.inputs import InputError
 
 
 def _list(call: Call) -> None:
@@ -29,8 +30,8 @@ def _set(call: Call) -> None:
         raise Failed("Error setting prepared query: give its JSON, as @FILE, - for stdin, or itself")
     with failing("Error setting prepared query"):
         try:
-            query = json.loads(read_data(call.args[0]))
-        except ValueError as e:
+            query = json_argument(call.args[0])
+        except InputError as e:
             raise Failed(f"it is no JSON: {e}") from None
         if not isinstance(query, dict):
             raise Failed("it must be a JSON object, as /v1/query takes it")

@@ -10,8 +10,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import note, say
+from rostra.runtime.inputs import read_text
 from rostra.wire.errors import RostraError
 
 
@@ -53,7 +55,7 @@ def _apply(call: Call) -> None:
             names = [name.strip() for name in call["members"].split(",") if name.strip()]
             members = members_by_name(plan, keep, names)
         else:
-            members = members_by_peers_json(plan, keep, Path(call["peers"]).read_bytes(), call["peers"])
+            members = members_by_peers_json(plan, keep, read_text(call["peers"]), call["peers"])
         change = choose(plan, keep, members, call["lose"])
         backup = write(change)
     except RostraError as e:

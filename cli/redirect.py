@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, note, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import block, joined, note, say
 from rostra.mesh.virtual import OUTBOUND_PORT
 
 #: ssh, DNS, and the ports of Rostra and its sidecars.
@@ -113,7 +114,7 @@ def _run(call: Call) -> None:
     if call["status"]:
         return _status(call, table)
     if call["undo"]:
-        return say(_removal(table)) if call["dry-run"] else _undo(call, table)
+        return say(block(_removal(table))) if call["dry-run"] else _undo(call, table)
     if proxy and settings.get("Mode") != "transparent":
         raise Failed(
             f'{proxy["ID"]} would not listen: set mode = "transparent" in its proxy, or in its service-defaults'
@@ -124,7 +125,7 @@ def _run(call: Call) -> None:
     trial_s = 0 if call["confirm"] else max(1, round(call["undo-after"]))
     rules = ruleset(_checked(call, port, inbound, settings.get("LocalServicePort", 0)), trial_s)
     if call["dry-run"]:
-        return say(rules.rstrip())
+        return say(block(rules.rstrip()))
     _nft(call, "-f", "-", given=rules)
     if trial_s:
         return say(
@@ -168,7 +169,7 @@ def _status(call: Call, table: str) -> None:
     say(f"Redirected for {sets['trial'][0]['elem']['expires']}s more{then}" if sets["trial"] else "Redirected")
     plain = sorted((86400 - one["elem"]["expires"], one["elem"]["val"]) for one in sets["plain4"] + sets["plain6"])
     lines = [f"{address} connected without the mesh {ago}s ago" for ago, address in plain]
-    return say("\n".join(lines) or "Nobody has connected without the mesh since the rules were set, or for a day")
+    return say(joined(lines) or "Nobody has connected without the mesh since the rules were set, or for a day")
 
 
 def _files(call: Call, table: str) -> tuple[Path, Path, Path]:

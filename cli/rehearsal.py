@@ -10,10 +10,11 @@ from rostra.acl.intention import ANY
 from rostra.acl.permission import HttpRequest
 from rostra.cli import findings
 from rostra.cli.api import Client, path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, plain, say
-from rostra.cli.entry_files import OWNERSHIP, applied, decoded, read_cluster, read_files, read_snapshot, text_of
+from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.entry_files import OWNERSHIP, applied, decoded, read_cluster, read_files, read_snapshot
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import Finding, report
+from rostra.cli.output import note, say
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
 from rostra.mesh.explain import explain_call
 from rostra.mesh.fields import Json
@@ -21,6 +22,7 @@ from rostra.mesh.graph import contradictions_among
 from rostra.mesh.kinds.intentions import providers_of
 from rostra.mesh.lint import ONLY_TCP, remarks_among
 from rostra.mesh.plan import Policy, plan
+from rostra.runtime.inputs import read_secret
 
 # -- explain ----------------------------------------------------------------------------------------------------------
 
@@ -40,7 +42,7 @@ def _explain(call: Call) -> int:
         say("Allowed" if allowed else "Denied")
         for label, value in told.items():
             for i, line in enumerate(value if isinstance(value, list) else [value]):
-                say(plain(f"  {'' if i else label + ':':<11}{line}"))
+                say(f"  {'' if i else label + ':':<11}{line}")
     if not isinstance(policy.ruling(source, destination), bool):
         note(f"Warning: {ONLY_TCP}")
     return 0 if allowed else 1
@@ -53,7 +55,7 @@ def _request(call: Call, providers: set[str]) -> HttpRequest:
         if not colon:
             raise Failed(f'-header: "{header}" must have the form Name:value')
         headers.setdefault((header[0] + name).lower(), []).append(value.strip())
-    tokens = dict(_verified(call.client, text_of(call["jwt"]).strip(), providers)) if call["jwt"] else {}
+    tokens = dict(_verified(call.client, read_secret(call["jwt"]), providers)) if call["jwt"] else {}
     return HttpRequest(call["method"].upper(), call["path"], headers, tokens)
 
 

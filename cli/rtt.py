@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
+from rostra.cli.output import say
 from rostra.wire.coordinate import Coordinate, round_trip_s
 
 

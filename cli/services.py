@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, note, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
+from rostra.cli.output import joined, note, say
 
 #: Flags whose value is a field's as it is.
 _FIELDS = {"name": "Name", "id": "ID", "address": "Address", "kind": "Kind"}
@@ -79,13 +80,13 @@ def _from_files(files: list[str]) -> list[dict[str, Any]]:
         try:
             found = config.read_definitions(file)
         except config.ConfigErrors as e:
-            problems.append(str(e))
+            problems += map(str, e.problems)
             continue
         if not found:
             problems.append(f"{file}: no service definition in it")
         services += [api_form(d.value, schema.SERVICE) for d in found]
     if problems:
-        raise Failed("\n".join(problems))
+        raise Failed(joined(problems))
     return services
 
 

@@ -6,9 +6,9 @@ import json
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, plain, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.output import columns
+from rostra.cli.output import columns, note, say
 
 
 def _show(call: Call, sessions: list[dict[str, Any]]) -> None:
@@ -25,7 +25,7 @@ def _show(call: Call, sessions: list[dict[str, Any]]) -> None:
         checks = ",".join([*(one.get("NodeChecks") or ()), *(one.get("Checks") or ()), *of_services])
         delay = format_duration(one["LockDelay"])
         cells = (one["ID"], one["Name"], one["Node"], one["TTL"], delay, one["Behavior"], checks)
-        rows.append([plain(cell) or "-" for cell in cells])
+        rows.append([cell or "-" for cell in cells])
     say(columns(rows))
 
 

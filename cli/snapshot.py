@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import IO
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, note, progress, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import wide_columns
+from rostra.cli.output import note, progress, say, wide_columns
 from rostra.cli.snapshot_agent import run
 from rostra.wire.errors import RostraError
 

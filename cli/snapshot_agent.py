@@ -7,14 +7,14 @@ be away for any time. Files with other names are never touched.
 from __future__ import annotations
 
 import signal
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
 
 from rostra.cli.api import Client, path
-from rostra.cli.command import Call, note, say
+from rostra.cli.command import Call
 from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.output import flush, note, say
 from rostra.wire.errors import RostraError
 
 #: How soon a save that failed is tried again, at first and at last.
@@ -48,7 +48,7 @@ def save(client: Client, directory: Path, retain: int) -> None:
             say(f"Removed {old}")
     except (RostraError, OSError) as e:
         raise Failed(f"{file}: {e}") from None
-    sys.stdout.flush()
+    flush()
 
 
 def run(call: Call) -> int:

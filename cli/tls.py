@@ -8,15 +8,18 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
-from rostra.cli.command import Call, Command, Flag, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import say
+from rostra.runtime.inputs import STDIN, InputError, read_bytes, read_pem, read_text
 
 if TYPE_CHECKING:
     from cryptography import x509
 
 _CA, _CA_KEY = "{}-agent-ca.pem", "{}-agent-ca-key.pem"
 _SEALED = b"rostra tls seal v1"
-_SMALL_BYTES_MAX = 64 << 10
+_SEALED_BYTES_MAX = 64 << 10
+_NO_CA = " (rostra tls ca create makes a CA)"
 
 
 def _create_ca(call: Call) -> None:
@@ -51,8 +54,8 @@ def _create_cert(call: Call) -> None:
     (kind,), domain, dc = kinds, call["domain"], call["dc"]
     ca_file, key_file = call["ca"] or _CA.format(domain), call["key"] or _CA_KEY.format(domain)
     try:
-        ca = x509.load_pem_x509_certificate(_read(ca_file))
-        ca_key: Any = load_pem_private_key(_read(key_file), None)
+        ca = x509.load_pem_x509_certificate(_pem(ca_file, _NO_CA))
+        ca_key: Any = load_pem_private_key(_pem(key_file, _NO_CA), None)
     except (ValueError, TypeError):
         raise Failed(f"{ca_file} and {key_file} must be a certificate and its key as PEM, without a password") from None
     if ca.public_key() != ca_key.public_key():
@@ -119,12 +122,11 @@ def _usage(**given: bool) -> x509.KeyUsage:
     return x509.KeyUsage(**{**none, **given})
 
 
-def _read(path: str) -> bytes:
+def _pem(name: str, hint: str = "") -> bytes:
     try:
-        with open(path, "rb") as file:
-            return file.read(1 << 20)
-    except OSError as e:
-        raise Failed(f"{path}: {e.strerror} (rostra tls ca create makes a CA)") from None
+        return read_pem(name).encode()
+    except InputError as e:
+        raise Failed(f"{e}{hint}") from None
 
 
 def _write(files: tuple[str, str], key: Any, certificate: bytes) -> None:
@@ -147,9 +149,9 @@ def _seal(call: Call) -> None:
 
     if not call.args:
         raise UsageError("name the FILE that is to be sealed")
-    secret = _small(call.args[0])
+    secret = read_bytes(call.args[0], _SEALED_BYTES_MAX)
     try:
-        key = x509.load_pem_x509_certificate(_small(call["for"])).public_key()
+        key = x509.load_pem_x509_certificate(_pem(call["for"])).public_key()
         say(_suite().encrypt(secret, key, info=_SEALED).hex())
     except (ValueError, TypeError):
         raise Failed("-for is no certificate of a node: give tls/issued.pem of its data directory") from None
@@ -165,9 +167,10 @@ def _unseal(call: Call) -> None:
 
     if not call.args or not call["key"]:
         raise UsageError("give -key, and name the FILE that is to be written")
+    sealed = read_text(STDIN)
     try:
-        key = load_pem_private_key(_small(call["key"]), None)
-        write_durably(Path(call.args[0]), _suite().decrypt(bytes.fromhex(_small("-").decode()), key, info=_SEALED))
+        key = load_pem_private_key(_pem(call["key"]), None)
+        write_durably(Path(call.args[0]), _suite().decrypt(bytes.fromhex(sealed), key, info=_SEALED))
     except (ValueError, TypeError, InvalidTag):
         raise Failed(f"{call['key']} does not open it: it was sealed for another node, or is damaged") from None
     except OSError as e:
@@ -179,18 +182,6 @@ def _suite() -> Any:
     from cryptography.hazmat.primitives import hpke
 
     return hpke.Suite(hpke.KEM.P256, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
-
-
-def _small(name: str) -> bytes:
-    """What a file has, or stdin for `-`. Raises Failed."""
-    try:
-        with open(0 if name == "-" else name, "rb", closefd=name != "-") as file:
-            data = file.read(_SMALL_BYTES_MAX + 1)
-    except OSError as e:
-        raise Failed(f"{name}: {e.strerror}") from None
-    if len(data) > _SMALL_BYTES_MAX:
-        raise Failed(f"{name} has more than {_SMALL_BYTES_MAX} bytes: this is for tokens and keys")
-    return data
 
 
 _DOMAIN = Flag("domain", "Domain of the cluster. Default: consul.", default="consul")

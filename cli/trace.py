@@ -6,10 +6,13 @@ import json
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from rostra.cli.command import Call, Command, Flag, note, plain, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import note, say
+from rostra.runtime.inputs import InputError, read_lines
 
 _BAR_CHARS, _LABEL_CHARS_MAX, _DEPTH_MAX = 30, 70, 20
+_LINE_CHARS_MAX = 64 << 20
 
 
 class _Span(NamedTuple):
@@ -24,7 +27,7 @@ class _Span(NamedTuple):
 
 def _list(call: Call) -> None:
     for trace, spans in _traces(call, ""):
-        say(plain(f"{_title(trace, spans)}  {spans[0].label}"))
+        say(f"{_title(trace, spans)}  {spans[0].label}")
 
 
 def _show(call: Call) -> None:
@@ -37,7 +40,7 @@ def _show(call: Call) -> None:
     scale = _BAR_CHARS / max(1, max(span.end_ns for span in spans) - start_ns)
     rows = [(("  " * min(depth, _DEPTH_MAX) + span.label)[:_LABEL_CHARS_MAX], span) for depth, span in _tree(spans)]
     width = max(len(label) for label, _ in rows)
-    say(plain(f"trace {_title(trace, spans)}"))
+    say(f"trace {_title(trace, spans)}")
     for label, span in rows:
         before = min(_BAR_CHARS - 1, int((span.start_ns - start_ns) * scale))
         bar = (" " * before + "█" * max(1, round((span.end_ns - span.start_ns) * scale)))[:_BAR_CHARS]
@@ -47,9 +50,9 @@ def _show(call: Call) -> None:
         elif span.parent and (early_ns := by_id[span.parent].start_ns - span.start_ns) > 0:
             remarks.append(f"(skew of clocks: {_ms(early_ns)} or more)")
         took = _ms(span.end_ns - span.start_ns)
-        say(plain(" ".join([f"{label:<{width}} {took:>11} |{bar:<{_BAR_CHARS}}|", *remarks])))
+        say(" ".join([f"{label:<{width}} {took:>11} |{bar:<{_BAR_CHARS}}|", *remarks]))
         for key, value in span.tags if call["tags"] else ():
-            say(plain(f"{'':<{len(label) - len(label.lstrip()) + 4}}{key}={value}"))
+            say(f"{'':<{len(label) - len(label.lstrip()) + 4}}{key}={value}")
 
 
 def _tree(spans: list[_Span]) -> Iterator[tuple[int, _Span]]:
@@ -72,16 +75,15 @@ def _traces(call: Call, prefix: str) -> list[tuple[str, list[_Span]]]:
         raise UsageError("name the file that the collector's exporter `file` writes, or - for stdin")
     name, found, unread = call.args[0], dict[str, set[_Span]](), 0
     try:
-        with open(0 if name == "-" else name, "rb") as file:
-            for line in filter(bytes.strip, file):
-                try:
-                    for trace, span in _spans(json.loads(line)):
-                        if trace.startswith(prefix):
-                            found.setdefault(trace, set()).add(span)
-                except (ValueError, TypeError, LookupError, AttributeError, RecursionError, OverflowError):
-                    unread += 1
-    except OSError as error:
-        raise Failed(f"cannot read {name}: {error.strerror}") from None
+        for line in filter(str.strip, read_lines(name, _LINE_CHARS_MAX)):
+            try:
+                for trace, span in _spans(json.loads(line)):
+                    if trace.startswith(prefix):
+                        found.setdefault(trace, set()).add(span)
+            except (ValueError, TypeError, LookupError, AttributeError, RecursionError, OverflowError):
+                unread += 1
+    except InputError as error:
+        raise Failed(f"cannot read {error}") from None
     if unread:
         note(f"lines of {name} that are not OTLP as JSON, and are left out: {unread}")
     if not found:

@@ -13,10 +13,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from rostra.cli.api import ApiError, Client, path
-from rostra.cli.command import FORMAT, Call, Command, Flag, did_you_mean, note, plain, progress, say
+from rostra.cli.command import FORMAT, Call, Command, Flag, did_you_mean
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.mesh import healthy
-from rostra.cli.output import columns
+from rostra.cli.output import columns, note, progress, say
 from rostra.mesh.rollout import Bounds, Window, is_leg, shifted
 from rostra.wire.errors import BadRequest
 
@@ -49,7 +49,7 @@ class _Splitter:
         self.entry = self._client.find(self._path) or {"Splits": []}
         if done.text != "true" or self.weights(self.splits) != self.weights(splits):
             raise Failed(f"somebody else has changed the splitter of {self.service}; it stays as they left it")
-        say(plain(f"{self.service}: " + ", ".join(f"{w:g}% {leg}" for leg, w in self.weights(splits).items())))
+        say(f"{self.service}: " + ", ".join(f"{w:g}% {leg}" for leg, w in self.weights(splits).items()))
 
     def roll_back(self) -> None:
         try:
@@ -168,7 +168,7 @@ def _status(call: Call) -> None:
     until = until if until and datetime.fromisoformat(until) > datetime.now(UTC) else None
     if not call.said_as_json({"Legs": legs, "FaultsUntil": until}):
         rows = [[*map(str, leg.values())] for leg in legs]
-        say(plain(columns([list(legs[0]), *rows])) if legs else f"{service} has no splitter")
+        say(columns([list(legs[0]), *rows]) if legs else f"{service} has no splitter")
         if legs:
             say(f"In {call['for']:g}s, as the callers of {len({row['Node'] for row in after})} hosts have counted")
         if until:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import rostra
-from rostra.cli.command import FORMAT, Call, Command, say
+from rostra.cli.command import FORMAT, Call, Command
+from rostra.cli.output import as_json, say
 
 
 def _version(call: Call) -> None:
     if call["format"] == "json":
-        import json
-
-        say(json.dumps({"Version": rostra.__version__, "ConsulAPI": rostra.CONSUL_API_VERSION}, indent=3))
+        say(as_json({"Version": rostra.__version__, "ConsulAPI": rostra.CONSUL_API_VERSION}, 3))
         return
     say(f"Rostra v{rostra.__version__}")
     say(f"Speaks the HTTP API of Consul {rostra.CONSUL_API_VERSION}")

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
-import sys
 from contextlib import suppress
 
 from rostra.agent.definitions.watch import TYPES, read_watch
-from rostra.cli.command import Call, Command, Flag, note, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed
 from rostra.cli.follow import News, news
+from rostra.cli.output import as_json, flush, note, say
 from rostra.cli.program import by_shell
 from rostra.runtime.flags import BOOLEANS
 
@@ -41,7 +40,7 @@ def _watch(call: Call) -> int:
         for change in news(call.client, watch, failed):
             has_come = True
             if not call.args:
-                say(json.dumps(change.value, indent=4, ensure_ascii=False))
+                say(as_json(change.value, 4))
                 break
             _handle(argv, change)
     return 0
@@ -49,7 +48,7 @@ def _watch(call: Call) -> int:
 
 def _handle(argv: list[str], change: News) -> None:
     """Run the program, at our own terminal. Raises Failed unless it ends well."""
-    sys.stdout.flush()
+    flush()
     try:
         child = subprocess.Popen(argv, stdin=subprocess.PIPE, env={**os.environ, "CONSUL_INDEX": str(change.at_index)})
     except (OSError, ValueError) as e:

@@ -6,6 +6,7 @@ HTTP address. Exit status: 0 after SIGTERM or SIGINT, 1 when it cannot begin, wi
 
 from __future__ import annotations
 
+import errno
 import gc
 import os
 import resource
@@ -24,7 +25,10 @@ from rostra.connect_proxy.shared import SharedProxies
 from rostra.connect_proxy.source import AgentClient, AgentError, AgentSource, FileSource, Source
 from rostra.connect_proxy.succession import tell
 from rostra.runtime import core_dumps, notify
+from rostra.runtime.client_settings import address_from, choose_token
+from rostra.runtime.escape import escape
 from rostra.runtime.flags import BOOLEANS, take_flags
+from rostra.runtime.inputs import InputError, read_secret
 
 USAGE = """Usage: rostra connect proxy [options]
 
@@ -37,8 +41,8 @@ USAGE = """Usage: rostra connect proxy [options]
   -ca-file=FILE           whom to trust for an https agent (CONSUL_CACERT); -ca-path=DIRECTORY (CONSUL_CAPATH)
   -client-cert=FILE       what to show to it (CONSUL_CLIENT_CERT), with -client-key=FILE (CONSUL_CLIENT_KEY)
   -tls-server-name=NAME   the name in its certificate (CONSUL_TLS_SERVER_NAME)
-  -token=SECRET           ACL token (CONSUL_HTTP_TOKEN)
-  -token-file=FILE        file with the ACL token (CONSUL_HTTP_TOKEN_FILE)
+  -token=SECRET           ACL token (CONSUL_HTTP_TOKEN); flags take precedence over variables
+  -token-file=FILE        file with the ACL token (CONSUL_HTTP_TOKEN_FILE); a file takes precedence over a value
   -log-level=LEVEL        trace, debug, info, warn or err (default info)
   -log-json               one JSON object a line
   -max-connections=N      refuse more than these (default: as many as file descriptors allow)
@@ -103,12 +107,8 @@ class Options:
 
 
 def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
-    """The options in `argv` (without the program's name), completed from `env`. Raises UsageError."""
-    options = Options(
-        http_addr=env.get("CONSUL_HTTP_ADDR") or "http://127.0.0.1:8500",
-        token=env.get("CONSUL_HTTP_TOKEN", ""),
-        token_file=env.get("CONSUL_HTTP_TOKEN_FILE", ""),
-    )
+    """The options in `argv` (without the program's name), completed from `env`. Raises UsageError, InputError."""
+    options = Options(http_addr=address_from(env) or "http://127.0.0.1:8500")
     for attribute, variable in _TLS.items():
         setattr(options, attribute, env.get(variable, ""))
     if env.get("CONSUL_HTTP_SSL", "").lower() in ("1", "true") and "://" not in options.http_addr:
@@ -135,6 +135,10 @@ def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
     if not any(_ways(options)):
         options.sidecar_for, options.proxy_id = env.get("CONNECT_SIDECAR_FOR", ""), env.get("CONNECT_PROXY_ID", "")
     _check(options)
+    if not options.help:
+        # A proxy that the agent supervises has its service's token or none, never one from the agent's environment.
+        sources = env if options.lifeline_fd < 0 else {}
+        options.token, options.token_file = choose_token(sources, options.token, options.token_file)
     return options
 
 
@@ -177,8 +181,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         else:
             proxy = Proxy(log, limits, succeeded=succeeded)
             source = _source(options, log, proxy)
-    except (UsageError, AgentError, OSError) as error:
-        print(f"rostra connect proxy: {error}", file=sys.stderr)
+    except (UsageError, AgentError, InputError, OSError) as error:
+        print(escape(f"rostra connect proxy: {error}"), file=sys.stderr)
         return 1
     failure: list[str] = []
 
@@ -196,7 +200,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         try:
             log.info("admin listening", address=serve_admin(options.admin_addr, proxy.stats))
         except (OSError, ValueError) as error:
-            print(f"rostra connect proxy: -admin-addr={options.admin_addr}: {error}", file=sys.stderr)
+            print(escape(f"rostra connect proxy: -admin-addr={options.admin_addr}: {error}"), file=sys.stderr)
             return 1
     threading.excepthook = partial(_thread_died, log)
     gc.freeze()  # what exists now stays: not worth looking at again
@@ -224,11 +228,12 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
         return FileSource(options.snapshot, log, proxy.post_snapshot)
 
     def read_token() -> str:
-        with open(options.token_file, encoding="utf-8") as file:
-            return file.read().strip()
+        try:
+            return read_secret(options.token_file)
+        except InputError as error:
+            raise OSError(errno.EINVAL, str(error)) from None
 
-    token = options.token or (read_token() if options.token_file else "")
-    client = _client(options, token)
+    client = _client(options, options.token)
     if options.service:
         from rostra.connect_proxy.adhoc import AdHocSource, parse_ad_hoc
 
@@ -244,7 +249,7 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
         proxy.post_snapshot,
         proxy_id=options.proxy_id,
         sidecar_for=options.sidecar_for,
-        read_token=read_token if options.token_file and not options.token else None,
+        read_token=read_token if options.token_file else None,
         obey=proxy.obey,
         uses=proxy.uses,
     )

@@ -8,10 +8,14 @@ A label is one more level: `service "web" { … }` is {"service": {"web": {…}}
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Any
 
-_NESTING_MAX = 100
+NESTING_MAX = 100
+TOO_DEEP = f"nested more than {NESTING_MAX} levels deep"
+LONE_SURROGATE = "a string has half of a surrogate pair (\\ud800 to \\udfff), which is not a character"
+_NUMBER_CHARS_MAX = 100
 
 _HCL_TOKEN = re.compile(
     r"""(?P<name>[^\W\d][\w.-]*)
@@ -68,18 +72,21 @@ class Document:
         return self._text.count("\n", 0, offset) + 1, offset - self._text.rfind("\n", 0, offset)
 
 
-def parse_hcl(text: str, file: str = "") -> Document:
-    """The document written in `text`; text that starts with `{` is JSON, as in Consul. Raises SyntaxProblem."""
+def parse_hcl(text: str, file: str = "", *, is_stored: bool = False) -> Document:
+    """The document written in `text`; text that starts with `{` is JSON, as in Consul. Raises SyntaxProblem.
+
+    `is_stored`: the text was accepted earlier, perhaps by a version that allowed huge numbers and lone surrogates.
+    """
     if text.lstrip(" \t\r\n\ufeff").startswith("{"):
-        return parse_json(text, file)
-    scanner = _Hcl(file, text)
+        return parse_json(text, file, is_stored=is_stored)
+    scanner = _Hcl(file, text, is_stored)
     scanner.document.value = scanner.items(closing="", depth=0)
     return scanner.document
 
 
-def parse_json(text: str, file: str = "") -> Document:
+def parse_json(text: str, file: str = "", *, is_stored: bool = False) -> Document:
     """The JSON object written in `text`. Raises SyntaxProblem."""
-    scanner = _Json(file, text)
+    scanner = _Json(file, text, is_stored)
     kind, word, at = scanner.next()
     if word != "{":
         raise scanner.fail(at, f"expected an object that starts with '{{', found {_show(kind, word)}")
@@ -90,14 +97,22 @@ def parse_json(text: str, file: str = "") -> Document:
     return scanner.document
 
 
+def number_problem(word: str) -> str:
+    """Return why a number in HCL or JSON cannot be used, or ""."""
+    if len(word) > _NUMBER_CHARS_MAX:
+        return f"a number has {len(word)} characters; the limit is {_NUMBER_CHARS_MAX}"
+    return "" if math.isfinite(_number(word)) else f"the number {_show('number', word)} is too large"
+
+
 class _Scanner:
     """Tokens are (kind, text, offset); kind "" is the end of the file."""
 
     token_pattern: re.Pattern[str]
     space_pattern: re.Pattern[str]
 
-    def __init__(self, file: str, text: str) -> None:
+    def __init__(self, file: str, text: str, is_stored: bool) -> None:
         self.document = Document(file, text)
+        self.is_stored = is_stored
         self.text = text
         self.offsets = self.document._offsets
         self.position = 0
@@ -128,8 +143,8 @@ class _Scanner:
         return SyntaxProblem(self.document.file, line, column, message)
 
     def deeper(self, depth: int, at: int) -> int:
-        if depth >= _NESTING_MAX:
-            raise self.fail(at, f"nested more than {_NESTING_MAX} levels deep")
+        if depth >= NESTING_MAX:
+            raise self.fail(at, TOO_DEEP)
         return depth + 1
 
     def unquote(self, word: str, at: int) -> str:
@@ -149,8 +164,19 @@ class _Scanner:
 
         text = _ESCAPE.sub(character, body)
         if any("\ud800" <= c <= "\udfff" for c in text):
-            text = text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # JSON writes 😀 as two \u
+            errors = "replace" if self.is_stored else "strict"
+            try:  # JSON writes 😀 as two \u
+                text = text.encode("utf-16", "surrogatepass").decode(
+                    "utf-16", "replace" if self.is_stored else "strict"
+                )
+            except UnicodeDecodeError:
+                raise self.fail(at, LONE_SURROGATE) from None
         return text
+
+    def number(self, word: str, at: int) -> int | float:
+        if not self.is_stored and (problem := number_problem(word)):
+            raise self.fail(at, problem)
+        return _number(word)
 
     def odd_escape(self, code: str, at: int) -> str:
         raise self.fail(at, f"unknown escape '\\{code}' in a string")
@@ -210,7 +236,7 @@ class _Json(_Scanner):
         if kind == "string":
             return self.unquote(word, at)
         if kind == "number":
-            return float(word) if any(c in word for c in ".eE") else int(word)
+            return self.number(word, at)
         if kind == "name":
             return _CONSTANTS.get(word)
         if word == "{":
@@ -310,7 +336,7 @@ class _Hcl(_Scanner):
         if kind == "string":
             return self.unquote(word, at)
         if kind == "number":
-            return self.number(word)
+            return self.number(word, at)
         if kind == "heredoc":
             return self.heredoc(word, at)
         if kind == "name":
@@ -344,17 +370,6 @@ class _Hcl(_Scanner):
             if kind != "mark" or word != ",":
                 raise self.fail(at, f"expected ',' or ']' in the list {name!r}, found {_show(kind, word)}")
 
-    def number(self, word: str) -> int | float:
-        digits = word.lstrip("-")
-        sign = -1 if word.startswith("-") else 1
-        if digits[:2] in ("0x", "0X"):
-            return sign * int(digits, 16)
-        if any(c in digits for c in ".eE"):
-            return sign * float(digits)
-        if len(digits) > 1 and digits.startswith("0") and not set(digits) - set("01234567"):
-            return sign * int(digits, 8)
-        return sign * int(digits)
-
     def heredoc(self, word: str, at: int) -> str:
         """The lines up to the one that holds the marker alone; `<<-` takes the marker's indentation off each line."""
         indented = word.startswith("<<-")
@@ -369,6 +384,18 @@ class _Hcl(_Scanner):
         if indented and prefix and all(line.startswith(prefix) for line in lines):
             return "".join(line[len(prefix) :] + "\n" for line in lines)
         return body
+
+
+def _number(word: str) -> int | float:
+    digits = word.lstrip("-")
+    sign = -1 if word.startswith("-") else 1
+    if digits[:2] in ("0x", "0X"):
+        return sign * int(digits, 16)
+    if any(c in digits for c in ".eE"):
+        return sign * float(digits)
+    if len(digits) > 1 and digits.startswith("0") and not set(digits) - set("01234567"):
+        return sign * int(digits, 8)
+    return sign * int(digits)
 
 
 def _is_blocks(value: Any) -> bool:

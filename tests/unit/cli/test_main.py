@@ -56,7 +56,8 @@ def test_an_http_command_imports_none_of_the_programs(child_environment: dict[st
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=child_environment
     )
-    assert done.stdout == "dc1\n['rostra.runtime', 'rostra.runtime.flags']\n"
+    small = ["rostra.runtime", "rostra.runtime.escape", "rostra.runtime.flags", "rostra.runtime.inputs"]
+    assert done.stdout == f"dc1\n{small}\n"
 
 
 def test_without_words_the_overview_goes_to_stderr(rostra_cli: Any) -> None:

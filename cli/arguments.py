@@ -1,0 +1,31 @@
+"""Arguments that carry data, in Consul's three forms: `@FILE`, `-` for stdin, or the data itself."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from rostra.runtime import inputs
+
+
+def bytes_argument(argument: str, bytes_max: int) -> bytes:
+    """Return the data unchanged. Raises InputError."""
+    file = _file(argument)
+    return os.fsencode(argument) if file is None else inputs.read_bytes(file, bytes_max)
+
+
+def text_argument(argument: str, chars_max: int = inputs.TEXT_CHARS_MAX) -> str:
+    """Return the data as text. Raises InputError."""
+    file = _file(argument)
+    return inputs.decode_text(os.fsencode(argument)) if file is None else inputs.read_text(file, chars_max)
+
+
+def json_argument(argument: str, chars_max: int = inputs.TEXT_CHARS_MAX) -> Any:
+    """Return the value of the data, which is JSON. Raises InputError."""
+    return inputs.parse_json(text_argument(argument, chars_max), _file(argument) or "")
+
+
+def _file(argument: str) -> str | None:
+    if argument == inputs.STDIN:
+        return argument
+    return argument[1:] if argument.startswith("@") else None

@@ -1,0 +1,84 @@
+"""Choose the address, the ACL token and the TLS files with which a client calls its agent.
+
+The CLI, `rostra connect proxy` and `rostra.connect` all choose them here, so they agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, NamedTuple
+
+from rostra.runtime.inputs import InputError, clean_secret, pem_path, read_secret
+
+if TYPE_CHECKING:
+    import ssl
+
+#: Rostra's variables take precedence over Consul's, so that one shell can address both during a migration.
+_PREFIXES = ("ROSTRA", "CONSUL")
+
+
+class Token(NamedTuple):
+    """A token's secret ("" for the anonymous token), and the file that it was read from, if any."""
+
+    secret: str
+    file: str = ""
+
+    def __repr__(self) -> str:
+        return f"Token(***, {self.file!r})"
+
+
+def address_from(environ: Mapping[str, str]) -> str:
+    """Return the agent's address that the environment names, or ""."""
+    return next(filter(None, (environ.get(f"{prefix}_HTTP_ADDR", "").strip() for prefix in _PREFIXES)), "")
+
+
+def choose_token(environ: Mapping[str, str], token: str = "", token_file: str = "", *, flag: str = "-token") -> Token:
+    """Return the token from the first source that is set. Raises InputError. `flag` names `token` in messages.
+
+    The order is Consul's: flags before the environment, and in both a file before a value. As in Consul, only one file
+    is read. If it is empty, the next value applies.
+    """
+    sources = [(token_file, token, flag)]
+    for variable in (f"{prefix}_HTTP_TOKEN" for prefix in _PREFIXES):
+        sources.append((environ.get(f"{variable}_FILE", ""), environ.get(variable, ""), variable))
+    first_file = ""
+    for file, value, source in sources:
+        if file and not first_file:
+            first_file = file
+            if secret := read_token_file(file):
+                return Token(secret, file)
+        if secret := clean_secret(value, source):
+            return Token(secret)
+    return Token("", first_file)
+
+
+def read_token_file(file: str) -> str:
+    """Return the token in a file. Raises InputError."""
+    try:
+        return read_secret(file)
+    except InputError as e:
+        raise InputError("", f"cannot read the token file {e.where}: {e.reason[:1].lower()}{e.reason[1:]}") from None
+
+
+def tls_context(ca_file: str, ca_path: str, cert: str, key: str, *, password: str | None = None) -> ssl.SSLContext:
+    """Return a client's context for HTTPS. Raises InputError.
+
+    With `password=None`, OpenSSL asks at the terminal for the password of an encrypted key.
+    """
+    import ssl
+
+    with ExitStack() as files:
+        try:
+            ca = files.enter_context(pem_path(ca_file)) if ca_file else None
+            context = ssl.create_default_context(cafile=ca, capath=ca_path or None)
+        except ssl.SSLError:
+            raise InputError(ca_file, "it has no certificates as PEM") from None
+        if cert:
+            try:
+                cert_copy, key_copy = (files.enter_context(pem_path(one)) for one in (cert, key or cert))
+                context.load_cert_chain(cert_copy, key_copy, password)
+            except OSError:
+                names = " and ".join(filter(None, (cert, key)))
+                raise InputError(names, "expected a certificate and its private key as PEM") from None
+    return context
