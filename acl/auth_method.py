@@ -174,12 +174,13 @@ def _time(claims: Mapping[str, Any], name: str) -> float:
 
 
 def attributes(settings: Settings, claims: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """{value: {name: text}, list: {name: [text]}}, as selectors and names of binding rules speak of them.
+    """Return the mapped claims as selectors see them: {value: {name: text}, list: {name: [text]}}.
 
-    Raises NotBelieved for a claim that is of another kind than its mapping says.
+    A claim that is absent or null has no entry, so that a selector can tell it from an empty one. As in Consul, a list
+    omits empty strings. Raises NotBelieved for a claim that is of another type than its mapping says.
     """
-    values: dict[str, Any] = dict.fromkeys(settings.claims.values(), "")
-    lists: dict[str, Any] = {name: [] for name in settings.lists.values()}
+    values: dict[str, Any] = {}
+    lists: dict[str, Any] = {}
     for claim, name in settings.claims.items():
         found = _claim(claims, claim)
         if found is not None:
@@ -187,7 +188,8 @@ def attributes(settings: Settings, claims: Mapping[str, Any]) -> dict[str, dict[
     for claim, name in settings.lists.items():
         found = _claim(claims, claim)
         if found is not None:
-            lists[name] = [_text(claim, one) for one in (found if isinstance(found, list) else [found])]
+            texts = (_text(claim, one) for one in (found if isinstance(found, list) else [found]))
+            lists[name] = [text for text in texts if text]
     return {"value": values, "list": lists}
 
 
@@ -217,6 +219,11 @@ def _text(claim: str, value: Any) -> str:
 
 
 # -- the names of binding rules ----------------------------------------------------------------------------------------
+
+
+def bind_variables(settings: Settings, values: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of bind names. Here an absent claim is an empty string, as in Consul."""
+    return {name: values.get(name, "") for name in settings.claims.values()}
 
 
 def bound_name(text: str, values: Mapping[str, str]) -> str:

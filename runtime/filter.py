@@ -330,7 +330,8 @@ def _reach(path: tuple[str, ...], place: Any, leaf: _Leaf, at: int = 0) -> Test:
         return lambda items: any(inner(item) for item in items or ())
     if isinstance(place, ByName):
         value = _reach(path, place.value, leaf, at + 1)
-        is_absent_meant = leaf.match.is_inverted
+        # An absent entry is empty. It equals, contains and matches nothing.
+        is_absent_meant = leaf.match.is_inverted != (leaf.match.operator == "Is Empty")
         return lambda items: value(items[name]) if items and name in items else is_absent_meant
     if isinstance(place, Fields) and name in place.of:
         field = _reach(path, place.of[name], leaf, at + 1)

@@ -26,6 +26,7 @@ from rostra.acl.auth_method import (
     NotBelieved,
     Settings,
     attributes,
+    bind_variables,
     bound_name,
     check_claims,
     is_name,
@@ -368,7 +369,7 @@ class Logins:
 
     async def _token(self, method: MethodRow, settings: Settings, claims: dict[str, Any], meta: Any) -> Any:
         try:
-            links = self._links(method, attributes(settings, claims))
+            links = self._links(method, settings, attributes(settings, claims))
         except NotBelieved as e:
             raise Denied(str(e)) from None
         if not any(links.values()):
@@ -385,16 +386,17 @@ class Logins:
         log.info("login", method=method.name, accessor=made[0])
         return {"token": made, "secret": secret}
 
-    def _links(self, method: MethodRow, said: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    def _links(self, method: MethodRow, settings: Settings, said: dict[str, dict[str, Any]]) -> dict[str, Any]:
         """What all binding rules that fit give together. A role or policy that is not there gives nothing."""
         tables = self._node.store.tables
+        variables = bind_variables(settings, said["value"])
         policies: dict[str, None] = {}
         roles: dict[str, None] = {}
         identities: dict[Identity, None] = {}
         for row in tables.bindings.rows.values():
             if row.method != method.name or not _fits(row, said):
                 continue
-            name = _bound(row, row.bind_name, said["value"])
+            name = _bound(row, row.bind_name, variables)
             if row.bind_type == "policy" and name in tables.policy_ids:
                 policies[tables.policy_ids[name]] = None
             elif row.bind_type == "role" and name in tables.role_ids:
@@ -405,7 +407,7 @@ class Logins:
                 identities["node", name, (self._node.datacenter,)] = None
             elif row.bind_type == "templated-policy":
                 of = (row.variables or {}).get("Name", "")
-                identities[name, bound_name(of, said["value"]).lower(), ()] = None
+                identities[name, bound_name(of, variables).lower(), ()] = None
         if len(policies) + len(roles) + len(identities) > LINKS_MAX:
             raise Denied(f"the binding rules of {method.name} give more than {LINKS_MAX} links")
         return {"policies": tuple(policies), "roles": tuple(roles), "identities": tuple(identities)}

@@ -73,8 +73,8 @@ def test_claims_are_found_by_name_or_by_pointer_and_become_texts() -> None:
     )
     claims = {"team": "ops", "a": {"b/c": 1.0}, "list": [1, 2], "n": 7, "on": True, "groups": ["x", 3]}
     assert attributes(settings, claims) == {
-        "value": {"team": "ops", "deep": "1", "second": "2", "none": "", "number": "7", "on": "true"},
-        "list": {"groups": ["x", "3"], "one": ["ops"], "no": []},
+        "value": {"team": "ops", "deep": "1", "second": "2", "number": "7", "on": "true"},
+        "list": {"groups": ["x", "3"], "one": ["ops"]},
     }
     with pytest.raises(NotBelieved, match="unknown type"):
         attributes(Settings(claims={"a": "a"}), {"a": {"b": 1}})
