@@ -81,7 +81,7 @@ def _list(call: Call, kind: str) -> None:
 
 def _id(call: Call, kind: str) -> str:
     """What -id begins, or -name names."""
-    given, name = call["id"] or "", call.flags.get("name") if kind != "token" else ""
+    given, name = call.flags.get("accessor-id") or call["id"] or "", call.flags.get("name") if kind != "token" else ""
     if not given and not name:
         raise Failed(f"Must specify the -id{'' if kind == 'token' else ' or -name'} parameter")
     if len(given) == 36:
@@ -132,28 +132,47 @@ def _given(call: Call, kind: str) -> Json:
         found["Local"] = True
     if call.flags.get("expires-ttl"):
         found["ExpirationTTL"] = f"{call['expires-ttl']:g}s"
-    for what, name in (("policy", "Policies"), ("role", "Roles")):
-        if what == "role" and kind != "token":
-            continue
-        links = [{"ID": one} for one in call[f"{what}-id"]] + [{"Name": one} for one in call[f"{what}-name"]]
-        if links:
-            found[name] = links
-    if call["service-identity"]:
-        found["ServiceIdentities"] = [_service_identity(one) for one in call["service-identity"]]
-    if call["node-identity"]:
-        found["NodeIdentities"] = [_node_identity(one) for one in call["node-identity"]]
-    if template := call["templated-policy"]:
+    return found | _links(call)
+
+
+def _links(call: Call, prefix: str = "") -> dict[str, list[Json]]:
+    """Return the lists that flags name, by their field in the API. `prefix` selects flags such as -append-role-id."""
+
+    def values(flag: str) -> list[str]:
+        return list(call.flags.get(prefix + flag) or ())
+
+    templates = values("templated-policy") + ([] if prefix else call.flags.get("replace-templated-policy", []))
+    found = {
+        name: [{"ID": one} for one in values(f"{what}-id")] + [{"Name": one} for one in values(f"{what}-name")]
+        for what, name in (("policy", "Policies"), ("role", "Roles"))
+    }
+    found["ServiceIdentities"] = [_service_identity(one) for one in values("service-identity")]
+    found["NodeIdentities"] = [_node_identity(one) for one in values("node-identity")]
+    found["TemplatedPolicies"] = _templated_policies(templates, call["var"]) if templates else []
+    return {name: links for name, links in found.items() if links}
+
+
+def _templated_policies(templates: list[str], variables: list[str]) -> list[Json]:
+    """Give each -var, in order, to the next template that takes a name."""
+    from rostra.acl.templates import problem
+
+    names, found = [_variable(one) for one in variables], []
+    for template in templates:
         name, _, datacenters = template.partition(":")
+        takes_name = bool(problem(name, ""))
+        value = names.pop(0) if takes_name and names else ""
         where = {"Datacenters": datacenters.split(",")} if datacenters else {}
-        found["TemplatedPolicies"] = [{"TemplateName": name, "TemplateVariables": {"Name": _variable(call)}, **where}]
+        found.append({"TemplateName": name, "TemplateVariables": {"Name": value}, **where})
+    if any(names):
+        raise UsageError(f"-var=name:{names[0]} is unused: give one -var for each templated policy that takes a name")
     return found
 
 
-def _variable(call: Call) -> str:
-    """Templates have one at most."""
-    variable, _, value = (call["var"] or "name:").partition(":")
+def _variable(text: str) -> str:
+    """Return the value of a -var flag. `name` is the only variable that templates have."""
+    variable, _, value = (text or "name:").partition(":")
     if variable != "name":
-        raise UsageError(f'invalid value "{call["var"]}" for flag -var: it must have the form name:VALUE')
+        raise UsageError(f'invalid value "{text}" for flag -var: it must have the form name:VALUE')
     return value
 
 
@@ -169,7 +188,14 @@ def _node_identity(text: str) -> Json:
     return {"NodeName": name, "Datacenter": datacenter}
 
 
-_RIGHTS = ("Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
+#: The lists that give a token or role its permissions, and the name of each in the -merge-… flags.
+_RIGHTS = {
+    "Policies": "policies",
+    "Roles": "roles",
+    "ServiceIdentities": "service-identities",
+    "NodeIdentities": "node-identities",
+    "TemplatedPolicies": "templated-policies",
+}
 
 
 def _create(call: Call, kind: str) -> None:
@@ -184,16 +210,49 @@ def _create(call: Call, kind: str) -> None:
 
 
 def _update(call: Call, kind: str) -> None:
-    """What no flag says stays as it is; links are added, or with -no-merge replaced."""
+    given, appended = _given(call, kind), _links(call, "append-") if kind != "policy" else {}
+    for name in appended:
+        if name in given:
+            what = _RIGHTS[name].replace("-", " ")
+            raise UsageError(f"cannot combine a flag that sets the {what} with its -append-… variant: use only one")
+    merged = _merged_lists(call, kind) | set(appended)
+    if call["no-merge"] and merged:
+        raise UsageError("cannot combine -no-merge with a -merge-… or -append-… flag")
     found = _id(call, kind)
     with failing(f"Error updating {kind} {found!r}"):
-        old, given = call.client.get(path("acl", kind, found)), _given(call, kind)
-        if call["no-merge"]:
-            old = {name: value for name, value in old.items() if name not in (*_RIGHTS, "Datacenters")}
-        for name in _RIGHTS:
-            given[name] = [*old.get(name, ()), *given.get(name, ())]
-        kept = {name: value for name, value in old.items() if name not in ("SecretID", "ExpirationTime")}
+        old = call.client.get(path("acl", kind, found))
+        for name in merged:
+            given[name] = _merge(old.get(name) or [], appended.get(name) or given.get(name) or [])
+        cleared = _cleared_fields(call, kind)
+        kept = {name: value for name, value in old.items() if name not in ("SecretID", "ExpirationTime", *cleared)}
         _show(call, kind, _written(call, path("acl", kind, found), {**kept, **given}))
+
+
+def _merged_lists(call: Call, kind: str) -> set[str]:
+    """Return the lists that flags add to instead of replacing. As in Consul, only a role merges by default."""
+    if kind == "role" and not call["no-merge"]:
+        return set(_RIGHTS) - ({"TemplatedPolicies"} if call["replace-templated-policy"] else set())
+    return {name for name, flag in _RIGHTS.items() if call.flags.get(f"merge-{flag}")}
+
+
+def _cleared_fields(call: Call, kind: str) -> tuple[str, ...]:
+    """Return the fields that do not keep their stored value when no flag sets them."""
+    has_description = "description" in call.given  # even an empty one
+    if call["no-merge"]:
+        cleared = (*_RIGHTS, "Datacenters", "Rules")
+        return (*cleared, "Description") if kind != "token" or has_description else cleared
+    return ("Description",) if kind == "policy" and has_description else ()
+
+
+def _merge(old: list[Json], new: list[Json]) -> list[Json]:
+    """Add links. A service identity or templated policy replaces the one of the same name, and so its datacenters."""
+
+    def key(link: Json) -> str:
+        named = {name: value for name, value in link.items() if name not in ("Datacenters", "TemplateVariables")}
+        return json.dumps([named, link.get("TemplateVariables", {}).get("Name", "")], sort_keys=True)
+
+    replaced = {key(link) for link in new}
+    return [link for link in old if key(link) not in replaced] + new
 
 
 def _written(call: Call, where: str, body: Json) -> Json:
@@ -308,7 +367,7 @@ def _template(call: Call, kind: str) -> None:
     with failing(f"Error reading templated policy {call['name']!r}"):
         found = call.client.get(path("acl", "templated-policy", "name", call["name"]))
     if "var" in call.flags:
-        if wrong := problem(call["name"], name := _variable(call)):
+        if wrong := problem(call["name"], name := _variable(call["var"][-1] if call["var"] else "")):
             raise UsageError(wrong if name else f"{call['name']} needs -var=name:VALUE")
         found["Template"] = found["Template"].replace("${name}", name)
     if not call.said_as_json(found):
@@ -328,25 +387,60 @@ def _command(words: str, summary: str, run: Any, *flags: Flag, takes: int = 0, t
     )
 
 
+_ACCESSOR_ID = Flag("accessor-id", "The same as -id.")
 _DESCRIPTION = Flag("description", "What it is for.")
-_NO_MERGE = Flag("no-merge", "Replace what it has by what flags say, instead of adding.", "switch")
 _RULES = (
     Flag("rules", "Its rules: as they are, from a file with @FILE, or from stdin with -."),
     Flag("valid-datacenter", "Datacenter in which it counts. Repeatable; default: all.", "texts"),
 )
-_VAR = Flag("var", "name:VALUE, for a templated policy that takes a name.")
+_VAR = Flag("var", "name:VALUE, for a templated policy that takes a name. Give one for each, in order.", "texts")
 _LINKS = (
     Flag("policy-id", "ID of a policy. Repeatable.", "texts"),
     Flag("policy-name", "Name of a policy. Repeatable.", "texts"),
     Flag("service-identity", "NAME or NAME:DATACENTER,…: the rights of that service. Repeatable.", "texts"),
     Flag("node-identity", "NAME:DATACENTER: the rights of that node's agent. Repeatable.", "texts"),
-    Flag("templated-policy", "NAME or NAME:DATACENTER,…: the rights of that template, see -var."),
+    Flag("templated-policy", "NAME or NAME:DATACENTER,…: the rights of that template, see -var. Repeatable.", "texts"),
     _VAR,
 )
 _ROLES = (
     Flag("role-id", "ID of a role. Repeatable.", "texts"),
     Flag("role-name", "Name of a role. Repeatable.", "texts"),
 )
+_REPLACE_TEMPLATES = Flag("replace-templated-policy", "Replace the templated policies with this one.", "texts")
+_APPEND = {
+    flag.name: Flag(f"append-{flag.name}", f"Like -{flag.name}, but always adds to the existing list.", "texts")
+    for flag in (*_LINKS, *_ROLES)
+    if flag is not _VAR
+}
+#: The additional flags of each update command, and its help text.
+_UPDATES = {
+    "policy": (
+        (Flag("no-merge", "Clear the description, rules and datacenters unless a flag sets them.", "switch"),),
+        "Each flag replaces its field. The other fields keep their values.",
+    ),
+    "role": (
+        (
+            _APPEND["templated-policy"],
+            _REPLACE_TEMPLATES,
+            Flag("no-merge", "Replace the description and all lists with what the flags give.", "switch"),
+        ),
+        "Policies and identities are added to those that the role has. To remove any, use -no-merge.",
+    ),
+    "token": (
+        (
+            *_APPEND.values(),
+            _REPLACE_TEMPLATES,
+            *(
+                Flag(f"merge-{name}", f"Add to the token's {name.replace('-', ' ')} instead of replacing.", "switch")
+                for name in _RIGHTS.values()
+            ),
+            Flag("no-merge", "Also clear the lists that no flag names.", "switch"),
+        ),
+        """
+A list that a flag names is replaced: after -policy-name=readers, readers is the token's only policy.
+Lists that no flag names are kept. To add to a list, use an -append-… or -merge-… flag.""",
+    ),
+}
 _NEW_TOKEN = (
     Flag("accessor", "AccessorID, where it must be a certain one."),
     Flag("secret", "SecretID, where it must be a certain one."),
@@ -399,21 +493,30 @@ def _commands() -> dict[str, Command]:
     ):
         found[f"templated-policy {verb}"] = _command(f"templated-policy {verb}", summary, run, *its)
     for kind, flags in (("policy", _RULES), ("role", _LINKS), ("token", (*_LINKS, *_ROLES))):
-        id_flag = Flag("id", f"{_IDS[kind]} of the {kind}, or how it begins.")
+        ids = (
+            Flag("id", f"{_IDS[kind]} of the {kind}, or how it begins."),
+            *([_ACCESSOR_ID] if kind == "token" else []),
+        )
+        updating, text = _UPDATES[kind]
         name = () if kind == "token" else (Flag("name", f"Name of the {kind}."),)
         new = _NEW_TOKEN if kind == "token" else ()
         own = (Flag("self", "The token that asks.", "switch"),) if kind == "token" else ()
         found |= {
             f"{kind} create": _command(f"{kind} create", f"Makes a {kind}", _create, _DESCRIPTION, *name, *flags, *new),
-            f"{kind} read": _command(f"{kind} read", f"Shows a {kind}", _read, id_flag, *name, *own),
+            f"{kind} read": _command(f"{kind} read", f"Shows a {kind}", _read, *ids, *name, *own),
             f"{kind} update": _command(
-                f"{kind} update", f"Changes a {kind}", _update, id_flag, _DESCRIPTION, *name, *flags, _NO_MERGE
+                f"{kind} update", f"Changes a {kind}", _update, *ids, _DESCRIPTION, *name, *flags, *updating, text=text
             ),
-            f"{kind} delete": _command(f"{kind} delete", f"Removes a {kind}", _delete, id_flag, *name),
+            f"{kind} delete": _command(f"{kind} delete", f"Removes a {kind}", _delete, *ids, *name),
             f"{kind} list": _command(f"{kind} list", f"Lists all of them: each {kind}", _list),
         }
     clone = _command(
-        "token clone", "Makes another token with the same rights", _clone, Flag("id", "As in token read."), _DESCRIPTION
+        "token clone",
+        "Makes another token with the same rights",
+        _clone,
+        Flag("id", "As in token read."),
+        _ACCESSOR_ID,
+        _DESCRIPTION,
     )
     return found | {"token clone": clone}
 

@@ -116,6 +116,8 @@ def _id(call: Call) -> str:
 
 def _rule(call: Call) -> Json:
     given: Json = {field: call[flag] for flag, field in _OF_RULE.items() if call.flags.get(flag)}
+    if "selector" in call.given:  # an empty one removes the stored selector
+        given["Selector"] = call["selector"] or ""
     if call["bind-vars"]:
         given["BindVars"] = call["bind-vars"]
     return given
