@@ -21,6 +21,7 @@ from rostra import __version__
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.refusal import refusal
 from rostra.runtime.log import get
+from rostra.server.lockout import CAN_LOCK_OUT, check_lockout
 from rostra.server.members.level import ClusterLevel
 from rostra.server.raft.log import Outcome, RaftLog
 from rostra.server.rights import secret_hash
@@ -350,7 +351,10 @@ class ServerNode:
         if can is not EVERYTHING and not command.allowed(can, store.tables):
             raise self.refused(caller, can, lambda can: command.allowed(can, store.tables), repr(args))
         if can is not EVERYTHING and caller is not None:
-            actor = f"{self._accessor(caller)} at {actor}"
+            accessor = self._accessor(caller)
+            actor = f"{accessor} at {actor}"
+            if kind in CAN_LOCK_OUT:
+                check_lockout(command, accessor, store.tables, self.datacenter, self.wall_ms())
         if kind in NEEDS:
             self.level.check(kind, args)
         if (before_log := getattr(command, "before_log", None)) is not None:

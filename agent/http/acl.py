@@ -7,6 +7,7 @@ token is shown its own.
 from __future__ import annotations
 
 import base64
+import re
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -43,11 +44,17 @@ from rostra.server.state.acl import (
     Tokens,
 )
 from rostra.server.state.rows import read_row
+from rostra.wire.caller import Caller
 from rostra.wire.durations import MILLISECOND, SECOND, format_duration
-from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.hcl import SyntaxProblem, parse_hcl
 
 _TTL_MIN_S, _TTL_MAX_S = 60, 24 * 3600
+#: Minimum length of a secret that a client chooses. Shorter ones can be guessed.
+SECRET_CHARS_MIN = 16
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+#: Built-in objects have the IDs that begin with this.
+_RESERVED = "00000000-0000-0000-0000-0000000000"
 _NOT_FOUND = "ACL not found"
 _QUESTIONS_MAX, _REMARKS_MAX = 64, 8
 
@@ -76,7 +83,8 @@ _TOKEN = Table(
     fields(Type.DURATION, "expiration_ttl"),
     fields(Many(_LINK), "roles"),
     *_LINKS,
-    _SHOWN,
+    tuple(field for field in _SHOWN if field.name != "expiration_time"),
+    fields(Type.TEXT, "expiration_time"),
 )
 _QUESTION = Table(fields(Type.TEXT, "resource access segment"), is_strict=False)
 
@@ -423,18 +431,18 @@ async def set_token(request: Request, agent: Agent) -> Response:
     accessor = request.params.get("id", "").lower()
     if accessor and body["accessor_id"].lower() not in ("", accessor):
         raise BadRequest("Bad request: Token Accessor ID in URL and payload do not match")
-    if accessor and body["secret_id"] not in ("", HIDDEN):
-        raise HttpError(500, "Changing a token's SecretID is not permitted")
-    ttl_ns = body["expiration_ttl"] or 0
-    if ttl_ns and not _TTL_MIN_S * SECOND <= ttl_ns <= _TTL_MAX_S * SECOND:
-        bound = "less than 1m0s" if ttl_ns < _TTL_MIN_S * SECOND else "more than 24h0m0s"
-        raise HttpError(500, f"ExpirationTime cannot be {bound} in the future (was {format_duration(ttl_ns)})")
+    if accessor:
+        await _check_immutable_fields(request, agent, accessor, body)
+    else:
+        _check_chosen_ids(body["accessor_id"], body["secret_id"])
+    ttl_ms, expires_ms = (0, 0) if accessor else _expiration(body)
     given = {
         "description": body["description"],
         "is_local": body["local"],
         "policies": await _ids(request, agent, body["policies"], Policies(), "policy"),
         "roles": await _ids(request, agent, body["roles"], Roles(), "role"),
         "identities": _identities(body),
+        **({"expires_ms": expires_ms} if expires_ms else {}),
     }
     secret = "" if accessor else body["secret_id"] or str(uuid.uuid4())
     command = SetToken(
@@ -442,10 +450,82 @@ async def set_token(request: Request, agent: Agent) -> Response:
         given,
         exists=bool(accessor),
         secret=secret,
-        ttl_ms=0 if accessor else ttl_ns // MILLISECOND,
+        ttl_ms=ttl_ms,
         cas=_cas(request),
     )
     return await token_shown(request, agent, await write(agent.servers, command, request.caller), secret or HIDDEN)
+
+
+def _check_chosen_ids(accessor: str, secret: str) -> None:
+    """Check the AccessorID and SecretID that a client has chosen for a new token. Either may be empty."""
+    if accessor and not _UUID.fullmatch(accessor):
+        raise HttpError(500, "Invalid Token: AccessorID is not a valid UUID")
+    if accessor.startswith(_RESERVED) or secret.startswith(_RESERVED):
+        raise HttpError(500, f'Invalid Token: UUIDs with the prefix "{_RESERVED}" are reserved')
+    if 0 < len(secret) < SECRET_CHARS_MIN:
+        raise HttpError(
+            500,
+            f"Invalid Token: SecretID is not a valid UUID, and a secret of fewer than {SECRET_CHARS_MIN} characters"
+            " can be guessed. Use a random UUID, or omit the secret to have one generated",
+        )
+    if secret and secret.lower() == accessor.lower():
+        raise HttpError(500, "Invalid Token: SecretID must differ from AccessorID, which is shown in lists and logs")
+
+
+def _expiration(body: Json) -> tuple[int, int]:
+    """Return a new token's TTL and its ExpirationTime in milliseconds. Each is 0 if the request does not imply one."""
+    ttl_ns, expires_ms = body["expiration_ttl"] or 0, _expiration_time_ms(body)
+    if ttl_ns and expires_ms:
+        raise HttpError(500, "Token Expiration TTL and Expiration Time cannot both be set")
+    if expires_ms:
+        ttl_ns = (expires_ms - int(time.time() * 1000)) * MILLISECOND
+        if ttl_ns <= 0:
+            raise HttpError(500, "ExpirationTime cannot be before CreateTime")
+    if ttl_ns and not _TTL_MIN_S * SECOND <= ttl_ns <= _TTL_MAX_S * SECOND:
+        bound = "less than 1m0s" if ttl_ns < _TTL_MIN_S * SECOND else "more than 24h0m0s"
+        raise HttpError(500, f"ExpirationTime cannot be {bound} in the future (was {format_duration(ttl_ns)})")
+    return ttl_ns // MILLISECOND, expires_ms
+
+
+def _expiration_time_ms(body: Json) -> int:
+    """Return ExpirationTime in milliseconds since 1970, or 0 if it is absent or Go's zero time."""
+    if not body["expiration_time"]:
+        return 0
+    try:
+        at = datetime.fromisoformat(body["expiration_time"])
+    except ValueError:
+        at = None
+    if at is None or at.tzinfo is None:
+        raise BadRequest("Bad request: ExpirationTime must be an RFC 3339 time, such as 2030-01-02T15:04:05Z")
+    return 0 if at.year == 1 else max(1, round(at.timestamp() * 1000))
+
+
+async def _check_immutable_fields(request: Request, agent: Agent, accessor: str, body: Json) -> None:
+    """Refuse an update that names another secret or expiration time than the token has."""
+    secret = "" if body["secret_id"] == HIDDEN else body["secret_id"]
+    expires_ms = _expiration_time_ms(body)
+    if not (secret or expires_ms or body["expiration_ttl"]):
+        return
+    # Only a caller with acl:write may learn whether a secret is right. The servers refuse the update of any other.
+    if agent.authorize is not None and not (await agent.authorize(request.caller)).can.acl_write():
+        return
+    row = (await rows_of(request, agent, Tokens())).get(accessor)
+    if row is None:
+        return  # the servers say that there is no such token
+    if secret and await _accessor_of(agent, secret) != accessor:
+        raise HttpError(500, "Changing a token's SecretID is not permitted")
+    # Clients may drop the fraction of a second.
+    if body["expiration_ttl"] or (expires_ms and abs(expires_ms - read_row(TokenRow, row).expires_ms) >= 1000):
+        raise HttpError(500, f"Cannot change expiration time of {accessor}")
+
+
+async def _accessor_of(agent: Agent, secret: str) -> str:
+    """Return the AccessorID of the token with this secret, or "". Only the servers have the hashes to compare with."""
+    try:
+        found = await agent.servers.act("acl.token", {}, caller=Caller(secret))
+    except Denied:
+        return ""
+    return read_row(TokenRow, found["token"]).accessor
 
 
 async def clone_token(request: Request, agent: Agent) -> Response:
@@ -466,7 +546,8 @@ async def clone_token(request: Request, agent: Agent) -> Response:
 async def delete_token(request: Request, agent: Agent) -> Response:
     """Removes a token: from then on its secret is unknown."""
     accessor = request.params["id"]
-    if len(accessor) != 36:
+    # Earlier versions accepted any text as an AccessorID, and such tokens must stay revocable.
+    if len(accessor) != 36 and accessor.lower() not in await rows_of(request, agent, Tokens()):
         raise HttpError(500, "Accessor ID is missing or an invalid UUID")
     await write(agent.servers, DeleteToken(accessor.lower(), cas=_cas(request)), request.caller)
     return json_response(True)
@@ -475,6 +556,7 @@ async def delete_token(request: Request, agent: Agent) -> Response:
 async def bootstrap(request: Request, agent: Agent) -> Response:
     """Makes the first token that may do everything, once."""
     secret = read_body(request, Table(fields(Type.TEXT, "bootstrap_secret")), empty=True)["bootstrap_secret"]
+    _check_chosen_ids("", secret)
     command = BootstrapAcls(str(uuid.uuid4()), secret or str(uuid.uuid4()))
     return await token_shown(request, agent, await write(agent.servers, command, request.caller), command.secret)
 
