@@ -16,7 +16,7 @@ from rostra.server.state.cluster import RaiseLevel
 from rostra.server.state.needs import NEEDS
 from rostra.server.state.store import Store
 from rostra.wire.errors import Conflict
-from rostra.wire.level import LEVEL
+from rostra.wire.level import FIRST_LEVEL, LEVEL
 
 log = get("level")
 
@@ -105,6 +105,12 @@ class ClusterLevel:
         """Why a server that announces this can take no part, or ""."""
         if level >= self.in_force:
             return ""
+        if level < FIRST_LEVEL and self.in_force == FIRST_LEVEL:
+            # Such a server cannot apply all that later ones write, even at the first level: no rolling upgrade.
+            return (
+                f"{name} runs a build with feature level {level}, which cannot share a cluster with {__version__}:"
+                " stop all servers, upgrade them, and start them together (their data is kept)"
+            )
         return (
             f"{name} runs {_shown(version)}, which knows level {level}, and this cluster is at {self.in_force}: install"
             f" {__version__} or a newer version on it"

@@ -21,7 +21,7 @@ from rostra.server.state.tables import Tables
 from rostra.wire.codec import encode_value
 from rostra.wire.level import newer_fields
 from tests.support.entries import encode_entry
-from tests.support.releases import VERSIONS, release, run_in
+from tests.support.releases import LEVELS, VERSIONS, release, run_in
 from tests.unit.server.state.test_entry import CLUSTER, SAMPLES
 
 pytestmark = [pytest.mark.e2e, pytest.mark.parametrize("version", VERSIONS)]
@@ -43,10 +43,11 @@ store.apply_all(msgpack.unpackb(sys.stdin.buffer.read()))
 sys.stdout.buffer.write(msgpack.packb([chunk for chunk in store.capture() if chunk]))
 """
 LOAD = """
-import msgpack, sys
+import inspect, msgpack, sys
 from rostra.server.state.capture import Loader
 from rostra.server.state.store import Store
-loader, store = Loader(), Store()
+from rostra.server.state.tables import Tables
+loader, store = Loader(Tables()) if inspect.signature(Loader).parameters else Loader(), Store()
 for chunk in msgpack.unpackb(sys.stdin.buffer.read()):
     loader.feed(chunk)
 loader.finish()
@@ -79,6 +80,7 @@ def tables(chunks: list[bytes]) -> dict[str, Any]:
 
 def test_whatever_a_release_does_not_know_says_since_which_level_it_exists(version: str, tmp_path: Path) -> None:
     known = json.loads(run_in(release(version, tmp_path), KNOWN))
+    assert known["level"] == LEVELS[version]
     levels: dict[str, int] = {}
     for command in COMMANDS:
         newer = NEEDS.newer.get(command.kind, {})

@@ -17,7 +17,7 @@ from rostra.wire.level import FIRST_LEVEL, LEVEL
 from tests.e2e.test_mesh import register
 from tests.support.load import Load
 from tests.support.processes import Cluster, EchoServer, Processes, eventually
-from tests.support.releases import release
+from tests.support.releases import VERSIONS, release
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -27,10 +27,10 @@ NEW: dict[str, str] = {}
 
 
 class Fleet:
-    """Three servers and two clients under load, all of release 0.1.0 at first."""
+    """Three servers and two clients under load, all of one earlier release at first."""
 
-    def __init__(self, processes: Processes, *, writes_per_s: float, questions_per_s: float) -> None:
-        self.old = release("0.1.0", processes.directory)
+    def __init__(self, processes: Processes, version: str, *, writes_per_s: float, questions_per_s: float) -> None:
+        self.old = release(version, processes.directory)
         self.cluster = cluster = Cluster(processes, SERVERS, CLIENTS)
         cluster.start(env=self.old)
         cluster.wait_until_healthy()
@@ -82,7 +82,7 @@ class Fleet:
 
 
 def test_old_and_new_run_together_and_the_level_rises_with_the_last_server(processes: Processes) -> None:
-    fleet = Fleet(processes, writes_per_s=40, questions_per_s=80)
+    fleet = Fleet(processes, "0.1.0", writes_per_s=40, questions_per_s=80)
     agents = fleet.cluster.agents
 
     def is_held_up() -> bool:
@@ -120,8 +120,23 @@ def test_old_and_new_run_together_and_the_level_rises_with_the_last_server(proce
     fleet.judge()
 
 
-def test_old_and_new_proxies_work_under_both_servers_and_close_to_a_rule_for_requests(processes: Processes) -> None:
-    old = release("0.1.0", processes.directory)
+def test_rolling_upgrade_and_rollback_from_the_newest_release_lose_nothing(processes: Processes) -> None:
+    fleet = Fleet(processes, VERSIONS[-1], writes_per_s=40, questions_per_s=80)
+    with fleet.load.running():
+        fleet.change(NEW, "c1", "s1")
+        fleet.cluster.lead("s1")  # old followers apply what a new leader writes
+        assert fleet.fire("c2")[0] == 200
+        fleet.change(fleet.old, "s1")
+        fleet.change(NEW, "s1", "s2", "s3")
+        eventually("the new level is in force", lambda: fleet.features("c2")["Level"] == LEVEL)
+    fleet.judge()
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_old_and_new_proxies_work_under_both_servers_and_close_to_a_rule_for_requests(
+    processes: Processes, version: str
+) -> None:
+    old = release(version, processes.directory)
     cluster = Cluster(processes, ["s1"], CLIENTS)
     cluster.start("s1", "c1", env=old)
     cluster.start("c2", env=NEW)
@@ -173,9 +188,10 @@ def test_a_server_that_does_not_know_the_level_is_not_let_in_and_is_told_why(pro
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("order", [(*SERVERS, *CLIENTS), (*CLIENTS, *SERVERS)], ids=["servers first", "agents first"])
-def test_an_upgrade_under_full_load_loses_nothing(processes: Processes, order: tuple[str, ...]) -> None:
-    fleet = Fleet(processes, writes_per_s=200, questions_per_s=500)
+def test_an_upgrade_under_full_load_loses_nothing(processes: Processes, version: str, order: tuple[str, ...]) -> None:
+    fleet = Fleet(processes, version, writes_per_s=200, questions_per_s=500)
     with fleet.load.running():
         for n, name in enumerate(order):
             fleet.change(NEW, name)
