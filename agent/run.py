@@ -24,6 +24,7 @@ from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.node_settings import core_settings, data_dir
 from rostra.runtime import core_dumps, notify
 from rostra.runtime import log as logging
+from rostra.runtime.escape import escape
 from rostra.runtime.identity import has_certificate, is_of_newer_ca
 from rostra.runtime.imports import put_off, skip_init
 from rostra.runtime.service import cannot, end_with_threads, take_turns_with_threads
@@ -52,7 +53,7 @@ def main(argv: Sequence[str]) -> int:
         config = load(argv)
     except ConfigErrors as e:
         for problem in e.problems:
-            print(f"rostra agent: {problem}", file=sys.stderr)
+            print(escape(f"rostra agent: {problem}"), file=sys.stderr)
         return 1
     logging.configure(config.log_level, as_json=config.log_json)
     try:
@@ -62,10 +63,10 @@ def main(argv: Sequence[str]) -> int:
             log.warn(warning)
         return _run(config, partial(load, argv))
     except RostraError as e:
-        print(f"rostra agent: {e.message}", file=sys.stderr)
+        print(escape(f"rostra agent: {e.message}"), file=sys.stderr)
         return _status(e)
     except OSError as e:
-        print(f"rostra agent: cannot start: {cannot(e)}", file=sys.stderr)
+        print(escape(f"rostra agent: cannot start: {cannot(e)}"), file=sys.stderr)
         return 1
 
 
@@ -82,14 +83,14 @@ def main_server(argv: Sequence[str]) -> int:
         config = load(["-server", *argv])
     except ConfigErrors as e:
         for problem in e.problems:
-            print(f"rostra server: {problem}", file=sys.stderr)
+            print(escape(f"rostra server: {problem}"), file=sys.stderr)
         return 1
     from rostra.server.run import run
     from rostra.server.settings import CoreSettings
 
     def ready(message: dict[str, Any]) -> None:
         if "error" in message:
-            print(f"rostra server: {message['error'][1]}", file=sys.stderr)
+            print(escape(f"rostra server: {message['error'][1]}"), file=sys.stderr)
         else:
             notify.ready(f"{config.node_name}, core of a server")
 
@@ -98,10 +99,10 @@ def main_server(argv: Sequence[str]) -> int:
         _join(config)
         return run(CoreSettings.from_map(core_settings(config)), ready, None)
     except RostraError as e:
-        print(f"rostra server: {e.message}", file=sys.stderr)
+        print(escape(f"rostra server: {e.message}"), file=sys.stderr)
         return 1
     except OSError as e:
-        print(f"rostra server: cannot start: {cannot(e)}", file=sys.stderr)
+        print(escape(f"rostra server: cannot start: {cannot(e)}"), file=sys.stderr)
         return 1
 
 
@@ -147,7 +148,7 @@ def _run(config: Config, read: Callable[[Config], Config]) -> int:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(_serve(config, core, read))
     except RostraError as e:
-        print(f"rostra agent: {e.message}", file=sys.stderr)
+        print(escape(f"rostra agent: {e.message}"), file=sys.stderr)
         return (core.exit_status if core is not None else 0) or _status(e)
     finally:
         if pid_file is not None:

@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TextIO
 
+from rostra.runtime.escape import escape_block, escape_json
 from rostra.runtime.imports import skip_init
 
 LEVELS: dict[str, int] = {"trace": 5, "debug": 10, "info": 20, "warn": 30, "err": 40}
@@ -297,7 +298,7 @@ def _render_text(fields: MutableMapping[str, Any]) -> str:
     line = f"{at[:23]}Z {_TAGS[level]} {name}: {_one_line(str(event))}"
     if fields:
         line += ": " + " ".join(f"{k}={_text(v)}" for k, v in fields.items())
-    return f"{line}\n{trace}" if trace else line
+    return f"{line}\n{escape_block(trace)}" if trace else line
 
 
 def _render_json(fields: MutableMapping[str, Any]) -> str:
@@ -308,15 +309,15 @@ def _render_json(fields: MutableMapping[str, Any]) -> str:
         "@module": name,
         "@timestamp": at[:23] + "Z",
     }
-    return json.dumps({**head, **fields}, default=_plain, ensure_ascii=False)
+    return escape_json(json.dumps({**head, **fields}, default=_plain, ensure_ascii=False))
 
 
 def _text(value: Any) -> str:
     if isinstance(value, str):
         plain = value and value.isprintable() and not set(value) & set(' "=')
-        return value if plain else json.dumps(value, ensure_ascii=False)
+        return value if plain else escape_json(json.dumps(value, ensure_ascii=False))
     if isinstance(value, (dict, list)):
-        return json.dumps(value, default=_plain, ensure_ascii=False)
+        return escape_json(json.dumps(value, default=_plain, ensure_ascii=False))
     return _one_line(_plain(value) if isinstance(value, bytes) else str(value))
 
 

@@ -15,6 +15,7 @@ from typing import Any
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.rights import Rights
 from rostra.acl.rules import RESOURCES
+from rostra.runtime.inputs import read_text
 from rostra.runtime.log import get
 from rostra.server.endpoint import Act
 from rostra.server.node import ServerNode
@@ -37,8 +38,8 @@ ROWS_AT_ONCE, SHOWN_MAX = 16, 1000
 def reset_index(directory: Path) -> int:
     """What an operator has written into the file, which allows one more bootstrap; 0 without it."""
     try:
-        return int((directory / RESET_FILE).read_text()[:32])
-    except (OSError, ValueError):
+        return int(read_text(str(directory / RESET_FILE), 1024))
+    except ValueError:
         return 0
 
 

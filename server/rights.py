@@ -53,7 +53,7 @@ def secret_hash(key: str, secret: str) -> str:
 def grants_in(rules: str) -> tuple[Grant, ...]:
     """What a policy's text grants. One that cannot be read grants nothing: it was refused when it was written."""
     try:
-        return read_rules(parse_hcl(rules).value).grants
+        return read_rules(parse_hcl(rules, is_stored=True).value).grants
     except (SyntaxProblem, BadRule):
         return ()
 

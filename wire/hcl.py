@@ -166,9 +166,7 @@ class _Scanner:
         if any("\ud800" <= c <= "\udfff" for c in text):
             errors = "replace" if self.is_stored else "strict"
             try:  # JSON writes 😀 as two \u
-                text = text.encode("utf-16", "surrogatepass").decode(
-                    "utf-16", "replace" if self.is_stored else "strict"
-                )
+                text = text.encode("utf-16", "surrogatepass").decode("utf-16", errors)
             except UnicodeDecodeError:
                 raise self.fail(at, LONE_SURROGATE) from None
         return text

@@ -26,6 +26,7 @@ from rostra.agent.config.settings import (
 )
 from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH, Form, Many, MapOf, Table, Type
 from rostra.agent.definitions.values import DEFINED, SWITCH, TEXT, Kind, update
+from rostra.runtime import inputs
 from rostra.runtime.flags import take_flags
 
 if TYPE_CHECKING:
@@ -139,21 +140,20 @@ class Loading(Found):
                 )
                 return
         try:
-            with open(path, encoding="utf-8") as file:
-                if os.fstat(file.fileno()).st_mode & 0o002:
-                    self.is_incomplete = True
-                    self.problem(path, "", "every user of this host can change it: chmod o-w")
-                    return
-                text = file.read()
+            if os.stat(path).st_mode & 0o002:
+                self.is_incomplete = True
+                self.problem(path, "", "every user of this host can change it: chmod o-w")
+                return
+            text = inputs.read_text(path)
         except OSError as e:
             self.is_incomplete = True
             self.problem("", "", f"cannot read the configuration file {path}: {e.strerror}")
             return
-        except UnicodeDecodeError as e:
+        except inputs.InputError as e:
             self.is_incomplete = True
-            self.problem(path, "", f"not UTF-8 text: byte {e.start} is {e.object[e.start]:#04x}")
+            self.problem(e.where, "", e.reason)
             return
-        if text:  # an empty file sets nothing, in JSON too
+        if text.strip():  # an empty file sets nothing, in JSON too
             self.read_text(path, text, format)
 
     def read_text(self, name: str, text: str, format: str) -> None:

@@ -25,6 +25,7 @@ from rostra.agent.mesh.envoy_process import EnvoyProcess
 from rostra.runtime import core_dumps, notify
 from rostra.runtime import log as _log
 from rostra.runtime.data_directory import DataDirectory, is_locked
+from rostra.runtime.escape import escape
 from rostra.runtime.files import write_durably
 from rostra.runtime.lifeline import Child, living
 from rostra.runtime.service import Ended, Tasks, cannot
@@ -235,7 +236,7 @@ def main(argv: Sequence[str]) -> int:
             e.problems if isinstance(e, ConfigErrors) else [e.message if isinstance(e, RostraError) else cannot(e)]
         )
         for problem in problems:
-            print(f"rostra connect proxies: {problem}", file=sys.stderr)
+            print(escape(f"rostra connect proxies: {problem}"), file=sys.stderr)
         return 1
 
 

@@ -18,6 +18,7 @@ from rostra.agent.config.settings import Config
 from rostra.agent.context import Agent
 from rostra.agent.measured import ASK_SERVERS_S
 from rostra.mesh.fields import Json
+from rostra.runtime.inputs import read_pem
 from rostra.runtime.wall import show_time
 from rostra.server.state.ca import Roots
 from rostra.server.state.rows import RootRow, read_row
@@ -26,7 +27,7 @@ from rostra.wire.errors import RostraError
 #: No renewal is planned for later than this share before the end.
 OVERDUE_SHARE = 0.1
 _SEVERITIES = {"CRITICAL": (90, "red"), "WARNING": (50, "yellow"), "INFO": (10, "green")}
-_FILE_BYTES_MAX, _DAY_S = 64 << 10, 86400
+_DAY_S = 86400
 
 
 class Held(NamedTuple):
@@ -95,8 +96,7 @@ def _row(held: Held, config: Config, now: float) -> Json | None:
     try:
         pem = held.pem.encode()
         if os.path.isfile(held.path):
-            with open(held.path, "rb") as file:
-                pem = file.read(_FILE_BYTES_MAX)
+            pem = read_pem(held.path).encode()
         found = x509.load_pem_x509_certificate(pem)
     except (OSError, ValueError):
         return None

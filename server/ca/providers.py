@@ -11,14 +11,16 @@ import asyncio
 import json
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 from urllib.parse import quote
 
+from rostra.runtime.inputs import InputError, read_pem
 from rostra.server.ca import issue
 from rostra.server.ca.settings import settings_of
-from rostra.server.fetch import ANSWER_BYTES_MAX, Unreachable, fetch
+from rostra.server.fetch import Unreachable, fetch
 from rostra.server.state.authority import PROVIDER_TOKEN
 from rostra.server.state.ca import ROOT_KEY
 from rostra.wire.errors import BadRequest
@@ -139,11 +141,9 @@ class Vault:
         if "CAFile" not in self.config:
             return ""
         path = Path(self.config["CAFile"])
-        try:
-            if path.is_file() and 0 < path.stat().st_size < ANSWER_BYTES_MAX:
-                return path.read_text("ascii", "ignore")
-        except OSError:
-            pass
+        with suppress(OSError, InputError):
+            if path.is_file() and (pem := read_pem(str(path.absolute()))):
+                return pem
         raise BadRequest(f"CAFile: this server cannot read {path}")
 
 

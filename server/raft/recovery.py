@@ -14,7 +14,6 @@ knows no files. What it rests on:
 from __future__ import annotations
 
 import ipaddress
-import json
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -23,6 +22,7 @@ from typing import Any
 
 import msgpack
 
+from rostra.runtime.inputs import InputError, decode_text, parse_json
 from rostra.server.raft.members import REPLICA, VOTER, Member, Members, voters
 from rostra.server.state.entry import UnknownEntry, decode_entry
 from rostra.wire.errors import BadRequest, Conflict
@@ -579,9 +579,9 @@ def members_by_peers_json(plan: RecoveryPlan, keep: Found, text: bytes | str, wh
     key. The file's addresses count. Raises BadRequest.
     """
     try:
-        listed = json.loads(text)
-    except ValueError as e:
-        raise BadRequest(f"{where}: {e}") from None
+        listed = parse_json(text if isinstance(text, str) else decode_text(text, where), where)
+    except InputError as e:
+        raise BadRequest(str(e)) from None
     if not isinstance(listed, list) or not listed:
         raise BadRequest(f"{where}: must be an array of servers, not empty")
     known = _known(plan, keep)

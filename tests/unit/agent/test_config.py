@@ -311,7 +311,8 @@ def test_malformed_hcl_names_file_line_and_column(write: Any) -> None:
 
 def test_a_file_that_is_not_text_is_one_line(tmp_path: Path) -> None:
     (tmp_path / "a.hcl").write_bytes(b"a = \xff")
-    assert problems(f"-config-file={tmp_path}/a.hcl") == [f"{tmp_path}/a.hcl: not UTF-8 text: byte 4 is 0xff"]
+    reason = "not UTF-8 text: it has the byte 0xff; save it as UTF-8"
+    assert problems(f"-config-file={tmp_path}/a.hcl") == [f"{tmp_path}/a.hcl:1: {reason}"]
 
 
 def test_a_wrong_value_in_a_fragment_names_the_flag() -> None:

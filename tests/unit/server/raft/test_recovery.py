@@ -500,7 +500,7 @@ def test_peers_json_finds_a_server_by_address_where_the_id_says_nothing():
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("{", "peers.json: Expecting"),
+        ("{", "peers.json:1:2: Expecting"),
         ("{}", "must be an array of servers, not empty"),
         ("[]", "must be an array of servers, not empty"),
         ([7], "a server must be"),

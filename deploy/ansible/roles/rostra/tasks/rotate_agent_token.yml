@@ -54,7 +54,9 @@
     argv:
       - sh
       - -ec
-      - exec <"$0"; rm "$0"; read -r CONSUL_HTTP_TOKEN; export CONSUL_HTTP_TOKEN; rostra acl set-agent-token agent -
+      - >-
+        exec <"$0"; rm "$0"; read -r ROSTRA_HTTP_TOKEN; export ROSTRA_HTTP_TOKEN; unset ROSTRA_HTTP_TOKEN_FILE;
+        rostra acl set-agent-token agent -
       - "{{ rostra_on_the_way }}"
   environment: *here
   changed_when: true
