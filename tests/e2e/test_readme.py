@@ -1,4 +1,4 @@
-"""What README.md tells people to type, typed, and what it says they will see, compared; and the demo, played once.
+"""Run the commands of docs/tour.md and compare their output with the page; run the README's demo once.
 
 A fenced `sh` block is run when an HTML comment that begins with `tested` stands right above it; a `text` block right
 below it is its answer, in which numbers and the width of columns may differ. Where a reader sleeps for a second, the
@@ -26,8 +26,6 @@ _BLOCK = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 _SLEEP = re.compile(r"^sleep \d+$", re.MULTILINE)
-#: This is a part of `make test`, and the demo has a test of its own here.
-_LEFT_OUT = re.compile(r"^\s*(make (demo|test)|git clone|cd rostra)\b.*$", re.MULTILINE)
 
 
 def blocks(text: str) -> list[tuple[str, str]]:
@@ -38,7 +36,7 @@ def blocks(text: str) -> list[tuple[str, str]]:
             wait = f"until ( {until} ) > /dev/null 2>&1; do sleep 0.1; done"
             commands = wait.join(_SLEEP.split(commands))
         assert not _SLEEP.search(commands), f"what is slept for? Say `<!-- tested: until COMMAND -->`:\n{commands}"
-        found.append((_LEFT_OUT.sub("", commands), answer))
+        found.append((commands, answer))
     return found
 
 
@@ -49,7 +47,7 @@ def shape(text: str) -> str:
 
 def test_only_tested_blocks_are_found_with_their_answers() -> None:
     text = (
-        "<!-- tested -->\n```sh\nmake demo\necho one\n```\n\n```sh\nnever\n```\n\n```text\nnot its answer\n```\n"
+        "<!-- tested -->\n```sh\necho one\n```\n\n```sh\nnever\n```\n\n```text\nnot its answer\n```\n"
         "<!-- tested: until true -->\n```sh\nsleep 1\necho two\n```\n\n```text\ntwo\n```\n"
     )
     assert [(" ".join(commands.split()), answer) for commands, answer in blocks(text)] == [
@@ -58,15 +56,12 @@ def test_only_tested_blocks_are_found_with_their_answers() -> None:
     ]
 
 
-def test_the_readmes_commands_answer_as_it_says(processes: Processes) -> None:
-    readme = REPO / "README.md"
-    if not readme.exists():
-        pytest.skip("there is no README.md")
+def test_tour_commands_print_what_the_page_says(processes: Processes) -> None:
     # A reader uses the defaults; here they must not meet another run's, nor what this machine runs.
     mine = f"127.{192 + os.getpid() // 256 % 63}.{os.getpid() % 256}."
-    text = re.sub(r"\b127\.0\.[07]\.", mine, readme.read_text())
+    text = re.sub(r"\b127\.0\.[07]\.", mine, (REPO / "docs" / "tour.md").read_text())
     found = blocks(text.replace("rostra agent -dev", f"rostra agent -dev -bind={mine}1 -client={mine}1"))
-    assert found, "no block of README.md is marked as tested"
+    assert found, "no block of the tour is marked as tested"
     work = processes.directory / "readme"
     work.mkdir()
     path = os.pathsep.join([str(Path(ROSTRA[0]).parent), os.environ["PATH"]])
@@ -82,7 +77,7 @@ def test_the_readmes_commands_answer_as_it_says(processes: Processes) -> None:
     said = re.split(r"^== block \d+\n", shell.log, flags=re.MULTILINE)[1:]
     for (commands, answer), seen in zip(found, said, strict=True):
         if answer:
-            assert shape(seen) == shape(answer), f"{commands}\nREADME.md says\n{answer}\nbut it was\n{seen}"
+            assert shape(seen) == shape(answer), f"{commands}\nthe page says\n{answer}\nbut it was\n{seen}"
     assert processes.left() == []
 
 
