@@ -17,8 +17,9 @@ from typing import NamedTuple
 
 from rostra.cli import explain
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.output import block, note, say
 
 #: For a program of the host to end, and for a restarted resolver to answer.
 RUN_S, PROOF_S = 60.0, 10.0
@@ -45,7 +46,9 @@ RESOLVERS = {
     ),
     "unbound": Resolver(
         "/etc/unbound/unbound.conf.d/rostra.conf",
-        "server:\n    do-not-query-localhost: no\n",
+        # unbound blocks a server that keeps timing out until its entry in the infrastructure cache expires. With the
+        # default of 15 minutes, names would stay unresolvable long after a stopped agent is back.
+        "server:\n    do-not-query-localhost: no\n    infra-host-ttl: 5\n",
         'server:\n    domain-insecure: "{domain}"\n    private-domain: "{domain}"\n'
         'forward-zone:\n    name: "{domain}"\n    forward-addr: {host}@{port}\n',
         ("unbound-checkconf",),
@@ -138,7 +141,7 @@ def _setup(call: Call) -> None:
     if call.said_as_json({"Resolver": name, "File": file, "Text": text, "Changed": is_changed}):
         return
     if not call["apply"]:
-        say(text.rstrip())
+        say(block(text.rstrip()))
         note(f"With -apply this is written to {file}, and {name} is restarted" if is_changed else f"{file} has this")
     elif call["root"]:
         say(f"Wrote {host.root / file[1:]}; nothing was restarted or tried")
