@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator
 
 from rostra.agent.context import Agent
@@ -15,11 +16,13 @@ from rostra.agent.metrics.proxies import CONTENT_TYPE, text_of
 
 #: As often as Consul ends one of its intervals.
 STREAM_EVERY_S = 10.0
+_MEDIA_RANGES_MAX = 32
+_NOT_ACCEPTABLE = re.compile(r"q=0(\.0*)?")
 
 
 async def metrics(request: Request, agent: Agent) -> Response:
     """The numbers of this agent, and those of the server on its host."""
-    if request.query.get("format") == "prometheus":
+    if request.query.get("format") == "prometheus" or accepts_prometheus(request.headers.get("Accept", "")):
         text = await as_prometheus(agent)
         return Response(200, text.encode(), {"Content-Type": CONTENT_TYPE})
     return json_response(await as_json(agent))
@@ -42,6 +45,21 @@ async def certificates(request: Request, agent: Agent) -> Response:
 async def stream(request: Request, agent: Agent) -> Response:
     """The numbers of this agent as JSON, a line now and every ten seconds."""
     return Response(headers={"Content-Type": JSON_TYPE}, pieces=_lines(agent))
+
+
+def accepts_prometheus(accept: str) -> bool:
+    """Tell whether an Accept header names one of Prometheus's text formats.
+
+    `text/plain` without a version is not one: many HTTP clients send it by default, and expect JSON.
+    """
+    for media_range in accept.lower().split(",", _MEDIA_RANGES_MAX)[:_MEDIA_RANGES_MAX]:
+        media_type, *options = "".join(media_range.split()).split(";")
+        if any(_NOT_ACCEPTABLE.fullmatch(option) for option in options):
+            continue
+        has_version = any(option.startswith("version=") for option in options)
+        if media_type == "application/openmetrics-text" or (media_type == "text/plain" and has_version):
+            return True
+    return False
 
 
 async def _lines(agent: Agent) -> AsyncGenerator[bytes, None]:

@@ -29,7 +29,10 @@ def agent(module_processes: Processes) -> Agent:
 
 @pytest.fixture(scope="module")
 def prometheus(module_processes: Processes, agent: Agent) -> Iterator[Api]:
-    """One that scrapes all instances with the tag `scraped`, each as if it were an agent."""
+    """One that scrapes all instances with the tag `scraped`, each as if it were an agent.
+
+    The job has no `format` parameter: its Accept header selects the text format.
+    """
     directory = module_processes.directory / "prometheus"
     directory.mkdir()
     discovery = {"server": agent.api.address, "tags": ["scraped"], "refresh_interval": "1s"}
@@ -40,7 +43,6 @@ def prometheus(module_processes: Processes, agent: Agent) -> Iterator[Api]:
             {
                 "job_name": "services",
                 "metrics_path": "/v1/agent/metrics",
-                "params": {"format": ["prometheus"]},
                 "consul_sd_configs": [discovery],
                 "relabel_configs": [
                     {"source_labels": [f"__meta_consul_{theirs}"], "target_label": ours}
