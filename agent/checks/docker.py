@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 from typing import Any
 from urllib.parse import quote
 
@@ -38,8 +39,9 @@ async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
     container = quote(spec.docker_container_id, safe="")
     try:
         async with asyncio.timeout(spec.timeout_s):
-            made = await _asked(socket, "POST", f"/containers/{container}/exec", program)
-            place = f"/exec/{quote(str(made['Id']), safe='')}"
+            prefix = await _version_prefix(socket)
+            made = await _asked(socket, "POST", f"{prefix}/containers/{container}/exec", program)
+            place = f"{prefix}/exec/{quote(str(made['Id']), safe='')}"
             said = await _ask(socket, "POST", f"{place}/start", {"Detach": False, "Tty": True}, spec.output_bytes_max)
             ended = await _asked(socket, "GET", f"{place}/json")
         status = {0: PASSING, 1: WARNING}.get(ended["ExitCode"], CRITICAL)
@@ -51,24 +53,34 @@ async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
         return Result(CRITICAL, f"{socket} does not answer as a Docker engine: {error!r}")
     except _Refused as error:
         return Result(CRITICAL, str(error))
-    return Result(status, said.decode(errors="replace").replace("\r\n", "\n"))
+    return Result(status, said.tail.decode(errors="replace").replace("\r\n", "\n"))
+
+
+async def _version_prefix(socket: str) -> str:
+    """Return the path prefix of the engine's own API version, such as `/v1.47`, or "" if it announces none.
+
+    Requests without a version are deprecated, and engines refuse old versions, so no fixed one would last.
+    The engine is asked at each run, because it may have been upgraded since the last.
+    """
+    version = (await _ask(socket, "GET", "/_ping", None, _ANSWER_BYTES_MAX)).fields.get("api-version", "")
+    return f"/v{version}" if re.fullmatch(r"[0-9]{1,4}\.[0-9]{1,4}", version) else ""
 
 
 async def _asked(socket: str, method: str, path: str, body: Any = None) -> dict[str, Any]:
-    answer = json.loads(await _ask(socket, method, path, body, _ANSWER_BYTES_MAX))
+    answer = json.loads((await _ask(socket, method, path, body, _ANSWER_BYTES_MAX)).tail)
     if not isinstance(answer, dict):
         raise TypeError(answer)
     return answer
 
 
-async def _ask(socket: str, method: str, path: str, body: Any, keep: int) -> bytes:
-    """The last `keep` bytes of the answer. Raises OSError, Malformed and _Refused."""
+async def _ask(socket: str, method: str, path: str, body: Any, keep: int) -> Response:
+    """Return the response, with the last `keep` bytes of its body. Raises OSError, Malformed and _Refused."""
     content = b"" if body is None else json.dumps(body).encode()
     head = (
         f"{method} {path} HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\n"
         f"Content-Length: {len(content)}\r\nConnection: close\r\n\r\n"
     )
-    exchange = Exchange(head.encode() + content, Response(keep, unpacks=False))
+    exchange = Exchange(head.encode() + content, Response(keep, unpacks=False, also=("api-version",)))
     try:
         await asyncio.get_running_loop().create_unix_connection(lambda: exchange, socket)
         await exchange.decided
@@ -78,4 +90,4 @@ async def _ask(socket: str, method: str, path: str, body: Any, keep: int) -> byt
     answer = exchange.response
     if not 200 <= answer.status <= 299:
         raise _Refused(f"the Docker engine says {answer.status_text}: {answer.tail.decode(errors='replace').strip()}")
-    return bytes(answer.tail)
+    return answer
