@@ -68,10 +68,12 @@ def tls_context(ca_file: str, ca_path: str, cert: str, key: str, *, password: st
     """
     import ssl
 
+    from rostra.runtime.client_tls import client_context
+
     with ExitStack() as files:
         try:
-            ca = files.enter_context(pem_path(ca_file)) if ca_file else None
-            context = ssl.create_default_context(cafile=ca, capath=ca_path or None)
+            ca = files.enter_context(pem_path(ca_file)) if ca_file else ""
+            context = client_context(ca_file=ca, ca_path=ca_path)
         except ssl.SSLError:
             raise InputError(ca_file, "it has no certificates as PEM") from None
         if cert:

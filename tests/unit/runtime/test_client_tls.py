@@ -8,6 +8,7 @@ import http.server
 import ipaddress
 import ssl
 import threading
+from collections import defaultdict
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -21,6 +22,8 @@ from rostra.agent.checks import http2
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.telemetry.outbox import Collector
 from rostra.cli import handlers
+from rostra.cli.api import client_for
+from rostra.cli.errors import Failed
 from rostra.server.fetch import Unreachable, fetch
 from rostra.wire.targets import ANYWHERE
 
@@ -146,6 +149,14 @@ def watch_handler(server, ca_file):
     return handlers.post({"path": server.url}, SimpleNamespace(at_index=1, json=b"{}"))[0]
 
 
+def command_line(server, ca_file):
+    try:
+        client_for(defaultdict(str, {"http-addr": server.url, "ca-file": ca_file})).get("/v1/agent/self")
+    except Failed as error:
+        return str(error)
+    return ""
+
+
 def ansible_module(server, ca_file):
     import runpy
 
@@ -158,7 +169,16 @@ def ansible_module(server, ca_file):
     return ""
 
 
-CLIENTS = [https_check, h2ping_check, provider, collector, collector_with_ca, watch_handler, ansible_module]
+CLIENTS = [
+    https_check,
+    h2ping_check,
+    provider,
+    collector,
+    collector_with_ca,
+    watch_handler,
+    command_line,
+    ansible_module,
+]
 
 
 @pytest.mark.parametrize("anchor", ["root", "intermediate"])
