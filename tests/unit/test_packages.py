@@ -66,6 +66,8 @@ def test_a_package_has_units_manual_completion_and_a_configuration_that_stays(pa
         text = (tmp_path / "usr/lib/systemd/system" / unit).read_text()
         assert "ExecStart=/usr/bin/rostra " in text
         assert "{" not in text
+        # Only the agent runs the operator's programs, which may need a JIT compiler.
+        assert ("\nMemoryDenyWriteExecute=yes\n" in text) == (unit != "rostra.service"), unit
     assert (tmp_path / "DEBIAN/conffiles").read_text() == "/etc/rostra.d/site.hcl\n"
     for script in ("postinst", "prerm", "postrm"):
         subprocess.run(["sh", "-n", tmp_path / "DEBIAN" / script], check=True)
