@@ -16,6 +16,7 @@ from rostra.server.state.rows import CheckRow, read_row
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.results import Live, Results
+    from rostra.agent.cluster.servers_port import Key
 
 
 def alias_result(node: str, service_id: str, checks: Iterable[CheckRow], *, service_exists: bool) -> Result:
@@ -47,13 +48,24 @@ def follow(spec: CheckSpec, results: Results, observe: Callable[[Result], None])
     services: Live = results.live(NodeServices(spec.alias_node), token=spec.token)
     checks: Live = results.live(NodeChecks(spec.alias_node), token=spec.token)
 
+    def is_mirrored(check_id: Key) -> bool:
+        row = checks.rows.get(check_id)
+        return row is not None and read_row(CheckRow, row).service_id in ("", spec.alias_service)
+
+    mirrored = set(filter(is_mirrored, checks.rows))
+
+    def checks_changed() -> None:
+        mirrored.difference_update(checks.changed_keys)
+        mirrored.update(filter(is_mirrored, checks.changed_keys))
+        refresh()
+
     def refresh() -> None:
         if services.is_ready and checks.is_ready:
-            rows = [read_row(CheckRow, checks.rows[key]) for key in checks.keys]
+            rows = [read_row(CheckRow, checks.rows[key]) for key in sorted(mirrored)]
             exists = ("s", spec.alias_service) in services.rows
             observe(alias_result(spec.alias_node, spec.alias_service, rows, service_exists=exists))
 
-    removers = (services.on_change(refresh), checks.on_change(refresh))
+    removers = (services.on_change(refresh), checks.on_change(checks_changed))
     asyncio.get_running_loop().call_soon(refresh)
 
     def stop() -> None:

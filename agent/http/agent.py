@@ -221,7 +221,7 @@ async def service(request: Request, agent: Agent) -> Response:
 
     known, loop = request.query.get("hash"), asyncio.get_running_loop()
     deadline = loop.time() + (how_long(request, agent) if known else 0)
-    remove = agent.local.on_change(changed.set)
+    remove = agent.local.on_change(changed.set, service_id=request.params["id"])
     try:
         shown, is_whole = now()
         with suppress(TimeoutError):
@@ -273,7 +273,7 @@ async def health_by_name(request: Request, agent: Agent) -> Response:
     name = request.params["name"]
     if not name:
         raise HttpError(500, "Bad request: Missing service Name")
-    named = [i for i in sorted(local.services) if local.services[i].row.name == name]
+    named = sorted(i for i, service in local.services.items() if service.row.name == name)
     shown = [_health_json(local, i) for i in named] if request.can.service_read(name) else []
     if not shown:
         reason = f"ServiceName {name} Not Found"
@@ -285,7 +285,7 @@ async def health_by_name(request: Request, agent: Agent) -> Response:
 
 
 def _health_json(local: LocalAgent, service_id: str) -> Json:
-    rows = [c.row for _, c in sorted(local.checks.items()) if c.row.service_id in ("", service_id)]
+    rows = sorted((c.row for owner in ("", service_id) for c in local.checks_of(owner)), key=lambda row: row.id)
     return {
         "AggregatedStatus": aggregate(rows),
         "Service": service_json(local.services[service_id].row),

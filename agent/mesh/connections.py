@@ -7,7 +7,7 @@ has answered, and believes nothing of its form.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -62,13 +62,16 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
 
 async def obey_servers(agent: Agent) -> None:
     """For as long as the agent runs. A host that never has a sidecar keeps no stream open."""
-    has_changed = asyncio.Event()
-    remove = agent.local.on_change(has_changed.set)
+    has_sidecar, local = asyncio.Event(), agent.local
+
+    def look_at(service_ids: Iterable[str]) -> None:
+        if any(i in local.services and local.services[i].row.kind == SIDECAR for i in service_ids):
+            has_sidecar.set()
+
+    remove = local.on_change(lambda: look_at(local.last_change.proxies))
     try:
-        while not any(one.row.kind == SIDECAR for one in agent.local.services.values()):
-            await has_changed.wait()
-            await asyncio.sleep(_AGAIN_S / 10)  # one look for a burst of changes
-            has_changed.clear()
+        look_at(local.services)
+        await has_sidecar.wait()
     finally:
         remove()
     async with Tasks("agent.connections") as tasks:

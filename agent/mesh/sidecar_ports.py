@@ -27,15 +27,15 @@ class SidecarPorts:
         for kept in await self._files.load("sidecar-ports"):
             self._remembered.update(kept.get("ports", {}))
 
-    def choose(self, sidecar_id: str, address: str, taken: set[int]) -> int:
+    def choose(self, sidecar_id: str, address: str, taken: Container[int]) -> int:
         """`taken`: what registered services have. Raises Conflict when there is none left."""
         known = self._remembered.get(sidecar_id, 0)
         if self._low <= known <= self._high and known not in taken:
             return known
         others = {p for i, p in self._remembered.items() if i != sidecar_id}
-        for avoided in (taken | others, taken):
+        for avoided in (others, ()):
             for port in range(self._low, self._high + 1):
-                if port not in avoided and not self._is_busy(address, port):
+                if port not in avoided and port not in taken and not self._is_busy(address, port):
                     return port
         raise Conflict(
             f"no free port for a sidecar between {self._low} and {self._high} "

@@ -32,7 +32,7 @@ class Sidecars:
 
     def start(self) -> None:
         """Call when HTTP answers: the first thing that a proxy does is to ask."""
-        self._remover = self.local.on_change(self._compare)
+        self._remover = self.local.on_change(self._local_changed)
         self.tokens.on_change.append(self._compare)
         if self.envoys is not None:
             self.envoys.on_change.append(self._compare)
@@ -50,6 +50,10 @@ class Sidecars:
             if self.envoys is not None:
                 self.envoys.on_change.remove(self._compare)
         await self.processes.stop()
+
+    def _local_changed(self) -> None:
+        if self.local.last_change.proxies:
+            self._compare()
 
     def _compare(self) -> None:
         envoys = self.envoys

@@ -1,6 +1,7 @@
 """What this node has registered, and how the catalog comes to agree.
 
 local.py         services and checks of this node, who may register them, and the running of those checks
+inventory.py     the indexes of those services and checks
 local_files.py   their files
 recent.py        how many of these become durable at once
 sync.py          anti-entropy: the difference to the catalog, and the commands that end it

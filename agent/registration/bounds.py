@@ -7,11 +7,12 @@ The bounds are those of `wire/bounds.py`, which the servers use, too.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.mesh.division import service_of, wants_supervision
+from rostra.agent.registration.inventory import Inventory, upstream_listeners
 from rostra.agent.registration.registered import LocalService
 from rostra.server.state.catalog import SERF_HEALTH, Register
 from rostra.server.state.rows import CheckRow, ServiceRow
@@ -66,16 +67,25 @@ def refuse_reserved(service_id: str, checks: Iterable[CheckSpec], *, is_server: 
             raise BadRequest(f"check ID {spec.id!r} is taken: the servers say by it whether this node is alive")
 
 
-def refuse_too_large(node: str, service: ServiceRow | None, checks: Iterable[CheckSpec]) -> None:
-    """Of a service (None: the node itself) with all its checks. Raises BadRequest, which names the bound."""
-    total = tags = 0
+def check_bytes(node: str, spec: CheckSpec) -> int:
+    """The size of a check in the catalog, with its longest output. Raises BadRequest if it alone is too large."""
+    row = CheckRow(node, spec.id, spec.name, spec.status, spec.notes, service_id=spec.service_id, type=spec.type)
+    command = Register(node, checks=(check_fields(row),))
+    return _bytes(command, f"check {spec.id[:64]!r}", CHECK_BYTES_MAX) + spec.output_bytes_max
+
+
+def refuse_too_large(
+    node: str, service: ServiceRow | None, checks: Collection[CheckSpec], *, others: int = 0, others_bytes: int = 0
+) -> None:
+    """Raise BadRequest, naming the limit, if a service (None: the node itself) with all its checks is too large.
+
+    Besides `checks` it has `others` more, whose `check_bytes` add up to `others_bytes`.
+    """
+    total = others_bytes
     if service is not None:
-        tags = len(pack(service.tags))
-        total = _bytes(Register(node, service=service_fields(service)), "the service", SERVICE_BYTES_MAX)
-    for spec in checks:
-        row = CheckRow(node, spec.id, spec.name, spec.status, spec.notes, service_id=spec.service_id, type=spec.type)
-        command = Register(node, checks=(check_fields(row),))
-        total += _bytes(command, f"check {spec.id[:64]!r}", CHECK_BYTES_MAX) + tags + spec.output_bytes_max
+        total += _bytes(Register(node, service=service_fields(service)), "the service", SERVICE_BYTES_MAX)
+        total += len(pack(service.tags)) * (len(checks) + others)
+    total += sum(check_bytes(node, spec) for spec in checks)
     if total > INSTANCE_BYTES_MAX:
         what = f"service {service.id[:64]!r} and its checks" if service is not None else "the checks of the node"
         raise BadRequest(
@@ -100,17 +110,17 @@ def _bytes(command: Register, what: str, bytes_max: int) -> int:
 
 def ports_of(row: ServiceRow) -> list[tuple[str, int]]:
     """Its own address and port, then those of its upstreams."""
-    upstreams = (row.proxy or {}).get("upstreams", ())
-    bound = [(one.get("local_bind_address", "127.0.0.1"), one.get("local_bind_port")) for one in upstreams]
-    return [(row.address, row.port), *bound]
+    return [(row.address, row.port), *upstream_listeners(row)]
 
 
-def refuse_taken_ports(sidecar: LocalService, others: Iterable[LocalService]) -> None:
+def refuse_taken_ports(sidecar: LocalService, present: Inventory) -> None:
     """After a restart either could get the port, and what the other's application sends there. Raises BadRequest."""
     own = sidecar.row
-    wanted = {port for _, port in ports_of(own)[1:] if wants_supervision(sidecar)}
-    for other in (one.row for one in others if wants_supervision(one)) if wanted else ():
-        for host, port in ports_of(other)[1:] if other.id != own.id and service_of(other) != service_of(own) else ():
-            hosts = {its for its, same in ports_of(own)[1:] if same == port} if port in wanted else set()
-            if hosts and (host in hosts or {host, *hosts} & {"0.0.0.0", "::", "localhost"}):
-                raise BadRequest(f"an upstream of {other.id} has the port {port}: take another local_bind_port")
+    for host, port in upstream_listeners(own) if wants_supervision(sidecar) else ():
+        for other_id in present.services_by_upstream_port[port]:
+            other = present.services[other_id]
+            if other_id == own.id or service_of(other.row) == service_of(own) or not wants_supervision(other):
+                continue
+            hosts = {its for its, same in upstream_listeners(other.row) if same == port}
+            if host in hosts or {host, *hosts} & {"0.0.0.0", "::", "localhost"}:
+                raise BadRequest(f"an upstream of {other_id} has the port {port}: take another local_bind_port")

@@ -5,6 +5,8 @@ The agent is the authority for its node: `agent/registration/sync.py` makes the 
 Changes by callers are made whole, also where the caller goes away, and one at a time for each service and check. They
 are on disk before they are visible, and `on_change` announces them. A check keeps its status over re-registration and
 restarts; a change of output alone is announced at most once per `check_update_interval_s`. One that flaps is held.
+
+A change costs the same however many other services and checks there are: look things up in `inventory.py`, never scan.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import random as _random
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial, wraps
@@ -39,9 +41,10 @@ from rostra.agent.definitions.definition import (
     with_ip_addresses,
 )
 from rostra.agent.mesh.sidecar_ports import SidecarPorts, port_is_busy_here
-from rostra.agent.registration.bounds import refuse_reserved, refuse_taken_ports, refuse_too_large
+from rostra.agent.registration.bounds import check_bytes, refuse_reserved, refuse_taken_ports, refuse_too_large
+from rostra.agent.registration.inventory import Inventory
 from rostra.agent.registration.local_files import STATES, Files, read_kept
-from rostra.agent.registration.registered import LocalCheck, LocalService, maintenance_row, remark
+from rostra.agent.registration.registered import Change, LocalCheck, LocalService, maintenance_row, remark_check
 from rostra.agent.registration.rights import ask
 from rostra.runtime import log as _log
 from rostra.runtime.service import AGAIN_MAX_S, Tasks
@@ -101,11 +104,16 @@ class LocalAgent:
     random: Callable[[], float] = _random.random
     port_is_busy: Callable[[str, int], bool] = port_is_busy_here
     wall: Callable[[], float] = time.time
-    services: dict[str, LocalService] = field(default_factory=dict)
-    checks: dict[str, LocalCheck] = field(default_factory=dict)
     readings: int = 1  # of configuration files, so far
 
     def __post_init__(self) -> None:
+        self.inventory = Inventory(self.node)
+        self.services, self.checks = self.inventory.services, self.inventory.checks
+        #: IDs of services that are kept out of the catalog, see `withhold`.
+        self.withheld: set[str] = set()
+        #: What is being announced. For callbacks of `on_change`.
+        self.last_change = Change()
+        self._unannounced = Change()
         self._files = Files(self.data_dir)
         self._ports = SidecarPorts(self._files, self.sidecar_ports, self.port_is_busy)
         self._statuses = _log.RateLimited(log, STATUS_TELL_S)
@@ -113,7 +121,7 @@ class LocalAgent:
         self._changing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._ongoing: set[asyncio.Task[Any]] = set()
         self._started = asyncio.Event()
-        self._listeners: list[Callable[[], None]] = []
+        self._listeners: dict[str | None, list[Callable[[], None]]] = {}  # by service ID; None: of all changes
         self._states: dict[str, dict[str, Any]] = {}  # check id -> what was kept of it
 
     async def start(self) -> None:
@@ -126,7 +134,7 @@ class LocalAgent:
         for kept in await self._files.load("checks"):
             self._restore("check", kept, self._restore_check)
         self._tasks.keep("reap critical services", self._reap)
-        self._refresh_aliases(None)
+        self._refresh_aliases("")
         self._started.set()
 
     async def stop(self) -> None:
@@ -144,10 +152,21 @@ class LocalAgent:
         if not task.cancelled():
             task.exception()  # told to the caller, who may have gone
 
-    def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """`callback()` after each change that the catalog or a listener should hear of. Returns the remover."""
-        self._listeners.append(callback)
-        return lambda: self._listeners.remove(callback) if callback in self._listeners else None
+    def on_change(self, callback: Callable[[], None], *, service_id: str | None = None) -> Callable[[], None]:
+        """Call `callback()` after each change, or only after those of one service's definition. Returns the remover.
+
+        The callback finds in `last_change` what changed.
+        """
+        listeners = self._listeners.setdefault(service_id, [])
+        listeners.append(callback)
+
+        def remove() -> None:
+            if callback in listeners:
+                listeners.remove(callback)
+                if not listeners:
+                    del self._listeners[service_id]
+
+        return remove
 
     # -- services -------------------------------------------------------------------------------------------------
 
@@ -193,7 +212,7 @@ class LocalAgent:
                 names = [name for name, new, old in zip(row._fields, row, before.row, strict=True) if new != old]
                 found += [f"{name} of service {row.id}" for name in names]
             specs = {spec.id: replace(spec, token=spec.token or wanted.token or token) for spec in wanted.checks}
-            checks = {i: check.spec for i, check in self.checks.items()}
+            checks = {i: self.checks[i].spec for i in specs if i in self.checks}
             found += [f"check {i}" for i, spec in specs.items() if checks.get(i) != spec]
             if replace_existing_checks:
                 others = (c.row.id for c in self.checks_of(row.id) if c.row.id not in specs)
@@ -209,11 +228,11 @@ class LocalAgent:
             parts.append((self._complete_sidecar(wanted.sidecar), wanted.row.id))
         specs = [spec for part, _ in parts for spec in part.checks]
         refuse_reserved(wanted.row.id, specs, is_server=self.is_server)
-        ask(can, self.node, (self.services, self.checks), [part.row for part, _ in parts], specs)
+        ask(can, self.node, self.inventory, [part.row for part, _ in parts], specs)
         for spec in specs:
             self.scripts.allow(spec, from_file)
         for sidecar, parent_id in () if from_file else parts[1:]:
-            refuse_taken_ports(LocalService(sidecar.row, sidecar_of=parent_id), self.services.values())
+            refuse_taken_ports(LocalService(sidecar.row, sidecar_of=parent_id), self.inventory)
         return parts
 
     @_whole
@@ -224,14 +243,19 @@ class LocalAgent:
                 raise NotFound(
                     f'Unknown service ID "{service_id}". Ensure that the service ID is passed, not the name.'
                 )
-            gone = [service_id, *(i for i, s in self.services.items() if s.sidecar_of == service_id)]
+            gone = [service_id]
+            if (sidecar := self.services.get(service_id + SIDECAR_SUFFIX)) and sidecar.sidecar_of == service_id:
+                gone.append(sidecar.row.id)
             files: list[tuple[str, str]] = []
             for each in gone:
-                for check in list(self.checks_of(each)):
+                for check in self.checks_of(each):
                     files += self._drop_check(check)
-                if not self.services.pop(each).from_file:
+                service = self.inventory.remove_service(each)
+                self.withheld.discard(each)
+                self._note_service(service.row)
+                if not service.from_file:
                     files.append(("services", each))
-            self._refresh_aliases(set(gone))
+            self._refresh_aliases(*gone)
             try:
                 await self._files.remove(*files)
             finally:
@@ -253,20 +277,43 @@ class LocalAgent:
 
     def remark_on_proxy(self, proxy_id: str, output: str) -> None:
         """Shows a problem of a proxy among the checks of its service; "" takes it away."""
-        if remark(self.node, self.services, self.checks, proxy_id, output):
+        check_id, proxy = f"_envoy:{proxy_id}", self.services.get(proxy_id)
+        before = self.checks.get(check_id)
+        if before is not None and before.spec is not None:  # somebody has registered one of that name
+            return
+        if proxy is not None and output:
+            check = remark_check(self.node, check_id, self.services.get(proxy.sidecar_of, proxy), output)
+            self._add_check(check)
+            if before is None or before.row != check.row:
+                self._changed()
+        elif before is not None:
+            self._drop_check(before)
+            self._changed()
+
+    def withhold(self, service_id: str, is_withheld: bool) -> None:
+        """Keep a service and its checks out of the catalog, or let them back in. It stays registered with this agent.
+
+        The agent's own token removes it from the catalog. The flag survives a re-registration, but not a restart.
+        """
+        if service_id in self.services and is_withheld != (service_id in self.withheld):
+            self.withheld ^= {service_id}
+            self._unannounced.services.add(service_id)
             self._changed()
 
     def adopt_tags(self, service_id: str, tags: tuple[str, ...]) -> None:
-        """Take over tags that somebody else wrote into the catalog, where the service allows it. No announcement."""
+        """Take over tags that somebody else wrote into the catalog, where the service allows it."""
         service = self.services.get(service_id)
         if service is None or service.row.tags == tags:
             return
         service.row = service.row._replace(tags=tags)
         for check in self.checks_of(service_id):
             check.row = check.row._replace(service_tags=tags)
+        self._note_service(service.row)
+        self._changed()
 
-    def checks_of(self, service_id: str) -> Iterator[LocalCheck]:
-        return (c for c in list(self.checks.values()) if c.row.service_id == service_id)
+    def checks_of(self, service_id: str) -> list[LocalCheck]:
+        """The checks of a service, or with "" those of the node itself."""
+        return self.inventory.checks_of(service_id)
 
     # -- checks ---------------------------------------------------------------------------------------------------
 
@@ -283,18 +330,18 @@ class LocalAgent:
         spec = parse_check(definition, from_file=from_file)
         refuse_reserved("", (spec,), is_server=self.is_server)
         async with self._change(f"check {spec.id}", f"service {spec.service_id}"):
-            ask(can, self.node, (self.services, self.checks), (), (spec,))
+            ask(can, self.node, self.inventory, (), (spec,))
             self.scripts.allow(spec, from_file)
             if spec.service_id and spec.service_id not in self.services:
                 raise NotFound(f'ServiceID "{spec.service_id}" does not exist')
             spec = replace(spec, token=spec.token or token)
             owner = self.services.get(spec.service_id)
-            others = [c.spec for c in self.checks_of(spec.service_id) if c.spec is not None and c.spec.id != spec.id]
-            refuse_too_large(self.node, owner.row if owner is not None else None, [spec, *others])
+            self._refuse_too_large(owner.row if owner is not None else None, [spec])
             if not from_file:
                 await self._files.save("checks", spec.id, {"spec": asdict(spec)})
             self._put_check(spec, self.readings if from_file else 0)
-            self._refresh_aliases({spec.service_id, spec.alias_service} if spec.service_id else None)
+            self._refresh_alias(self.checks[spec.id])
+            self._refresh_aliases(spec.service_id)
             self._changed()
         return spec.service_id
 
@@ -311,11 +358,11 @@ class LocalAgent:
                 )
             files = self._drop_check(check)
             owner = self.services.get(check.row.service_id)
-            self._refresh_aliases({check.row.service_id} if check.row.service_id else None)
+            self._refresh_aliases(check.row.service_id)
             try:
                 await self._files.remove(*files)
-                if owner is not None and not owner.from_file:
-                    others = self.checks_of(owner.row.id)
+                if owner is not None and check_id in owner.saved_checks:
+                    others = (c for c in self.checks_of(owner.row.id) if c.row.id in owner.saved_checks)
                     specs = [c.spec for c in others if c.spec is not None and not c.from_file]
                     await self._save_service(owner, specs)
             finally:
@@ -330,9 +377,9 @@ class LocalAgent:
         self._observe(check, Result(status, cap_reported(output, check.spec.output_bytes_max)))
         self._keep_state(check)
 
-    def deferred_outputs(self) -> frozenset[str]:
-        """Checks whose output changed, but too soon after the last time to tell the catalog."""
-        return frozenset(i for i, c in self.checks.items() if c.output_timer is not None)
+    def deferred_outputs(self, among: Iterable[str] | None = None) -> frozenset[str]:
+        """Checks, of these IDs or of all, whose output changed too soon after the last time to tell the catalog."""
+        return frozenset(i for i in (self.checks if among is None else among) if self.checks[i].output_timer)
 
     def over_http(self) -> tuple[list[LocalService], list[CheckSpec]]:
         """What did not come from files."""
@@ -390,7 +437,9 @@ class LocalAgent:
             if replace_existing_checks:
                 dropped += [c for c in others if not is_maintenance(c.row.id)]
                 others = []
-            refuse_too_large(self.node, wanted.row, [*wanted.checks, *(c.spec for c in others if c.spec is not None)])
+                refuse_too_large(self.node, wanted.row, wanted.checks)
+            else:
+                self._refuse_too_large(wanted.row, wanted.checks)
             kept = [c.spec for c in others if c.spec is not None and not c.from_file]
             service = LocalService(wanted.row, wanted.token or token, sidecar_of, self.readings if from_file else 0)
             services.append((service, [*wanted.checks, *kept]))
@@ -402,15 +451,29 @@ class LocalAgent:
         files = [file for check in dropped for file in self._drop_check(check)]
         for (service, _), (wanted, _) in zip(services, parts, strict=True):
             self._put_service(service, wanted.checks)
-        # The registered ones, and those that their own checks copy.
-        self._refresh_aliases({i for w, _ in parts for i in (w.row.id, *(spec.alias_service for spec in w.checks))})
+        for wanted, _ in parts:
+            for spec in wanted.checks:
+                self._refresh_alias(self.checks[spec.id])
+        self._refresh_aliases(*(wanted.row.id for wanted, _ in parts))
         self._changed()
         if files:
             await self._files.remove(*files)
 
+    def _refuse_too_large(self, service: ServiceRow | None, specs: Sequence[CheckSpec]) -> None:
+        """Raise BadRequest if a service (None: the node) is too large with `specs` and the other checks it has."""
+        service_id, inventory = service.id if service is not None else "", self.inventory
+        same = (self.checks.get(check_id) for check_id in {spec.id for spec in specs})
+        replaced = [check for check in same if check is not None and check.row.service_id == service_id]
+        others = inventory.check_count(service_id) - len(replaced)
+        others_bytes = inventory.check_bytes[service_id] - sum(check.size_bytes for check in replaced)
+        refuse_too_large(self.node, service, specs, others=others, others_bytes=others_bytes)
+
     def _put_service(self, service: LocalService, specs: Iterable[CheckSpec]) -> None:
         row = service.row = with_ip_addresses(service.row)
-        self.services[row.id] = service
+        if (before := self.services.get(row.id)) is not None:
+            self._note_service(before.row)  # it may have been a proxy
+        self.inventory.put_service(service)
+        self._note_service(row)
         for spec in specs:
             self._put_check(replace(spec, token=spec.token or service.token), service.from_file)
         for check in self.checks_of(row.id):
@@ -444,7 +507,9 @@ class LocalAgent:
         else:
             kept = None
         check = LocalCheck(row, spec, spec.token, from_file, Thresholds.of(spec), Flaps(row.status))
-        self.checks[spec.id] = check
+        with suppress(BadRequest):  # one that an earlier release stored may exceed today's limit
+            check.size_bytes = check_bytes(self.node, spec)
+        self._add_check(check)
         if before is not None and before.spec is not None:
             check.flaps, check.row = before.flaps, row._replace(definition=before.row.definition)
             if before.row.definition:  # a hold goes on, unless the new definition switches it off
@@ -489,10 +554,15 @@ class LocalAgent:
             check.task.cancel()
         check.end_timers()
 
+    def _add_check(self, check: LocalCheck) -> None:
+        self.inventory.put_check(check)
+        self._unannounced.checks.add(check.row.id)
+
     def _drop_check(self, check: LocalCheck) -> list[tuple[str, str]]:
         """Ends it. The files that are to be removed."""
         self._stop_check(check)
-        self.checks.pop(check.row.id, None)
+        self.inventory.remove_check(check.row.id)
+        self._unannounced.checks.add(check.row.id)
         return [("checks", check.row.id), (STATES, check.row.id)]
 
     async def _maintenance(self, row: CheckRow, enable: bool, token: str) -> None:
@@ -504,9 +574,9 @@ class LocalAgent:
                 files = self._drop_check(before)
             else:
                 await self._files.save("checks", row.id, {"maintenance": row._asdict(), "token": token})
-                self.checks[row.id] = LocalCheck(row, token=token)
+                self._add_check(LocalCheck(row, token=token))
                 files = []
-            self._refresh_aliases({row.service_id} if row.service_id else None)
+            self._refresh_aliases(row.service_id)
             self._changed()
             await self._files.remove(*files)
 
@@ -518,8 +588,7 @@ class LocalAgent:
         before = self.services.get(row.id)
         port = row.port or (before.row.port if before is not None else 0)
         if not port:
-            taken = {s.row.port for s in self.services.values()}
-            port = self._ports.choose(row.id, row.address or self.bind_address, taken)
+            port = self._ports.choose(row.id, row.address or self.bind_address, self.inventory.services_by_port)
         sidecar = replace(sidecar, row=row._replace(port=port))
         if not sidecar.default_sidecar_checks:
             return sidecar
@@ -557,11 +626,11 @@ class LocalAgent:
             self._tell_status(check, was=row.status)
             check.quiet_until = loop.time() + self.check_update_interval_s
             self._keep_state(check)
-            self._refresh_aliases({row.service_id} if row.service_id else None)
+            self._unannounced.checks.add(row.id)
+            self._refresh_aliases(row.service_id)
             self._changed()
         elif loop.time() >= check.quiet_until:
-            check.quiet_until = loop.time() + self.check_update_interval_s
-            self._changed()
+            self._announce_output(check)
         elif check.output_timer is None:
             check.output_timer = loop.call_at(check.quiet_until, self._announce_output, check)
 
@@ -574,27 +643,29 @@ class LocalAgent:
         self._statuses.write(level, event, f"{row.id} {row.status} {event}", fields)
 
     def _announce_output(self, check: LocalCheck) -> None:
+        if check.output_timer is not None:
+            check.output_timer.cancel()
         check.output_timer = None
         check.quiet_until = asyncio.get_running_loop().time() + self.check_update_interval_s
+        self._unannounced.checks.add(check.row.id)
         self._changed()
 
-    def _refresh_aliases(self, targets: set[str] | None) -> None:
-        """Recompute the aliases of these services, or of all when something of the node's own changed."""
-        rows: dict[str, list[CheckRow]] = {}
-        aliases: list[tuple[LocalCheck, CheckSpec]] = []
-        for check in self.checks.values():
-            rows.setdefault(check.row.service_id, []).append(check.row)
-            spec = check.spec
-            if spec is None or spec.type != kinds.ALIAS.name or (spec.alias_node and spec.alias_node != self.node):
-                continue
-            if targets is None or spec.alias_service in targets:
-                aliases.append((check, spec))
-        for check, spec in aliases:
-            target = spec.alias_service
-            watched = [*rows.get("", ()), *(rows.get(target, ()) if target else ())]
-            others = [row for row in watched if row.id != spec.id]
-            result = alias_result(self.node, target, others, service_exists=target in self.services)
-            self._observe(check, _capped(result, spec))
+    def _refresh_aliases(self, *service_ids: str) -> None:
+        """Recompute the aliases of these services. "" is the node, whose checks are part of every alias."""
+        aliases = self.inventory.aliases
+        targets = aliases.keys() if "" in service_ids else service_ids
+        for check in [self.checks[check_id] for target in targets for check_id in aliases[target]]:
+            self._refresh_alias(check)
+
+    def _refresh_alias(self, check: LocalCheck) -> None:
+        """Recompute a check if it is an alias of this node or of one of its services."""
+        target = check.alias_target(self.node)
+        if target is None or check.spec is None:
+            return
+        watched = [*self.checks_of(""), *(self.checks_of(target) if target else ())]
+        rows = [other.row for other in watched if other is not check]
+        result = alias_result(self.node, target, rows, service_exists=target in self.services)
+        self._observe(check, _capped(result, check.spec))
 
     async def _reap(self) -> None:
         """Deregister services that have been critical for as long as their definition allows."""
@@ -618,7 +689,7 @@ class LocalAgent:
 
     # -- files ----------------------------------------------------------------------------------------------------
 
-    async def _save_service(self, service: LocalService, specs: Iterable[CheckSpec]) -> None:
+    async def _save_service(self, service: LocalService, specs: Sequence[CheckSpec]) -> None:
         await self._files.save(
             "services",
             service.row.id,
@@ -629,6 +700,7 @@ class LocalAgent:
                 "checks": [asdict(spec) for spec in specs],
             },
         )
+        service.saved_checks = frozenset(spec.id for spec in specs)
 
     def _keep_state(self, check: LocalCheck) -> None:
         if check.spec is not None and self.checks.get(check.row.id) is check:
@@ -644,6 +716,7 @@ class LocalAgent:
         row = read_kept(ServiceRow, kept["service"])._replace(node=self.node)
         service = LocalService(row, kept.get("token", ""), kept.get("sidecar_of", ""), is_new=False)
         specs = [read_kept(CheckSpec, one) for one in kept.get("checks", ())]
+        service.saved_checks = frozenset(spec.id for spec in specs)
         refuse_reserved(row.id, specs, is_server=self.is_server)
         self._put_service(service, [spec for spec in specs if self._may_restore(spec)])
 
@@ -651,7 +724,7 @@ class LocalAgent:
         if "maintenance" in kept:
             row = read_kept(CheckRow, kept["maintenance"])._replace(node=self.node)
             if not row.service_id or row.service_id in self.services:
-                self.checks[row.id] = LocalCheck(row, token=kept.get("token", ""))
+                self._add_check(LocalCheck(row, token=kept.get("token", "")))
             return
         spec = read_kept(CheckSpec, kept["spec"])
         if self._may_restore(spec) and (not spec.service_id or spec.service_id in self.services):
@@ -667,10 +740,19 @@ class LocalAgent:
         """From the next run of each check on, and for the proxies at once."""
         if targets.networks != self.targets.networks:
             self.targets = targets
+            self._unannounced.proxies.update(i for i, service in self.services.items() if service.row.kind)
             self._changed()
 
+    def _note_service(self, row: ServiceRow) -> None:
+        self._unannounced.services.add(row.id)
+        if row.kind:
+            self._unannounced.proxies.add(row.id)
+
     def _changed(self) -> None:
-        for callback in list(self._listeners):
+        """Announce all that has changed since the last announcement."""
+        change, self._unannounced = self._unannounced, Change()
+        for callback in [one for key in (None, *change.services) for one in self._listeners.get(key, ())]:
+            self.last_change = change  # again each time: a callback may cause another announcement
             callback()
 
 

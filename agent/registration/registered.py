@@ -25,6 +25,7 @@ class LocalService:
     sidecar_of: str = ""  # id of the service whose definition asked for this proxy
     from_file: int = 0  # which reading of the configuration files had it; 0: it came over HTTP, and is kept on disk
     is_new: bool = True  # the catalog has not got it yet: what others have written there is of an earlier one
+    saved_checks: frozenset[str] = frozenset()  # IDs of the checks in this service's file; others have their own file
 
 
 @dataclass(slots=True, eq=False)
@@ -45,6 +46,13 @@ class LocalCheck:
     quiet_until: float = 0.0  # an output-only change before this time waits
     output_timer: asyncio.TimerHandle | None = None
     hold_timer: asyncio.TimerHandle | None = None
+    size_bytes: int = 0  # what it counts towards its service's size limit, see bounds.py
+
+    def alias_target(self, node: str) -> str | None:
+        """The service on `node` that this check is an alias of ("": the node itself), or None."""
+        spec = self.spec
+        is_local_alias = spec is not None and spec.type == ALIAS.name and spec.alias_node in ("", node)
+        return spec.alias_service if spec is not None and is_local_alias else None
 
     @property
     def is_damped(self) -> bool:
@@ -86,24 +94,23 @@ class LocalCheck:
         return kept
 
 
+@dataclass(slots=True)
+class Change:
+    """The IDs that one announced change added, replaced or removed. `proxies`: proxies whose setup may differ."""
+
+    services: set[str] = field(default_factory=set)
+    checks: set[str] = field(default_factory=set)
+    proxies: set[str] = field(default_factory=set)
+
+
 def maintenance_row(node: str, what: str, check_id: str, reason: str) -> CheckRow:
     """The check that takes a "node" or a "service" out of answers."""
     name, notes = f"{what.capitalize()} Maintenance Mode", reason or _NO_REASON.format(what)
     return CheckRow(node, check_id, name, CRITICAL, notes, type="maintenance")
 
 
-def remark(
-    node: str, services: dict[str, LocalService], checks: dict[str, LocalCheck], proxy_id: str, output: str
-) -> bool:
-    """Puts the check that tells a proxy's problems into `checks`, or takes it out. Whether that changed anything."""
-    check_id, proxy = f"_envoy:{proxy_id}", services.get(proxy_id)
-    before = checks.get(check_id)
-    if before is not None and before.spec is not None:  # somebody has registered one of that name
-        return False
-    if proxy is None or not output:
-        return checks.pop(check_id, None) is not None
-    of = services.get(proxy.sidecar_of, proxy)
-    row = CheckRow(node, check_id, "Envoy has a problem", PASSING, output=output[:1024], service_id=of.row.id)
-    row = row._replace(service_name=of.row.name, service_tags=of.row.tags)
-    checks[check_id] = LocalCheck(row, token=of.token, from_file=of.from_file)
-    return before is None or before.row != row
+def remark_check(node: str, check_id: str, service: LocalService, output: str) -> LocalCheck:
+    """The check that shows the problems of a proxy among the checks of `service`."""
+    row = CheckRow(node, check_id, "Envoy has a problem", PASSING, output=output[:1024], service_id=service.row.id)
+    row = row._replace(service_name=service.row.name, service_tags=service.row.tags)
+    return LocalCheck(row, token=service.token, from_file=service.from_file)

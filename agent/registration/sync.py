@@ -6,20 +6,27 @@ catalog change: a service that somebody deregisters there comes back. A caller t
 `settled` until a round that began after the change is through. Rounds follow each other, and each takes all that has
 come meanwhile. The node itself is registered along with its services. `serfHealth` belongs to the leader and the
 service `consul` to the servers: neither is ever touched here.
+
+A round compares only the services and checks that changed since the last one, here or in the watches: its *scope*. So
+its cost does not depend on how many others there are. Everything is compared in a *full* round (at the start, every
+minute, after an error or a reconnection, and to retry refusals), and whenever the watches contradict a recent write.
 """
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import random as _random
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.cluster.servers_port import Key, Row, Servers
 from rostra.agent.definitions.fields import frozen
 from rostra.agent.registration.bounds import SERVERS_SERVICE, check_fields, in_commands, service_fields
+from rostra.agent.registration.inventory import Index
 from rostra.agent.tokens import Tokens
 from rostra.runtime import log as _log
 from rostra.runtime.metrics import Histogram, Metrics
@@ -31,8 +38,9 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, RostraError
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.results import Results
+    from rostra.agent.cluster.results import Live, Results
     from rostra.agent.registration.local import LocalAgent
+    from rostra.agent.registration.registered import LocalService
 
 FULL_EVERY_S = 60.0
 RETRY_S = 15.0
@@ -88,6 +96,29 @@ class Step:
     token_of: str = ""
     what: str = ""
     stage: int = 1  # those of one stage are written together; a later one builds on it
+    removed_checks: tuple[str, ...] = ()  # IDs, including those that go with a removed service
+
+    @property
+    def check_ids(self) -> tuple[str, ...]:
+        """The checks that the command writes or removes."""
+        if isinstance(self.command, Register):
+            return tuple(check["id"] for check in self.command.checks)
+        return self.removed_checks
+
+
+@dataclass(slots=True)
+class Scope:
+    """The IDs, in lower case, of the services and checks that a round compares."""
+
+    services: set[str] = field(default_factory=set)
+    checks: set[str] = field(default_factory=set)
+
+    def __len__(self) -> int:
+        return len(self.services) + len(self.checks)
+
+    def add(self, services: Iterable[str] = (), checks: Iterable[str] = ()) -> None:
+        self.services.update(map(str.lower, services))
+        self.checks.update(map(str.lower, checks))
 
 
 def plan(
@@ -158,13 +189,22 @@ def _removals(
 ) -> Iterable[Step]:
     # A service that is here in another spelling is registered in it, and the catalog takes that over.
     ids, check_ids = {i.lower() for i in services}, {i.lower() for i in checks}
-    gone = [i for i in catalog.services if i.lower() not in ids and not (is_server and i == SERVERS_SERVICE)]
-    for service_id in gone:
-        yield Step(Deregister(identity.name, service_id=service_id), service_id, f"service {service_id}")
+    gone: dict[str, list[str]] = {  # service ID -> its checks
+        i: [] for i in catalog.services if i.lower() not in ids and not (is_server and i == SERVERS_SERVICE)
+    }
+    stray: list[CheckRow] = []
     for check_id, check in catalog.checks.items():
         is_ours = check_id != SERF_HEALTH and not (is_server and check.service_id == SERVERS_SERVICE)
-        if is_ours and check_id.lower() not in check_ids and check.service_id not in gone:
-            yield Step(Deregister(identity.name, check_id=check_id), check.service_id, f"check {check_id}")
+        if check.service_id in gone:
+            gone[check.service_id].append(check_id)
+        elif is_ours and check_id.lower() not in check_ids:
+            stray.append(check)
+    for service_id, its_checks in gone.items():
+        command = Deregister(identity.name, service_id=service_id)
+        yield Step(command, service_id, f"service {service_id}", removed_checks=tuple(its_checks))
+    for check in stray:
+        command = Deregister(identity.name, check_id=check.id)
+        yield Step(command, check.service_id, f"check {check.id}", removed_checks=(check.id,))
 
 
 def _register(
@@ -208,15 +248,62 @@ def _same_check(ours: CheckRow, theirs: CheckRow | None, *, ignore_output: bool)
     return ours[:-_INDEXES] == theirs[:-_INDEXES]
 
 
+class _Watches:
+    """This node's rows in the catalog, as its two watches show them. `changed(service IDs, check IDs)` reports news."""
+
+    def __init__(self, services: Live, checks: Live, changed: Callable[[list[str], list[str]], None]) -> None:
+        self._services, self._checks, self._changed = services, checks, changed
+        self._service_ids: Index[str] = Index()  # by ID in lower case
+        self._check_ids: Index[str] = Index()
+        self._index(services.rows, checks.rows)
+        self._removers = (
+            services.on_change(lambda: self._index(services.changed_keys, ())),
+            checks.on_change(lambda: self._index((), checks.changed_keys)),
+        )
+
+    def close(self) -> None:
+        for remove in self._removers:
+            remove()
+
+    async def ready(self, timeout_s: float) -> bool:
+        return await self._services.ready(timeout_s) and await self._checks.ready(timeout_s)
+
+    def picture(self, scope: Scope) -> Picture:
+        """The node, and the services and checks in `scope`."""
+        node_rows, check_rows = self._services.rows, self._checks.rows
+        keys = [("",), *(("s", i) for folded in scope.services for i in self._service_ids[folded])]
+        return Picture.of(
+            {key: node_rows[key] for key in keys if key in node_rows},
+            {i: check_rows[i] for folded in scope.checks for i in self._check_ids[folded]},
+        )
+
+    def _index(self, node_keys: Iterable[Key], check_keys: Iterable[Key]) -> None:
+        service_ids, check_ids = [key[1] for key in node_keys if key[0] == "s"], list(map(str, check_keys))
+        for i in service_ids:
+            (self._service_ids.add if ("s", i) in self._services.rows else self._service_ids.discard)(i.lower(), i)
+        for i in check_ids:
+            (self._check_ids.add if i in self._checks.rows else self._check_ids.discard)(i.lower(), i)
+        self._changed(service_ids, check_ids)
+
+
+class _Write(NamedTuple):
+    """A row that was written (None: removed), and until when it is trusted over the watches."""
+
+    id: str
+    row: Any
+    until: float
+
+
 class _Written:
-    """Rows that were written of late, laid over those of the watches, which may be older. None: it was removed."""
+    """Rows that were written of late, laid over those of the watches, which may be older."""
 
     def __init__(self) -> None:
-        self._rows: dict[tuple[str, str], tuple[float, Any]] = {}
+        self._rows: dict[tuple[str, str], _Write] = {}  # by "node", "service" or "check", and the ID in lower case
+        self._due: list[tuple[float, tuple[str, str]]] = []  # a heap; an entry is stale if its row has another time
 
-    def note(self, command: Register | Deregister, ours: Picture, catalog: Picture) -> None:
+    def note(self, step: Step, ours: Picture) -> None:
         """`ours` is what the command was made of."""
-        until = time.monotonic() + WATCH_LAG_S
+        command = step.command
         if isinstance(command, Register):
             if not command.skip_node_update:
                 node = NodeRow(
@@ -227,61 +314,70 @@ class _Written:
                     command.tagged_addresses,
                     command.node_meta,
                 )
-                self._rows["node", ""] = (until, node)
+                self._put("node", "", node, WATCH_LAG_S)
             if command.service is not None:
-                service_id = command.service["id"]
-                self._rows["service", service_id] = (until, ours.services[service_id])
-            for check in command.checks:
-                self._rows["check", check["id"]] = (until, ours.checks[check["id"]])
+                self._put("service", command.service["id"], ours.services[command.service["id"]], WATCH_LAG_S)
         elif command.service_id:
-            self._rows["service", command.service_id] = (until, None)
-            for check_id, check_row in catalog.checks.items():
-                if check_row.service_id == command.service_id:
-                    self._rows["check", check_id] = (until, None)
-        elif command.check_id:
-            self._rows["check", command.check_id] = (until, None)
+            self._put("service", command.service_id, None, WATCH_LAG_S)
+        for check_id in step.check_ids:
+            self._put("check", check_id, ours.checks[check_id] if isinstance(command, Register) else None, WATCH_LAG_S)
 
-    def over(self, seen: Picture) -> Picture | None:
-        """`seen`, or what is known better. None: only a read tells whether the watches are late, or others wrote."""
+    def _put(self, what: str, row_id: str, row: Any, trusted_s: float) -> None:
+        key, until = (what, row_id.lower()), time.monotonic() + trusted_s
+        before = self._rows.get(key)
+        if before is not None and before.until >= until and row is not None:
+            until = before.until  # hidden from the agent's token: the watches will not show this write either
+        else:
+            heapq.heappush(self._due, (until, key))
+        self._rows[key] = _Write(row_id, row, until)
+
+    def expire(self, watches: _Watches) -> bool:
+        """Forget the writes whose time is over. False if the watches do not show one of them: then only a read tells
+        whether the watches are late or somebody else wrote, and `confirm` must follow."""
         now = time.monotonic()
-        for key, (until, row) in list(self._rows.items()):
-            if until <= now:
-                if not _shows(seen, *key, row):
-                    return None
+        while self._due and self._due[0][0] <= now:
+            until, key = self._due[0]
+            if (write := self._rows.get(key)) is not None and write.until == until:
+                what, folded = key
+                scope = Scope(checks={folded}) if what == "check" else Scope(services={folded})
+                if not _shows(watches.picture(scope), what, write.id, write.row):
+                    return False
                 del self._rows[key]
-        return self.laid_over(seen)
+            heapq.heappop(self._due)
+        return True
 
-    def laid_over(self, seen: Picture) -> Picture:
-        if not self._rows:
-            return seen
-        node, services, checks = seen.node, dict(seen.services), dict(seen.checks)
-        tables: dict[str, dict[str, Any]] = {"service": services, "check": checks}
-        for (what, name), (_, row) in self._rows.items():
-            if what == "node":
-                node = row
-            elif row is None:
-                tables[what].pop(name, None)
-            else:
-                tables[what][name] = row
-        return Picture(node, services, checks)
+    def laid_over(self, seen: Picture, scope: Scope | None = None) -> Picture:
+        """`seen`, corrected by the writes in `scope`, or by all."""
+        if scope is None:
+            scope = Scope(*({i for its, i in self._rows if its == what} for what in ("service", "check")))
+
+        def corrected(what: str, rows: Mapping[str, Any], ids: set[str]) -> dict[str, Any]:
+            writes = {i: self._rows[what, i] for i in ids if (what, i) in self._rows}
+            others = {i: row for i, row in rows.items() if i.lower() not in writes}
+            return others | {write.id: write.row for write in writes.values() if write.row is not None}
+
+        node = self._rows.get(("node", ""))
+        return Picture(
+            node.row if node is not None else seen.node,
+            corrected("service", seen.services, scope.services),
+            corrected("check", seen.checks, scope.checks),
+        )
 
     def confirm(self, read: Picture, hidden_s: float | None) -> None:
         """The watches get more time for what a read has shown. The rest holds no longer.
 
         `hidden_s`: the read has left out rows that the token may not see. A missing one counts as there for so long.
         """
-        now, rows, self._rows = time.monotonic(), self._rows, {}
-        for key, (_, row) in rows.items():
-            if _shows(read, *key, row):
-                self._rows[key] = (now + WATCH_LAG_S, row)
-            elif hidden_s is not None and _shows(read, *key, None):
-                self._rows[key] = (now + hidden_s, row)
+        rows, self._rows, self._due = self._rows, {}, []
+        for (what, _), (row_id, row, _) in rows.items():
+            if _shows(read, what, row_id, row):
+                self._put(what, row_id, row, WATCH_LAG_S)
+            elif hidden_s is not None and _shows(read, what, row_id, None):
+                self._put(what, row_id, row, hidden_s)
 
-    def due_in_s(self) -> float | None:
-        """When the watches will be believed about all of it."""
-        if not self._rows:
-            return None
-        return max(0.0, min(until for until, _ in self._rows.values()) - time.monotonic())
+    def due_at(self) -> float | None:
+        """When `expire` should be called next, by the monotonic clock."""
+        return self._due[0][0] if self._due else None
 
 
 def _shows(picture: Picture, what: str, name: str, row: Any) -> bool:
@@ -312,15 +408,17 @@ class Sync:
         self._full_due = True
         self._changes = 0  # of what is here, so far
         self._through = -1  # the changes that the last round that was done began after
-        self._refusals: dict[str, str] = {}  # of that round: service id ("" the node's own) -> what the servers said
+        self._scope = Scope()  # of the next round
+        #: By service ID in lower case ("": the node): the steps that were refused when it was last compared, and why.
+        self._refusals: dict[str, list[tuple[Step, str]]] = {}
+        self._retry_at: float | None = None  # monotonic; set while there are refusals
         self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change that has to be through
         self._failing_since: float | None = None
         self._failure = ""
         self._written = _Written()
         self._rounds = Histogram()
         self._tasks = Tasks("agent.sync")
-        self._removers: list[Callable[[], None]] = [self.local.on_change(self.trigger)]
-        self._unfollow: list[Callable[[], None]] = []
+        self._unfollow = self.local.on_change(self._local_changed)
         self._refused: dict[str, str] = {}  # step -> the refusal that was logged
         self._behind = _log.RateLimited(log, BEHIND_TELL_S)
         self.tokens.on_change.append(self.trigger)
@@ -337,14 +435,21 @@ class Sync:
         self._tasks.keep("full sync", self._full_timer)
 
     async def stop(self) -> None:
-        for remove in (*self._removers, *self._unfollow):
-            remove()
-        self._removers.clear()
+        self._unfollow()
         await self._tasks.stop()
 
     def trigger(self) -> None:
-        """Compare soon. Many calls in one turn of the loop are one comparison."""
+        """Compare all services and checks soon. Many calls in one turn of the loop are one comparison."""
         self._changes += 1
+        self._compare_soon([*self.local.services, *self._refusals], self.local.checks)
+
+    def _local_changed(self) -> None:
+        self._changes += 1
+        self._compare_soon(self.local.last_change.services, self.local.last_change.checks)
+
+    def _compare_soon(self, service_ids: Iterable[str], check_ids: Iterable[str]) -> None:
+        if not self._full_due:  # else the scope would grow without limit while there are no servers
+            self._scope.add(service_ids, check_ids)
         self._wake.set()
 
     async def settled(self, *service_ids: str, within_s: float = SETTLE_WITHIN_S) -> str:
@@ -360,7 +465,7 @@ class Sync:
                 if self._failing_since is None:
                     self._failing_since = began
                 return self._failure or "the servers did not answer in time"
-        return next((self._refusals[i] for i in service_ids if i in self._refusals), "")
+        return next((why for i in service_ids for _, why in self._refusals.get(i.lower(), ())), "")
 
     async def _wait_through(self, change: int, within_s: float) -> bool:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -376,34 +481,25 @@ class Sync:
 
     async def _run(self) -> None:
         while True:
-            await self._run_with(self.tokens.agent)
+            # Watches hold rows of this one node only; they also tell when a reconnection brought another picture.
+            token, self._full_due = self.tokens.agent, True
+            services = self.results.live(NodeServices(self.identity.name), token=token)
+            checks = self.results.live(NodeChecks(self.identity.name), token=token)
+            with closing(_Watches(services, checks, self._compare_soon)) as watches:
+                await self._run_with(token, watches)
 
-    async def _run_with(self, token: str) -> None:
+    async def _run_with(self, token: str, watches: _Watches) -> None:
         """For as long as that is the agent's token."""
-        # Watches hold rows of this one node only; they also tell when a reconnection brought another picture.
-        services = self.results.live(NodeServices(self.identity.name), token=token)
-        checks = self.results.live(NodeChecks(self.identity.name), token=token)
-        for remove in self._unfollow:
-            remove()
-        self._unfollow = [services.on_change(self._wake.set), checks.on_change(self._wake.set)]
-        self._full_due = True
         while token == self.tokens.agent:
             try:
-                if await services.ready(60.0) and await checks.ready(60.0):
+                if await watches.ready(60.0):
                     async with self.writing:
                         self._wake.clear()
                         began = time.monotonic()
-                        is_full, self._full_due = self._full_due, False
-                        catalog = None if is_full else self._written.over(Picture.of(services.rows, checks.rows))
-                        if catalog is None:
-                            catalog = await self._read(is_full)
-                        is_done = await self._compare(catalog, is_full=is_full)
+                        await self._round(watches)
                         self._rounds.add((time.monotonic() - began) * 1000)
-                    if is_done:
-                        pause_s, then_full = self._written.due_in_s(), False
-                    else:
-                        pause_s, then_full = self._retry_pause_s(), True
-                    await self._sleep(pause_s, then_full=then_full)
+                    due = [at for at in (self._written.due_at(), self._retry_at) if at is not None]
+                    await self._sleep(min(due) - time.monotonic() if due else None)
             except RostraError as error:
                 why = self.tokens.named(error, token).message
                 self._fail(why)
@@ -411,15 +507,48 @@ class Sync:
                 self._behind.warn("the catalog could not be brought up to date, trying again", error=why)
                 await self._sleep(min(1.0, self._retry_pause_s()))
 
+    async def _round(self, watches: _Watches) -> None:
+        is_retry = self._retry_at is not None and self._retry_at <= time.monotonic()
+        is_full, self._full_due = self._full_due or is_retry, False
+        scope, self._scope = self._scope, Scope()
+        if is_full or not self._written.expire(watches):
+            catalog, inventory = await self._read(is_full), self.local.inventory
+            scope.add([*inventory.services, *catalog.services, *self._refusals], inventory.checks)
+        else:
+            catalog = self._complete(scope, watches)
+        if await self._compare(catalog, scope=scope, is_full=is_full):
+            self._retry_at = None
+        elif is_full or self._retry_at is None:
+            self._retry_at = time.monotonic() + self._retry_pause_s()
+
+    def _complete(self, scope: Scope, watches: _Watches) -> Picture:
+        """Add to `scope` what `plan` needs beside the changed rows, and return the catalog's rows for all of it.
+
+        That is the node, the checks of each changed service, and the service of each check. Checks that were refused
+        are added with their service, because a round replaces all refusals of the services in its scope.
+        """
+        inventory = self.local.inventory
+        services = [service for folded in scope.services for service in inventory.services_like(folded)]
+        scope.add([""], [check.row.id for service in services for check in inventory.checks_of(service.row.id)])
+        while True:
+            scope.add(check.row.service_id for folded in scope.checks for check in inventory.checks_like(folded))
+            catalog, size = self._written.laid_over(watches.picture(scope), scope), len(scope)
+            refused = [step for folded in scope.services for step, _ in self._refusals.get(folded, ())]
+            scope.add(
+                (row.service_id for row in catalog.checks.values()), (i for one in refused for i in one.check_ids)
+            )
+            if len(scope) == size:
+                return catalog
+
     def _fail(self, why: str) -> None:
         self._full_due = True
         self._failure = why
         if self._failing_since is None:
             self._failing_since = time.monotonic()
 
-    def _settle(self, change: int, refusals: dict[str, str]) -> None:
+    def _settle(self, change: int) -> None:
         """A round is through that began after `change`."""
-        self._through, self._refusals = change, refusals
+        self._through = change
         self._failing_since, self._failure = None, ""
         for waiter, awaited in self._waiting.items():
             if awaited <= change and not waiter.done():
@@ -434,33 +563,28 @@ class Sync:
         self._written.confirm(read, hidden_s if services.hides or checks.hides else None)
         return read if is_full else self._written.laid_over(read)
 
-    async def _compare(self, catalog: Picture, *, is_full: bool) -> bool:
-        """Write the differences. False when something was refused: others must not wait for that one."""
+    async def _compare(self, catalog: Picture, *, scope: Scope, is_full: bool) -> bool:
+        """Write the differences within `scope`. False while anything is refused: others must not wait for that."""
         local = self.local
-        new = [service for service in local.services.values() if service.is_new]
-        for service_id, tags in tags_to_adopt(_rows(local.services), catalog).items():
-            if is_full or not local.services[service_id].is_new:
+        services = {one.row.id: one for i in sorted(scope.services) for one in local.inventory.services_like(i)}
+        checks = {one.row.id: one for i in sorted(scope.checks) for one in local.inventory.checks_like(i)}
+        services = {i: service for i, service in services.items() if i not in local.withheld}
+        checks = {i: check for i, check in checks.items() if check.row.service_id not in local.withheld}
+        new = [service for service in services.values() if service.is_new]
+        for service_id, tags in tags_to_adopt(_rows(services), catalog).items():
+            if is_full or not services[service_id].is_new:
                 local.adopt_tags(service_id, tags)
         change = self._changes
-        ours = Picture(catalog.node, _rows(local.services), _rows(local.checks))
-        steps = plan(
-            self.identity,
-            ours.services,
-            ours.checks,
-            catalog,
-            is_server=self.is_server,
-            deferred=local.deferred_outputs(),
-        )
-        refusals: dict[str, str] = {}
-        refused: set[str] = set()
+        ours = Picture(catalog.node, _rows(services), _rows(checks))
+        deferred = local.deferred_outputs(checks)
+        steps = plan(self.identity, ours.services, ours.checks, catalog, is_server=self.is_server, deferred=deferred)
+        refusals: dict[str, list[tuple[Step, str]]] = {}
 
         async def write(step: Step) -> None:
-            refusal = await self._write(step)
-            if refusal:
-                refusals[step.token_of] = refusal
-                refused.add(step.what)
+            if refusal := await self._write(step):
+                refusals.setdefault(step.token_of.lower(), []).append((step, refusal))
             else:
-                self._written.note(step.command, ours, catalog)
+                self._written.note(step, ours)
 
         for stage in sorted({step.stage for step in steps}):
             of_stage = [step for step in steps if step.stage == stage]
@@ -470,16 +594,19 @@ class Sync:
                 for error in done:
                     if error is not None:
                         raise error
-        for what in self._refused.keys() - refused:
-            del self._refused[what]  # it is wanted no longer
+        before = {step.what for i in scope.services for step, _ in self._refusals.pop(i, ())}
+        for what in before - {step.what for refused in refusals.values() for step, _ in refused}:
+            self._refused.pop(what, None)  # it is wanted no longer
+        self._refusals |= refusals
         for service in new:
-            service.is_new = service.row.id in refusals
-        self._settle(change, refusals)
-        return not refusals
+            service.is_new = service.row.id.lower() in refusals
+        self._settle(change)
+        return not self._refusals
 
     async def _write(self, step: Step) -> str:
         """What the servers refused it with, or "". A lost leader is raised: then nothing else would pass either."""
-        token, service = self._token_for(step.token_of), self.local.services.get(step.token_of)
+        service = None if step.token_of in self.local.withheld else self.local.services.get(step.token_of)
+        token = self._token_for(service)
         try:
             await self.servers.write(step.command, caller=Caller(token))
         except RostraError as error:
@@ -499,24 +626,19 @@ class Sync:
             log.info("the servers accept a registration that they refused before", what=step.what)
         return ""
 
-    def _token_for(self, service_id: str) -> str:
-        if not service_id:
-            return self.tokens.agent
-        service = self.local.services.get(service_id)
-        if service is None:  # its own token went with it, and the agent may write its node
+    def _token_for(self, service: LocalService | None) -> str:
+        if service is None:  # the node itself, or a service that is gone or withheld: the agent may write its node
             return self.tokens.agent
         return self.tokens.of_service(service.token, from_file=bool(service.from_file))
 
     def _retry_pause_s(self) -> float:
         return self.retry_s * (1.0 + self.random())
 
-    async def _sleep(self, seconds: float | None, *, then_full: bool = True) -> None:
+    async def _sleep(self, seconds: float | None) -> None:
         """Until somebody triggers, or `seconds` are over."""
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._wake.wait()
-        except TimeoutError:
-            self._full_due |= then_full
 
     async def _full_timer(self) -> None:
         """Every minute; and whenever the session with the servers was lost and is back."""

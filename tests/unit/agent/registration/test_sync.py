@@ -2,8 +2,9 @@ from __future__ import annotations
 
 import asyncio
 import io
+import random
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ from rostra.runtime import log
 from rostra.server.state.catalog import Deregister, NodeServices, Register
 from rostra.server.state.health import NodeChecks
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
-from rostra.wire.errors import Denied, NoLeader
+from rostra.wire.errors import Denied, NoLeader, NotFound
 from tests.support.authorizers import Only
 from tests.support.local_servers import LocalServers
 from tests.support.waiting import eventually
@@ -444,3 +445,76 @@ async def test_no_round_begins_while_a_write_of_the_last_one_is_under_way(monkey
         assert await w.sync.settled("slow") == ""
         await eventually(lambda: set(w.services()) == {"lost"})
         assert order[-1] != ("catalog.register", "slow")
+
+
+async def test_a_refusal_is_still_reported_after_changes_of_other_services(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with world() as w:
+        w.sync.retry_s = 600
+        await w.local.register_service({"Name": "web", "Checks": [{"TTL": "1h"}, {"TTL": "1h"}]})
+        assert await w.sync.settled("web", within_s=60) == ""
+        w.servers.refuse["catalog.register"] = Denied("no")
+        await w.local.set_ttl_status("service:web:1", "passing")
+        assert "no" in await w.sync.settled("web", within_s=60)
+        w.servers.refuse.clear()
+        await w.local.register_service({"Name": "db"})
+        assert await w.sync.settled("db", within_s=60) == ""
+        assert "no" in await w.sync.settled("web", within_s=60)
+        await w.local.set_ttl_status("service:web:2", "passing")  # the refused check is retried with its service
+        assert await w.sync.settled("web", within_s=60) == ""
+        assert w.checks() == {"service:web:1": "passing", "service:web:2": "passing"}
+
+
+async def test_a_withheld_service_leaves_the_catalog_and_comes_back_with_its_checks() -> None:
+    async with world() as w:
+        await w.local.register_service({"Name": "web", "Check": {"TTL": "1h"}})
+        assert await w.sync.settled(within_s=60) == ""
+        w.local.withhold("web", True)
+        await w.local.set_ttl_status("service:web", "passing")
+        assert await w.sync.settled("web", within_s=60) == ""
+        assert (w.services(), w.checks()) == ({}, {})
+        w.local.withhold("web", False)
+        assert await w.sync.settled("web", within_s=60) == ""
+        assert w.checks() == {"service:web": "passing"}
+
+
+@pytest.mark.parametrize("seed", range(8))
+async def test_catalog_converges_after_random_changes_without_a_full_round(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr("rostra.agent.registration.sync.WATCH_LAG_S", 0.01)
+    choose = random.Random(seed).choice
+    async with world() as w:
+        assert await w.sync.settled(within_s=60) == ""
+        local, apply = w.local, w.servers.apply
+
+        async def in_catalog(command: Any) -> None:
+            apply(command)
+
+        for _ in range(150):
+            service, check, status = choose("abc"), choose("wxyz"), choose(("passing", "critical"))
+            ttl, foreign = {"CheckID": check, "TTL": "1h"}, {"id": choose((check, check.upper())), "status": status}
+            change, *arguments = choose(
+                (
+                    (local.register_service, {"Name": service, "Tags": [status], "Check": ttl}),
+                    (local.register_check, {"Name": check, "ServiceID": choose(("", service)), **ttl}),
+                    (local.deregister_service, service),
+                    (local.deregister_check, check),
+                    (local.set_ttl_status, check, status),
+                    (local.service_maintenance, service, status == "critical"),
+                    (in_catalog, Deregister("n", service_id=service)),
+                    (in_catalog, Deregister("n", check_id=check)),
+                    (in_catalog, Register("n", skip_node_update=True, service={"name": service.upper()})),
+                    (in_catalog, Register("n", skip_node_update=True, checks=(foreign,))),
+                )
+            )
+            with suppress(NotFound):
+                await change(*arguments)
+            for _ in range(choose((0, 1, 3, 20))):
+                await asyncio.sleep(0)
+
+        def agrees() -> bool:
+            catalog = Picture.of(w.servers.rows(NodeServices("n")), w.servers.rows(NodeChecks("n")))
+            ours = ({i: one.row for i, one in kind.items()} for kind in (local.services, local.checks))
+            return not plan(IDENTITY, *ours, catalog)
+
+        await eventually(agrees)
