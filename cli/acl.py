@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import suppress
 from typing import Any
 
 from rostra.cli import auth_method
-from rostra.cli.api import HttpReply, path
+from rostra.cli.api import ApiError, HttpReply, path
 from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.kv import read_data
@@ -87,6 +88,9 @@ def _id(call: Call, kind: str) -> str:
     if len(given) == 36:
         return str(given)
     with failing(f"Error determining {kind} ID"):
+        if not given:
+            with suppress(ApiError):  # a missing name and an unknown token look alike here; the list tells them apart
+                return str(call.client.get(path("acl", kind, "name", name or ""))["ID"])
         rows = call.client.get(path("acl", {"policy": "policies"}.get(kind, f"{kind}s")))
         if given == "anonymous" and kind == "token":
             return "00000000-0000-0000-0000-000000000002"

@@ -393,8 +393,9 @@ class Logins:
         policies: dict[str, None] = {}
         roles: dict[str, None] = {}
         identities: dict[Identity, None] = {}
-        for row in tables.bindings.rows.values():
-            if row.method != method.name or not _fits(row, said):
+        for binding_id in tables.bindings_of_method.get(method.name, ()):
+            row = tables.bindings.rows[binding_id]
+            if not _fits(row, said):
                 continue
             name = _bound(row, row.bind_name, variables)
             if row.bind_type == "policy" and name in tables.policy_ids:

@@ -27,6 +27,7 @@ from rostra.agent.http.routing import Request, Response, Route, dump_json, json_
 from rostra.server.state.acl import (
     ANONYMOUS_SECRET,
     HIDDEN,
+    LINKS_MAX,
     MANAGEMENT,
     BootstrapAcls,
     DeletePolicy,
@@ -183,10 +184,26 @@ async def rows_of(request: Request, agent: Agent, query: Any) -> Mapping[Any, An
     return (await agent.results.fetch(query, token=request.token)).rows
 
 
-async def _ids(request: Request, agent: Agent, given: Iterable[Json] | None, query: Any, what: str) -> tuple[str, ...]:
+async def row_of(request: Request, agent: Agent, of: Any, key: str) -> Any:
+    """Return the row with this key, or None. `of` is the type of query, such as `Policies`."""
+    return (await rows_of(request, agent, of(only=(key,)))).get(key)
+
+
+async def _among(request: Request, agent: Agent, of: Any, wanted: Iterable[str]) -> Mapping[Any, Any]:
+    """Return the policies or roles with these IDs or names, by ID. An older server sends all others, too."""
+    only = tuple(sorted(set(wanted)))
+    return await rows_of(request, agent, of(only=only)) if only else {}
+
+
+async def _named(request: Request, agent: Agent, of: Any, name: str) -> Any:
+    """Return the row of the policy or role with this name, or None."""
+    return next((row for row in (await _among(request, agent, of, [name])).values() if row[1] == name), None)
+
+
+async def _ids(request: Request, agent: Agent, given: Iterable[Json] | None, of: Any, what: str) -> tuple[str, ...]:
     """Of the policies or roles that links name."""
     given = list(given or ())
-    rows = await rows_of(request, agent, query) if given else {}
+    rows = await _among(request, agent, of, (link["name"] for link in given if not link["id"]))
     ids = {row[1]: row[0] for row in rows.values()}
     found = []
     for link in given:
@@ -270,18 +287,15 @@ async def policies(request: Request, agent: Agent) -> Response:
 
 async def policy(request: Request, agent: Agent) -> Response:
     """One policy."""
-    return await _show_policy(request, agent, uuid_in(request, "policy"))
+    return _policy_shown(await row_of(request, agent, Policies, uuid_in(request, "policy")))
 
 
 async def policy_by_name(request: Request, agent: Agent) -> Response:
     """One policy, by its name."""
-    rows = await rows_of(request, agent, Policies())
-    wanted = next((row[0] for row in rows.values() if row[1] == request.params["name"]), "")
-    return await _show_policy(request, agent, wanted)
+    return _policy_shown(await _named(request, agent, Policies, request.params["name"]))
 
 
-async def _show_policy(request: Request, agent: Agent, policy_id: str) -> Response:
-    row = (await rows_of(request, agent, Policies())).get(policy_id)
+def _policy_shown(row: Any) -> Response:
     if row is None:
         raise HttpError(403, _NOT_FOUND)
     return json_response(_policy_json(read_row(PolicyRow, row)))
@@ -297,13 +311,14 @@ async def set_policy(request: Request, agent: Agent) -> Response:
     }
     command = SetPolicy(policy_id or str(uuid.uuid4()), given, exists=bool(policy_id), cas=_cas(request))
     await write(agent.servers, command, request.caller)
-    return _warning(await _show_policy(request, agent, command.id), remarks)
+    return _warning(_policy_shown(await row_of(request, agent, Policies, command.id)), remarks)
 
 
 async def delete_policy(request: Request, agent: Agent) -> Response:
     """Removes a policy; who had it is named in a warning."""
     policy_id = uuid_in(request, "policy")
-    tokens, roles = await rows_of(request, agent, Tokens()), await rows_of(request, agent, Roles())
+    tokens = await rows_of(request, agent, Tokens(linked_to=policy_id, limit=_REMARKS_MAX + 1))
+    roles = await rows_of(request, agent, Roles(linked_to=policy_id, limit=_REMARKS_MAX + 1))
     users = [f"role {row[1]}" for row in roles.values() if policy_id in read_row(RoleRow, row).policies]
     users += [f"token {row[0]}" for row in tokens.values() if policy_id in read_row(TokenRow, row).policies]
     await write(agent.servers, DeletePolicy(policy_id, cas=_cas(request)), request.caller)
@@ -326,29 +341,32 @@ def _warning(response: Response, text: str) -> Response:
 
 async def roles(request: Request, agent: Agent) -> Response:
     """All roles."""
-    known = await rows_of(request, agent, Policies())
-    rows = [read_row(RoleRow, row) for row in (await rows_of(request, agent, Roles())).values()]
     wanted = request.query.get("policy")
+    rows = [read_row(RoleRow, row) for row in (await rows_of(request, agent, Roles(linked_to=wanted))).values()]
+    known = await _for_list(request, agent, Policies, {one for row in rows for one in row.policies})
     return json_response([_role_json(row, known) for row in rows if not wanted or wanted in row.policies])
+
+
+async def _for_list(request: Request, agent: Agent, of: Any, linked: set[str]) -> Mapping[Any, Any]:
+    """Return the policies or roles that the objects of a list link to: all of them if there are many."""
+    return await (rows_of(request, agent, of()) if len(linked) > LINKS_MAX else _among(request, agent, of, linked))
 
 
 async def role(request: Request, agent: Agent) -> Response:
     """One role."""
-    return await _show_role(request, agent, uuid_in(request, "role"))
+    return await _role_shown(request, agent, await row_of(request, agent, Roles, uuid_in(request, "role")))
 
 
 async def role_by_name(request: Request, agent: Agent) -> Response:
     """One role, by its name."""
-    rows = await rows_of(request, agent, Roles())
-    wanted = next((row[0] for row in rows.values() if row[1] == request.params["name"]), "")
-    return await _show_role(request, agent, wanted)
+    return await _role_shown(request, agent, await _named(request, agent, Roles, request.params["name"]))
 
 
-async def _show_role(request: Request, agent: Agent, role_id: str) -> Response:
-    row = (await rows_of(request, agent, Roles())).get(role_id)
+async def _role_shown(request: Request, agent: Agent, row: Any) -> Response:
     if row is None:
         raise HttpError(404, "")
-    return json_response(_role_json(read_row(RoleRow, row), await rows_of(request, agent, Policies())))
+    role = read_row(RoleRow, row)
+    return json_response(_role_json(role, await _among(request, agent, Policies, role.policies)))
 
 
 async def set_role(request: Request, agent: Agent) -> Response:
@@ -358,17 +376,18 @@ async def set_role(request: Request, agent: Agent) -> Response:
     given = {
         "name": body["name"],
         "description": body["description"],
-        "policies": await _ids(request, agent, body["policies"], Policies(), "policy"),
+        "policies": await _ids(request, agent, body["policies"], Policies, "policy"),
         "identities": _identities(body),
     }
     command = SetRole(role_id or str(uuid.uuid4()), given, exists=bool(role_id), cas=_cas(request))
     await write(agent.servers, command, request.caller)
-    return await _show_role(request, agent, command.id)
+    return await _role_shown(request, agent, await row_of(request, agent, Roles, command.id))
 
 
 async def delete_role(request: Request, agent: Agent) -> Response:
     """Removes a role; who had it is named in a warning."""
-    role_id, tokens = uuid_in(request, "role"), await rows_of(request, agent, Tokens())
+    role_id = uuid_in(request, "role")
+    tokens = await rows_of(request, agent, Tokens(linked_to=role_id, limit=_REMARKS_MAX + 1))
     users = [f"token {row[0]}" for row in tokens.values() if role_id in read_row(TokenRow, row).roles]
     await write(agent.servers, DeleteRole(role_id, cas=_cas(request)), request.caller)
     return _deleted(users)
@@ -379,9 +398,11 @@ async def delete_role(request: Request, agent: Agent) -> Response:
 
 async def tokens(request: Request, agent: Agent) -> Response:
     """All tokens, without their secrets."""
-    rows = [read_row(TokenRow, row) for row in (await rows_of(request, agent, Tokens())).values()]
-    known, groups = await rows_of(request, agent, Policies()), await rows_of(request, agent, Roles())
     policy_id, role_id = request.query.get("policy"), request.query.get("role")
+    found = await rows_of(request, agent, Tokens(linked_to=policy_id or role_id))
+    rows = [read_row(TokenRow, row) for row in found.values()]
+    known = await _for_list(request, agent, Policies, {one for row in rows for one in row.policies})
+    groups = await _for_list(request, agent, Roles, {one for row in rows for one in row.roles})
     method = request.query.get("authmethod")
     return json_response(
         [
@@ -409,7 +430,7 @@ async def own_token(request: Request, agent: Agent) -> Response:
 
 
 async def _show_token(request: Request, agent: Agent, accessor: str, secret: str) -> Response:
-    row = (await rows_of(request, agent, Tokens())).get(accessor)
+    row = await row_of(request, agent, Tokens, accessor)
     if row is None:
         raise HttpError(403, _NOT_FOUND)
     return await token_shown(request, agent, row, secret)
@@ -419,7 +440,10 @@ async def token_shown(request: Request, agent: Agent, row: Any, secret: str) -> 
     """Where the names of policies and roles cannot be read, their IDs stand for them: a new secret must not be lost."""
     token = read_row(TokenRow, row)
     try:
-        named = {**await rows_of(request, agent, Policies()), **await rows_of(request, agent, Roles())}
+        named = {
+            **await _among(request, agent, Policies, token.policies),
+            **await _among(request, agent, Roles, token.roles),
+        }
     except RostraError:
         named = {i: (i, "global-management" if i == MANAGEMENT else i) for i in (*token.policies, *token.roles)}
     return json_response(_token_json(token, named, named, secret))
@@ -439,8 +463,8 @@ async def set_token(request: Request, agent: Agent) -> Response:
     given = {
         "description": body["description"],
         "is_local": body["local"],
-        "policies": await _ids(request, agent, body["policies"], Policies(), "policy"),
-        "roles": await _ids(request, agent, body["roles"], Roles(), "role"),
+        "policies": await _ids(request, agent, body["policies"], Policies, "policy"),
+        "roles": await _ids(request, agent, body["roles"], Roles, "role"),
         "identities": _identities(body),
         **({"expires_ms": expires_ms} if expires_ms else {}),
     }
@@ -509,7 +533,7 @@ async def _check_immutable_fields(request: Request, agent: Agent, accessor: str,
     # Only a caller with acl:write may learn whether a secret is right. The servers refuse the update of any other.
     if agent.authorize is not None and not (await agent.authorize(request.caller)).can.acl_write():
         return
-    row = (await rows_of(request, agent, Tokens())).get(accessor)
+    row = await row_of(request, agent, Tokens, accessor)
     if row is None:
         return  # the servers say that there is no such token
     if secret and await _accessor_of(agent, secret) != accessor:
@@ -530,7 +554,7 @@ async def _accessor_of(agent: Agent, secret: str) -> str:
 
 async def clone_token(request: Request, agent: Agent) -> Response:
     """Makes another token with the rights of this one, and a secret of its own."""
-    row = (await rows_of(request, agent, Tokens())).get(uuid_in(request, "token"))
+    row = await row_of(request, agent, Tokens, uuid_in(request, "token"))
     if row is None:
         raise HttpError(403, _NOT_FOUND)
     old, body = read_row(TokenRow, row), read_body(request, _TOKEN, empty=True)
@@ -547,7 +571,7 @@ async def delete_token(request: Request, agent: Agent) -> Response:
     """Removes a token: from then on its secret is unknown."""
     accessor = request.params["id"]
     # Earlier versions accepted any text as an AccessorID, and such tokens must stay revocable.
-    if len(accessor) != 36 and accessor.lower() not in await rows_of(request, agent, Tokens()):
+    if len(accessor) != 36 and await row_of(request, agent, Tokens, accessor.lower()) is None:
         raise HttpError(500, "Accessor ID is missing or an invalid UUID")
     await write(agent.servers, DeleteToken(accessor.lower(), cas=_cas(request)), request.caller)
     return json_response(True)

@@ -8,7 +8,7 @@ from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions.schema import Table, Type, fields
-from rostra.agent.http.acl import Json, as_declared, routes, rows_of, token_shown, uuid_in
+from rostra.agent.http.acl import Json, as_declared, routes, row_of, rows_of, token_shown, uuid_in
 from rostra.agent.http.declared import read_body
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import anybody, at_servers
@@ -78,7 +78,7 @@ async def method(request: Request, agent: Agent) -> Response:
 
 
 async def _show_method(request: Request, agent: Agent, name: str) -> Response:
-    row = (await rows_of(request, agent, Methods())).get(name)
+    row = await row_of(request, agent, Methods, name)
     if row is None:
         raise HttpError(404, "")
     return json_response(_method_json(read_row(MethodRow, row)))
@@ -90,7 +90,7 @@ async def set_method(request: Request, agent: Agent) -> Response:
     name = request.params.get("name") or body["name"]
     if body["name"] not in ("", name):
         raise BadRequest("Bad request: AuthMethod Name in URL and payload do not match")
-    old = (await rows_of(request, agent, Methods())).get(name)
+    old = await row_of(request, agent, Methods, name)
     before = read_row(MethodRow, old) if old is not None else None
     config = dict(body["config"] or {})
     ttl_ms = (body["max_token_ttl"] or 0) // MILLISECOND
@@ -151,7 +151,7 @@ async def binding(request: Request, agent: Agent) -> Response:
 
 
 async def _show_binding(request: Request, agent: Agent, binding_id: str) -> Response:
-    row = (await rows_of(request, agent, Bindings())).get(binding_id)
+    row = await row_of(request, agent, Bindings, binding_id)
     if row is None:
         raise HttpError(404, "")
     return json_response(_binding_json(read_row(BindingRow, row)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from rostra.agent.cluster.results import Results
@@ -36,7 +37,8 @@ async def acl_cluster(directory: Path, agents: int = 1) -> AsyncIterator[tuple[C
         for _ in range(agents):
             link: Any = cluster.session(core)
             in_force = InForce(Config(acl_enabled=True, acl_default_policy="deny"))
-            agent = Agent(link, Results(link), node_name="s1", in_force=in_force, authorize=AgentRights(link))
+            parts: Any = {"authorize": AgentRights(link), "proxies": SimpleNamespace(has_envoy=True)}
+            agent = Agent(link, Results(link), node_name="s1", in_force=in_force, **parts)
             server = HttpServer(agent, routes=all_routes())
             await server.start()
             stack.push_async_callback(agent.results.close)

@@ -1,0 +1,168 @@
+"""Reading or writing one intention or ACL object does the same work however many others are stored."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import re
+import sys
+import time
+import uuid
+from collections import Counter
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from rostra.server.state.acl import SetPolicy, SetRole, SetToken
+from rostra.server.state.auth_method import SetBinding, SetMethod
+from rostra.server.state.intention import SetIntention
+from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster
+
+STORED = 200
+ID = r"[0-9a-f-]{36}"
+KEY = ec.generate_private_key(ec.SECP256R1())
+CONFIG = {
+    "JWTValidationPubKeys": [KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()],
+    "JWTSupportedAlgs": ["ES256"],
+}
+PERMISSIONS = ({"Action": "allow", "HTTP": {"PathPrefix": "/"}},)
+#: The modules whose work is counted. The others keep connections and Raft going, at a rate that depends on time.
+COUNTED = ("/server/state/", "/server/logins", "/agent/http/", "/agent/cluster/results", "/mesh/", "/acl/")
+
+
+class Client:
+    """Sends requests, and counts the lines that agent and server execute for each."""
+
+    def __init__(self, api):
+        self.api, self.lines, self.step = api, Counter(), ""
+
+    async def __call__(self, method, path, body=None, *, status=200, token=MANAGEMENT_TOKEN):
+        self.step, before = f"{len(self.lines)}: {method} {re.sub(ID, 'ID', path)}", sys.gettrace()
+        sys.settrace(self._trace)
+        try:
+            self.reply = await self.api.call(method, f"/v1/{path}", body, {"X-Consul-Token": token})
+        finally:
+            sys.settrace(before)
+        assert self.reply.status == status, (method, path, self.reply.text)
+        return self.reply.json if status == 200 else self.reply.text
+
+    def _trace(self, frame, event, arg):
+        if event == "call" and not any(part in frame.f_code.co_filename for part in COUNTED):
+            return None
+        self.lines[self.step] += 1
+        return self._trace
+
+
+async def use_intentions(ask):
+    pair, deny = "source=web&destination=db", {"SourceName": "web", "DestinationName": "db", "Action": "deny"}
+    by_id = "connect/intentions/" + (await ask("POST", "connect/intentions", deny))["ID"]
+    assert "duplicate" in await ask("POST", "connect/intentions", deny | {"SourceName": "WEB"}, status=500)
+    assert (await ask("GET", by_id))["SourceName"] == "web"
+    assert await ask("GET", f"connect/intentions/check?{pair}") == {"Allowed": False}
+    await ask("PUT", by_id, deny | {"Action": "allow"})
+    assert await ask("GET", f"connect/intentions/check?{pair}") == {"Allowed": True}
+    await ask("PUT", f"connect/intentions/exact?{pair}", {"Permissions": PERMISSIONS})
+    assert (await ask("GET", f"connect/intentions/exact?{pair}"))["Permissions"]
+    assert len((await ask("GET", "connect/intentions/match?by=source&name=web"))["web"]) == 1
+    await ask("DELETE", by_id)
+    await ask("GET", by_id, status=404)
+    await ask("PUT", f"connect/intentions/exact?{pair}", deny)
+    await ask("DELETE", "connect/intentions/exact?source=WEB&destination=DB")
+    await ask("GET", f"connect/intentions/exact?{pair}", status=404)
+    entry = {"Kind": "service-intentions", "Name": "cache", "Sources": [{"Name": "web", "Action": "allow"}]}
+    await ask("PUT", "config", entry)
+    assert len((await ask("GET", "config/service-intentions/cache"))["Sources"]) == 1
+    await ask("DELETE", "config/service-intentions/cache")
+
+
+async def store_intentions(write):
+    await write(SetIntention("api", f"db-{n}", "allow") for n in range(STORED))
+    await write(SetIntention(f"web-{n}", "db", "", permissions=PERMISSIONS) for n in range(STORED))
+
+
+async def use_acls(ask):
+    made = {"Name": "web", "Rules": 'service "web" { policy = "read" }'}
+    policy = (await ask("PUT", "acl/policy", made))["ID"]
+    await ask("PUT", f"acl/policy/{policy}", made | {"Description": "changed"})
+    assert await ask("GET", "acl/policy/name/web") == await ask("GET", f"acl/policy/{policy}")
+    links = {"Policies": [{"ID": policy, "Name": "web"}]}
+    role = (await ask("PUT", "acl/role", {"Name": "web", "Policies": [{"Name": "web"}]}))["ID"]
+    assert (await ask("PUT", f"acl/role/{role}", {"Name": "web", **links}))["Policies"] == links["Policies"]
+    assert await ask("GET", "acl/role/name/web") == await ask("GET", f"acl/role/{role}")
+    links["Roles"] = [{"ID": role, "Name": "web"}]
+    token = await ask("PUT", "acl/token", {"Policies": [{"Name": "web"}], "Roles": [{"Name": "web"}]})
+    accessor = token["AccessorID"]
+    await ask("PUT", f"acl/token/{accessor}", links)
+    assert links.items() <= (await ask("GET", f"acl/token/{accessor}")).items()
+    assert links.items() <= (await ask("GET", "acl/token/self", token=token["SecretID"])).items()
+    assert [one["AccessorID"] for one in await ask("GET", f"acl/tokens?policy={policy}")] == [accessor]
+    assert [one["ID"] for one in await ask("GET", f"acl/roles?policy={policy}")] == [role]
+    await ask("DELETE", "acl/token/" + (await ask("PUT", f"acl/token/{accessor}/clone"))["AccessorID"])
+
+    await ask("PUT", "acl/auth-method", {"Name": "ci", "Type": "jwt", "Config": CONFIG})
+    assert (await ask("GET", "acl/auth-method/ci"))["Type"] == "jwt"
+    binding = {"AuthMethod": "ci", "BindType": "role", "BindName": "web"}
+    rule = "acl/binding-rule/" + (await ask("PUT", "acl/binding-rule", binding))["ID"]
+    assert await ask("PUT", rule, binding) == await ask("GET", rule)
+    login = {"AuthMethod": "ci", "BearerToken": jwt.encode({"iat": int(time.time())}, KEY, "ES256")}
+    logged_in = await ask("POST", "acl/login", login)
+    assert logged_in["Roles"] == links["Roles"]
+    await ask("POST", "acl/logout", token=logged_in["SecretID"])
+    await ask("DELETE", rule)
+    await ask("DELETE", "acl/auth-method/ci")
+
+    await ask("DELETE", f"acl/policy/{policy}")
+    assert ask.reply.headers["X-Rostra-Warning"] == f"role web, token {accessor} had it"
+    await ask("DELETE", f"acl/role/{role}")
+    assert ask.reply.headers["X-Rostra-Warning"] == f"token {accessor} had it"
+    await ask("DELETE", f"acl/token/{accessor}")
+
+
+async def store_acls(write):
+    ids = [str(uuid.UUID(int=100 + n)) for n in range(STORED)]
+    await write(SetPolicy(one, {"name": f"p-{one}"}) for one in ids)
+    await write(SetRole(one, {"name": f"r-{one}", "policies": (one,)}) for one in ids)
+    await write(SetToken(one, {"roles": (one,)}, secret=one) for one in ids)
+    await write(SetMethod(f"m-{one}", {"type": "jwt", "config": CONFIG}) for one in ids)
+    await write(SetBinding(one, {"method": f"m-{one}", "bind_type": "role", "bind_name": "x"}) for one in ids)
+
+
+@pytest.mark.parametrize(("use", "store"), [(use_intentions, store_intentions), (use_acls, store_acls)])
+async def test_one_access_does_not_visit_the_other_objects(tmp_path, monkeypatch, use, store):
+    monkeypatch.setattr("rostra.server.logins.TOGETHER_S", 0.0)
+    async with acl_cluster(tmp_path) as (core, (api,)):
+
+        async def lines_per_request():
+            client = Client(api)
+            await use(client)
+            return client.lines
+
+        # The lowest count of several runs: the first fills caches, and a duty of the leader may fall into any.
+        few = await lines_per_request() & await lines_per_request()
+        await store(lambda commands: asyncio.gather(*map(core.node.own_write, commands)))
+        many = await lines_per_request()
+        for _ in range(5):
+            if grown := {step: (few[step], lines) for step, lines in many.items() if lines >= few[step] + STORED}:
+                many &= await lines_per_request()
+        assert grown == {}
+
+
+async def test_a_server_that_ignores_the_narrowing_fields_gives_the_same_results(tmp_path, monkeypatch):
+    """Servers up to feature level 3 do, and send all rows."""
+    monkeypatch.setattr("rostra.server.logins.TOGETHER_S", 0.0)
+    monkeypatch.setattr(sys.modules[__name__], "STORED", 12)
+    async with acl_cluster(tmp_path) as (core, (api,)):
+        read = api.servers.read
+
+        def read_all(query, **how):
+            if query.kind.startswith(("acl.", "intention.")):
+                required = [field.name for field in dataclasses.fields(query) if field.default is dataclasses.MISSING]
+                query = type(query)(*(getattr(query, name) for name in required))
+            return read(query, **how)
+
+        monkeypatch.setattr(api.servers, "read", read_all)
+        for use, store in ((use_intentions, store_intentions), (use_acls, store_acls)):
+            await store(lambda commands: asyncio.gather(*map(core.node.own_write, commands)))
+            await use(Client(api))
