@@ -6,9 +6,10 @@ import json
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, say
-from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.kv import read_data
+from rostra.cli.arguments import json_argument
+from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.errors import Failed, failing
+from rostra.cli.output import as_json, say
 
 Json = dict[str, Any]
 
@@ -37,7 +38,7 @@ def _show(call: Call, found: Json) -> None:
             say(f"{name + ':':<14}{value}")
     for name in ("BindVars", "Config"):
         if found.get(name):
-            say(f"{name}:\n{json.dumps(found[name], indent=2)}")
+            say(f"{name}:", as_json(found[name], 2))
 
 
 def _list(call: Call, kind: str) -> None:
@@ -62,10 +63,8 @@ def _method(call: Call) -> Json:
     if call["max-token-ttl"]:
         given["MaxTokenTTL"] = f"{call['max-token-ttl']:g}s"
     if call["config"]:
-        try:
-            given["Config"] = json.loads(read_data(call["config"]))
-        except ValueError as e:
-            raise UsageError(f"-config is no JSON: {e}") from None
+        with failing("-config"):
+            given["Config"] = json_argument(call["config"])
     return given
 
 
