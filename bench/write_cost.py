@@ -1,6 +1,6 @@
 """Does a small write cost the same however much is already stored?
 
-    python bench/write_cost.py [services heartbeats intentions one-destination policies]
+    python bench/write_cost.py [services heartbeats intentions one-destination policies roles tokens]
 
 Each row runs at two sizes, the second ten times the first, on a new cluster of one server and one client agent with
 ACLs and default deny. Requests go to the client agent, one after the other. The cost is the CPU time of all processes
@@ -63,6 +63,16 @@ def policies(size: int) -> Iterator[Request]:
         yield "PUT", "/v1/acl/policy", {"Name": f"web-{n}", "Rules": f'service "web-{n}" {{ policy = "write" }}'}
 
 
+def roles(size: int) -> Iterator[Request]:
+    for n in range(size):
+        yield "PUT", "/v1/acl/role", {"Name": f"web-{n}", "Policies": [{"Name": f"web-{n}"}]}
+
+
+def tokens(size: int) -> Iterator[Request]:
+    for n in range(size):
+        yield "PUT", "/v1/acl/token", {"Policies": [{"Name": f"web-{n}"}]}
+
+
 @dataclass(frozen=True)
 class Row:
     """`setup` is sent first and is not measured. `target` limits the ratio of the costs at 10 * `size` and `size`."""
@@ -80,6 +90,8 @@ ROWS = {
     "intentions": Row("create intentions, each for another destination", 100, 15, intentions),
     "one-destination": Row("create intentions, all for one destination", 100, 15, intentions_of_one_destination),
     "policies": Row("create ACL policies", 100, 15, policies),
+    "roles": Row("create ACL roles, each with its own policy", 100, 15, roles, setup=policies),
+    "tokens": Row("create ACL tokens, each with its own policy", 100, 15, tokens, setup=policies),
 }
 
 

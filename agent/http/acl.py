@@ -437,13 +437,22 @@ async def _show_token(request: Request, agent: Agent, accessor: str, secret: str
 
 
 async def token_shown(request: Request, agent: Agent, row: Any, secret: str) -> Response:
-    """Where the names of policies and roles cannot be read, their IDs stand for them: a new secret must not be lost."""
+    """Show a token with the names of its policies and roles. `secret` is HIDDEN unless the token is new.
+
+    A new token asks for the names itself, because the caller of a login or a bootstrap may not read ACLs. If the names
+    cannot be read, the IDs stand for them: a new secret must not be lost.
+    """
     token = read_row(TokenRow, row)
     try:
-        named = {
-            **await _among(request, agent, Policies, token.policies),
-            **await _among(request, agent, Roles, token.roles),
-        }
+        if secret == HIDDEN:
+            named = {
+                **await _among(request, agent, Policies, token.policies),
+                **await _among(request, agent, Roles, token.roles),
+            }
+        else:
+            await agent.servers.barrier("default")  # a follower may not have the token yet
+            found = await agent.servers.act("acl.token", {}, caller=Caller(secret))
+            named = {i: (i, name) for i, name in found["names"].items()}
     except RostraError:
         named = {i: (i, "global-management" if i == MANAGEMENT else i) for i in (*token.policies, *token.roles)}
     return json_response(_token_json(token, named, named, secret))

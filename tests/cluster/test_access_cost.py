@@ -107,7 +107,7 @@ async def use_acls(ask):
     rule = "acl/binding-rule/" + (await ask("PUT", "acl/binding-rule", binding))["ID"]
     assert await ask("PUT", rule, binding) == await ask("GET", rule)
     login = {"AuthMethod": "ci", "BearerToken": jwt.encode({"iat": int(time.time())}, KEY, "ES256")}
-    logged_in = await ask("POST", "acl/login", login)
+    logged_in = await ask("POST", "acl/login", login, token="")
     assert logged_in["Roles"] == links["Roles"]
     await ask("POST", "acl/logout", token=logged_in["SecretID"])
     await ask("DELETE", rule)
