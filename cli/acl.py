@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import json
-import sys
 from contextlib import suppress
 from typing import Any
 
 from rostra.cli import auth_method
 from rostra.cli.api import ApiError, HttpReply, path
-from rostra.cli.command import FORMAT, Call, Command, Flag, note, say
+from rostra.cli.arguments import text_argument
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.kv import read_data
-from rostra.cli.output import columns, tabbed_json
+from rostra.cli.output import block, columns, note, say, tabbed_json
+from rostra.runtime.inputs import STDIN, clean_secret, read_secret, read_text
 
 Json = dict[str, Any]
 
@@ -43,7 +43,7 @@ def _show(call: Call, kind: str, found: Json) -> None:
     for name, value in rows:
         say(f"{name + ':':<{width + 2}}{value}")
     if kind == "policy" and "Rules" in found:
-        say(f"Rules:\n{found['Rules']}")
+        say("Rules:", block(found["Rules"]))
     _show_links(found)
 
 
@@ -123,12 +123,12 @@ def _given(call: Call, kind: str) -> Json:
     found: Json = {}
     for flag, name in (("description", "Description"), ("accessor", "AccessorID"), ("secret", "SecretID")):
         if call.flags.get(flag):
-            found[name] = call[flag]
+            found[name] = clean_secret(call[flag], "-secret") if flag == "secret" else call[flag]
     if kind != "token" and call["name"]:
         found["Name"] = call["name"]
     if kind == "policy":
         if call["rules"] is not None:
-            found["Rules"] = read_data(call["rules"]).decode()
+            found["Rules"] = text_argument(call["rules"])
         if call["valid-datacenter"]:
             found["Datacenters"] = call["valid-datacenter"]
         return found
@@ -287,8 +287,7 @@ def _set_agent_token(call: Call, kind: str) -> None:
     if len(call.args) != 2:
         raise UsageError("give TYPE and TOKEN, such as: agent - (which reads the token from stdin)")
     name, token = call.args
-    if token == "-":  # noqa: S105 - every user of the host can read arguments
-        token = sys.stdin.readline().strip()
+    token = read_secret(STDIN) if token == STDIN else clean_secret(token, "TOKEN")
     with failing("Failed to set ACL token"):
         call.client.put(path("agent", "token", name), {"Token": token})
     say(f'ACL token "{name}" set successfully')
@@ -340,7 +339,7 @@ def _lint(call: Call, kind: str) -> int:
     if not call.args:
         raise UsageError("which file? - is stdin")
     source = call.args[0]
-    text = read_data(source if source == "-" else f"@{source}").decode(errors="replace")
+    text = read_text(source)
     try:
         document = parse_hcl(text, source)
         rules = read_rules(document.value)
@@ -359,7 +358,7 @@ def _templates(call: Call, kind: str) -> None:
     with failing("Failed to retrieve the templated policy list"):
         found = call.client.get(path("acl", "templated-policies"))
     if not call.said_as_json(found):
-        say("\n".join(sorted(found)))
+        say(*sorted(found))
 
 
 def _template(call: Call, kind: str) -> None:

@@ -30,6 +30,7 @@ def parse_duration(text: str) -> int:
         if unit not in _UNITS:
             raise ValueError(f'time: unknown unit "{unit}" in duration "{text}"')
         whole, _, fraction = number.partition(".")
+        whole = whole.lstrip("0")[:20]  # 20 digits overflow already, and int() refuses thousands
         total += int(whole or 0) * _UNITS[unit]
         if fraction:
             total += int(fraction[:18]) * _UNITS[unit] // 10 ** len(fraction[:18])
