@@ -8,4 +8,5 @@ templates.py    the rules that follow from the name of a service or node
 identity.py     SPIFFE identities of services and agents: parse, format
 intention.py    which intention decides whether a service may connect to another, and why
 permission.py   the same for one HTTP request: paths, methods, headers, claims
+headers.py      header tests, and what they mean for a repeated header
 """

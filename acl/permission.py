@@ -4,7 +4,7 @@ intention.py finds the intention that decides. Its permissions are tried in orde
 none fits, the default decides and not the next intention. Permissions are maps as in a service-intentions entry.
 
 Applications differ in what they make of `//`, `..`, `%2F` or `;`. So a request is allowed only where every reading of
-its path is allowed.
+its path is allowed. headers.py does the same for repeated headers.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
+from rostra.acl.headers import VALUES_MAX, canonical_name, compared_names, header_matches, values_of
 from rostra.acl.intention import decide
 from rostra.wire.errors import BadRequest
 from rostra.wire.pattern import whole_pattern
@@ -75,6 +76,9 @@ def decide_request(
         return Verdict(False, winner, refusal=lack)
     if not winner.permissions:
         return Verdict(allowed or bool(winner.jwt), winner)
+    for name in compared_names(winner.permissions):
+        if len(values_of(name, _lines(request, name))[1]) > VALUES_MAX:
+            return Verdict(False, winner, refusal=f"the header {name} has more than {VALUES_MAX} different values")
     try:
         verdicts = [_of_path(winner, request._replace(path=path), default_allow) for path in readings(request.path)]
     except BadRequest as error:
@@ -104,30 +108,17 @@ def _misfit(permission: Json, request: HttpRequest) -> str:
     if "Methods" in match and request.method.upper() not in match["Methods"]:
         return f"the method is not {' or '.join(match['Methods'])}"
     for test in match.get("Header", ()):
-        values = request.headers.get(test["Name"].lower(), ())
-        # Applications take the first of a repeated header, or the last, or all. Each is enough for a deny.
-        forms = [",".join(values), *values] if values else [None]
-        enough = any if permission["Action"] == "deny" else all
-        if not enough(_header_fits(test, value) != ("Invert" in test) for value in forms):
+        lines = _lines(request, canonical_name(test["Name"]))
+        if not header_matches(test, lines, permission["Action"] == "deny"):
             return f"the header {test['Name']} does not fit"
     return _token_lacks(permission["JWT"], request) if "JWT" in permission else ""
 
 
-_COMPARISONS: dict[str, Callable[[str, str], bool]] = {
-    "Exact": str.__eq__,
-    "Prefix": str.startswith,
-    "Suffix": str.endswith,
-    "Contains": str.__contains__,
-}
-
-
-def _header_fits(test: Json, value: str | None) -> bool:
-    if value is None or "Present" in test:
-        return value is not None
-    if "Regex" in test:
-        return whole_pattern(test["Regex"])(value)
-    fold = str.lower if "IgnoreCase" in test else str
-    return any(fits(fold(value), fold(test[name])) for name, fits in _COMPARISONS.items() if name in test)
+def _lines(request: HttpRequest, name: str) -> Sequence[str]:
+    """The lines of a header, by its canonical name."""
+    if name == ":method":
+        return (request.method.upper(),)
+    return request.headers.get(name) or request.headers.get(":authority" if name == "host" else name, ())
 
 
 def _token_lacks(jwt: Json, request: HttpRequest) -> str:

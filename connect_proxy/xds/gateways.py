@@ -9,6 +9,7 @@ from operator import itemgetter
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
 from rostra.connect_proxy.xds import clusters, flows, inbound, jwt, limits, rbac, routes, shapes, tls
 from rostra.connect_proxy.xds.routes import Leg, Step
+from rostra.connect_proxy.xds.rules import ALL, negated
 from rostra.connect_proxy.xds.shapes import DENIED, ROUTES, SECRETS, UNSENT, Made, extension, some
 from rostra.connect_proxy.xds.traffic import Inbound, Linked, Outbound
 from rostra.mesh import gateways
@@ -240,9 +241,9 @@ def _tokens(listener: Json, rule: Json) -> list[Json]:
 
 def _demanding(tokens: list[Json]) -> Json:
     def lacks(with_claims: bool) -> Json:
-        return {"or_rules": {"rules": [rbac.negated(rbac.has_token(one, with_claims=with_claims)) for one in tokens]}}
+        return {"or_rules": {"rules": [negated(rbac.has_token(one, with_claims=with_claims)) for one in tokens]}}
 
-    policies = [(_NO_TOKEN, rbac.ALL, lacks(False)), ("wrong claims", rbac.ALL, lacks(True))]
+    policies = [(_NO_TOKEN, ALL, lacks(False)), ("wrong claims", ALL, lacks(True))]
     return {"typed_per_filter_config": rbac.denying(policies)} if tokens else {}
 
 

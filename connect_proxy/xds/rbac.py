@@ -1,8 +1,8 @@
 """Intentions → Envoy's RBAC, and the callers that a handshake accepts. `acl/` is the definition; this must agree.
 
 Every policy is a reason to deny, and has the name that the caller is told. Envoy judges a request as the application
-gets it: without dot segments, and with a repeated header joined. Where applications can still read a path in several
-ways, a deny counts if it *may* fit, and an allow only if it *surely* does.
+gets it: without dot segments. If applications can still read a path in several ways, a deny applies if it *may* match,
+and an allow only if it *surely* does. headers.py does the same for repeated headers.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from urllib.parse import quote
 
+from rostra.acl.headers import compared_names
 from rostra.acl.identity import ServiceIdentity
 from rostra.acl.intention import ANY, decide
 from rostra.acl.permission import HttpIntention, plain_path
-from rostra.connect_proxy.xds import shapes
+from rostra.connect_proxy.xds import headers, shapes
+from rostra.connect_proxy.xds.rules import ALL, all_of, any_of, metadata, negated
 from rostra.connect_proxy.xds.shapes import Made, Own, extension, per_route, regex
 from rostra.connect_proxy.xds.traffic import Inbound
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
 
-ALL: Json = {"any": True}
 #: The metadata that names the policy which has denied.
 FILTER, RULE = "envoy.filters.http.rbac", "shadow_effective_policy_id"
-_JOINED = "rostra.joined"
 #: Each deny repeats the allows before it. So many pairs may one service cost the Envoy of its host.
 _PAIRS_MAX = 4096
 #: Of all names that one pattern excludes; RE2 refuses much more.
@@ -83,12 +83,7 @@ def of_connections(own: Own, inbound: Inbound) -> Json:
 
 def http_filters() -> list[Json]:
     """They deny all. The rules stand in the routes, where a change counts at once, on open connections too."""
-    nothing = [{"header": "x-rostra-none", "on_header_present": {"key": "none"}}]
-    return [
-        extension("filters.http.header_to_metadata.v3.Config", request_rules=nothing) | {"disabled": True},
-        extension("filters.http.header_mutation.v3.HeaderMutation") | {"disabled": True},
-        *judging(),
-    ]
+    return [headers.http_filter(), *judging()]
 
 
 def judging(*, allows: bool = False) -> list[Json]:
@@ -96,7 +91,7 @@ def judging(*, allows: bool = False) -> list[Json]:
 
     `allows`: on routes without rules.
     """
-    is_allowed = _metadata(FILTER, ["shadow_engine_result"], {"string_match": {"exact": "allowed"}})
+    is_allowed = metadata(FILTER, ["shadow_engine_result"], {"string_match": {"exact": "allowed"}})
     rules = _denying([("intentions", ALL, negated(is_allowed))])
     enforcing = extension("filters.http.rbac.v3.RBAC", rules=rules) | {"name": "rostra.enforce"}
     return [extension("filters.http.rbac.v3.RBAC", shadow_rules=_denying([]) if allows else {}), enforcing]
@@ -115,9 +110,7 @@ def of_requests(made: Made, inbound: Inbound) -> Json:
         title = f"{quote(one.source, '*')} => {quote(one.destination, '*')}" if one else "no intention: the default"
         policies += [(title + why, who, what) for why, what in _denials(made.own, one)]
     tests = [test for one in inbound.intentions for p in one.permissions for test in p["HTTP"].get("Header", ())]
-    names = sorted({test["Name"].lower() for test in tests if test["Name"][0] != ":"} - {"host", "cookie"})
-    policies += [(f"the header {quote(name)} is too long", ALL, _unjoined(i, name)) for i, name in enumerate(names)]
-    return denying(policies) | (_joining(names) if names else {})
+    return denying(policies) | headers.per_route(tests)
 
 
 def denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
@@ -129,16 +122,16 @@ def has_token(jwt: Json, *, with_claims: bool = True) -> Json:
     """Whether jwt.py has found a valid token of one of the providers."""
 
     def at(*path: str, **value: object) -> Json:
-        return _metadata("envoy.filters.http.jwt_authn", path, value)
+        return metadata("envoy.filters.http.jwt_authn", path, value)
 
     def of_provider(provider: Json) -> Iterator[Json]:
         name = provider["Name"].lower()
         yield at(f"jwt_header_{name}", "alg", present_match=True)
         for claim in provider.get("VerifyClaims", ()) if with_claims else ():
             path, value = (f"jwt_payload_{name}", *claim["Path"]), {"string_match": {"exact": claim.get("Value", "")}}
-            yield _any([at(*path, **value), at(*path, list_match={"one_of": value})] if all(path) else [])
+            yield any_of([at(*path, **value), at(*path, list_match={"one_of": value})] if all(path) else [])
 
-    return _any([_all(list(of_provider(provider))) for provider in jwt["Providers"]])
+    return any_of([all_of(list(of_provider(provider))) for provider in jwt["Providers"]])
 
 
 def may_fit(match: Json) -> str:
@@ -147,10 +140,6 @@ def may_fit(match: Json) -> str:
         path = plain_path(match["PathExact"])
         return _spellings(path, True) + f"{_DOT}?" * path.endswith("/") + _CUT
     return _spellings(plain_path(match.get("PathPrefix") or _literal_begin(match["PathRegex"])), True) + r"\C*"
-
-
-def negated(rule: Json) -> Json:
-    return {"not_rule": rule}
 
 
 def _connects(own: Own, one: HttpIntention | None) -> bool:
@@ -174,14 +163,16 @@ def _denials(own: Own, one: HttpIntention | None) -> Iterator[tuple[str, Json]]:
         yield ": JWT", negated(has_token(one.jwt))
     if any(name.startswith("Path") for permission in one.permissions for name in permission["HTTP"]):
         yield ": Path is ambiguous", _path(ANY_PATH)
+    for name in compared_names(one.permissions):
+        yield f": header {quote(name)} has too many values", headers.has_too_many_values(name)
     allowed: list[Json] = []
     for i, permission in enumerate(one.permissions):
         if permission["Action"] == "allow":
             allowed.append(negated(_fits(permission)))
         else:
-            yield f": Permissions[{i}]", _all([_fits(permission), *allowed])
+            yield f": Permissions[{i}]", all_of([_fits(permission), *allowed])
     if one.permissions and not own.default_allow:
-        yield ": no permission fits", _all(allowed)
+        yield ": no permission fits", all_of(allowed)
 
 
 def _fits(permission: Json) -> Json:
@@ -191,13 +182,11 @@ def _fits(permission: Json) -> Json:
         surely = _spellings(plain_path(path), False) + r"\C*" * ("PathPrefix" in match)
         rules.append(_path(may_fit(match) if is_deny else surely))
     if (pattern := match.get("PathRegex")) and is_deny:
-        rules.append(_any([_path(pattern), _all([_path(may_fit(match)), _path(rf"{_ODD}|\C*%\C*")])]))
+        rules.append(any_of([_path(pattern), all_of([_path(may_fit(match)), _path(rf"{_ODD}|\C*%\C*")])]))
     elif pattern:
         rules += [_path(pattern), negated(_path(_ODD))]
-    for test in match.get("Header", ()):
-        rule = {"header": shapes.header_test(test)}
-        rules.append(negated(rule) if "Invert" in test else rule)
-    return _all([*rules, has_token(permission["JWT"])] if "JWT" in permission else rules)
+    rules += [headers.rule(test, is_deny) for test in match.get("Header", ())]
+    return all_of([*rules, has_token(permission["JWT"])] if "JWT" in permission else rules)
 
 
 def _spellings(path: str, with_parameters: bool) -> str:
@@ -225,29 +214,6 @@ def _none_of(words: list[str]) -> str:
     return f"(?:{'|'.join(ways)})" + "?" * ("" not in rests)
 
 
-def _joining(names: list[str]) -> Json:
-    """Versions of Envoy differ in how they match a repeated header. Through metadata it becomes a single one."""
-    notes = [
-        {"header": name, "on_header_present": {"metadata_namespace": _JOINED, "key": str(i)}}
-        for i, name in enumerate(names)
-    ]
-    sets = [{"append": shapes.header(name, f"%DYNAMIC_METADATA({_JOINED}:{i})%")} for i, name in enumerate(names)]
-    noting = per_route("filters.http.header_to_metadata.v3.Config", request_rules=notes)
-    message = "filters.http.header_mutation.v3.HeaderMutationPerRoute"
-    return noting | per_route(message, mutations={"request_mutations": sets})
-
-
-def _unjoined(i: int, name: str) -> Json:
-    """Metadata takes no value of 8 KiB."""
-    has_value = {"header": {"name": name, "string_match": regex(r"\C+")}}
-    return _all([has_value, negated(_metadata(_JOINED, [str(i)], {"present_match": True}))])
-
-
-def _metadata(of_filter: str, path: Iterable[str], value: Json) -> Json:
-    matcher = {"filter": of_filter, "path": [{"key": key} for key in path], "value": value}
-    return {"sourced_metadata": {"metadata_matcher": matcher}}
-
-
 def _denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
     named = {name: {"principals": [who], "permissions": [what]} for name, who, what in policies}
     return {"action": "DENY", "policies": named}
@@ -255,11 +221,3 @@ def _denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
 
 def _path(pattern: str) -> Json:
     return {"url_path": {"path": regex(pattern)}}
-
-
-def _all(rules: list[Json]) -> Json:
-    return {"and_rules": {"rules": rules}} if len(rules) > 1 else rules[0] if rules else ALL
-
-
-def _any(rules: list[Json]) -> Json:
-    return {"or_rules": {"rules": rules}} if len(rules) > 1 else rules[0] if rules else negated(ALL)

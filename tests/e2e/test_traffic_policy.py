@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -16,8 +17,10 @@ from typing import Any
 
 import pytest
 
+from rostra.acl.headers import is_merged
 from rostra.acl.intention import decide
 from rostra.acl.permission import HttpRequest, decide_request
+from rostra.connect_proxy.xds.program import find_envoy
 from rostra.mesh.entries import INTENTIONS
 from rostra.mesh.kinds.intentions import intentions_of
 from tests.support.mesh_entries import SERVICES, entry, intentions, permission, some_intentions, some_request
@@ -127,21 +130,68 @@ def test_no_application_gets_a_path_of_which_any_reading_is_denied(guarded: Guar
     assert got.keys() >= {*harmless}
 
 
-def test_a_repeated_header_is_judged_and_passed_on_as_one(guarded: Guarded) -> None:
-    tests = [{"Name": "Role", "Suffix": "guest", "IgnoreCase": True}, {"Name": "x-bot", "Exact": "1", "Invert": True}]
-    guarded.permit(permission("allow", Header=tests), permission("deny", Methods=["GET"]))
+def send(connection: HTTPConnection, name: str, lines: list[str], path: str = "/") -> Any:
+    """The headers that the application got for a request with one header line per value; None if it was denied."""
+    connection.putrequest("GET", path, skip_host=name == "host", skip_accept_encoding=True)
+    for line in lines:
+        connection.putheader(name, line)
+    connection.endheaders()
+    answer = connection.getresponse()
+    body = answer.read()
+    assert answer.status in (200, 403), (name, lines, answer.status, body)
+    return json.loads(body)["headers"] if answer.status == 200 else None
 
-    def got(*roles: str) -> Any:
-        with guarded.connect() as connection:
-            connection.putrequest("GET", "/")
-            for role in roles:
-                connection.putheader("role", role)
-            connection.endheaders()
-            answer = connection.getresponse()
-            return answer.status == 200 and json.load(answer)["headers"]["role"]
 
-    assert (got("GUEST"), got("a", "guest")) == (["GUEST"], ["a,guest"])
-    assert (got(), got("guest", "root"), got("guest", "x" * 9000)) == (False, False, False)
+VALUE_TESTS = [
+    {"Present": True},
+    *({way: "root"} for way in ("Exact", "Prefix", "Suffix", "Contains")),
+    *({way: "Root", "IgnoreCase": True} for way in ("Exact", "Prefix", "Suffix", "Contains")),
+    {"Exact": "a,root"},
+    {"Regex": "^ro+t$"},
+    {"Regex": "[^z]*root[^z]*"},
+]
+HEADER_LINES = [
+    *([], [""], ["root"], ["ROOT"], ["a"], ["a,root"], ["root,a"], ["a, root"], ["root,"]),
+    *(["a", "root"], ["root", "a"], ["a", "root", "b"], ["root", "root"], ["a", "ROOT"], ["a", "b"], ["", "root"]),
+    *(["rooted", "roots"], ["uproot", "root"], ["b", "a,root"], ["root", "x" * 4000]),
+    *([f"root{i}" for i in range(count)] for count in (4, 5, 32, 33)),
+]
+
+
+@pytest.mark.parametrize("guarded", ["deny"], indirect=True)
+@pytest.mark.parametrize("action", ["deny", "allow"])
+@pytest.mark.parametrize("name", ["x-role", "user-agent", "cookie", "host"])
+def test_envoy_and_explain_agree_on_repeated_headers_and_commas(guarded: Guarded, name: str, action: str) -> None:
+    """Envoy keeps the lines of x-role and cookie apart, and merges those of the others while it parses them."""
+    tests = [{"Name": name.title(), **test, "Invert": invert} for test in VALUE_TESTS for invert in (False, True)]
+    rest = permission("allow" if action == "deny" else "deny", Methods=["GET"])
+    each = [permission(action, PathExact=f"/{i}", Header=[test]) for i, test in enumerate(tests)]
+    rules, differences = guarded.permit(*each, rest), []
+    cases = [lines for lines in HEADER_LINES if name != "host" or (lines and all(lines) and " " not in lines[0])]
+    with guarded.connect() as connection:
+        connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for (i, test), lines in product(enumerate(tests), cases):
+            wanted = decide_request("b", "a", HttpRequest("GET", f"/{i}", {name: lines}), rules, False).allowed
+            if (send(connection, name, lines, f"/{i}") is not None) != wanted:
+                differences.append((test, [line[:16] for line in lines], wanted))
+    assert differences == []
+
+
+def test_a_repeated_header_does_not_pass_a_deny_and_reaches_the_application_as_one_line(guarded: Guarded) -> None:
+    denies = [permission("deny", Header=[{"Name": name, "Exact": "root"}]) for name in ("X-Role", "Cookie")]
+    guarded.permit(*denies, permission("allow", Methods=["GET"]))
+    with guarded.connect() as connection:
+        assert send(connection, "x-role", ["a", "root"]) is None
+        assert send(connection, "x-role", ["a", "b"])["x-role"] == ["a,b"]
+        assert send(connection, "cookie", ["a=1", "b=2"])["cookie"] == ["a=1; b=2"]
+
+
+def test_every_header_that_envoy_merges_while_parsing_is_known() -> None:
+    words = [find_envoy(), "--disable-hot-restart", "--mode", "init_only", "--config-yaml", "{}"]
+    log = subprocess.run(words, capture_output=True, text=True, timeout=120).stderr
+    names = log.partition("request header map:")[2].splitlines()[0].rpartition(" ")[2].split(",")
+    assert "user-agent" in names
+    assert [name for name in names if name[0] != ":" and not is_merged(name)] == []
 
 
 def test_a_deny_counts_on_a_connection_that_is_open(guarded: Guarded) -> None:

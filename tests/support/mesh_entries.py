@@ -12,7 +12,7 @@ from rostra.mesh.fields import Json
 SERVICES = ("a", "b", "c", "d")
 PATHS = ("/", "/x", "/x/", "/x/y", "/z")
 PATTERNS = ("/x/.*", "/[xz]q?", "/x(/y)?", ".*q")
-#: Tests of the header `x-role`, and its values. It is never repeated: Envoy joins those, see test_traffic_policy.py.
+#: Tests of the header `x-role`, and its values. test_traffic_policy.py covers repeated headers.
 ROLE_TESTS: tuple[Json, ...] = (
     {"Present": True},
     {"Regex": "a+b?"},

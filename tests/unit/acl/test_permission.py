@@ -80,6 +80,29 @@ def test_a_repeated_header_neither_passes_a_deny_nor_earns_an_allow() -> None:
 
 
 @pytest.mark.parametrize(
+    ("name", "value", "is_one_value"),
+    [("role", "dev,ops", True), ("user-agent", "dev,ops", False), ("user-agent", "dev, ops", True)],
+)
+def test_a_comma_separates_values_only_in_headers_that_envoy_merges(name: str, value: str, is_one_value: bool) -> None:
+    headers = {name: [value]}
+    assert allows(permission("allow", Header=[{"Name": name, "Contains": "ops"}]), headers=headers) == is_one_value
+    deny = permission("deny", Header=[{"Name": name, "Exact": "dev"}])
+    assert allows(deny, default=True, headers=headers) == is_one_value
+
+
+@pytest.mark.parametrize(("test", "most"), [({"Prefix": "v"}, 32), ({"Regex": "v.*"}, 4)])
+def test_a_header_with_too_many_different_values_is_not_allowed(test: Any, most: int) -> None:
+    rule = permission("allow", Header=[{"Name": "role", **test}])
+    found = [allows(rule, headers={"role": [f"v{i}" for i in range(count)]}) for count in (most, most + 1)]
+    assert found == [True, False]
+
+
+def test_the_pseudo_headers_for_host_and_method_can_be_tested() -> None:
+    rule = permission("allow", Header=[{"Name": ":authority", "Exact": "a"}, {"Name": ":method", "Exact": "GET"}])
+    assert [allows(rule, headers={"host": [host]}) for host in "ab"] == [True, False]
+
+
+@pytest.mark.parametrize(
     ("tokens", "wanted"),
     [({}, False), ({"sso": {"a": "b"}}, False), ({"sso": {"a": {"b": ["x", "ops"]}}}, True), ({"other": {}}, True)],
 )

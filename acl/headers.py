@@ -1,0 +1,97 @@
+"""Header tests of HTTP permissions, and what they mean for a header that a request repeats.
+
+Applications read the first value of a repeated header, or the last, or all of them joined. So a test applies to each
+value and to the joined value: one match is enough for a deny, and an allow needs all to match.
+connect_proxy/xds/headers.py makes Envoy do the same.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from rostra.wire.pattern import whole_pattern
+
+#: A request is denied if a tested header has more distinct values.
+VALUES_MAX = 32
+#: With more distinct values, a Regex never counts as matching all of them: Envoy needs one copy of it per value.
+REGEX_VALUES_MAX = 4
+
+COMPARISONS: dict[str, Callable[[bytes, bytes], bool]] = {
+    "Exact": bytes.__eq__,
+    "Prefix": bytes.startswith,
+    "Suffix": bytes.endswith,
+    "Contains": bytes.__contains__,
+}
+#: Envoy's "inline" request headers, besides x-envoy-*. It lists them in its log when it starts.
+_MERGED = """accept accept-encoding access-control-request-headers access-control-request-method
+    access-control-request-private-network authentication authorization cache-control cdn-loop connection
+    content-encoding content-length content-type expect grpc-accept-encoding grpc-timeout host if-match
+    if-modified-since if-none-match if-range if-unmodified-since keep-alive origin pragma proxy-connection proxy-status
+    referer te transfer-encoding upgrade user-agent via x-client-trace-id x-forwarded-client-cert x-forwarded-for
+    x-forwarded-host x-forwarded-port x-forwarded-proto x-request-id"""
+_MERGED_NAMES = frozenset(_MERGED.split())
+
+
+def canonical_name(name: str) -> str:
+    """The name in lower case. HTTP/2's `:authority` is `host`."""
+    return "host" if name.lower() == ":authority" else name.lower()
+
+
+def is_merged(name: str) -> bool:
+    """Whether Envoy joins this header's lines while it parses a request, so that no filter sees them apart."""
+    return name in _MERGED_NAMES or name.startswith("x-envoy-")
+
+
+def separator(name: str) -> str:
+    """What joins the lines of this header (RFC 9110, 5.3; RFC 9113, 8.2.3)."""
+    return "; " if name == "cookie" else ","
+
+
+def compares_values(test: Mapping[str, Any]) -> bool:
+    """Whether repeating the header can change this test's result. Pseudo-headers such as `:method` have one value."""
+    return "Present" not in test and not canonical_name(test["Name"]).startswith(":")
+
+
+def compared_names(permissions: Iterable[Mapping[str, Any]]) -> list[str]:
+    """The headers whose values these permissions compare."""
+    tests = (test for permission in permissions for test in permission["HTTP"].get("Header", ()))
+    return sorted({canonical_name(test["Name"]) for test in tests if compares_values(test)})
+
+
+def needs_every_value(test: Mapping[str, Any], is_deny: bool) -> bool:
+    """Whether the comparison, before `Invert` negates it, must hold for every value rather than for one."""
+    return is_deny == ("Invert" in test)
+
+
+def values_of(name: str, lines: Sequence[str]) -> tuple[str, set[str]]:
+    """The joined value of a header, and its distinct single values."""
+    if not is_merged(name):
+        return separator(name).join(lines), set(lines)
+    # Any comma may be where two lines were joined, unless white space follows: no value starts with that.
+    joined = ",".join(filter(None, lines))
+    return joined, set(re.split(r",(?![ \t])", joined))
+
+
+def header_matches(test: Mapping[str, Any], lines: Sequence[str], is_deny: bool) -> bool:
+    """Whether a test of a deny or an allow matches a header with these lines. Raises BadRequest for a slow Regex."""
+    if not lines or "Present" in test:
+        return bool(lines) != ("Invert" in test)
+    joined, values = values_of(canonical_name(test["Name"]), lines)
+    results = (_value_matches(test, value) for value in {joined, *values})
+    if needs_every_value(test, is_deny):
+        matches = ("Regex" not in test or len(values) <= REGEX_VALUES_MAX) and all(results)
+    else:
+        matches = any(results)
+    return matches != ("Invert" in test)
+
+
+def _value_matches(test: Mapping[str, Any], value: str) -> bool:
+    def folded(text: str) -> bytes:  # like Envoy, IgnoreCase knows only ASCII letters
+        data = text.encode(errors="replace")
+        return data.lower() if "IgnoreCase" in test else data
+
+    if "Regex" in test:
+        return whole_pattern(test["Regex"])(value)
+    return any(compare(folded(value), folded(test[way])) for way, compare in COMPARISONS.items() if way in test)

@@ -1,0 +1,27 @@
+"""The building blocks of rules for Envoy's RBAC filter."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rostra.mesh.fields import Json
+
+ALL: Json = {"any": True}
+
+
+def negated(rule: Json) -> Json:
+    return {"not_rule": rule}
+
+
+def all_of(rules: list[Json]) -> Json:
+    return {"and_rules": {"rules": rules}} if len(rules) > 1 else rules[0] if rules else ALL
+
+
+def any_of(rules: list[Json]) -> Json:
+    return {"or_rules": {"rules": rules}} if len(rules) > 1 else rules[0] if rules else negated(ALL)
+
+
+def metadata(of_filter: str, path: Iterable[str], value: Json) -> Json:
+    """Matches a value in the dynamic metadata that an earlier filter has set."""
+    matcher = {"filter": of_filter, "path": [{"key": key} for key in path], "value": value}
+    return {"sourced_metadata": {"metadata_matcher": matcher}}
