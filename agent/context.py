@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 from rostra.agent.config.settings import Config
 from rostra.agent.rights import Known
 from rostra.agent.telemetry.inbox import Inbox
+from rostra.agent.token_watches import TokenWatches
 from rostra.agent.tokens import Tokens
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.wire.caller import Caller
@@ -73,6 +74,7 @@ class Agent:
     sync: Sync | None = None
     core: CoreProcess | None = None
     tokens: Tokens = field(default_factory=Tokens)
+    token_watches: TokenWatches = field(default_factory=TokenWatches)
     force_leave: Callable[[str, bool, Caller], Awaitable[Any]] = _LEFT_OUT
     leave: Callable[[], Awaitable[None]] = _LEFT_OUT
     join: Callable[[str], Awaitable[None]] = _LEFT_OUT

@@ -61,6 +61,7 @@ from rostra.agent.registration.sync import Sync
 from rostra.agent.reload import Reload
 from rostra.agent.rights import AgentRights
 from rostra.agent.telemetry.switch import Telemetry
+from rostra.agent.token_watches import TokenWatches
 from rostra.agent.tokens import Tokens
 from rostra.dns.serve import DnsServer
 from rostra.runtime import log as logging
@@ -209,7 +210,8 @@ class RunningAgent:
         tokens.follow(config)
         sync = Sync(local, session, results, about, is_server=self._core is not None, tokens=tokens)
         session.on_connected.append(sync.trigger)
-        leaves = Leaves(session, results, datacenter=config.datacenter, wall=self._wall)
+        token_watches = TokenWatches(session if config.acl_enabled else None)
+        leaves = Leaves(session, results, datacenter=config.datacenter, wall=self._wall, watches=token_watches)
         proxies = ProxyConfigs(
             local,
             leaves,
@@ -240,6 +242,7 @@ class RunningAgent:
             sync=sync,
             core=self._core,
             tokens=tokens,
+            token_watches=token_watches,
             join=self._join_at,
             leave=lambda: self._to_its_end("leave", self._leave(sync)),
             force_leave=lambda node, prune, caller: session.act(
@@ -274,6 +277,7 @@ class RunningAgent:
         envoys.start()
         await agent.proxies.start()
         ports = AdsPorts(envoys)
+        self._ends.append(("token watches", agent.token_watches.stop))
         self._ends += [("proxy snapshots", agent.proxies.stop), ("leaves", agent.leaves.stop)]
         self._ends += [("envoys", envoys.stop), ("flows", agent.flows.stop), ("ads", ports.stop)]
         await self._listen_grpc(ports, reload)

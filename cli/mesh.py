@@ -73,6 +73,8 @@ def _traces(received: int, continued: int, begun: int) -> Link:
 def _of_proxy(call: Call, proxy: Json) -> Iterator[Link]:
     service, ends = proxy["Service"], proxy["LeafValidBefore"]
     yield Link("registration", f"{proxy['ID']}, served by {' + '.join(proxy['Engines']) or 'a process of yours'}")
+    if token := proxy.get("TokenProblem"):
+        yield Link("token", f"the proxy is closed because {token['Reason']}", token["Fix"])
     if not ends:
         why = next(iter(proxy["Problems"]), "no proxy has got one")
         yield Link("leaf", why, f"its proxy has to run, and its token needs service:write on {service}")

@@ -31,16 +31,17 @@ def of_envoy(what: str, proxy_id: str) -> str:
 def _status(call: Call) -> int:
     found = proxies_of(call.client, *call.args)
     if not call.said_as_json(found):
-        rows = [
-            (one["ID"], one["Service"], " + ".join(one["Engines"]) or "-", _state(one), one["LeafValidBefore"] or "-")
-            for one in found
-        ]
+        rows = [(one["ID"], one["Service"], _engines(one), _state(one), one["LeafValidBefore"] or "-") for one in found]
         say(plain(columns([("Proxy", "Service", "Served by", "Envoy", "Leaf ends"), *rows])) if rows else "No proxies")
         for one in found:
             for word in ("Problem", "Note"):
                 for text in one[word + "s"]:
                     say(plain(f"{word} of {one['ID']}: {text}"))
     return 2 if any(one["Problems"] for one in found) else 0
+
+
+def _engines(proxy: Json) -> str:
+    return "closed" if proxy.get("TokenProblem") else " + ".join(proxy["Engines"]) or "-"
 
 
 def _state(proxy: Json) -> str:

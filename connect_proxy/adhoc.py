@@ -2,6 +2,7 @@
 
 The snapshot is put together here from the agent's ordinary endpoints (leaf, roots, healthy proxies, intentions), asked
 every two seconds. A registered sidecar gets the same from the agent in one piece and at once (`source.AgentSource`).
+While the servers refuse the token, the proxy is closed: it could not learn of a deny.
 """
 
 from __future__ import annotations
@@ -10,13 +11,13 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 from urllib.parse import quote
 
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Rule, SnapshotError, Upstream
-from rostra.connect_proxy.source import AgentClient, AgentError, Source, with_addresses
+from rostra.connect_proxy.source import AgentClient, AgentError, Forbidden, Source, with_addresses
 
 EVERY_S: Final = 2.0
 #: Asked about to learn the default when no intention is for '*'; the name cannot be a service's.
@@ -64,7 +65,13 @@ class AdHocSource(Source):
         while not self._is_stopped:
             try:
                 with self._asking:
-                    snapshot = with_addresses(self._ask(), self._resolve, self._refused)
+                    try:
+                        snapshot = with_addresses(self._ask(), self._resolve, self._refused)
+                    except Forbidden:
+                        if last is not None and not last.is_closed:
+                            last = _closed(last)
+                            self._use(last)
+                        raise
                     if snapshot != last:
                         last = snapshot
                         self._use(snapshot)
@@ -153,6 +160,10 @@ class AdHocSource(Source):
         if self._plan.register_as:
             with self._asking, suppress(AgentError):  # without an agent, its check fails by itself
                 self._client.ask("PUT", f"/v1/agent/service/deregister/{quote(self._plan.register_as, safe='')}")
+
+
+def _closed(snapshot: ProxySnapshot) -> ProxySnapshot:
+    return replace(snapshot, public=None, upstreams=(), intentions=(), default_allow=False, is_closed=True)
 
 
 def _upstream_flag(text: str) -> tuple[str, Address]:

@@ -2,8 +2,8 @@
 
 One thread and one loop (`loop`). `apply` is the only way in for configuration. It keeps what did not change: a new
 endpoint or intention touches no listener and no connection. Only a source that is denied now loses its open
-connections, when its intention says. Old connections keep the certificates they began with;
-new ones get the new leaf and roots.
+connections, when its intention says; all do if the proxy's token is refused. Old connections keep the certificates
+they began with; new ones get the new leaf and roots.
 """
 
 from __future__ import annotations
@@ -254,12 +254,16 @@ class Proxy:
                 kept = "the one before stays in use" if old else "waiting for a better one"
                 self.log.error("snapshot refused", error=error, kept=kept)
                 return False
-            if old is not None:
+            if old is not None and not snapshot.is_closed:
                 self.log.info("certificates replaced", leaf_serial=snapshot.leaf.serial_number or "-")
         self.snapshot, self.flows.is_on = snapshot, snapshot.counts_flows
         self.flows.records.ppm = snapshot.records_ppm
         self.contexts.require_sni(snapshot.requires_sni)
         self._guests.rules = Inbound(snapshot)
+        if snapshot.is_closed:
+            self._close_for_token()
+        elif old is not None and old.is_closed:
+            self.log.info("proxy reopened: its token is accepted again")
         self._cut_off_denied()
         self._apply_upstreams(snapshot, is_renamed=old is not None and old.trust_domain != snapshot.trust_domain)
         self._apply_listeners(snapshot)
@@ -270,6 +274,13 @@ class Proxy:
             else:
                 self.log.warn("running without all listeners", **about)
         return True
+
+    def _close_for_token(self) -> None:
+        fix = "`rostra proxy status` names the token and says what to do"
+        self.log.warn("proxy closed: its token is refused", connections=len(self.links), fix=fix)
+        self.counters.cut_off += len(self.links)
+        for link in list(self.links.values()):
+            link.close("denied")
 
     def _apply_upstreams(self, snapshot: ProxySnapshot, *, is_renamed: bool) -> None:
         outbounds: dict[tuple[str, str, Address], Outbound] = {}

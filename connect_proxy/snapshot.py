@@ -342,6 +342,8 @@ class ProxySnapshot(Part):
     requires_sni: Annotated[bool, "RequiresSNI", Scalar(bool)] = False
     counts_flows: Annotated[bool, "CountsFlows", Scalar(bool)] = False
     records_ppm: Annotated[int, "RecordsPPM", Whole(-1, 10**6)] = -1  # see records.py
+    #: Its token is refused. Such a snapshot has no listeners and denies all, and every open connection is closed.
+    is_closed: Annotated[bool, "Closed", Scalar(bool)] = False
 
     def __post_init__(self) -> None:
         Part.__post_init__(self)

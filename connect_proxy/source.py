@@ -1,9 +1,10 @@
 """Where snapshots come from: the local agent, by blocking requests in a thread of its own (or a file, for tests).
 
 The agent answers when the snapshot's hash is no longer the one we name. While it is away the proxy goes on with the
-last snapshot; one line tells that, and one that it is back. `wire/response.py` reads the answers, as it does for HTTP
-checks: http.client would bring the email package along, and aiohttp all of asyncio. Host names in a snapshot are
-resolved here, because the proxy's loop must not wait.
+last snapshot; one line tells that, and one that it is back. If a token is refused, the agent sends a snapshot that
+closes the proxy. `wire/response.py` reads the answers, as it does for HTTP checks: http.client would bring the email
+package along, and aiohttp all of asyncio. Host names in a snapshot are resolved here, because the proxy's loop must not
+wait.
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ import json
 import os
 import random
 import socket
-import ssl
 import threading
 import time
 from collections.abc import Callable
@@ -25,6 +25,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address, ProxySnapshot, SnapshotError
+from rostra.runtime.client_tls import client_context
 from rostra.wire.address import is_address
 from rostra.wire.response import Malformed, Response
 from rostra.wire.targets import Targets
@@ -32,7 +33,8 @@ from rostra.wire.targets import Targets
 WAIT_S: Final = 60
 TIMEOUT_S: Final = 10.0
 BACKOFF_FIRST_S: Final = 0.25
-BACKOFF_MAX_S: Final = 10.0
+#: A deny that was written while the agent was away waits this long at most.
+BACKOFF_MAX_S: Final = 3.0
 #: How long the agent may know no sidecar of a service before that is an error: it may be reading its definitions.
 UNKNOWN_GRACE_S: Final = 10.0
 _HASH: Final = "x-consul-contenthash"
@@ -45,6 +47,10 @@ class AgentError(Exception):
 
 class Gone(AgentError):
     """The agent does not know the proxy, or not any more."""
+
+
+class Forbidden(AgentError):
+    """The servers refuse the token. Not raised for the 403 of `acl.down_policy`, which only means an outage."""
 
 
 class Unreachable(AgentError):
@@ -93,7 +99,8 @@ class AgentClient:
             with suppress(ValueError):
                 return json.loads(answer.tail or b"null")
         text = answer.tail[:300].decode("utf-8", "replace").strip()
-        raise AgentError(f"the agent answered {answer.status} to {path.partition('?')[0]}: {text}")
+        kind = Forbidden if answer.status == 403 and "acl.down_policy" not in text else AgentError
+        raise kind(f"the agent answered {answer.status} to {path.partition('?')[0]}: {text}")
 
     def _request(self, method: str, path: str, body: bytes, timeout_s: float) -> Response:
         was_open = self._socket is not None
@@ -157,7 +164,7 @@ class AgentClient:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if not self._is_tls:
             return sock
-        context = ssl.create_default_context(cafile=self._ca_file or None, capath=self._ca_path or None)
+        context = client_context(ca_file=self._ca_file, ca_path=self._ca_path)
         if self._client_cert:
             context.load_cert_chain(self._client_cert, self._client_key or None, password="")
         return context.wrap_socket(sock, server_hostname=self._server_name or self._host)
@@ -223,6 +230,7 @@ class AgentSource(Source):
         self._obey, self._order_id = obey, ""
         self._uses, self._hash, self._used_hash = uses, "", ""
         self._complaint = ""
+        self._is_closed = False  # by the last snapshot
         self._is_gone = False  # the last answer was that nobody knows this proxy
 
     def tell_flows(self, body: dict[str, Any]) -> None:
@@ -287,6 +295,7 @@ class AgentSource(Source):
             except SnapshotError as error:
                 raise AgentError(f"the agent's snapshot cannot be used: {error}") from None
             self._use(snapshot)
+            self._is_closed = snapshot.is_closed
             try:
                 self._used_hash = new_hash if self._uses(snapshot) else self._used_hash
             except Empty:
@@ -298,7 +307,7 @@ class AgentSource(Source):
             self._order_id = order["ID"]
             with suppress(Empty, AgentError):  # the agent tells its caller that there was no report
                 self._client.ask("PUT", f"{path}?order={quote(self._order_id)}", self._obey(order))
-        if self._complaint:
+        if self._complaint and not self._is_closed:
             self._complaint = ""
             self._log.info("the agent answers again", agent=self._client.address)
         if self._is_unresolved:
@@ -323,7 +332,7 @@ class AgentSource(Source):
         if text == self._complaint or (self._is_gone and not was_gone):
             return  # whose service was deregistered is stopped by the agent in a moment
         self._complaint = text
-        going_on = "with the last snapshot" if self._hash else "asking again until it answers"
+        going_on = "with the last snapshot" if self._hash and not self._is_closed else "asking again until it answers"
         self._log.warn("no snapshot from the agent", error=text, going_on=going_on)
 
 

@@ -45,6 +45,7 @@ from rostra.agent.http.guesses import RIGHTLESS_EACH_SECOND, Guesses
 from rostra.agent.http.hot import HotReads, StoredAnswer, key_of
 from rostra.agent.http.hot_writes import HotWrites
 from rostra.agent.http.indent import indented
+from rostra.agent.http.interrupt import blocking_answer, next_piece
 from rostra.agent.http.nowhere import clean_path, moved, no_endpoint, origin_form, other_method
 from rostra.agent.http.permissions import May, anybody, at_servers, check_rights
 from rostra.agent.http.rates import Parked, Rates, RpcRate, TooMany
@@ -355,6 +356,9 @@ class HttpServer:
             else:
                 response = await self._allowed_answer(request, route)
         except (HttpError, Denied) as e:
+            is_refusal = isinstance(e, Denied) or e.status == 403
+            if is_refusal and route.if_refused and (instead := await route.if_refused(request, self._agent)):
+                return instead, f"{method} {route.path}"
             is_the_agents = request.default_token and not request.own_token and route.may is not anybody
             raise of_default_token(e) if is_the_agents else e from None
         if request.default_token != self._agent.tokens.default:
@@ -377,9 +381,10 @@ class HttpServer:
         if not self._rpc_rate.is_open:
             self._rpc_rate.check(request, route.path)
         await check_rights(request, agent, may)
-        response = await route.handler(request, agent)
         if agent.authorize is None or may in (at_servers, anybody):
-            return response
+            return await route.handler(request, agent)
+        blocks = request.query.get("index") not in ("", "0") or request.query.get("hash")
+        response = await (blocking_answer(request, agent, route) if blocks else route.handler(request, agent))
         while any(request.query.has(name) for name in _BLOCKS):
             judged = request.can
             await check_rights(request, agent, may)
@@ -394,14 +399,14 @@ class HttpServer:
         """`pieces`, until the caller may not ask for them any more."""
         async with aclosing(pieces):
             checked = time.monotonic()
-            async for piece in pieces:
-                if time.monotonic() - checked > JUDGED_EVERY_S:
-                    try:
+            try:
+                while (piece := await next_piece(request, self._agent, may, anext(pieces, None))) is not None:
+                    if time.monotonic() - checked > JUDGED_EVERY_S:
                         await check_rights(request, self._agent, may)
-                    except HttpError as e:
-                        raise Denied(e.message) from None
-                    checked = time.monotonic()
-                yield piece
+                        checked = time.monotonic()
+                    yield piece
+            except HttpError as e:
+                raise Denied(e.message) if e.status == 403 else e from None
 
     async def _pieces(self, base: BaseRequest, route: Route) -> AsyncIterator[bytes]:
         """The body as it comes: each piece within REQUEST_S, and all that is done with it within BODY_S."""

@@ -17,6 +17,7 @@ from rostra.agent.http.permissions import holds_key_of_proxy, holds_key_of_servi
 from rostra.agent.http.reads import how_long, seen_index
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.http.shapes import rfc3339
+from rostra.agent.mesh.closed_snapshot import CLOSED_HASH, closed_snapshot
 from rostra.server.state.ca import Roots
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, read_row
@@ -85,12 +86,22 @@ async def proxy(request: Request, agent: Agent) -> Response:
     """A proxy's snapshot; with `?hash=` it waits for another one, with `?order=` also for an order."""
     known, last_order = request.query.get("hash"), next(iter(request.query.all("order")), None)
     proxy_id = request.require("id", "Missing proxy ID")
+    if last_order is not None:
+        agent.proxies.revocations.accepted(proxy_id, request.token)
     agent.proxies.acknowledge(proxy_id, request.query.get("uses", known))
     served = await agent.proxies.wait(proxy_id, known, how_long(request, agent) if known else 10.0, last_order)
     headers = {"Content-Type": "application/json", "X-Consul-ContentHash": served.hash}
     if (orders := agent.proxies.orders(proxy_id)) and (order := orders.take(last_order)):
         headers["X-Rostra-Order"] = json.dumps(order)
     return Response(200, served.encoded, headers)
+
+
+async def close_proxy(request: Request, agent: Agent) -> Response | None:
+    """In place of a 403, the snapshot that closes a running proxy. Only a proxy's own process asks with `?order`."""
+    asked = request.params["id"], request.token, request.query.get("hash")
+    if not request.query.has("order") or not await agent.proxies.closer.is_due(*asked):
+        return None
+    return Response(200, closed_snapshot(), {"Content-Type": "application/json", "X-Consul-ContentHash": CLOSED_HASH})
 
 
 _CONNECTIONS = Table(
@@ -119,5 +130,6 @@ ROUTES = (
         holds_key_of_proxy,
         query=parameters("hash wait order uses"),
         datacenter=False,
+        if_refused=close_proxy,
     ),
 )

@@ -50,6 +50,7 @@ class Route:
     for this one, so that `?dc=` with another one is refused; else it answers for this agent, and `?dc=` says nothing.
 
     `streams`: "body" where the handler takes that as it comes, from `request.pieces`; "answer" where it gives `pieces`.
+    `if_refused` may give a response in place of a 403. Anyone can get it, so it must contain nothing of the cluster.
     """
 
     method: str
@@ -60,6 +61,7 @@ class Route:
     query: frozenset[str] | None = None
     datacenter: bool = True
     streams: Literal["", "body", "answer"] = ""
+    if_refused: Callable[[Request, Agent], Awaitable[Response | None]] | None = None
 
 
 @dataclass(slots=True, eq=False)

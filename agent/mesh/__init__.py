@@ -3,6 +3,7 @@
 proxycfg.py        a proxy's snapshot, kept current
 watched.py         the answers that it is made of
 leaf.py            leaf certificates of this host's services
+revocation.py      which proxies are closed because a token is refused; closed_snapshot.py closes the built-in one
 sidecars.py        which proxies this host runs
 proxy_processes.py their processes, of the agent or of a unit of their own
 sidecar_ports.py   their ports

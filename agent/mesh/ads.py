@@ -1,7 +1,8 @@
 """Envoy's aggregated discovery service over gRPC, incremental and state-of-the-world.
 
 An Envoy that was started by hand names one proxy, and its token has to allow it to be that service for as long as the
-stream lasts. The agent's own Envoys come by a socket that nobody else can reach. `ads_ports.py` imports this when the
+stream lasts. Envoy keeps its listeners when a stream ends, so one whose token the servers refuse is told to remove them
+first. The agent's own Envoys come by a socket that nobody else can reach. `ads_ports.py` imports this when the
 first one calls, so an agent without Envoy has neither gRPC nor protobuf in its memory.
 """
 
@@ -23,21 +24,25 @@ from grpclib.server import Server, Stream
 from rostra.acl.authorizer import DENIED
 from rostra.agent.mesh.division import service_of
 from rostra.agent.mesh.envoys import Envoys
-from rostra.agent.mesh.feed import Feed
+from rostra.agent.mesh.feed import Feed, closed_routes
 from rostra.agent.mesh.traffic import Setting, View
+from rostra.agent.token_watches import TokenState
 from rostra.connect_proxy.xds import protos
 from rostra.connect_proxy.xds.resources import dump
 from rostra.connect_proxy.xds.session import Session, Update
+from rostra.connect_proxy.xds.shapes import LISTENERS, ROUTES
 from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Denied, NoLeader, NotFound, RostraError, Timeout
+from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
 from rostra.wire.http2_frames import Frames
 from rostra.wire.turns import turns
 
 #: Connections that have shown no token yet; streams of one connection; Envoys of one proxy, with their successors.
 STRANGERS_MAX, STREAMS_MAX, OF_PROXY_MAX = 128, 4, 4
-HELLO_S, RIGHTS_EVERY_S, DUMP_S = 10.0, 5.0, 10.0
+HELLO_S, DUMP_S = 10.0, 10.0
+#: An Envoy whose token is refused has so long to name its listeners and routes, and so many routes are closed for it.
+CLOSING_S, CLOSED_ROUTES_MAX = 2.0, 1024
 #: Envoy's headers have some hundred bytes. A client's first frame comes after the preface.
 HEADERS_BYTES_MAX, _PREFACE_BYTES = 2048, 24
 #: grpclib holds a message of any size. So much may a connection send at once, and then each second.
@@ -97,7 +102,14 @@ class Ads(Server):
         else:
             token = str(stream.metadata.get("x-consul-token", "")) if stream.metadata else ""
             rights = _Rights(envoys, name, token)
-            service = await rights.ask()
+            try:
+                service = await rights.ask()
+            except Denied:
+                # It may have been served before its token was refused, or before this agent restarted.
+                was_served = request.initial_resource_versions if is_delta else request.version_info
+                if was_served and await rights.must_close():
+                    await _close_listeners(stream, Session(is_delta), is_delta, request)
+                raise
             if [*envoys.feeds.values()].count(name) >= OF_PROXY_MAX:
                 raise Timeout(f"{OF_PROXY_MAX} Envoys are connected for {name}, which is the limit")
             feed = _feed_of(envoys, partial(_still, envoys, name, service), is_delta, by_hand=True)
@@ -109,19 +121,45 @@ class Ads(Server):
             await stream.send_message(protos.response(update, is_delta))
 
         with _connected(envoys, feed, "" if self._is_own else name):
-            async with asyncio.TaskGroup() as group:
-                works = [feed.run(send)] if self._is_own else [feed.run(send), rights.keep_asking()]
-                tasks = [group.create_task(work) for work in works]
-                while request is not None:
-                    asked = protos.asked(request, is_delta)
-                    if envoys.trace_push and (sent := feed.session.sent_as(asked.nonce)):
-                        envoys.trace_push(name, sent.kind, len(sent.names), clock() - sent.at, bool(asked.error))
-                    feed.session.hear(asked, clock())
-                    feed.wake()
-                    await turns().turn()  # one frame can hold thousands of requests
-                    request = await stream.recv_message()
-                for task in tasks:
-                    task.cancel()
+            try:
+                async with asyncio.TaskGroup() as group:
+                    works = [feed.run(send)] if self._is_own else [feed.run(send), rights.watch()]
+                    tasks = [group.create_task(work) for work in works]
+                    while request is not None:
+                        asked = protos.asked(request, is_delta)
+                        if envoys.trace_push and (sent := feed.session.sent_as(asked.nonce)):
+                            envoys.trace_push(name, sent.kind, len(sent.names), clock() - sent.at, bool(asked.error))
+                        feed.session.hear(asked, clock())
+                        feed.wake()
+                        await turns().turn()  # one frame can hold thousands of requests
+                        request = await stream.recv_message()
+                    for task in tasks:
+                        task.cancel()
+            except* Denied:
+                await _close_listeners(stream, feed.session, is_delta)
+                raise
+
+
+async def _close_listeners(stream: Stream[Any, Any], session: Session, is_delta: bool, request: Any = None) -> None:
+    """Remove the listeners of an Envoy that is refused, and close the routes of their open connections.
+
+    The responses repeat the names that Envoy has sent, and contain nothing else.
+    """
+    clock, closed = asyncio.get_running_loop().time, set[str]()
+    session.withdraw_all(clock())
+    with suppress(TimeoutError):
+        async with asyncio.timeout(CLOSING_S):
+            while True:
+                if request is not None and (asked := protos.asked(request, is_delta)).kind in (LISTENERS, ROUTES):
+                    session.hear(asked, clock())
+                if names := sorted(session.routes_asked() - closed)[: CLOSED_ROUTES_MAX - len(closed)]:
+                    closed.update(names)
+                    session.want(await asyncio.to_thread(closed_routes, names), clock())
+                for update in list(session.updates(clock())):
+                    await stream.send_message(protos.response(update, is_delta))
+                await turns().turn()
+                if (request := await stream.recv_message()) is None:
+                    return
 
 
 @dataclass
@@ -136,13 +174,19 @@ class _Rights:
     async def ask(self) -> str:
         """The service that it stands for. Raises Denied, also for a proxy that the token could not know of."""
         envoys, shown = self.envoys, repr(self.proxy_id[:128])
-        can = self._can = await envoys.rights_of(Caller(self.token or envoys.configs.tokens.default))
+        can = self._can = await envoys.rights_of(Caller(self._in_force))
         row = envoys.proxy(self.proxy_id)
         if not (can.service_write(service_of(row)) if row else can.node_write(envoys.local.node)):
             raise Denied(f"{DENIED}: the token is not that of a proxy {shown} of this agent")
         if row is None:
             raise NotFound(f"no sidecar or gateway {shown} is registered with this agent")
-        return service_of(row)
+        self._service = service_of(row)
+        envoys.configs.revocations.accepted(self.proxy_id, self._in_force)
+        return self._service
+
+    async def must_close(self) -> bool:
+        """Whether the servers themselves refuse its token, and not `acl.down_policy` in their absence."""
+        return await self.envoys.configs.revocations.must_close(self.proxy_id, self._in_force)
 
     def admit(self, view: View) -> None:
         """A terminating gateway gets the key of each service behind it. Raises Denied."""
@@ -151,13 +195,34 @@ class _Rights:
             if not self._can.service_write(name := linked.inbound.service):
                 raise Denied(f"{DENIED}: the token lacks service:write on {name}, which is behind {self.proxy_id}")
 
-    async def keep_asking(self) -> None:
-        while True:
-            await asyncio.sleep(RIGHTS_EVERY_S)
-            with suppress(NoLeader, Timeout):  # without servers nothing new reaches it either
-                await self.ask()
-            if self._view is not None:
-                self.admit(self._view)
+    async def watch(self) -> None:
+        """Raises Denied as soon as the servers refuse its token."""
+        configs, changed = self.envoys.configs, asyncio.Event()
+        configs.tokens.on_change.append(changed.set)
+        try:
+            while True:
+                token = self._in_force
+                with configs.leaves.watches.following(token, lambda _: changed.set(), of_proxy=True):
+                    while token == self._in_force:
+                        changed.clear()
+                        # A state from before `ask` may be out of date, so the servers confirm it.
+                        if (known := configs.leaves.watches.state(token)) and known.can != self._can:
+                            self._judge(await configs.leaves.watches.ask(token) or known)
+                        await changed.wait()
+        finally:
+            configs.tokens.on_change.remove(changed.set)
+
+    def _judge(self, state: TokenState) -> None:
+        self._can = state.can
+        if reason := state.cannot_act_as(self._service):
+            self.envoys.configs.revocations.refused(self.proxy_id, self._in_force, state)
+            raise Denied(f"{DENIED}: {reason}")
+        if self._view is not None:
+            self.admit(self._view)
+
+    @property
+    def _in_force(self) -> str:
+        return self.token or self.envoys.configs.tokens.default
 
 
 async def resources_of(envoys: Envoys, proxy_id: str) -> Json:

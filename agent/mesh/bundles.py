@@ -48,6 +48,8 @@ def _holders(agent: Agent, roots: dict[str, RootRow]) -> Iterator[Holder]:
     active_id = next((root.id for root in roots.values() if root.active), "")
     yield Holder("", tuple(sorted(roots)), min(agent.leaves.root_ids() - {active_id}, default=active_id))
     for service_id, service in sorted(agent.local.services.items()):
+        if service_id in agent.proxies.revocations.closed:
+            continue  # it has no connections, and gets the current roots when it reopens
         feed = agent.envoys.feed_of(service_id)
         if has_envoy := feed or agent.envoys.name_of(service_id):
             yield ((feed and feed.proxies[service_id].held) or Holder(""))._replace(name=service_id[:128])

@@ -35,6 +35,7 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     feed, name = envoys.feed_of(row.id), envoys.name_of(row.id)
     fed = feed.proxies[row.id] if feed else None
     leaf = leaf_of(envoys, row.id)
+    problem = envoys.configs.revocations.problem_of(row.id)
     engines = {
         "builtin": envoys.runs_builtin(row.id),
         "envoy": name,
@@ -47,6 +48,7 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "Engines": [engine for engine, runs in engines.items() if runs],
         "Envoy": {"Name": name, "Version": feed.version, "Current": feed.is_current(row.id)} if feed else None,
         "LeafValidBefore": show_time(leaf.valid_before_ms / 1000) if leaf else None,
+        "TokenProblem": {"Reason": problem.reason, "Fix": problem.fix} if problem else None,
         "Problems": list(problems_of(envoys, row.id)),
         "Notes": list(dict.fromkeys(fed.made.notes)) if fed and fed.made else [],
     }
@@ -86,7 +88,9 @@ async def tell_problems(envoys: Envoys) -> None:
 
 def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
     """What an operator has to mend."""
-    if feed := envoys.feed_of(proxy_id):
+    if problem := envoys.configs.revocations.problem_of(proxy_id):
+        yield str(problem)
+    elif feed := envoys.feed_of(proxy_id):
         yield from feed.refusals(proxy_id)
     elif envoys.needs_envoy(proxy_id) and envoys.lack:
         relayed = "its requests are relayed as TCP, without routes, limits or permissions"

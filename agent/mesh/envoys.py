@@ -113,6 +113,7 @@ class Envoys:
         self._found(unusable("") if not find_envoy() else "")
         self._remover = self.local.on_change(self._compare)
         self.configs.tokens.on_change.append(self._compare)
+        self.configs.revocations.on_change.append(self._wake_feeds)
         self._compare()
 
     async def stop(self) -> None:
@@ -242,6 +243,10 @@ class Envoys:
             "threads": config.envoy_threads,
             "memory_mb": config.envoy_memory_mb,
         }
+
+    def _wake_feeds(self) -> None:
+        for feed in self.feeds:
+            feed.wake()
 
     def _found(self, lack: str) -> None:
         self.lack = lack

@@ -1,29 +1,41 @@
 """What one Envoy is fed: the resources of each of its proxies, kept current, and what has become of them.
 
 Resources are compiled and encoded in a thread, one proxy of the host at a time: a listener takes milliseconds.
+
+A proxy whose token is refused loses its listeners. Envoy drains a removed listener for a minute or more, and goes on
+serving its open connections meanwhile, so the routes of such a listener are replaced by ones that refuse every request.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from rostra.agent.mesh.proxycfg import ProxyConfigs
 from rostra.agent.mesh.traffic import EnvoyProxy, Setting, View
-from rostra.connect_proxy.xds import protos
+from rostra.connect_proxy.xds import protos, routes
 from rostra.connect_proxy.xds.resources import Compiler
 from rostra.connect_proxy.xds.session import Encoded, Session, Update
-from rostra.connect_proxy.xds.shapes import KINDS, SECRETS, Key, Made
+from rostra.connect_proxy.xds.shapes import KINDS, ROUTES, SECRETS, Key, Made
+from rostra.mesh.gateways import TERMINATING
 from rostra.server.state.authority import Holder
 
 #: So long a shared Envoy's first answer waits for its slowest proxy: with that answer a successor takes over.
 ALL_KNOWN_S = 10.0
 AGAIN_S = 2.0
+#: An Envoy chooses the names that it asks for, and each closed route has to be encoded.
+CLOSED_ROUTES_MAX = 16_384
 #: So begin the names of such listeners and routes, of a sidecar and of a terminating gateway.
 _WITH_INTENTIONS = ("public_listener", "default:", "upstream.")
+
+
+def closed_routes(names: Iterable[str]) -> dict[Key, Encoded | None]:
+    """Routes with these names that refuse every request. For a thread."""
+    hosts = [routes.host("closed", [routes.refusal({"prefix": "/"}, 503, "proxy_closed")])]
+    return {(ROUTES, name): protos.encode(ROUTES, {"name": name, "virtual_hosts": hosts}) for name in names}
 
 
 @dataclass(eq=False)
@@ -74,6 +86,7 @@ class Feed:
     version: str = ""
     admit: Callable[[View], None] = lambda view: None
     proxies: dict[str, Fed] = field(default_factory=dict)
+    _closed_routes: set[str] = field(default_factory=set)
     _woken: asyncio.Event = field(default_factory=asyncio.Event)
 
     def wake(self) -> None:
@@ -125,7 +138,9 @@ class Feed:
     def refusals(self, proxy_id: str) -> Iterator[str]:
         """A sentence for all that is not in force."""
         fed = self.proxies[proxy_id]
-        if fed.view is None or fed.followed.failure:
+        if problem := self.configs.revocations.closed.get(proxy_id):
+            yield str(problem)
+        elif fed.view is None or fed.followed.failure:
             yield f"it gets no configuration: {fed.followed.why_not_yet()}"
         for (kind, name), why in sorted(self._refused(fed).items()):
             yield f"Envoy refuses {name.removeprefix(fed.scope)} of its {kind}; a former one of that name stays: {why}"
@@ -137,6 +152,7 @@ class Feed:
 
     def _want(self, changes: dict[Key, Encoded | None], now: float) -> None:
         """A page of counters stays while any proxy has it."""
+        self._closed_routes -= {name for (kind, name), one in changes.items() if kind == ROUTES and one}
         others = [fed.made.resources for fed in self.proxies.values() if fed.made]
         self.session.want({k: one for k, one in changes.items() if one or not any(k in its for its in others)}, now)
 
@@ -144,7 +160,11 @@ class Feed:
         if (proxy_ids := self.proxy_ids()) is None:
             return
         self._follow(proxy_ids, clock())
-        for fed in list(self.proxies.values()):
+        closed = self.configs.revocations.closed
+        for proxy_id, fed in list(self.proxies.items()):
+            if proxy_id in closed:
+                self._close(fed, clock())
+                continue
             is_behind = any(name.removeprefix(fed.scope).startswith(_WITH_INTENTIONS) for _, name in self._refused(fed))
             if fed.followed.view is not None and (fed.followed.view is not fed.view or is_behind != fed.is_behind):
                 fed.is_behind = is_behind
@@ -155,10 +175,42 @@ class Feed:
                 fed.view = view
                 self._want(changes, clock())
                 self.wake()  # what could not be encoded may have put it behind
-        late = [fed for fed in self.proxies.values() if fed.view is None]
+        await self._close_routes(clock)
+        late = [fed for proxy_id, fed in self.proxies.items() if fed.view is None and proxy_id not in closed]
         is_early = any(clock() < fed.since + ALL_KNOWN_S and not fed.followed.closed for fed in late)
         if "" not in self.session.unknown or not (is_early or len(late) == len(self.proxies)):
             self.session.unknown = tuple(fed.scope for fed in late)
+
+    def _close(self, fed: Fed, now: float) -> None:
+        fed.followed.close()
+        made, fed.followed.view = fed.made, None
+        fed.view = fed.made = fed.held = None
+        fed.since, fed.unfit = now - AGAIN_S, {}  # so that it is followed again as soon as its token is accepted
+        self._want(dict.fromkeys(made.resources if made else ()), now)
+
+    async def _close_routes(self, clock: Callable[[], float]) -> None:
+        """Of closed proxies, and of services that a terminating gateway no longer serves.
+
+        This goes by the names that Envoy asks for: it may have got those routes before the agent restarted.
+        """
+        # A shared Envoy may have a closed proxy that it is no longer meant to serve: its protocol cannot be read.
+        closed = [i for i in self.configs.revocations.closed if self.is_shared or i in self.proxies]
+        scopes, asked = tuple(map(self._scope_of, closed)), self.session.routes_asked()
+        names = {name for name in asked if name.startswith(scopes)} if scopes else set()
+        for fed in self.proxies.values():
+            if fed.view is not None and fed.view.traffic.kind == TERMINATING:
+                ending = f".default.default.{fed.view.snapshot.datacenter}"
+                served = tuple(f".{one.inbound.service}{ending}" for one in fed.view.traffic.linked)
+                names |= {name for name in asked if not name.endswith(served)}
+        names = set(sorted(names)[:CLOSED_ROUTES_MAX])
+        before, self._closed_routes = self._closed_routes, names
+        self._want(dict.fromkeys((ROUTES, name) for name in before - names), clock())
+        if names - before:
+            self.session.want(await asyncio.to_thread(closed_routes, names - before), clock())
+
+    def _scope_of(self, proxy_id: str) -> str:
+        """So long that nobody finds an id whose resources take the place of another proxy's."""
+        return blake2b(proxy_id.encode(), digest_size=10).hexdigest() + "~" if self.is_shared else ""
 
     def _follow(self, proxy_ids: list[str], now: float) -> None:
         services, setting = self.configs.services, self.setting()
@@ -169,11 +221,11 @@ class Feed:
         for proxy_id in proxy_ids:
             fed, service = self.proxies.get(proxy_id), services[proxy_id]
             if fed is None:
-                # So long that nobody finds an id whose resources take the place of another proxy's.
-                scope = blake2b(proxy_id.encode(), digest_size=10).hexdigest() + "~" if self.is_shared else ""
-                self.proxies[proxy_id] = Fed(scope, EnvoyProxy(self.configs, service, setting, self.wake), now)
-            elif (
+                followed = EnvoyProxy(self.configs, service, setting, self.wake)
+                self.proxies[proxy_id] = Fed(self._scope_of(proxy_id), followed, now)
+            elif proxy_id not in self.configs.revocations.closed and (
                 not fed.followed.is_of(service)
+                or fed.followed.has_other_permissions
                 or fed.followed.setting != setting
                 or (fed.followed.closed and now > fed.since + AGAIN_S)
             ):

@@ -3,7 +3,8 @@
 A leaf belongs to (service, token), for a token decides who may have the key. Its key is made here and never leaves the
 host; the servers sign a request. It is renewed at a random point between 60 % and 90 % of its life, and when the
 active root changes. After that point it is renewed at once, and also when the clock is set to before its life. A leaf
-that nobody asked for since its last renewal is forgotten, not renewed.
+that nobody asked for since its last renewal is forgotten, not renewed. A leaf whose token the servers refuse is
+forgotten at once: nobody could get it any more, and it would hold up a rotation of the CA.
 """
 
 from __future__ import annotations
@@ -13,17 +14,20 @@ import math
 import random as _random
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.servers_port import Servers
+from rostra.agent.token_watches import TokenState, TokenWatches
 from rostra.runtime import log as _log
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.service import Tasks, backoff
 from rostra.runtime.wall import Wall
 from rostra.server.state.ca import Roots
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Internal, NoLeader, RostraError, Timeout
+from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError, Timeout
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.results import Live, Results
@@ -89,6 +93,7 @@ class Leaves:
     wall: Wall = field(default_factory=Wall)
     random: Callable[[], float] = _random.random
     root_change_spread_s: float = ROOT_CHANGE_SPREAD_S
+    watches: TokenWatches = field(default_factory=TokenWatches)
 
     def __post_init__(self) -> None:
         self._held: dict[tuple[str, str], _Held] = {}
@@ -129,7 +134,10 @@ class Leaves:
         return self._hold(service, token).leaf
 
     def follow(self, service: str, callback: Callable[[], None], *, token: str = "") -> Callable[[], None]:
-        """Keep the leaf fresh and call back after each change, until the function returned is called."""
+        """Keep the leaf fresh and call back after each change, until the function returned is called.
+
+        That also ends when the token is refused, after a last call.
+        """
         held = self._hold(service, token)
         held.holders += 1
         held.callbacks.append(callback)
@@ -176,8 +184,19 @@ class Leaves:
         held.wanted = True
         if held.task is None or held.task.done():
             held.error = None
-            held.task = self._tasks.start(f"leaf {service}", self._keep(key, held))
+            held.task = self._tasks.start(f"leaf {service}", self._keep_while_allowed(key, held))
         return held
+
+    async def _keep_while_allowed(self, key: tuple[str, str], held: _Held) -> None:
+        with self.watches.following(key[1], partial(self._token_changed, key, held)):
+            await self._keep(key, held)
+
+    def _token_changed(self, key: tuple[str, str], held: _Held, state: TokenState) -> None:
+        if (reason := state.cannot_act_as(key[0])) and self._held.get(key) is held and held.task is not None:
+            del self._held[key]
+            held.task.cancel()
+            held.leaf, held.error = None, Denied(f"{DENIED}: {reason}" if state.exists else reason)
+            held.tell()
 
     async def _keep(self, key: tuple[str, str], held: _Held) -> None:
         """Sign, wait until it is time, sign again; ends when nobody wants it, or when the first attempt failed."""

@@ -2,7 +2,7 @@
 
 Made from watches that the whole host shares: roots, the intentions of the destination, what `upstreams.py` asks for,
 and the leaf of `agent/mesh/leaf.py`. A change of any of them makes a new snapshot in the same turn of the loop, so a
-denied source is known to the proxy at once.
+denied source is known to the proxy at once. A proxy whose token is refused has no snapshot: see `revocation.py`.
 """
 
 from __future__ import annotations
@@ -17,12 +17,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
+from rostra.acl.authorizer import DENIED
 from rostra.acl.intention import precedence
 from rostra.agent.cluster.servers_port import Key, Row
+from rostra.agent.mesh.closed_snapshot import Closer
 from rostra.agent.mesh.division import is_envoys, service_of, wants_supervision
 from rostra.agent.mesh.leaf import Leaf as OwnLeaf
 from rostra.agent.mesh.leaf import Leaves
 from rostra.agent.mesh.orders import Orders
+from rostra.agent.mesh.revocation import Revocations
 from rostra.agent.mesh.upstreams import Instance, entries_in, resolve, upstreams_of, whole_in, with_defaults
 from rostra.agent.mesh.watched import Watched
 from rostra.agent.registration.local import LocalAgent, listener_address
@@ -49,7 +52,7 @@ from rostra.server.state.ca import Roots
 from rostra.server.state.config_entry import ConfigEntries
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, RootRow, read_row
-from rostra.wire.errors import BadRequest, Internal, NotFound, RostraError, Timeout
+from rostra.wire.errors import BadRequest, Denied, Internal, NotFound, RostraError, Timeout
 from rostra.wire.targets import Targets
 
 if TYPE_CHECKING:
@@ -302,9 +305,15 @@ class ProxyConfigs:
     _remover: Callable[[], None] | None = None
     _stopped: bool = False
 
+    def __post_init__(self) -> None:
+        self.revocations = Revocations(self._local, self.tokens, self.leaves.watches)
+        self.closer = Closer(self.revocations)
+
     async def start(self) -> None:
         self._remover = self._local.on_change(self._compare)
         self.tokens.on_change.append(self._compare)
+        self.revocations.on_change.append(self._end_closed)
+        self.revocations.compare_all()
 
     async def stop(self) -> None:
         self._stopped = True
@@ -403,6 +412,8 @@ class ProxyConfigs:
             raise NotFound(f"unknown service ID: {proxy_id}")
         if service.row.kind != "connect-proxy":
             raise BadRequest(f"{proxy_id} is not a connect-proxy")
+        if problem := self.revocations.closed.get(proxy_id):
+            raise Denied(f"{DENIED}: {proxy_id} is {problem}")
         proxy = self._proxies.get(proxy_id)
         if proxy is None:
             proxy = self._proxies[proxy_id] = FollowedProxy(self, service)
@@ -410,12 +421,17 @@ class ProxyConfigs:
 
     def _compare(self) -> None:
         """Proxies that are gone or were registered differently lose their watches."""
+        self.revocations.compare_all()
         for proxy_id in [one for one in self._sent if one not in self._local.services]:
             del self._sent[proxy_id]
             self._held.pop(proxy_id, None)
         for proxy_id, proxy in list(self._proxies.items()):
             if not proxy.is_of(self._local.services.get(proxy_id)):
                 self._end(proxy_id)
+
+    def _end_closed(self) -> None:
+        for proxy_id in self.revocations.closed:
+            self._end(proxy_id)
 
     def _end(self, proxy_id: str) -> None:
         proxy = self._proxies.pop(proxy_id, None)

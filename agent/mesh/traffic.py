@@ -92,12 +92,19 @@ class EnvoyProxy(FollowedProxy):
         self._instances: dict[tuple[str, Address | None], _Instances] = {}
         self._whole: Traffic | None = None
         self._hosts: list[str] | None = None
+        self._token_state = owner.leaves.watches.state(self.token)
 
     def close(self) -> None:
         super().close()
         self._of_own.close()
         self._follow_leaves(())
         self._follow_instances(())
+
+    @property
+    def has_other_permissions(self) -> bool:
+        """Whether this is a terminating gateway whose token may now serve other services than when it was made."""
+        is_terminating = self.row.kind == gateways.TERMINATING
+        return is_terminating and self._token_state != self._owner.leaves.watches.state(self.token)
 
     def why_not_yet(self) -> str:
         """While there is no view."""
@@ -135,7 +142,7 @@ class EnvoyProxy(FollowedProxy):
         intentions = watched.each(IntentionsFor(service), _intention)
         asked = [jwt for one in intentions for jwt in (one.jwt, *(p.get("JWT") for p in one.permissions)) if jwt]
         providers = sorted({provider["Name"].lower() for jwt in asked for provider in jwt["Providers"]})
-        entries = entries_in(watched.rows_if_any(ProxyEntries(service, tuple(providers))))
+        entries = entries_in(watched.rows_if_supported(ProxyEntries(service, tuple(providers))))
         return Inbound(service, {"protocol": protocol_of(service, entries.get)[0]}, intentions, entries)
 
     def _resolve(self, trust_domain: str) -> Resolved:
@@ -310,6 +317,10 @@ class EnvoyProxy(FollowedProxy):
 
         named = {one["Name"]: one for one in self._own.entry(self.row.kind).get("Services", ())}
         links, leaves = self._expanded(named, outside), self._owner.leaves
+        for name in list(links):
+            if self._token_state and (reason := self._token_state.cannot_proxy(name)):
+                self._problems.append(f"{name} is closed, because {reason}: grant the gateway's token that permission")
+                del links[name]
         self._follow_leaves(links)
         for name, link in links.items():
             if (leaf := leaves.current(name, token=self.token)) is not None:

@@ -74,6 +74,13 @@ class Watched:
         """As `rows`, but empty where the servers are too old for the question, or the token may not ask it."""
         return self._watch(query, is_optional=True).live.rows
 
+    def rows_if_supported(self, query: Any) -> dict[Key, Row]:
+        """As `rows`, but empty if the servers are too old for the query."""
+        live = self._watch(query, is_optional=True).live
+        if live.refusal is not None:
+            raise live.refusal
+        return live.rows
+
     def each(self, query: Any, make: Callable[[Row], T | None]) -> tuple[T, ...]:
         """What `make` gives of the answer's rows, without None, in the order of their keys.
 
@@ -106,6 +113,8 @@ class Watched:
             watch = self._held[query, make] = _Watch(live, live.on_change(self._changed))
         if watch.live.error is not None and not watch.live.is_ready and not (is_optional and watch.is_refused):
             raise watch.live.error
+        if watch.live.refusal is not None and not is_optional:
+            raise watch.live.refusal  # its rows are no longer updated
         return watch
 
 

@@ -90,6 +90,20 @@ class Session:
                 self._wanted[key[0]][key[1]] = encoded
                 self._changed[key[0]].add(key[1])
 
+    def withdraw_all(self, now: float) -> None:
+        """Remove every listener at once, and send nothing more of what was wanted so far."""
+        for name in self._sent[LISTENERS]:
+            self._leave((LISTENERS, name), now)
+        self._wanted = {kind: {} for kind in KINDS}
+        self._asked = {kind: names for kind, names in self._asked.items() if kind in (LISTENERS, ROUTES)}
+        self._unanswered.clear()
+        self.refused.clear()
+        self.unknown = ()
+
+    def routes_asked(self) -> set[str]:
+        """The routes that Envoy's listeners use, including listeners that were removed and still drain."""
+        return self._asked.get(ROUTES, set())
+
     def hear(self, asked: Asked, now: float) -> None:
         """Raises BadRequest where it asks for too much."""
         kind = asked.kind

@@ -1,0 +1,58 @@
+"""Ends a wait that the agent answers by itself as soon as the permissions of its token change.
+
+The servers end the watches of such a token on their own. They know nothing of a request that waits for a leaf, a
+proxy's snapshot, a local service or the next line of the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from rostra.agent.context import Agent
+from rostra.agent.http.permissions import May, check_rights
+from rostra.agent.http.routing import Request, Response, Route
+from rostra.agent.token_watches import TokenState
+
+T = TypeVar("T")
+
+
+class _Interrupted(Exception):
+    pass
+
+
+async def blocking_answer(request: Request, agent: Agent, route: Route) -> Response:
+    """Run the handler, and run it again whenever the token's permissions change. Raises as `check_rights` does."""
+    known = agent.token_watches.state(request.token)
+    if known is not None and known.can != request.can:  # the change may have come while the request was authorized
+        await check_rights(request, agent, route.may)
+    while True:
+        try:
+            return await _unless(request, agent, route.handler(request, agent), lambda now: now.can != request.can)
+        except _Interrupted:
+            await check_rights(request, agent, route.may)
+
+
+async def next_piece(request: Request, agent: Agent, may: May, piece: Awaitable[bytes | None]) -> bytes | None:
+    """The next piece of a streamed answer; None at its end, or as soon as the token loses the permission."""
+    try:
+        return await _unless(request, agent, piece, lambda now: not may(now.can, request, agent))
+    except _Interrupted:
+        await check_rights(request, agent, may)
+        return None
+
+
+async def _unless(request: Request, agent: Agent, work: Awaitable[T], matters: Callable[[TokenState], bool]) -> T:
+    def interrupt(state: TokenState) -> None:
+        if not scope.expired() and (not state.exists or matters(state)):
+            scope.reschedule(0)
+
+    try:
+        async with asyncio.timeout(None) as scope:
+            with agent.token_watches.following(request.token, interrupt):
+                return await work
+    except TimeoutError:
+        if scope.expired():
+            raise _Interrupted from None
+        raise

@@ -1,0 +1,377 @@
+"""A deny takes effect at the built-in proxy and at Envoy, whatever has happened to the proxy's token."""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import json
+import os
+import signal
+import uuid
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+import pytest
+
+from rostra.connect_proxy.xds.program import find_envoy
+from tests.support.mesh_entries import entry, intentions
+from tests.support.processes import ROSTRA, Agent, Ports, Processes, eventually, free_port, new_host
+from tests.support.traffic import ONE_THREAD, App, At, ask, caller, mesh_client, needs_envoy, over_tls, status, write
+
+pytestmark = [pytest.mark.e2e, needs_envoy]
+
+#: The built-in proxy serves the first, Envoy the second.
+PROTOCOLS = ("tcp", "http")
+_numbers = count()
+
+
+def acl_flag(secret: str) -> str:
+    """Default deny. A request without a token is made with the management token."""
+    tokens = f'initial_management = "{secret}", default = "{secret}"'
+    return f'-hcl=acl {{ enabled = true, default_policy = "deny", tokens {{ {tokens} }} }}'
+
+
+@dataclass
+class Grant:
+    """A token, its role, and the role's policy, which has service:write on some services."""
+
+    agent: Agent
+    token: Any
+    role: Any
+    policy: Any
+
+    @classmethod
+    def of(cls, agent: Agent, *services: str, **token: Any) -> Grant:
+        api, name = agent.api, f"grant-{next(_numbers)}"
+        policy = api.put("/v1/acl/policy", {"Name": name, "Rules": rules(*services)}).json()
+        role = api.put("/v1/acl/role", {"Name": name, "Policies": [{"ID": policy["ID"]}]}).json()
+        return cls(agent, api.put("/v1/acl/token", {"Roles": [{"ID": role["ID"]}], **token}).json(), role, policy)
+
+    @property
+    def secret(self) -> str:
+        return self.token["SecretID"]
+
+    def set_rules(self, text: str) -> None:
+        self.agent.api.done(f"/v1/acl/policy/{self.policy['ID']}", {"Name": self.policy["Name"], "Rules": text})
+
+    def delete(self, what: str = "token") -> None:
+        key = self.token["AccessorID"] if what == "token" else getattr(self, what)["ID"]
+        assert self.agent.api.request("DELETE", f"/v1/acl/{what}/{key}").status == 200
+
+
+def rules(*services: str, each: str = 'policy = "write"') -> str:
+    own = "".join(f'service "{name}{end}" {{ {each} }}\n' for name in services for end in ("", "-sidecar-proxy"))
+    return own + 'service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }'
+
+
+@dataclass
+class Callee:
+    """A service with a sidecar that `web` may call. Calls go straight to the sidecar, so that it alone decides."""
+
+    agent: Agent
+    name: str
+    app: App
+    port: int
+    web: Any
+    server_name: str = "sidecar"
+
+    @classmethod
+    def of(cls, agent: Agent, app: App, protocol: str) -> Callee:
+        name = f"{protocol}-{next(_numbers)}"
+        write(agent, entry("service-defaults", name, Protocol=protocol), intentions(name, web="allow"))
+        return cls(agent, name, app, free_port(agent.host), mesh_client(agent, "web"))
+
+    def register(self, secret: str = "", **config: Any) -> None:
+        proxy = {"LocalServiceAddress": self.app.host, "Config": config}
+        sidecar = {"Port": self.port, "Checks": [], "Proxy": proxy}
+        service = {"Name": self.name, "Port": self.app.port, "Connect": {"SidecarService": sidecar}}
+        self.agent.api.done(f"/v1/agent/service/register?token={secret}", service)
+
+    def connect(self) -> http.client.HTTPConnection:
+        return over_tls((self.agent.host, self.port), self.web, self.server_name)
+
+    def answers(self, connection: http.client.HTTPConnection | None = None) -> bool:
+        """On that connection, or on a new one."""
+        try:
+            with ExitStack() as stack:
+                return ask(connection or stack.enter_context(closing(self.connect()))).status == 200
+        except (OSError, http.client.HTTPException):
+            return False
+
+    def opens(self) -> None:
+        eventually(f"{self.name} answers", self.answers, 20, 0.1)
+
+    def is_listed(self) -> bool:
+        return bool(self.agent.api.get(f"/v1/health/connect/{self.name}?passing").json())
+
+
+@contextmanager
+def closes(*callees: Callee, within_s: float = 5.0) -> Iterator[None]:
+    """After the block and a deny, no call passes: neither on a new connection, nor on one from before the block."""
+    with ExitStack() as stack:
+        for one in callees:
+            one.opens()
+        kept = [[stack.enter_context(closing(one.connect())) for _ in range(2)] for one in callees]
+        assert all(one.answers(connection) for one, pair in zip(callees, kept) for connection in pair)
+        yield
+        write(callees[0].agent, *(intentions(one.name, web="deny") for one in callees))
+        for one, (used, idle) in zip(callees, kept):
+            eventually(f"{one.name} refuses new connections", lambda one=one: not one.answers(), within_s)
+            eventually(f"{one.name} refuses the open one", lambda one=one, c=used: not one.answers(c), within_s)
+            assert not one.answers(idle)  # a listener that only drains would answer once more
+    write(callees[0].agent, *(intentions(one.name, web="allow") for one in callees))
+
+
+@dataclass
+class Host:
+    agent: Agent
+    app: App
+    grpc: At
+    bystander: Callee  # shares Envoy with the others, and keeps its token
+
+
+@pytest.fixture(scope="module")
+def running(module_processes: Processes) -> Iterator[Host]:
+    address = new_host()
+    grpc = free_port(address)
+    flags = acl_flag(str(uuid.uuid4())), ONE_THREAD, f"-hcl=ports {{ grpc = {grpc} }}"
+    agent = module_processes.dev("n1", *flags, host=address)
+    with closing(App(address, "app")) as app:
+        bystander = Callee.of(agent, app, "http")
+        bystander.register()
+        yield Host(agent, app, (address, grpc), bystander)
+
+
+@pytest.fixture
+def host(running: Host) -> Iterator[Host]:
+    running.bystander.opens()
+    with closing(running.bystander.connect()) as connection:
+        yield running
+        assert running.bystander.answers(connection)
+    for name, service in running.agent.api.get("/v1/agent/services").json().items():
+        if service.get("Kind") != "connect-proxy" and name != running.bystander.name:
+            running.agent.api.done(f"/v1/agent/service/deregister/{name}")
+
+
+def both(agent: Agent, app: App, **token: Any) -> tuple[list[Callee], Grant]:
+    callees = [Callee.of(agent, app, protocol) for protocol in PROTOCOLS]
+    grant = Grant.of(agent, *(one.name for one in callees), **token)
+    for one in callees:
+        one.register(grant.secret)
+    return callees, grant
+
+
+def test_a_deleted_token_closes_its_proxies_until_they_are_registered_with_a_new_one(host: Host) -> None:
+    agent = host.agent
+    callees, grant = both(agent, host.app)
+    with closes(*callees):
+        assert [status(agent, one.name)["Engines"] for one in callees] == [["builtin"], ["envoy"]]
+        grant.delete()
+    for one in callees:
+        eventually("callers no longer find it", lambda one=one: not one.is_listed())
+    for command in (("proxy", "status", callees[0].name), ("mesh", "check", callees[1].name)):
+        done = agent.rostra(*command)
+        assert (done.status, grant.token["AccessorID"] in done.out, grant.secret in done.out) == (2, True, False)
+        assert "register the service again with a token that has service:write" in done.out
+    new = Grant.of(agent, *(one.name for one in callees))
+    for one in callees:
+        one.register(new.secret)
+    for one in callees:
+        one.opens()
+        eventually("callers find it", one.is_listed)
+        assert status(agent, one.name)["TokenProblem"] is None
+
+
+def test_a_narrowed_token_closes_its_proxies_until_it_has_the_permission_again(host: Host) -> None:
+    callees, grant = both(host.agent, host.app)
+    names = [one.name for one in callees]
+    for narrowed, lacking in (('policy = "read"', "service:write"), ('policy = "write", intentions = "deny"', "read")):
+        with closes(*callees):
+            grant.set_rules(rules(*names, each=narrowed))
+        assert lacking in status(host.agent, names[0])["TokenProblem"]["Reason"]
+        eventually("callers no longer find them", lambda: not any(one.is_listed() for one in callees))
+        grant.set_rules(rules(*names))
+        eventually("callers find them", lambda: all(one.is_listed() for one in callees))
+    with closes(*callees):
+        grant.delete("role")
+
+
+@pytest.mark.long
+def test_an_expired_token_closes_its_proxies(host: Host) -> None:
+    callees, grant = both(host.agent, host.app, ExpirationTTL="1m")
+    with closes(*callees):
+        expired = lambda: host.agent.api.get(f"/v1/acl/token/self?token={grant.secret}").status == 403  # noqa: E731
+        eventually("the token has expired", expired, 70, 0.2)
+
+
+def test_replacing_a_token_before_it_is_deleted_ends_no_connection(host: Host) -> None:
+    callees, old = both(host.agent, host.app)
+    new = Grant.of(host.agent, *(one.name for one in callees))
+    with ExitStack() as stack:
+        for one in callees:
+            one.opens()
+        kept = [stack.enter_context(closing(one.connect())) for one in callees]
+        for one in callees:
+            one.register(new.secret)
+        old.delete()
+        write(host.agent, *(intentions(one.name, web="allow", job="allow") for one in callees))
+        for one, connection in zip(callees, kept):
+            one.web = mesh_client(host.agent, "job")
+            one.opens()  # so it follows intentions with the new token
+            assert one.answers(connection)
+
+
+def by_hand(host: Host, processes: Processes, kind: str, callee: Callee, secret: str) -> None:
+    agent = host.agent
+    flags = [f"-http-addr={agent.api.address}", f"-token={secret}"]
+    if kind == "proxy":
+        processes.start([*ROSTRA, "connect", "proxy", *flags, f"-sidecar-for={callee.name}"])
+    elif kind == "unregistered":
+        flags += [f"-listen={agent.host}:{callee.port}", f"-service-addr={host.app.host}:{host.app.port}"]
+        processes.start([*ROSTRA, "connect", "proxy", *flags, f"-service={callee.name}"])
+    else:
+        flags += [f"-admin-bind={agent.host}:{free_port(agent.host)}", "-grpc-addr={}:{}".format(*host.grpc)]
+        bootstrap = agent.said("connect", "envoy", "-bootstrap", *flags, f"-sidecar-for={callee.name}")
+        text = json.dumps(json.loads(bootstrap.replace("DELTA_GRPC", "GRPC") if kind == "sotw" else bootstrap))
+        processes.start([find_envoy(), "--config-yaml", text, "--disable-hot-restart", "--concurrency", "1"])
+
+
+def test_proxies_that_were_started_by_hand_close_when_their_own_token_is_refused(
+    host: Host, processes: Processes
+) -> None:
+    kinds = {"proxy": "tcp", "unregistered": "tcp", "delta": "http", "sotw": "http"}
+    callees = {kind: Callee.of(host.agent, host.app, protocol) for kind, protocol in kinds.items()}
+    names = [one.name for one in callees.values()]
+    grant = Grant.of(host.agent, *names)
+    for kind, one in callees.items():
+        if kind != "unregistered":
+            one.register(supervise=False)
+        by_hand(host, processes, kind, one, grant.secret)
+    with closes(*callees.values()):
+        grant.set_rules(rules())
+    for kind in ("proxy", "delta"):
+        assert grant.token["AccessorID"] in status(host.agent, callees[kind].name)["TokenProblem"]["Reason"]
+    grant.set_rules(rules(*names))
+    with closes(*callees.values()):
+        assert status(host.agent, callees["proxy"].name)["TokenProblem"] is None
+        grant.delete()
+
+
+def test_gateways_close_what_their_token_may_no_longer_serve(host: Host) -> None:
+    agent, port, edge = host.agent, free_port(host.agent.host), (host.agent.host, free_port(host.agent.host))
+    outside = [Callee.of(agent, host.app, "http") for _ in range(2)]
+    names = [one.name for one in outside]
+    grant = Grant.of(agent, "exit", "edge", *names)
+    listener = {"Port": edge[1], "Protocol": "http", "Services": [{"Name": host.bystander.name, "Hosts": ["*"]}]}
+    write(
+        agent,
+        entry("terminating-gateway", "exit", Services=[{"Name": name} for name in names]),
+        entry("ingress-gateway", "edge", Listeners=[listener]),
+        intentions(host.bystander.name, web="allow", edge="allow"),
+    )
+    for gateway in ({"Name": "exit", "Kind": "terminating-gateway", "Port": port}, {"Name": "edge"}):
+        agent.api.done(f"/v1/agent/service/register?token={grant.secret}", {"Kind": "ingress-gateway"} | gateway)
+    domain = agent.api.get("/v1/connect/ca/roots").json()["TrustDomain"]
+    for one in outside:
+        agent.api.done("/v1/agent/service/register", {"Name": one.name, "Port": host.app.port})
+        one.port, one.server_name = port, f"{one.name}.default.dc1.internal.{domain}"
+    outside[1].opens()
+    with closes(outside[0]):
+        grant.set_rules(rules("exit", "edge", names[1]))
+    assert outside[1].answers()
+    assert f"{names[0]} is closed" in "".join(status(agent, "exit")["Problems"])
+    eventually("the ingress gateway answers", lambda: ask(edge).status == 200, 20, 0.1)
+    with closing(http.client.HTTPConnection(*edge, timeout=60)) as kept:
+        assert ask(kept).status == 200
+        with closes(outside[1]):
+            grant.delete()
+        eventually("the ingress gateway has closed", lambda: not outside[1].answers(kept), 5)
+
+
+def test_a_parked_query_ends_when_its_token_loses_the_permission(host: Host) -> None:
+    api, callee = host.agent.api, Callee.of(host.agent, host.app, "tcp")
+    callee.register(supervise=False)
+    for lose in (Grant.delete, lambda grant: grant.set_rules("")):
+        grant, parked = Grant.of(host.agent, callee.name), []
+        for route in ("connect/ca/leaf/{}", "connect/proxy/{}-sidecar-proxy", "service/{}"):
+            path = f"/v1/agent/{route.format(callee.name)}?token={grant.secret}"
+            seen = api.get(path).headers
+            known = f"hash={seen['X-Consul-ContentHash']}" if "leaf" not in route else f"index={seen['X-Consul-Index']}"
+            parked.append(f"{path}&{known}")
+        with ExitStack() as stack:
+            connections = [stack.enter_context(closing(http.client.HTTPConnection(api.address))) for _ in parked]
+            for connection, path in zip(connections, parked):
+                connection.timeout = 30
+                connection.request("GET", f"{path}&wait=5m")
+            with ThreadPoolExecutor() as pool:  # those sent earlier are parked once these have waited
+                assert {one.status for one in pool.map(api.get, (f"{path}&wait=200ms" for path in parked))} == {200}
+            lose(grant)
+            assert [connection.getresponse().status for connection in connections] == [403] * 3
+
+
+@pytest.mark.long
+def test_neither_the_leaf_nor_the_proxy_of_a_deleted_token_holds_up_a_rotation(host: Host) -> None:
+    api = host.agent.api
+    callees, grant = both(host.agent, host.app)
+    native = Grant.of(host.agent, "job")
+    for _ in range(2):
+        assert api.get(f"/v1/agent/connect/ca/leaf/job?token={native.secret}").status == 200
+    with closes(*callees):
+        grant.delete()
+        native.delete()
+
+    def gauge(name: str) -> float:
+        return next(one["Value"] for one in api.get("/v1/agent/metrics").json()["Gauges"] if name in one["Name"])
+
+    host.agent.said("connect", "ca", "rotate", "-detach")
+    finish = "connect", "ca", "rotate", "-finish"
+    eventually("the rotation finishes", lambda: host.agent.rostra(*finish).status == 0, 60, 1)
+    assert gauge("leaf-certs.failing") == 0
+
+
+@pytest.mark.long
+def test_proxies_of_the_unit_outlive_an_outage_but_not_a_token_deleted_while_the_agent_was_away(
+    processes: Processes,
+) -> None:
+    addresses = new_host(), new_host()
+    ports, data = Ports.free(addresses[0]), processes.directory / "client"
+    flags = [acl_flag(str(uuid.uuid4())), f"-encrypt={base64.b64encode(os.urandom(32)).decode()}", ONE_THREAD]
+    flags.append('-hcl=acl { down_policy = "deny" }')  # then the agent answers 403 during the outage, too
+    processes.start([*ROSTRA, "connect", "proxies", f"-data-dir={data}", f"-bind={addresses[1]}"])
+    server = processes.agent(
+        "s1", "-server", "-bootstrap", *flags, host=addresses[0], ports=ports, data_dir=processes.directory / "s1"
+    )
+    eventually("the unit runs", (data / "proxies.lock").exists)
+    flags += [f"-retry-join={server.host}", "-retry-interval=1s", "-hcl=proxy { shared = true }"]
+    client = processes.agent("c1", *flags, host=addresses[1], ports=ports, data_dir=data)
+    eventually("it has joined", client.is_registered, 25)
+    with closing(App(client.host, "app")) as app:
+        callees, grant = both(client, app)
+        grant.agent, bystander = server, Callee.of(client, app, "http")
+        bystander.register()
+        upstreams = caller(client, "web", *(one.name for one in callees))
+        for at in upstreams:
+            eventually("web reaches it", lambda at=at: ask(at).status == 200, 20, 0.1)
+
+        core = server.core_pid()
+        os.kill(core, signal.SIGSTOP)
+        try:
+            client.process.stop()  # the proxies have to ask again, and no server can vouch for their token
+            processes.restart(client)
+            refused = lambda: client.process.log.count("/v1/agent/connect/proxy/") >= 4  # noqa: E731
+            eventually("the agent has refused the proxies repeatedly", refused, 30, 0.2)
+            assert [ask(at).status for at in upstreams] == [200, 200]
+        finally:
+            os.kill(core, signal.SIGCONT)
+        eventually("it has joined again", client.is_registered, 25)
+
+        with closes(*callees, within_s=15):
+            client.process.stop()
+            grant.delete()
+            processes.restart(client)
+            eventually("it has joined again", client.is_registered, 25)
+        assert bystander.answers()
