@@ -139,6 +139,7 @@ class RunningAgent:
         await local.start()
         self._ends.append(("local state", local.stop))
         await reload.begin()
+        await local.forget_orphans()
         await sync.start()
         self._sync = sync
         self._ends.append(("sync", sync.stop))

@@ -17,6 +17,7 @@ from typing import Any
 from rostra.agent.checks import kinds
 from rostra.agent.checks.spec import OUTPUT_BYTES_MAX, SIDECAR_LISTENING, CheckSpec
 from rostra.agent.definitions.fields import listed, read, stored
+from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE, Type
 from rostra.server.state.given import STATUSES
 from rostra.server.state.rows import ServiceRow
@@ -172,6 +173,7 @@ def _service(given: dict[str, Any], node: str, *, parent: ServiceRow | None = No
         proxy=proxy,
         native=bool(connect.get("native")),
     )
+    refuse_beyond_limits(row)
     sidecar = connect.get("sidecar_service")
     if sidecar is not None:
         sidecar["token"] = sidecar["token"] or given["token"]

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.definitions.definition import Scripts, parse_check, parse_service
-from rostra.agent.registration.bounds import refuse_reserved, refuse_too_large
+from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
+from rostra.agent.registration.bounds import refuse_reserved, refuse_too_large, renamed
 from rostra.agent.registration.local_files import is_kept
 from rostra.wire.errors import NotFound, RostraError
 
@@ -28,39 +29,46 @@ def problems(
     scripts: Scripts,
     data_dir: str,
     is_server: bool = False,
+    bind_address: str = "",
+    warn: Callable[[str], object] = lambda text: None,
 ) -> Iterator[tuple[str, str, str]]:
-    """(where, "service" or "check", what is wrong). `data_dir`: services that were registered over HTTP count too."""
+    """(where, "service" or "check", what is wrong). `data_dir`: services that were registered over HTTP count too.
+
+    `warn` gets a line for each definition that is accepted in another form.
+    """
     known: set[str] = set()
 
-    def service(value: dict[str, Any]) -> None:
-        wanted = parse_service(value, node=node)
+    def service(definition: Definition) -> None:
+        wanted = parse_service(definition.value, node=node)
         for part in (wanted, wanted.sidecar):
             if part is not None:
                 known.add(part.row.id)
-                refuse_reserved(part.row.id, part.checks, is_server=is_server)
-                allow(part.checks)
+                refuse_reserved(part.row.id, part.checks, is_server=is_server, from_file=True)
+                allow(part.checks, definition.where)
+                refuse_beyond_limits(part.row, bind_address=bind_address)
                 refuse_too_large(node, part.row, part.checks)
 
-    def check(value: dict[str, Any]) -> None:
-        spec = parse_check(value, from_file=True)
-        refuse_reserved("", (spec,), is_server=is_server)
-        allow((spec,))
+    def check(definition: Definition) -> None:
+        spec = parse_check(definition.value, from_file=True)
+        refuse_reserved("", (spec,), is_server=is_server, from_file=True)
+        allow((spec,), definition.where)
         refuse_too_large(node, None, (spec,))
         if not spec.service_id or spec.service_id in known:
             return
         if not data_dir or not is_kept(Path(data_dir), "services", spec.service_id):
             raise NotFound(f'ServiceID "{spec.service_id}" does not exist')
 
-    def allow(specs: Iterable[CheckSpec]) -> None:
+    def allow(specs: Iterable[CheckSpec], where: str) -> None:
         for spec in specs:
             scripts.allow(spec, from_file=True)
+            renamed(spec, lambda text: warn(f"{where}: {text}"))
 
-    judges: tuple[tuple[str, Iterable[Definition], Callable[[dict[str, Any]], None]], ...]
+    judges: tuple[tuple[str, Iterable[Definition], Callable[[Definition], None]], ...]
     judges = (("service", services, service), ("check", checks, check))
     for what, definitions, judge in judges:
         for definition in definitions:
             try:
-                judge(definition.value)
+                judge(definition)
             except RostraError as error:
                 yield definition.where, what, one_line(error.message)
 

@@ -13,6 +13,7 @@ from rostra.agent.cluster.results import Rendering
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions.fields import stored
+from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE, Many, Table, Type, api_name, fields
 from rostra.agent.http.declared import parameters, read_body, read_parameters
 from rostra.agent.http.errors import HttpError, write
@@ -255,9 +256,10 @@ def _node_of(body: dict[str, Any], agent: Agent) -> str:
 
 
 def service_map(given: dict[str, Any]) -> dict[str, Any]:
-    """The fields of ServiceRow, by name, that a catalog registration's Service describes. Raises HttpError.
+    """The fields of ServiceRow, by name, that a catalog registration's Service describes.
 
     What is empty is left out, here and of a check: each server checks, logs and decodes all that it is sent.
+    Raises HttpError, BadRequest.
     """
     if given["address"] in ("0.0.0.0", "::", "[::]"):
         raise HttpError(500, "Invalid service address")
@@ -270,6 +272,8 @@ def service_map(given: dict[str, Any]) -> dict[str, Any]:
         row["proxy"] = stored(given["proxy"], _PROXY)
     if given["connect"] and given["connect"]["native"]:
         row["native"] = True
+    if given["kind"]:
+        refuse_beyond_limits(ServiceRow(node="", **row))
     return row
 
 

@@ -27,15 +27,15 @@ class SidecarPorts:
         for kept in await self._files.load("sidecar-ports"):
             self._remembered.update(kept.get("ports", {}))
 
-    def choose(self, sidecar_id: str, address: str, taken: Container[int]) -> int:
-        """`taken`: what registered services have. Raises Conflict when there is none left."""
+    def choose(self, sidecar_id: str, address: str, is_taken: Callable[[int], bool]) -> int:
+        """`is_taken`: whether a registration has a port. Raises Conflict when there is none left."""
         known = self._remembered.get(sidecar_id, 0)
-        if self._low <= known <= self._high and known not in taken:
+        if self._low <= known <= self._high and not is_taken(known):
             return known
         others = {p for i, p in self._remembered.items() if i != sidecar_id}
         for avoided in (others, ()):
             for port in range(self._low, self._high + 1):
-                if port not in avoided and port not in taken and not self._is_busy(address, port):
+                if port not in avoided and not is_taken(port) and not self._is_busy(address, port):
                     return port
         raise Conflict(
             f"no free port for a sidecar between {self._low} and {self._high} "
@@ -44,12 +44,13 @@ class SidecarPorts:
 
     async def keep(self, sidecar_id: str, port: int, *, still: Container[str]) -> None:
         """Remember it, durably. When there are more than the range has, only those of `still` are remembered."""
-        if self._remembered.get(sidecar_id) == port:
+        is_in_range = self._low <= port <= self._high  # no other port is ever chosen
+        if self._remembered.get(sidecar_id) == (port if is_in_range else None):
             return
-        ports = {i: p for i, p in self._remembered.items() if p != port}
+        ports = {i: p for i, p in self._remembered.items() if p != port and i != sidecar_id}
         if len(ports) > self._high - self._low:
             ports = {i: p for i, p in ports.items() if i in still}
-        self._remembered = {**ports, sidecar_id: port}
+        self._remembered = {**ports, sidecar_id: port} if is_in_range else ports
         await self._files.save("sidecar-ports", "all", {"ports": self._remembered})
 
 

@@ -7,14 +7,15 @@ The bounds are those of `wire/bounds.py`, which the servers use, too.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import replace
 from typing import Any
 
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.mesh.division import service_of, wants_supervision
 from rostra.agent.registration.inventory import Inventory, upstream_listeners
 from rostra.agent.registration.registered import LocalService
-from rostra.server.state.catalog import SERF_HEALTH, Register
+from rostra.server.state.catalog import SERF_HEALTH, Register, is_reserved
 from rostra.server.state.rows import CheckRow, ServiceRow
 from rostra.wire.bounds import INSTANCE_BYTES_MAX, ITEMS_MAX, check_arguments
 from rostra.wire.codec import encode_value
@@ -27,6 +28,8 @@ SERVICE_BYTES_MAX = RPC_FRAME_BYTES_MAX // 2
 CHECK_BYTES_MAX = RPC_FRAME_BYTES_MAX // 4
 #: The service by which a server is found. The leader registers it.
 SERVERS_SERVICE = "consul"
+#: Put before the reserved ID of a check that an earlier release accepted.
+RENAMED = "renamed:"
 _SERVICE_ITEMS_MAX = ITEMS_MAX - CHECKS_AT_ONCE * len(CheckRow._fields) - len(Register.__slots__)
 
 
@@ -56,8 +59,11 @@ def in_commands(checks: Iterable[CheckRow]) -> Iterator[tuple[CheckRow, ...]]:
         yield tuple(some)
 
 
-def refuse_reserved(service_id: str, checks: Iterable[CheckSpec], *, is_server: bool) -> None:
-    """What the leader writes about this node is not for its agent to replace. Raises BadRequest."""
+def refuse_reserved(service_id: str, checks: Iterable[CheckSpec], *, is_server: bool, from_file: bool = False) -> None:
+    """Raise BadRequest for an ID that belongs to the leader or to the agent itself.
+
+    Files may still use the agent's check IDs, which earlier releases accepted: such checks are `renamed`.
+    """
     if is_server and service_id.lower() == SERVERS_SERVICE:
         raise BadRequest(
             f"service ID {service_id!r} is taken on this node: servers are found by it; give the service another ID"
@@ -65,6 +71,19 @@ def refuse_reserved(service_id: str, checks: Iterable[CheckSpec], *, is_server: 
     for spec in checks:
         if spec.id.lower() == SERF_HEALTH.lower():
             raise BadRequest(f"check ID {spec.id!r} is taken: the servers say by it whether this node is alive")
+        if is_reserved(spec.id) and not from_file:
+            raise BadRequest(
+                f"check ID {spec.id!r} is taken: the agent uses it for maintenance or for the problems of a proxy; "
+                "give the check another ID"
+            )
+
+
+def renamed(spec: CheckSpec, warn: Callable[[str], object]) -> CheckSpec:
+    """The check under an ID that is not reserved. `warn` is told if that is another one."""
+    if not is_reserved(spec.id):
+        return spec
+    warn(f"check ID {spec.id!r} is reserved, so the check runs as {RENAMED + spec.id!r}; give it another ID")
+    return replace(spec, id=RENAMED + spec.id)
 
 
 def check_bytes(node: str, spec: CheckSpec) -> int:

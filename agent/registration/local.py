@@ -40,17 +40,26 @@ from rostra.agent.definitions.definition import (
     parse_service,
     with_ip_addresses,
 )
+from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.mesh.sidecar_ports import SidecarPorts, port_is_busy_here
-from rostra.agent.registration.bounds import check_bytes, refuse_reserved, refuse_taken_ports, refuse_too_large
-from rostra.agent.registration.inventory import Inventory
+from rostra.agent.registration.bounds import check_bytes, refuse_reserved, refuse_taken_ports, refuse_too_large, renamed
+from rostra.agent.registration.inventory import Inventory, upstream_listeners
 from rostra.agent.registration.local_files import STATES, Files, read_kept
 from rostra.agent.registration.registered import Change, LocalCheck, LocalService, maintenance_row, remark_check
 from rostra.agent.registration.rights import ask
 from rostra.runtime import log as _log
 from rostra.runtime.service import AGAIN_MAX_S, Tasks
-from rostra.server.state.rows import NODE_MAINTENANCE, SERVICE_MAINTENANCE, CheckRow, ServiceRow, is_maintenance
+from rostra.server.state.catalog import is_reserved
+from rostra.server.state.rows import (
+    NODE_MAINTENANCE,
+    PROXY_PROBLEM,
+    SERVICE_MAINTENANCE,
+    CheckRow,
+    ServiceRow,
+    is_maintenance,
+)
 from rostra.wire.address import host_port
-from rostra.wire.errors import BadRequest, NotFound
+from rostra.wire.errors import BadRequest, Internal, NotFound
 from rostra.wire.targets import ANYWHERE, Targets
 
 if TYPE_CHECKING:
@@ -66,6 +75,9 @@ STATUS_TELL_S = 10.0
 #: How long a sidecar that passed may take to listen again after a restart of the agent.
 SIDECAR_SETTLES_S = 5.0
 STOP_S = 1.0
+#: In a check's file: it may wait at the start for a service from a configuration file. Earlier releases dropped such
+#: checks but left their files, and these must not put a service back into maintenance.
+_WAITS = "waits_for_service"
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -123,6 +135,9 @@ class LocalAgent:
         self._started = asyncio.Event()
         self._listeners: dict[str | None, list[Callable[[], None]]] = {}  # by service ID; None: of all changes
         self._states: dict[str, dict[str, Any]] = {}  # check id -> what was kept of it
+        #: By service ID, then check ID: stored checks whose service is not registered (yet).
+        self._orphans: dict[str, dict[str, dict[str, Any]]] = {}
+        self._misnamed: list[tuple[str, CheckSpec]] = []  # (reserved ID that its file still has, the renamed check)
 
     async def start(self) -> None:
         """Restore what was registered before; services of configuration files are registered after this."""
@@ -133,9 +148,17 @@ class LocalAgent:
             self._restore("service", kept, self._restore_service)
         for kept in await self._files.load("checks"):
             self._restore("check", kept, self._restore_check)
+        await self._rename_files()
         self._tasks.keep("reap critical services", self._reap)
         self._refresh_aliases("")
         self._started.set()
+
+    async def forget_orphans(self) -> None:
+        """Remove the stored checks of services that are gone. Call it when the configuration files are registered."""
+        orphans, self._orphans = self._orphans, {}
+        gone = [i for checks in orphans.values() for i in checks if i not in self.checks]
+        with suppress(Internal):  # the next start tries again
+            await self._files.remove(*((kind, i) for i in gone for kind in ("checks", STATES)))
 
     async def stop(self) -> None:
         for check in self.checks.values():
@@ -226,8 +249,11 @@ class LocalAgent:
         parts = [(wanted, "")]
         if wanted.sidecar is not None:
             parts.append((self._complete_sidecar(wanted.sidecar), wanted.row.id))
+        for part, _ in parts:
+            refuse_reserved(part.row.id, part.checks, is_server=self.is_server, from_file=from_file)
+            refuse_beyond_limits(part.row, bind_address=self.bind_address)
+        parts = [(replace(part, checks=tuple(map(_renamed, part.checks))), of) for part, of in parts]
         specs = [spec for part, _ in parts for spec in part.checks]
-        refuse_reserved(wanted.row.id, specs, is_server=self.is_server)
         ask(can, self.node, self.inventory, [part.row for part, _ in parts], specs)
         for spec in specs:
             self.scripts.allow(spec, from_file)
@@ -277,10 +303,8 @@ class LocalAgent:
 
     def remark_on_proxy(self, proxy_id: str, output: str) -> None:
         """Shows a problem of a proxy among the checks of its service; "" takes it away."""
-        check_id, proxy = f"_envoy:{proxy_id}", self.services.get(proxy_id)
+        check_id, proxy = PROXY_PROBLEM + proxy_id, self.services.get(proxy_id)
         before = self.checks.get(check_id)
-        if before is not None and before.spec is not None:  # somebody has registered one of that name
-            return
         if proxy is not None and output:
             check = remark_check(self.node, check_id, self.services.get(proxy.sidecar_of, proxy), output)
             self._add_check(check)
@@ -328,7 +352,8 @@ class LocalAgent:
     ) -> str:
         """Add or replace one check; the id of its service, if any. Raises BadRequest, NotFound, Denied."""
         spec = parse_check(definition, from_file=from_file)
-        refuse_reserved("", (spec,), is_server=self.is_server)
+        refuse_reserved("", (spec,), is_server=self.is_server, from_file=from_file)
+        spec = _renamed(spec)
         async with self._change(f"check {spec.id}", f"service {spec.service_id}"):
             ask(can, self.node, self.inventory, (), (spec,))
             self.scripts.allow(spec, from_file)
@@ -338,7 +363,7 @@ class LocalAgent:
             owner = self.services.get(spec.service_id)
             self._refuse_too_large(owner.row if owner is not None else None, [spec])
             if not from_file:
-                await self._files.save("checks", spec.id, {"spec": asdict(spec)})
+                await self._save_check(spec.id, spec=asdict(spec))
             self._put_check(spec, self.readings if from_file else 0)
             self._refresh_alias(self.checks[spec.id])
             self._refresh_aliases(spec.service_id)
@@ -396,7 +421,7 @@ class LocalAgent:
                 self._put_service(service, own)
         for spec in specs:
             if (now := self.checks.get(spec.id)) is None or now.from_file:
-                await self._files.save("checks", spec.id, {"spec": asdict(spec)})
+                await self._save_check(spec.id, spec=asdict(spec))
                 self._put_check(spec, 0)
         self._changed()
 
@@ -452,8 +477,8 @@ class LocalAgent:
         for (service, _), (wanted, _) in zip(services, parts, strict=True):
             self._put_service(service, wanted.checks)
         for wanted, _ in parts:
-            for spec in wanted.checks:
-                self._refresh_alias(self.checks[spec.id])
+            for check in self.checks_of(wanted.row.id):
+                self._refresh_alias(check)
         self._refresh_aliases(*(wanted.row.id for wanted, _ in parts))
         self._changed()
         if files:
@@ -476,6 +501,9 @@ class LocalAgent:
         self._note_service(row)
         for spec in specs:
             self._put_check(replace(spec, token=spec.token or service.token), service.from_file)
+        for check_id, kept in self._orphans.pop(row.id, {}).items():
+            if check_id not in self.checks:
+                self._restore("check", kept, self._restore_check)
         for check in self.checks_of(row.id):
             check.row = check.row._replace(service_name=row.name, service_tags=row.tags)
 
@@ -573,7 +601,7 @@ class LocalAgent:
             if before is not None:
                 files = self._drop_check(before)
             else:
-                await self._files.save("checks", row.id, {"maintenance": row._asdict(), "token": token})
+                await self._save_check(row.id, maintenance=row._asdict(), token=token)
                 self._add_check(LocalCheck(row, token=token))
                 files = []
             self._refresh_aliases(row.service_id)
@@ -588,7 +616,8 @@ class LocalAgent:
         before = self.services.get(row.id)
         port = row.port or (before.row.port if before is not None else 0)
         if not port:
-            port = self._ports.choose(row.id, row.address or self.bind_address, self.inventory.services_by_port)
+            own, others = {port for _, port in upstream_listeners(row)}, self.inventory.services_by_port
+            port = self._ports.choose(row.id, row.address or self.bind_address, lambda p: p in own or p in others)
         sidecar = replace(sidecar, row=row._replace(port=port))
         if not sidecar.default_sidecar_checks:
             return sidecar
@@ -702,6 +731,9 @@ class LocalAgent:
         )
         service.saved_checks = frozenset(spec.id for spec in specs)
 
+    async def _save_check(self, check_id: str, **content: Any) -> None:
+        await self._files.save("checks", check_id, {**content, _WAITS: True})
+
     def _keep_state(self, check: LocalCheck) -> None:
         if check.spec is not None and self.checks.get(check.row.id) is check:
             self._files.save_soon(check.row.id, check.to_keep(self.wall()))
@@ -715,20 +747,33 @@ class LocalAgent:
     def _restore_service(self, kept: dict[str, Any]) -> None:
         row = read_kept(ServiceRow, kept["service"])._replace(node=self.node)
         service = LocalService(row, kept.get("token", ""), kept.get("sidecar_of", ""), is_new=False)
-        specs = [read_kept(CheckSpec, one) for one in kept.get("checks", ())]
+        specs = [_renamed(read_kept(CheckSpec, one)) for one in kept.get("checks", ())]
         service.saved_checks = frozenset(spec.id for spec in specs)
         refuse_reserved(row.id, specs, is_server=self.is_server)
         self._put_service(service, [spec for spec in specs if self._may_restore(spec)])
 
     def _restore_check(self, kept: dict[str, Any]) -> None:
-        if "maintenance" in kept:
-            row = read_kept(CheckRow, kept["maintenance"])._replace(node=self.node)
-            if not row.service_id or row.service_id in self.services:
-                self._add_check(LocalCheck(row, token=kept.get("token", "")))
-            return
-        spec = read_kept(CheckSpec, kept["spec"])
-        if self._may_restore(spec) and (not spec.service_id or spec.service_id in self.services):
+        stored = kept["maintenance"] if "maintenance" in kept else kept["spec"]
+        if (service_id := stored.get("service_id")) and service_id not in self.services:
+            if kept.get(_WAITS):
+                self._orphans.setdefault(service_id, {})[stored["id"]] = kept
+        elif "maintenance" in kept:
+            row = read_kept(CheckRow, stored)._replace(node=self.node)
+            self._add_check(LocalCheck(row, token=kept.get("token", "")))
+        elif self._may_restore(spec := _renamed(read_kept(CheckSpec, stored))):
             self._put_check(spec, from_file=0)
+            if is_reserved(stored["id"]):
+                self._misnamed.append((stored["id"], spec))
+
+    async def _rename_files(self) -> None:
+        """Move the files of renamed checks, so that deregistering removes them and maintenance replaces none."""
+        while self._misnamed:
+            stored_id, spec = self._misnamed.pop()
+            try:
+                await self._save_check(spec.id, spec=asdict(spec))
+                await self._files.remove(("checks", stored_id), (STATES, stored_id))
+            except Internal as error:
+                log.err("cannot store a renamed check", check=spec.id, error=error.message)
 
     def _may_restore(self, spec: CheckSpec) -> bool:
         if not kinds.of(spec).runs_programs or self.scripts.remote:
@@ -754,6 +799,10 @@ class LocalAgent:
         for callback in [one for key in (None, *change.services) for one in self._listeners.get(key, ())]:
             self.last_change = change  # again each time: a callback may cause another announcement
             callback()
+
+
+def _renamed(spec: CheckSpec) -> CheckSpec:
+    return renamed(spec, log.warn)
 
 
 def _capped(result: Result, spec: CheckSpec) -> Result:

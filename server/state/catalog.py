@@ -20,7 +20,7 @@ from rostra.server.state.given import canonical, check_fields, service_fields, s
 from rostra.server.state.lock import Ending
 from rostra.server.state.losses import check_changed, forget_loss
 from rostra.server.state.resource import Pair, Resource, Table, add, discard, move, take
-from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
+from rostra.server.state.rows import PROXY_PROBLEM, SERVICE_MAINTENANCE, CheckRow, NodeRow, ServiceRow, is_maintenance
 from rostra.server.state.session import end_session, end_sessions_of_check
 from rostra.server.state.transaction import OpenToAll, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict
@@ -58,7 +58,8 @@ class Register:
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         """A change of a node needs the right to write it, and the one whose ID it takes. A change of a service or its
-        checks needs the right to write all it is or was."""
+        checks needs the right to write all it is or was. A reserved check ID needs permission to write the node,
+        unless it is reserved for the check's own service."""
         node = tables.node_name(self.node)
         if (self._changes_node(tables.nodes.get(node)) or self._names_node_checks()) and not can.node_write(node):
             return False
@@ -67,7 +68,10 @@ class Register:
             return False
         if not can.node_write(node):
             for check in self.checks:
-                here = tables.checks_like(node, str(check.get("id") or check.get("name") or ""))
+                check_id = str(check.get("id") or check.get("name") or "")
+                if is_reserved(check_id) and not _is_reserved_for(check_id, str(check.get("service_id"))):
+                    return False
+                here = tables.checks_like(node, check_id)
                 owners = [tables.checks.rows[key].service_name for key in here]
                 if not all(owner and can.service_write(owner) for owner in owners):
                     return False
@@ -444,6 +448,18 @@ class CatalogResource(
                 tags[tag] -= 1
         if len(tags) != size:
             name.tags_changed()
+
+
+def is_reserved(check_id: str) -> bool:
+    """Whether the agent or the leader gives this check ID a meaning. Case is ignored, as for all IDs in the catalog."""
+    folded = check_id.lower()
+    return folded == SERF_HEALTH.lower() or is_maintenance(folded) or folded.startswith(PROXY_PROBLEM)
+
+
+def _is_reserved_for(check_id: str, service_id: str) -> bool:
+    """Whether an agent writes this reserved check with the token of that service."""
+    own = (SERVICE_MAINTENANCE + service_id, PROXY_PROBLEM + service_id, f"{PROXY_PROBLEM}{service_id}-sidecar-proxy")
+    return check_id.lower() in map(str.lower, own)
 
 
 def mesh_destination(row: ServiceRow) -> str:

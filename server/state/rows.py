@@ -77,6 +77,8 @@ class CheckRow(NamedTuple):
 #: flaps. The second is in answers only: the true status of a check that the guard shows as passing.
 FLAP_SCORE, GUARDED = "FlapScore", "Guarded"
 NODE_MAINTENANCE, SERVICE_MAINTENANCE = "_node_maintenance", "_service_maintenance:"
+#: With a proxy's ID: the check in which an agent reports the problems of that proxy.
+PROXY_PROBLEM = "_envoy:"
 
 
 def flap_score(definition: dict[str, Any]) -> float | None:

@@ -1,0 +1,72 @@
+"""The limits of a proxy's snapshot (`connect_proxy/snapshot.py`) that a definition can exceed.
+
+Every way of registering a proxy checks them first, so a proxy that is accepted can also be served. Proxies that an
+earlier release stored are not checked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from rostra.acl.identity import PART_CHARS_MAX
+from rostra.agent.mesh.division import PROXIES, SIDECAR
+from rostra.connect_proxy.snapshot import NAME, UPSTREAMS_MAX, Kind, SnapshotError, Text, Whole
+from rostra.server.state.rows import ServiceRow
+from rostra.wire.address import host_port
+from rostra.wire.errors import BadRequest
+
+#: Service names and datacenters are also part of a certificate's identity, whose limit is lower.
+_IN_IDENTITY = Text(PART_CHARS_MAX, is_name=True)
+_PORT = Whole(0, 65535)
+
+
+def refuse_beyond_limits(row: ServiceRow, *, bind_address: str = "") -> None:
+    """Raise BadRequest, naming the field and its limit, if `row` is a proxy for which no snapshot can be made.
+
+    `bind_address` is the agent's, if it is known: a proxy without an address of its own listens there.
+    """
+    if row.kind in PROXIES and (problem := next(_problems(row, bind_address), "")):
+        raise BadRequest(f"Invalid proxy {row.id[:64]!r}: {problem}")
+
+
+def _problems(row: ServiceRow, bind_address: str) -> Iterator[str]:
+    proxy = row.proxy or {}
+    config = proxy.get("config") or {}
+    upstreams = proxy.get("upstreams", ()) if row.kind == SIDECAR else ()
+    if len(upstreams) > UPSTREAMS_MAX:
+        yield f"Proxy.Upstreams has {len(upstreams)} entries; the limit is {UPSTREAMS_MAX}"
+    try:
+        port = int(config.get("bind_port") or 0)
+    except (ValueError, TypeError, OverflowError):
+        yield "Proxy.Config.bind_port must be a port number"
+        return
+    host = str(config.get("bind_address") or "")
+    if row.kind == SIDECAR:
+        yield from _check("Proxy.DestinationServiceName", _IN_IDENTITY, proxy.get("destination_service_name"))
+    else:
+        yield from _check("Name", _IN_IDENTITY, row.name)
+    yield from _check("ID", NAME, row.id)
+    yield from _check("Address", NAME, row.address)
+    yield from _check("Proxy.Config.bind_address", NAME, host)
+    yield from _check("Proxy.Config.bind_port", _PORT, port)
+    yield from _check("Proxy.LocalServiceAddress", NAME, proxy.get("local_service_address"))
+    yield from _check("Proxy.LocalServicePort", _PORT, proxy.get("local_service_port"))
+    public = host or row.address or bind_address, port or row.port
+    for n, upstream in enumerate(upstreams):
+        where = f"Proxy.Upstreams[{n}]"
+        yield from _check(f"{where}.DestinationName", _IN_IDENTITY, upstream.get("destination_name"))
+        yield from _check(f"{where}.Datacenter", _IN_IDENTITY, upstream.get("datacenter"))
+        yield from _check(f"{where}.LocalBindAddress", NAME, upstream.get("local_bind_address"))
+        yield from _check(f"{where}.LocalBindPort", _PORT, upstream.get("local_bind_port"))
+        if (upstream.get("local_bind_address") or "127.0.0.1", upstream.get("local_bind_port")) == public:
+            yield f"{where} and the public listener both bind {host_port(*public)}: change one of the ports"
+
+
+def _check(field: str, kind: Kind, value: Any) -> Iterator[str]:
+    """An empty value stands for a default, which is within the limits."""
+    try:
+        if value:
+            kind.check(value)
+    except SnapshotError as error:
+        yield f"{field} {error.problem}"

@@ -1,0 +1,143 @@
+"""Check IDs that have a meaning for the agent cannot be taken by a definition, so maintenance always takes effect."""
+
+from dataclasses import asdict, replace
+
+import pytest
+
+from rostra.agent.definitions.definition import parse_check
+from rostra.agent.registration.local_files import Files
+from rostra.server.state.catalog import Deregister, Register
+from rostra.server.state.rows import ServiceRow
+from rostra.server.state.txn import transact
+from rostra.wire.errors import BadRequest
+from tests.support.authorizers import Only
+from tests.support.local_servers import LocalServers
+from tests.unit.agent.registration.test_local import agent, statuses
+
+RESERVED = [
+    "_node_maintenance",
+    "_NODE_Maintenance",
+    "_service_maintenance:db",
+    "_Service_Maintenance:DB",
+    "_envoy:db-sidecar-proxy",
+]
+SERF = ["serfHealth", "SERFHEALTH"]
+PASSING = {"TTL": "1h", "Status": "passing"}
+IN_MAINTENANCE = {"_node_maintenance": "critical", "_service_maintenance:db": "critical"}
+
+
+async def enable_maintenance(local):
+    await local.node_maintenance(True)
+    await local.service_maintenance("db", True)
+
+
+@pytest.mark.parametrize("check_id", RESERVED + SERF)
+async def test_reserved_id_is_refused_over_http(check_id):
+    check = {"CheckID": check_id, "Name": "x", **PASSING}
+    async with agent() as local:
+        await local.register_service({"Name": "web"})
+        for register, definition in (
+            (local.register_check, {"ID": check_id, "Name": "x", "ServiceID": "web", **PASSING}),
+            (local.register_check, {"Name": check_id, **PASSING}),
+            (local.register_service, {"Name": "web", "Check": check}),
+            (local.preview_service, {"Name": "web", "Checks": [check]}),
+            (local.register_service, {"Name": "web", "Connect": {"SidecarService": {"Check": check}}}),
+        ):
+            with pytest.raises(BadRequest, match=f"check ID '{check_id}' is taken"):
+                await register(definition)
+        assert (list(local.services), statuses(local)) == (["web"], {})
+
+
+@pytest.mark.parametrize("check_id", RESERVED)
+@pytest.mark.parametrize("way", ["check", "service", "sidecar"])
+async def test_check_in_a_file_runs_under_another_id(check_id, way):
+    check = {"id": check_id, "name": "x", **PASSING}
+    async with agent() as local:
+        await local.register_service({"Name": "db"})
+        for _ in range(2):  # the second time is a reload
+            if way == "check":
+                await local.register_check(check, from_file=True)
+            else:
+                part = {"check": check} if way == "service" else {"connect": {"sidecar_service": {"check": check}}}
+                await local.register_service({"name": "web", **part}, from_file=True)
+            await enable_maintenance(local)
+            assert statuses(local) == {f"renamed:{check_id}": "passing", **IN_MAINTENANCE}
+
+
+@pytest.mark.parametrize("check_id", RESERVED + SERF)
+@pytest.mark.parametrize("is_embedded", [False, True])
+async def test_check_stored_by_an_earlier_release_runs_under_another_id(tmp_path, check_id, is_embedded):
+    spec = asdict(replace(parse_check({"Name": "x", "ServiceID": "web", **PASSING}), id=check_id))
+    service = {"service": ServiceRow("n", "web", "web")._asdict(), "checks": [spec] * is_embedded}
+    files = Files(tmp_path)
+    await files.save("services", "web", service)
+    if not is_embedded:
+        await files.save("checks", check_id, {"spec": spec})
+    await files.close()
+    async with agent(tmp_path) as local:
+        await local.register_service({"Name": "db"})
+        await enable_maintenance(local)
+    async with agent(tmp_path) as local:
+        assert statuses(local) == {f"renamed:{check_id}": "passing", **IN_MAINTENANCE}
+        await local.deregister_check(f"renamed:{check_id}")
+    async with agent(tmp_path) as local:
+        assert statuses(local) == IN_MAINTENANCE
+
+
+async def test_maintenance_and_http_checks_of_a_service_from_a_file_survive_a_restart(tmp_path):
+    async with agent(tmp_path) as local:
+        await local.register_service({"name": "db"}, from_file=True)
+        await local.register_check({"Name": "extra", "ServiceID": "db", **PASSING})
+        await enable_maintenance(local)
+    async with agent(tmp_path) as local:
+        announced = []
+        local.on_change(lambda: announced.append(statuses(local)))
+        await local.register_service({"name": "db"}, from_file=True)
+        assert announced == [{"extra": "passing", **IN_MAINTENANCE}]
+    async with agent(tmp_path) as local:  # the files do not define it any more
+        await local.forget_orphans()
+    async with agent(tmp_path) as local:
+        await local.register_service({"name": "db"}, from_file=True)
+        assert statuses(local) == {"_node_maintenance": "critical"}
+
+
+async def test_maintenance_that_an_earlier_release_lost_does_not_come_back(tmp_path):
+    row = {"node": "n", "id": "_service_maintenance:db", "status": "critical", "service_id": "db"}
+    files = Files(tmp_path)
+    await files.save("checks", row["id"], {"maintenance": row})
+    await files.close()
+    async with agent(tmp_path) as local:
+        await local.register_service({"name": "db"}, from_file=True)
+        assert statuses(local) == {}
+
+
+def catalog():
+    servers = LocalServers()
+    for name in ("web", "db"):
+        servers.apply(Register("n", "127.0.0.1", service={"name": name}))
+    return servers
+
+
+def check_of_web(check_id, key="id"):
+    return Register("n", skip_node_update=True, checks=({key: check_id, "service_id": "web", "status": "passing"},))
+
+
+@pytest.mark.parametrize("check_id", RESERVED + SERF)
+def test_service_token_cannot_take_a_reserved_id_in_the_catalog(check_id):
+    tables = catalog().store.tables
+    for command in (check_of_web(check_id), check_of_web(check_id, "name"), transact([check_of_web(check_id)])):
+        assert not command.allowed(Only("web"), tables)
+        assert command.allowed(Only(""), tables)
+
+
+@pytest.mark.parametrize("check_id", ["_service_maintenance:web", "_envoy:web", "_envoy:Web-sidecar-proxy", "_node"])
+def test_service_token_writes_the_reserved_checks_of_its_own_service(check_id):
+    assert check_of_web(check_id).allowed(Only("web"), catalog().store.tables)
+
+
+def test_service_token_cannot_end_the_maintenance_of_others_in_the_catalog():
+    servers = catalog()
+    checks = ({"id": "_node_maintenance"}, {"id": "_service_maintenance:db", "service_id": "db"})
+    servers.apply(Register("n", skip_node_update=True, checks=checks))
+    for check_id in RESERVED[:4]:
+        assert not Deregister("n", check_id=check_id).allowed(Only("web"), servers.store.tables)
