@@ -1,41 +1,99 @@
-"""One HTTP request from a server to a provider that an operator has named: of identities, or of certificates."""
+"""One HTTP request from a server to a provider that an operator has named: of identities, or of certificates.
+
+An https:// URL is reached through `HTTPS_PROXY`, unless its host is loopback or is listed in `NO_PROXY`. Redirects are
+not followed, so that keys come only from the configured URL and credentials go only there.
+"""
 
 from __future__ import annotations
 
+import base64
+import ipaddress
+import os
 from collections.abc import Mapping
-from contextlib import closing
-from urllib.parse import urlsplit
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
+from urllib.parse import SplitResult, unquote, urlsplit
+
+from rostra import __version__
+
+if TYPE_CHECKING:
+    from http.client import HTTPConnection
 
 ANSWER_BYTES_MAX = 1 << 20
 FETCH_S = 2.5
 
 
 class Unreachable(Exception):
-    """Why a provider gave no answer that counts."""
+    """Why a provider gave no usable response."""
 
 
-def fetch(url: str, ca_pem: str, headers: Mapping[str, str], posted: str | None = None) -> tuple[int, bytes]:
-    """Status and body. It follows no redirects. Blocks. Raises Unreachable."""
-    import http.client
+def fetch(
+    url: str, ca_pem: str, headers: Mapping[str, str], posted: str | None = None, timeout_s: float = FETCH_S
+) -> tuple[int, bytes]:
+    """Return the status and the body. Blocks, for at most `timeout_s` at a time. Raises Unreachable."""
+    from http.client import HTTPException
 
-    from rostra.runtime.client_tls import client_context
-
+    where = url[:200]
     try:
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise Unreachable(f"{url[:200]!r} is no http:// or https:// address")
-        if parts.scheme == "http":
-            connection = http.client.HTTPConnection(parts.hostname, parts.port or 80, timeout=FETCH_S)
-        else:
-            tls = client_context(ca_pem=ca_pem)
-            connection = http.client.HTTPSConnection(parts.hostname, parts.port or 443, timeout=FETCH_S, context=tls)
-        with closing(connection):
+            raise Unreachable(f"{where!r} is no http:// or https:// address")
+        if proxy := proxy_for(parts, os.environ):
+            where += f" (through the proxy {proxy.hostname})"
+        with closing(_connection(parts, proxy, ca_pem, timeout_s)) as connection:
             target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-            connection.request("GET" if posted is None else "POST", target, posted, dict(headers))
+            sent = {"User-Agent": f"Rostra/{__version__}", **headers}
+            connection.request("GET" if posted is None else "POST", target, posted, sent)
             answer = connection.getresponse()
             body = answer.read(ANSWER_BYTES_MAX + 1)
-    except (OSError, ValueError, TypeError, http.client.HTTPException) as e:
-        raise Unreachable(f"{url[:200]}: {e}") from None
+    except (OSError, ValueError, TypeError, HTTPException) as e:
+        raise Unreachable(f"{where}: {e}") from None
     if len(body) > ANSWER_BYTES_MAX:
-        raise Unreachable(f"{url[:200]}: it answers with more than {ANSWER_BYTES_MAX} bytes")
+        raise Unreachable(f"{where}: it answers with more than {ANSWER_BYTES_MAX} bytes")
     return answer.status, body
+
+
+def proxy_for(url: SplitResult, environment: Mapping[str, str]) -> SplitResult | None:
+    """Return the proxy to tunnel through, chosen as Go does. Raises ValueError for a proxy that is not http://."""
+    address = environment.get("HTTPS_PROXY") or environment.get("https_proxy")
+    exceptions = environment.get("NO_PROXY") or environment.get("no_proxy") or ""
+    if url.scheme != "https" or not address or url.hostname == "localhost":
+        return None
+    if any(_matches(url, one.strip().lower()) for one in ("127.0.0.0/8", "::1", *exceptions.split(","))):
+        return None
+    with suppress(ValueError):  # whose message could show the proxy's password
+        proxy = urlsplit(address if "://" in address else f"http://{address}")
+        if proxy.scheme == "http" and proxy.hostname and proxy.port != 0:
+            return proxy
+    raise ValueError(
+        "HTTPS_PROXY must be http://[USER:PASSWORD@]HOST[:PORT]; correct it, or list this host in NO_PROXY"
+    )
+
+
+def _matches(url: SplitResult, entry: str) -> bool:
+    """Match one entry of NO_PROXY: `*`, an address, a network, `domain` or `.domain` (subdomains only), or `…:port`."""
+    host = url.hostname or ""
+    name = entry.removesuffix(f":{url.port or 443}").strip("[]")
+    with suppress(ValueError):
+        return ipaddress.ip_address(host) in ipaddress.ip_network(name, strict=False)
+    return name in ("*", host) or (bool(name) and host.endswith("." + name.lstrip("*.")))
+
+
+def _connection(url: SplitResult, proxy: SplitResult | None, ca_pem: str, timeout_s: float) -> HTTPConnection:
+    from http.client import HTTPConnection, HTTPSConnection
+
+    from rostra.runtime.client_tls import client_context
+
+    host = url.hostname or ""
+    if url.scheme == "http":
+        return HTTPConnection(host, url.port or 80, timeout=timeout_s)
+    context = client_context(ca_pem=ca_pem)
+    if proxy is None:
+        return HTTPSConnection(host, url.port or 443, timeout=timeout_s, context=context)
+    headers = {"Host": f"[{host}]:{url.port or 443}" if ":" in host else f"{host}:{url.port or 443}"}
+    if proxy.username is not None:
+        credentials = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
+        headers["Proxy-Authorization"] = f"Basic {base64.b64encode(credentials.encode()).decode()}"
+    connection = HTTPSConnection(proxy.hostname or "", proxy.port or 80, timeout=timeout_s, context=context)
+    connection.set_tunnel(host, url.port or 443, headers)
+    return connection

@@ -1,8 +1,8 @@
 """Logins: a token of this cluster for what an identity provider has signed.
 
-`Logins.table` is as that of `Acts`. Keys of providers are fetched in a thread, kept for a while, and looked for again
-when a token names another one, as when they rotate. The way over a browser (OIDC) keeps nothing here between its two
-steps: what the second has to know comes back in `state`, sealed with a key that all servers have.
+`Logins.table` is as that of `Acts`. `server/identity_provider.py` talks to the providers, in threads.
+A login with a browser (OIDC) keeps nothing here between its two steps: what the second has to know comes back in
+`state`, sealed with a key that all servers have.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import re
 import secrets
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import urlencode
@@ -28,7 +28,6 @@ from rostra.acl.auth_method import (
     attributes,
     bind_variables,
     bound_name,
-    check_claims,
     is_name,
     read_settings,
 )
@@ -36,7 +35,8 @@ from rostra.acl.authorizer import Authorizer
 from rostra.runtime.filter import ByName, Fields, Kind, compiled
 from rostra.runtime.log import RateLimited, get
 from rostra.server.endpoint import Act
-from rostra.server.fetch import Unreachable, fetch
+from rostra.server.fetch import Unreachable
+from rostra.server.identity_provider import PROVIDER_S, ErrorResponse, Providers, User
 from rostra.server.node import ServerNode
 from rostra.server.requests import Peer
 from rostra.server.rights import TokenRights
@@ -50,10 +50,8 @@ from rostra.wire.rounds import Rounds
 log = get("acl")
 
 BEARER_CHARS_MAX, META_MAX = 16_384, 32
-#: Keys are fetched again when they are so old, and for a signature that none of them made: after so long at the least.
-KEYS_FRESH_S, KEYS_AGAIN_S = 300.0, 10.0
-#: Logins of one method that wait for a thread; nobody else uses these. A provider that gave no answer gets a rest.
-WAITING_MAX, THREADS, REST_S = 64, 8, 2.0
+#: Logins of one method that wait for a thread; nobody else uses these.
+WAITING_MAX, THREADS = 64, 8
 #: An agent gives up after 10 s.
 TURN_S = 6.0
 #: Logouts of so long are one entry of the log: each makes all agents forget what they know.
@@ -62,117 +60,6 @@ TOGETHER_S = 0.5
 STATE_S = 600
 #: What selectors speak of.
 SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
-_VERIFIES_ALL = {f"verify_{what}": False for what in ("aud", "exp", "iat", "iss", "jti", "nbf", "sub")}
-
-
-def fetch_json(url: str, ca_pem: str, form: Mapping[str, str] | None = None, bearer: str = "") -> dict[str, Any]:
-    """What `url` answers, or the POST of `form`. Blocks. Raises Unreachable."""
-    headers = {"Accept": "application/json"}
-    if bearer:
-        headers["Authorization"] = f"Bearer {bearer}"
-    if form is not None:
-        headers["Content-Type"] = "application/x-www-form-urlencoded"
-    status, body = fetch(url, ca_pem, headers, None if form is None else urlencode(form))
-    if status != 200:
-        raise Unreachable(f"{url[:200]}: it answers {status} with {len(body)} bytes")
-    try:
-        found = json.loads(body)
-    except (ValueError, RecursionError):
-        found = None
-    if not isinstance(found, dict):
-        raise Unreachable(f"{url[:200]}: its answer is no JSON object")
-    return found
-
-
-class Keys:
-    """The keys and the addresses of identity providers, by what the settings say of them. Its methods block."""
-
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
-        self._known: dict[tuple[str, str], tuple[float, dict[str, Any]]] = {}
-        self._failed: dict[str, tuple[float, str]] = {}  # an address that gave none -> (when, why)
-
-    def provider(self, settings: Settings) -> dict[str, Any]:
-        """What it says of itself (OpenID Connect Discovery 1.0). Raises Unreachable."""
-        issuer = settings.discovery_url.rstrip("/")
-        found = self._get(f"{issuer}/.well-known/openid-configuration", settings.discovery_ca, KEYS_FRESH_S)
-        if str(found.get("issuer", "")).rstrip("/") != issuer:
-            raise Unreachable(f"{issuer}: it calls itself {str(found.get('issuer'))[:200]!r}")
-        return found
-
-    def of(self, settings: Settings, key_id: str = "", *, again: bool = False) -> list[Any]:
-        """Those that may have signed what names `key_id`. Raises Unreachable, BadMethod."""
-        import jwt
-        from cryptography.hazmat.primitives.serialization import load_pem_public_key
-        from cryptography.x509 import load_pem_x509_certificate
-
-        found: list[Any] = []
-        for at, pem in enumerate(settings.keys):
-            try:
-                is_certificate = "BEGIN CERTIFICATE" in pem
-                data = pem.encode()
-                found.append(
-                    load_pem_x509_certificate(data).public_key() if is_certificate else load_pem_public_key(data)
-                )
-            except ValueError:
-                what = "data does not contain any valid RSA, ECDSA, or ED25519 public keys"
-                raise BadMethod(f"error parsing public key JWTValidationPubKeys[{at}]: {what}") from None
-        if found:
-            return found
-        url, ca_pem = settings.jwks_url, settings.jwks_ca
-        if settings.discovery_url:
-            url, ca_pem = str(self.provider(settings).get("jwks_uri", "")), settings.discovery_ca
-        try:
-            known = jwt.PyJWKSet.from_dict(self._get(url, ca_pem, KEYS_AGAIN_S if again else KEYS_FRESH_S)).keys
-        except jwt.PyJWTError as e:
-            raise Unreachable(f"{url[:200]}: {e}") from None
-        return [key.key for key in known if key.key_id == key_id] or [key.key for key in known]
-
-    def _get(self, url: str, ca_pem: str, fresh_s: float) -> dict[str, Any]:
-        now = self._clock()
-        when, found = self._known.get((url, ca_pem), (0.0, {}))
-        if not found or now - when >= fresh_s:
-            failed_at, why = self._failed.get(url, (-REST_S, ""))
-            if why and now - failed_at < REST_S:
-                raise Unreachable(why)
-            try:
-                found = fetch_json(url, ca_pem)
-            except Unreachable as e:
-                if len(self._failed) >= 256:
-                    self._failed.clear()
-                self._failed[url] = self._clock(), str(e)
-                raise
-            if len(self._known) >= 256:
-                self._known.clear()
-            self._known[url, ca_pem] = now, found
-        return found
-
-
-def believed(keys: Keys, settings: Settings, bearer: str, now_s: float) -> dict[str, Any]:
-    """The claims of a signed token. Blocks. Raises NotBelieved, Unreachable, BadMethod."""
-    import jwt
-
-    if not bearer:
-        raise NotBelieved("missing jwt")
-    try:
-        key_id = str(jwt.get_unverified_header(bearer).get("kid", ""))
-    except jwt.PyJWTError as e:
-        raise NotBelieved(f"error parsing token: {e}") from None
-    algorithms = list(settings.algorithms or ("RS256",))
-    for again in (False, True):
-        for key in keys.of(settings, key_id, again=again):
-            try:
-                claims: dict[str, Any] = jwt.decode(bearer, key, algorithms, _VERIFIES_ALL)  # type: ignore[arg-type]
-            except (jwt.PyJWTError, TypeError, ValueError):
-                continue
-            check_claims(settings, claims, now_s)
-            if settings.discovery_url and claims.get("iss") != keys.provider(settings).get("issuer"):
-                # Issuers may share their keys: who signed it does not say for which of them.
-                raise NotBelieved("error validating claims: validation failed, invalid issuer claim (iss)")
-            return claims
-        if settings.keys:
-            break
-    raise NotBelieved("no known key successfully validated the token signature")
 
 
 def _anybody(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
@@ -195,7 +82,7 @@ class Logins:
         wall: Callable[[], float] = time.time,
     ) -> None:
         self._node, self._rights, self._wall = node, rights, wall
-        self._keys = Keys()
+        self._providers = Providers()
         self._threads = ThreadPoolExecutor(THREADS, "login")
         #: By method: how many wait, and their turns. No provider may take all threads.
         self._waiting: dict[str, int] = {}
@@ -215,7 +102,7 @@ class Logins:
         """{type, config} -> (): the keys can be had. Raises BadRequest."""
         try:
             settings = read_settings(str(args["type"]), dict(args["config"]))
-            await self._aside(self._keys.of, settings)
+            await self._aside(self._providers.check, settings, time.monotonic() + PROVIDER_S)
         except Unreachable as e:
             name = "OIDCDiscoveryURL" if args["config"].get("OIDCDiscoveryURL") else "JWKSURL"
             raise BadRequest(f"Invalid Auth Method: error checking {name}: {e}") from None
@@ -228,7 +115,7 @@ class Logins:
         method = self._method(args, "jwt")
         bearer = _text(args, "bearer", BEARER_CHARS_MAX)
         settings = read_settings(method.type, method.config or {})
-        claims = await self._claims(method, believed, self._keys, settings, bearer, self._wall())
+        claims = await self._claims(method, self._providers.verify, settings, bearer, self._wall())
         return await self._token(method, settings, claims, args.get("meta") or {})
 
     async def logout(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
@@ -260,7 +147,7 @@ class Logins:
             raise BadRequest("missing ClientNonce: without it anybody who sees the answer could use it")
         if not _is_allowed(redirect, settings.redirects):
             raise BadRequest(f"unauthorized redirect_uri: {redirect[:200]}: it is none of AllowedRedirectURIs")
-        provider = await self._claims(method, self._keys.provider, settings)
+        provider = await self._claims(method, self._providers.discovery, settings)
         verifier, nonce = secrets.token_urlsafe(48), secrets.token_urlsafe(24)
         kept = [method.name, redirect, verifier, nonce, _digest(_text(args, "nonce", 1024)), _checked(meta)]
         asked = {
@@ -297,30 +184,11 @@ class Logins:
             "grant_type": "authorization_code",
             "code": _text(args, "code", 8192),
             "redirect_uri": redirect,
-            "client_id": settings.client_id,
         }
-        if settings.client_secret:
-            form["client_secret"] = settings.client_secret
         if settings.uses_pkce:
             form["code_verifier"] = verifier
-        claims = await self._claims(method, self._exchanged, settings, form, nonce)
-        return await self._token(method, settings, claims, meta)
-
-    def _exchanged(self, settings: Settings, form: dict[str, str], nonce: str) -> dict[str, Any]:
-        """The claims about whoever has logged in. Blocks."""
-        provider = self._keys.provider(settings)
-        given = fetch_json(str(provider.get("token_endpoint", "")), settings.discovery_ca, form)
-        if not settings.audiences:
-            settings = _with_audience(settings)
-        claims = believed(self._keys, settings, str(given.get("id_token", "")), self._wall())
-        if claims.get("nonce") != nonce or str(claims.get("iss", "")) != str(provider.get("issuer")):
-            raise NotBelieved("error validating claims: the token is of another login or issuer")
-        about = str(provider.get("userinfo_endpoint") or "")
-        if about and given.get("access_token"):
-            more = fetch_json(about, settings.discovery_ca, bearer=str(given["access_token"]))
-            if more.get("sub") == claims.get("sub"):
-                claims = {**more, **claims}
-        return claims
+        user: User = await self._claims(method, self._providers.exchange, settings, form, nonce, self._wall)
+        return await self._token(method, settings, user.claims, meta, user.userinfo_error)
 
     def _seal(self) -> Any:
         from cryptography.fernet import Fernet
@@ -339,7 +207,8 @@ class Logins:
         return found
 
     async def _claims(self, method: MethodRow, ask: Callable[..., Any], *args: Any) -> Any:
-        """What `ask` finds out, in a thread. A provider that gives no answer holds up its own method alone."""
+        """Call `ask(*args, deadline)` in a thread. A provider that does not respond delays only its own method."""
+        deadline = time.monotonic() + PROVIDER_S
         turns = self._turns.setdefault(method.name, asyncio.Semaphore(THREADS // 2))
         if self._waiting.get(method.name, 0) >= WAITING_MAX:
             raise Denied(f"too many logins by {method.name} at once: try again in a moment")
@@ -348,7 +217,7 @@ class Logins:
             async with asyncio.timeout(TURN_S):
                 await turns.acquire()
             try:
-                return await self._aside(ask, *args)
+                return await self._aside(ask, *args, deadline)
             finally:
                 turns.release()
         except TimeoutError:
@@ -356,6 +225,11 @@ class Logins:
         except (NotBelieved, BadMethod) as e:
             self._refusals.warn("a login was refused", key=method.name, method=method.name, reason=str(e))
             raise Denied(str(e)) from None
+        except ErrorResponse as e:
+            self._refusals.warn(
+                "an identity provider sent an error", key=method.name, method=method.name, reason=str(e)
+            )
+            raise Denied(f"the identity provider of {method.name} sent an error: {e}") from None
         except Unreachable as e:
             self._refusals.warn(
                 "an identity provider cannot be asked", key=method.name, method=method.name, reason=str(e)
@@ -367,11 +241,15 @@ class Logins:
     async def _aside(self, ask: Callable[..., Any], *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._threads, ask, *args)
 
-    async def _token(self, method: MethodRow, settings: Settings, claims: dict[str, Any], meta: Any) -> Any:
+    async def _token(
+        self, method: MethodRow, settings: Settings, claims: dict[str, Any], meta: Any, userinfo_error: str = ""
+    ) -> Any:
         try:
-            links = self._links(method, settings, attributes(settings, claims))
+            mapped = attributes(settings, claims)
         except NotBelieved as e:
             raise Denied(str(e)) from None
+        _warn_if_incomplete(method, settings, claims, mapped, userinfo_error)
+        links = self._links(method, settings, mapped)
         if not any(links.values()):
             raise Denied(f"Permission denied: no binding rule of {method.name} fits what the token says")
         said = f": {json.dumps(_checked(meta), separators=(',', ':'))}" if meta else ""
@@ -414,6 +292,26 @@ class Logins:
         return {"policies": tuple(policies), "roles": tuple(roles), "identities": tuple(identities)}
 
 
+def _warn_if_incomplete(
+    method: MethodRow, settings: Settings, claims: dict[str, Any], mapped: dict[str, Any], userinfo_error: str
+) -> None:
+    """Log a login whose provider has claims that did not arrive: a selector with `not in` or `!=` may then match.
+
+    Every such login is logged, without a rate limit. Only a user whom the provider has authenticated can cause one.
+    """
+    missing = [claim for claim, name in settings.claims.items() if name not in mapped["value"]]
+    missing += [claim for claim, name in settings.lists.items() if name not in mapped["list"]]
+    referenced = claims.get("_claim_names")  # OpenID Connect Core 5.6.2, as for a user with very many groups
+    if userinfo_error:
+        reason = f"userinfo failed: {userinfo_error}"
+    elif isinstance(referenced, dict) and any(claim.removeprefix("/") in referenced for claim in missing):
+        reason = "the provider sent aggregated or distributed claims (_claim_names), which are not resolved"
+    else:
+        return
+    about = {"method": method.name, "subject": str(claims.get("sub", ""))[:200], "missing": ",".join(missing)}
+    log.warn("login with incomplete claims; binding rules treat the missing ones as absent", **about, reason=reason)
+
+
 def _fits(row: BindingRow, said: dict[str, dict[str, Any]]) -> bool:
     """A selector that cannot be asked fits nobody."""
     try:
@@ -444,12 +342,6 @@ def _is_allowed(redirect: str, allowed: tuple[str, ...]) -> bool:
 
     bare = without_port(redirect)
     return bare != redirect and bare in map(without_port, allowed)
-
-
-def _with_audience(settings: Settings) -> Settings:
-    from dataclasses import replace
-
-    return replace(settings, audiences=(settings.client_id,))
 
 
 def _digest(text: str) -> str:

@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from tests.e2e.test_acl import CLOSED, MANAGEMENT
+from tests.support.identity_provider import CLIENT_ID, CLIENT_SECRET, running_provider
 from tests.support.processes import ROSTRA, Agent, Done, Processes, eventually, run
 
 pytestmark = pytest.mark.e2e
@@ -123,6 +124,46 @@ def test_somebody_logs_in_with_the_browser(agent: Agent, tmp_path: Path) -> None
     asked, digest = dict(urllib.parse.parse_qsl(url)), hashlib.sha256(forms["/oauth2/token"]["code_verifier"].encode())
     assert asked["code_challenge_method"] == "S256"
     assert asked["code_challenge"] == base64.urlsafe_b64encode(digest.digest()).decode().rstrip("=")
+
+
+def test_login_survives_a_slow_token_endpoint_and_logs_claims_that_userinfo_withheld(agent: Agent) -> None:
+    def call(method, path, body):
+        return agent.api.request(method, f"/v1/acl/{path}?token={MANAGEMENT}", body, timeout_s=30).json()
+
+    def log_in():
+        asked = {"AuthMethod": "strict", "ClientNonce": "n"}
+        url = call("POST", "oidc/auth-url", {**asked, "RedirectURI": "http://localhost/back"})["AuthURL"]
+        query = dict(urllib.parse.parse_qsl(url))
+        token = call("POST", "oidc/callback", {**asked, "State": query["state"], "Code": query["nonce"]})
+        return [one["ServiceName"] for one in token["ServiceIdentities"]]
+
+    with running_provider() as provider:
+        config = {
+            "OIDCDiscoveryURL": provider.url,
+            "OIDCClientID": CLIENT_ID,
+            "OIDCClientSecret": CLIENT_SECRET,
+            "JWTSupportedAlgs": ["ES256"],
+            "AllowedRedirectURIs": ["http://localhost/back"],
+            "ListClaimMappings": {"groups": "teams"},
+        }
+        call("PUT", "auth-method", {"Name": "strict", "Type": "oidc", "Config": config})
+        for name, selector in (("ops", '"ops" in list.teams'), ("guest", '"ops" not in list.teams')):
+            rule = {"AuthMethod": "strict", "BindType": "service", "BindName": name, "Selector": selector}
+            call("PUT", "binding-rule", rule)
+        provider.token_delay_s = 3
+        assert log_in() == ["ops"]
+        assert "incomplete claims" not in agent.process.log
+        provider.token_delay_s, provider.responses = 0, {"/userinfo": (401, b"")}
+        assert log_in() == log_in() == ["guest"]
+        provider.responses, provider.userinfo = {}, {"sub": "ann", "_claim_names": {"groups": "elsewhere"}}
+        assert log_in() == ["guest"]
+
+    def warnings():
+        return [line for line in agent.process.log.splitlines() if "incomplete claims" in line]
+
+    eventually("each login is logged", lambda: len(warnings()) == 3)
+    assert all(part in warnings()[0] for part in ("method=strict", "subject=ann", "missing=groups", "status 401"))
+    assert "_claim_names" in warnings()[2]
 
 
 def _overhear(server: Any) -> dict[str, dict[str, str]]:
