@@ -229,6 +229,22 @@ def test_the_lookup_reads_keys_and_says_which_one_is_not_there(ansible: Ansible,
     assert "key look/c is not there" in lacking["msg"]
 
 
+def test_plugins_take_options_before_variables_and_a_variable_of_a_file_before_a_value(
+    ansible: Ansible, closed: Agent, tmp_path: Path
+) -> None:
+    token, source = tmp_path / "token", tmp_path / "nodes.rostra.yml"
+    token.write_bytes(f"{MANAGEMENT}\r\n".encode("utf-16"))
+    addresses = {"ROSTRA_HTTP_ADDR": closed.api.address, "CONSUL_HTTP_ADDR": f"unix://{tmp_path}/none"}
+    for options, variables in (
+        (f"token_file: {token}", {"ROSTRA_HTTP_TOKEN": "wrong"}),
+        ("", {"CONSUL_HTTP_TOKEN_FILE": str(token), "CONSUL_HTTP_TOKEN": "wrong"}),
+        ("", {"ROSTRA_HTTP_TOKEN": f"{MANAGEMENT}\n", "CONSUL_HTTP_TOKEN_FILE": "/missing"}),
+    ):
+        source.write_text(f"plugin: rostra.rostra.rostra\n{options}\n")
+        done = ansible.run("ansible-inventory", "-i", source, "--list", **addresses, **variables)
+        assert "closed" in json.loads(done.stdout)["_meta"]["hostvars"], (variables, done.stderr)
+
+
 def test_the_catalog_is_an_inventory_with_groups_of_services_datacenters_and_meta(
     ansible: Ansible, module_processes: Processes, tmp_path: Path
 ) -> None:

@@ -11,20 +11,18 @@ options:
     type: str
     default: http://127.0.0.1:8500
     env:
-      - name: ROSTRA_HTTP_ADDR
+      # Ansible takes the last one that is set.
       - name: CONSUL_HTTP_ADDR
+      - name: ROSTRA_HTTP_ADDR
   token:
-    description: An ACL token. It wins over O(token_file).
+    description:
+      - An ACL token. It wins over O(token_file).
+      - Without either option, the token comes from the first of these environment variables that is set,
+        E(ROSTRA_HTTP_TOKEN_FILE), E(ROSTRA_HTTP_TOKEN), E(CONSUL_HTTP_TOKEN_FILE) and E(CONSUL_HTTP_TOKEN).
     type: str
-    env:
-      - name: ROSTRA_HTTP_TOKEN
-      - name: CONSUL_HTTP_TOKEN
   token_file:
     description: A file on the controller that holds the token.
     type: path
-    env:
-      - name: ROSTRA_HTTP_TOKEN_FILE
-      - name: CONSUL_HTTP_TOKEN_FILE
   ca_file:
     description: A file on the controller with the CA certificates to trust, where O(address) begins with C(https).
     type: path

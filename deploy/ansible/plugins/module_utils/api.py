@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import re
 import ssl
 import time
 import urllib.error
@@ -18,6 +19,16 @@ from ansible.module_utils.urls import Request, make_context
 ANSWER_S = 30
 #: So long a module waits for an agent that starts, or for a cluster that elects a leader.
 READY_S = 30
+#: The first that is set wins.
+TOKEN_VARIABLES = ("ROSTRA_HTTP_TOKEN_FILE", "ROSTRA_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_TOKEN")
+SECRET_CHARS_MAX = 64 << 10
+_ONLY_ONE_WORD = "it should hold a token and nothing else"
+_ENCODINGS = (
+    (rb"\xff\xfe\0\0", "utf-32-le"),
+    (rb"\0\0\xfe\xff", "utf-32-be"),
+    (rb"\xff\xfe|[\t-~]\0", "utf-16-le"),
+    (rb"\xfe\xff|\0[\t-~]", "utf-16-be"),
+)
 #: ssl.VERIFY_X509_PARTIAL_CHAIN, which has no name before Python 3.10.
 _PARTIAL_CHAIN = 0x80000
 
@@ -60,10 +71,10 @@ class Api:
 
     def __init__(self, address, token=None, token_file=None, ca_file=None, ready_s=READY_S):
         self.address = (address if "://" in address else "http://" + address).rstrip("/")
-        self.token = token or ""
+        self.token = clean_secret(token or "", "token")
         self.ready_s = ready_s
         self._ca_file = ca_file
-        if not token and token_file:
+        if not self.token and token_file:
             self.token = read_secret(token_file)
 
     def ask(self, method, path, body=None, query=None, as_who=None):
@@ -129,11 +140,14 @@ def explained(error):
 
 
 @contextmanager
-def asking_with(option, about, error, ready_s=0):
-    """An Api with what `option(name)` gives. What is refused raises `error`: about what, where, why, what to do."""
+def asking_with(option, about, error, ready_s=0, environ=os.environ):
+    """An Api with what `option(name)` gives. What is refused raises `error`: about what, where, why, what to do.
+
+    If no option names a token, it comes from `environ`.
+    """
     address, token, token_file, ca_file = map(option, ("address", "token", "token_file", "ca_file"))
     try:
-        yield Api(address, token, token_file, ca_file, ready_s)
+        yield Api(address, token if token or token_file else token_in(environ), token_file, ca_file, ready_s)
     except Refused as e:
         raise error(f"{about}, at {address}: {explained(e)}") from None
     except OSError as e:
@@ -148,7 +162,7 @@ class _Told(Exception):
 def asking(module, about):
     """An Api with the module's arguments. What is refused ends the module."""
     try:
-        with asking_with(module.params.get, about, _Told, READY_S) as api:
+        with asking_with(module.params.get, about, _Told, READY_S, environ={}) as api:
             yield api
     except _Told as e:
         module.fail_json(msg=str(e))
@@ -199,13 +213,50 @@ def text_of(value):
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True)
 
 
-def read_secret(path):
-    """Raises OSError, which never shows what the file has."""
-    with open(path, encoding="utf-8", errors="replace") as file:
-        words = file.read(4096).split()
-    if len(words) != 1:
-        raise OSError(errno.EINVAL, "it should hold a token and nothing else", path)
-    return words[0]
+def read_secret(path, may_be_empty=False):
+    """Return the token in a file, in any encoding that `rostra` reads. Raises OSError, which never shows the content.
+
+    Modules run on hosts that cannot import Rostra, so this repeats what `runtime/inputs.py` does for a token.
+    """
+    with open(path, "rb") as file:
+        data = file.read(4 * SECRET_CHARS_MAX + 8)
+    encoding = next((name for start, name in _ENCODINGS if re.match(start, data)), "utf-8")
+    try:
+        secret = clean_secret(data.decode(encoding), path)
+    except UnicodeDecodeError:
+        raise OSError(errno.EINVAL, "not UTF-8 text; save it as UTF-8", path) from None
+    if " " in secret or not (secret or may_be_empty):
+        raise OSError(errno.EINVAL, _ONLY_ONE_WORD, path)
+    return secret
+
+
+def clean_secret(text, source):
+    """Return a token without the white space around it. Raises OSError, which never shows the token."""
+    secret = text.strip().removeprefix("\ufeff").strip()
+    if not secret.isprintable() or len(secret) > SECRET_CHARS_MAX:
+        raise OSError(errno.EINVAL, _ONLY_ONE_WORD, source)
+    return secret
+
+
+def token_in(environ):
+    """Return the token that the environment names, or "". The order is that of the `rostra` command. Raises OSError."""
+    has_read_file = False
+    for variable in TOKEN_VARIABLES:
+        value = environ.get(variable, "")
+        if not variable.endswith("_FILE"):
+            secret = clean_secret(value, variable)
+        elif value and not has_read_file:
+            secret, has_read_file = read_secret(os.path.expanduser(value), may_be_empty=True), True
+        else:
+            continue
+        if secret:
+            return secret
+    return ""
+
+
+def cli_environment(token):
+    """Return the variables with which the `rostra` command uses this token, and none from the host's environment."""
+    return {**dict.fromkeys(TOKEN_VARIABLES, ""), "ROSTRA_HTTP_TOKEN": token}
 
 
 def new_secret(path):

@@ -47,7 +47,7 @@ import os
 import tempfile
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, Refused, asking
+from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, Refused, asking, cli_environment
 
 DIFFERS = 2  # exit status of `rostra config diff`
 
@@ -72,7 +72,7 @@ def main():
                 json.dump(entry, file)
         status, said, remarks = module.run_command(
             [*words, f"-http-addr={api.address}", directory],
-            environ_update={"ROSTRA_HTTP_TOKEN": api.token},
+            environ_update=cli_environment(api.token),
             expand_user_and_vars=False,
         )
         if status not in (0, DIFFERS):

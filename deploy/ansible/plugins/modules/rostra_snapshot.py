@@ -89,6 +89,8 @@ def main():
     program = module.get_bin_path(os.path.basename(given["program"]), True, [os.path.dirname(given["program"])])
     # A token on the command line would be seen by everybody on the host.
     told = {"ADDR": given["address"], "TOKEN": given["token"], "TOKEN_FILE": given["token_file"]}
+    if given["token"]:  # it wins over token_file, whereas for the command a file wins
+        told["TOKEN_FILE"] = ""
     module.run_command_environ_update = {f"ROSTRA_HTTP_{name}": value or "" for name, value in told.items()}
     module.run_command_environ_update["CONSUL_CACERT"] = given["ca_file"] or ""
 
