@@ -12,7 +12,7 @@ import json
 import shutil
 import socket
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -111,15 +111,15 @@ class Envoys:
 
     def start(self) -> None:
         self._found(unusable("") if not find_envoy() else "")
-        self._remover = self.local.on_change(self._compare)
-        self.configs.tokens.on_change.append(self._compare)
+        self._remover = self.local.on_change(lambda: self._compare(self.local.last_change.proxies))
+        self.configs.tokens.on_change.append(self._compare_all)
         self.configs.revocations.on_change.append(self._wake_feeds)
-        self._compare()
+        self._compare_all()
 
     async def stop(self) -> None:
         if self._remover is not None:
             self._remover()
-            self.configs.tokens.on_change.remove(self._compare)
+            self.configs.tokens.on_change.remove(self._compare_all)
         for divided in self._divided.values():
             divided.close()
         if self.config().dev and self.is_in_use.is_set():
@@ -160,6 +160,11 @@ class Envoys:
     def is_decided(self) -> bool:
         """Until then, proxies that have outlived the agent's last run must stay as they are."""
         return self._has_known_all
+
+    @property
+    def supervised(self) -> Collection[str]:
+        """The IDs of the proxies whose processes this host runs."""
+        return self._divided.keys()
 
     def needs_envoy(self, proxy_id: str) -> bool:
         one = self._divided.get(proxy_id)
@@ -252,20 +257,26 @@ class Envoys:
         self.lack = lack
         self.configs.divide(not lack)
 
-    def _compare(self) -> None:
-        before, self._divided = self._divided, {}
+    def _compare_all(self) -> None:
+        self._compare(list(self.local.services))
+
+    def _compare(self, proxy_ids: Collection[str]) -> None:
+        """Follow the registrations of these IDs, which may have come, changed or gone."""
         is_other = False
-        for proxy_id, service in self.local.services.items():
-            if service.row.kind and wants_supervision(service):
-                one, token = before.get(proxy_id), self.configs.token_of(service)
-                if one is not None and (one.row, one.token) == (service.row, token):
-                    self._divided[proxy_id] = before.pop(proxy_id)
-                else:
-                    self._divided[proxy_id] = _Divided(self, service.row, token, one.division if one else None)
-                    is_other = True
-        for one in before.values():
-            one.close()
-        if is_other or before or not self._has_known_all:
+        for proxy_id in proxy_ids:
+            service, before = self.local.services.get(proxy_id), self._divided.get(proxy_id)
+            if service is not None and wants_supervision(service):
+                token = self.configs.token_of(service)
+                if before is not None and (before.row, before.token) == (service.row, token):
+                    continue
+                self._divided[proxy_id] = _Divided(self, service.row, token, before.division if before else None)
+            elif self._divided.pop(proxy_id, None) is None:
+                continue
+            if before is not None:
+                before.close()
+            is_other = True
+        if is_other or not self._has_known_all:
             self.changed()
-        for feed in self.feeds:
-            feed.look_at_registrations()
+        for feed in self.feeds if proxy_ids else ():
+            if any(proxy_id in feed.proxies for proxy_id in proxy_ids):
+                feed.look_at_registrations()

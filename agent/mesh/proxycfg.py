@@ -35,11 +35,13 @@ from rostra.connect_proxy.snapshot import (
     CONNECT_TIMEOUT_MS,
     CONNECT_TIMEOUT_MS_MAX,
     NAME_CHARS_MAX,
+    UPSTREAMS_MAX,
     Address,
     Leaf,
     Part,
     ProxySnapshot,
     Rule,
+    SnapshotError,
     Upstream,
     write,
 )
@@ -221,6 +223,9 @@ class FollowedProxy:
 
     def _resolve(self, trust_domain: str) -> Resolved:
         """Names in one answer may lead to the next question."""
+        # Only a proxy that an earlier release stored can have more. Refuse it before a watch is opened for each.
+        if not self._is_divided and (count := len(upstreams_of(self.row.proxy or {}))) > UPSTREAMS_MAX:
+            raise SnapshotError(f"has {count} entries; the limit is {UPSTREAMS_MAX}", "Upstreams")
         proxy = with_defaults(self.row.proxy or {}, self._of_entries)
         here = Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
         ours = [one for one in upstreams_of(proxy) if not (self._is_divided and is_envoys(proxy, one))]
@@ -310,8 +315,8 @@ class ProxyConfigs:
         self.closer = Closer(self.revocations)
 
     async def start(self) -> None:
-        self._remover = self._local.on_change(self._compare)
-        self.tokens.on_change.append(self._compare)
+        self._remover = self._local.on_change(lambda: self._compare(self._local.last_change.proxies))
+        self.tokens.on_change.append(lambda: self._compare(list(self._local.services)))
         self.revocations.on_change.append(self._end_closed)
         self.revocations.compare_all()
 
@@ -419,14 +424,15 @@ class ProxyConfigs:
             proxy = self._proxies[proxy_id] = FollowedProxy(self, service)
         return proxy
 
-    def _compare(self) -> None:
-        """Proxies that are gone or were registered differently lose their watches."""
-        self.revocations.compare_all()
-        for proxy_id in [one for one in self._sent if one not in self._local.services]:
-            del self._sent[proxy_id]
-            self._held.pop(proxy_id, None)
-        for proxy_id, proxy in list(self._proxies.items()):
-            if not proxy.is_of(self._local.services.get(proxy_id)):
+    def _compare(self, proxy_ids: Iterable[str]) -> None:
+        """Those of these proxies that are gone or were registered differently lose their watches."""
+        for proxy_id in proxy_ids:
+            self.revocations.compare(proxy_id)
+            service = self._local.services.get(proxy_id)
+            if service is None:
+                self._sent.pop(proxy_id, None)
+                self._held.pop(proxy_id, None)
+            if (proxy := self._proxies.get(proxy_id)) is not None and not proxy.is_of(service):
                 self._end(proxy_id)
 
     def _end_closed(self) -> None:

@@ -52,16 +52,18 @@ class Sidecars:
         await self.processes.stop()
 
     def _local_changed(self) -> None:
-        if self.local.last_change.proxies:
+        if self.envoys is None and self.local.last_change.proxies:  # `envoys` reports the changes that matter
             self._compare()
 
     def _compare(self) -> None:
         envoys = self.envoys
         if envoys is not None and not envoys.is_decided:
             return
+        services = self.local.services
+        proxies = {i: services[i] for i in envoys.supervised if i in services} if envoys else services
         tokens = {
             proxy_id: self.tokens.of_service(service.token, from_file=bool(service.from_file))
-            for proxy_id, service in self.local.services.items()
+            for proxy_id, service in proxies.items()
             if service.row.kind == SIDECAR and (envoys.runs_builtin(proxy_id) if envoys else wants_supervision(service))
         }
         of_envoy = envoys.processes() if envoys else {}

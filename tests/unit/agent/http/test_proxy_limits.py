@@ -5,6 +5,9 @@ import json
 import pytest
 
 from rostra.agent.config import ConfigErrors, load
+from rostra.agent.registration.registered import LocalService
+from rostra.server.state.rows import ServiceRow
+from rostra.wire.errors import BadRequest
 from tests.unit.agent.http.test_agent import api as agent_api
 
 
@@ -105,3 +108,13 @@ async def test_proxy_at_every_limit_is_served():
         snapshot = (await a.proxies.wait("a" * 241 + "-sidecar-proxy", timeout_s=60)).snapshot
         assert len(snapshot.upstreams) == 256
         assert snapshot.public.port == 21001  # an upstream has the first port of the range
+
+
+async def test_stored_proxy_with_too_many_upstreams_opens_no_watch_for_them():
+    many = tuple({"destination_name": f"db-{n}", "local_bind_port": 10000 + n} for n in range(257))
+    proxy = {"destination_service_name": "web", "upstreams": many}
+    async with agent_api() as a:
+        a.local.inventory.put_service(LocalService(ServiceRow("o", "p", "p", kind="connect-proxy", proxy=proxy)))
+        with pytest.raises(BadRequest, match="Upstreams has 257 entries; the limit is 256"):
+            await a.proxies.wait("p", timeout_s=60)
+        assert len(a.results._lives) < 10
