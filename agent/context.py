@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 from rostra.agent.config.settings import Config
+from rostra.agent.fast_path import FastPath
 from rostra.agent.rights import Known
 from rostra.agent.telemetry.inbox import Inbox
 from rostra.agent.token_watches import TokenWatches
@@ -81,6 +82,7 @@ class Agent:
     reload: Callable[[], Awaitable[Config]] = _LEFT_OUT
     #: What a caller may do with what this agent answers by itself; None while ACLs are off. Servers ask for the rest.
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
+    fast_path: FastPath = field(default_factory=FastPath)
     core_numbers: CoreNumbers = field(default_factory=CoreNumbers)
     #: Anybody may have the services summed up, and a session has few streams: snapshots need theirs.
     summing: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))

@@ -109,9 +109,13 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tu
     if client is None:
         return None, ()
     try:
-        version = str(client.get(path("agent", "version")).get("Rostra", ""))
+        about = client.get(path("agent", "version"))
     except Failed as e:
         return Api(client.address, error=str(e)), ()
+    api = Api(client.address, version=str(about.get("Rostra", "")))
+    if isinstance(fast_path := about.get("HTTPFastPath"), dict):
+        problem, settings = str(fast_path.get("Problem", "")), tuple(map(str, fast_path.get("DisabledBy") or ()))
+        api = api._replace(fast_path_problem=problem, fast_path_disabled_by=settings)
     leader = ""
     peers: tuple[str, ...] = ()
     try:
@@ -121,11 +125,12 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tu
         pass  # no server answers the agent
     # While the agent is away, anybody may listen at its port: tokens go to its socket alone.
     if not client.address.startswith("unix://"):
-        return Api(client.address, "", version, leader, None, (), _proxies(client), _envoy_problems(client)), peers
+        return api._replace(leader=leader, proxies=_proxies(client), envoy_problems=_envoy_problems(client)), peers
     tokens = _tokens(config)
     is_known, lacks = _rights(config, client, tokens) if config.acl_enabled and leader else (None, ())
     own = client if flags["token"] or flags["token-file"] else client.with_token(tokens.agent)
-    return Api(client.address, "", version, leader, is_known, lacks, _proxies(own), _envoy_problems(own)), peers
+    api = api._replace(leader=leader, token_is_known=is_known, lacks=lacks)
+    return api._replace(proxies=_proxies(own), envoy_problems=_envoy_problems(own)), peers
 
 
 def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:

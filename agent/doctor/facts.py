@@ -101,6 +101,9 @@ class Api(NamedTuple):
     proxies: tuple[tuple[str, int], ...] = ()
     #: What `rostra proxy status` calls problems, each with its proxy.
     envoy_problems: tuple[str, ...] = ()
+    #: Why the HTTP fast path cannot work, or ""; and the settings that turn it off.
+    fast_path_problem: str | None = None
+    fast_path_disabled_by: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from rostra.agent.http.declared import parameters
 from rostra.agent.http.machine import describe
 from rostra.agent.http.members import member_json
 from rostra.agent.http.permissions import agent_read, anybody, operator_read
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, Route, from_elsewhere, json_response
 from rostra.agent.measured import ASK_SERVERS_S, ask_servers, core_numbers
 from rostra.connect_proxy.xds.program import VERSIONS
 from rostra.server.state.cluster import Members
@@ -74,9 +74,11 @@ async def self_(request: Request, agent: Agent) -> Response:
 
 async def version(request: Request, agent: Agent) -> Response:
     """The version of Consul whose API this is, and that of Rostra."""
-    return json_response(
-        {"SHA": "", "BuildDate": "0001-01-01T00:00:00Z", "HumanVersion": CONSUL_API_VERSION, "Rostra": __version__}
-    )
+    shown: dict[str, Any] = {"SHA": "", "BuildDate": "0001-01-01T00:00:00Z", "HumanVersion": CONSUL_API_VERSION}
+    shown["Rostra"] = __version__
+    if not from_elsewhere(request.remote):  # for `rostra doctor`, which may have no token
+        shown["HTTPFastPath"] = {"Problem": agent.fast_path.problem, "DisabledBy": agent.fast_path.disabled_by}
+    return json_response(shown)
 
 
 async def host(request: Request, agent: Agent) -> Response:

@@ -1,0 +1,46 @@
+"""Whether the HTTP fast path is on, and if not, why: for the log and `rostra doctor`.
+
+The fast path answers repeated reads and simple key writes without aiohttp's parser. It depends on aiohttp's internals,
+which `agent/http/connection.py` tests at startup, and it cannot apply settings that examine each request.
+"""
+
+from __future__ import annotations
+
+from rostra.agent.config.settings import Config
+from rostra.runtime.log import get
+
+log = get("http")
+
+
+class FastPath:
+    """The HTTP server reports to it; `/v1/agent/version` shows it to clients on this host."""
+
+    def __init__(self) -> None:
+        #: Why it cannot work with the installed aiohttp, or "".
+        self.problem = ""
+        #: The settings that turn it off.
+        self.disabled_by: tuple[str, ...] = ()
+
+    def report_incompatible(self, aiohttp_version: str) -> None:
+        """Record that the startup test of aiohttp's internals has failed."""
+        self.problem = f"aiohttp {aiohttp_version} does not behave as this version of Rostra expects"
+        log.warn(
+            "HTTP fast path is off: requests are slower, and one client's flood can delay others",
+            reason=self.problem,
+            fix="install the version of aiohttp that Rostra's constraints.txt names, and restart the agent",
+        )
+
+    def follow(self, config: Config) -> None:
+        """Record which settings turn it off, and log a change."""
+        is_limited = config.request_limits == "enforcing" and max(config.read_rate, config.write_rate) > 0
+        settings = {
+            "limits.request_limits": is_limited,
+            "limits.rpc_rate": config.rpc_rate > 0,
+            "http_config.block_endpoints (writes only)": config.http_block_endpoints,
+            "http_config.allow_write_http_from (writes only)": config.allow_write_http_from,
+        }
+        before, self.disabled_by = self.disabled_by, tuple(name for name, is_set in settings.items() if is_set)
+        if self.disabled_by and self.disabled_by != before:
+            log.info("HTTP fast path is off because of settings", settings=", ".join(self.disabled_by))
+        elif before and not self.disabled_by and not self.problem:
+            log.info("HTTP fast path is on again")
