@@ -31,7 +31,7 @@ from rostra.server.state.cluster import CLUSTER_CA_KEY, NodeReports
 from rostra.server.state.cluster_ca import trust_of
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.tables import Tables
-from rostra.server.state.txn import Looks
+from rostra.server.state.txn import Looks, denied_parts
 from rostra.server.writes import HOLD_S, on_behalf_of
 from rostra.wire.address import is_address
 from rostra.wire.bounds import NAME_CHARS_MAX
@@ -87,8 +87,9 @@ def _of_the_lock(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
     return can.key_read(key) and (session is None or can.session_read(session.node))
 
 
-def _of_all_parts(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
-    return Looks(args["parts"]).allowed(can, tables)
+def _part_by_part(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """The method checks the permission for each operation of the transaction."""
+    return True
 
 
 class Acts:
@@ -122,7 +123,8 @@ class Acts:
             "session.renew": Act(self.renew_session, _of_the_session),
             "coordinate.update": Act(self.update_coordinate, _of_the_node),
             "lock.why": Act(self.why_locked, _of_the_lock),
-            "txn.read": Act(self.read_together, _of_all_parts),
+            "txn.read": Act(self.read_together, _part_by_part),
+            "txn.denied": Act(self.denied_operations, _part_by_part),
             "member.force-leave": Act(self.force_leave, operator_write),
             "member.leave": Act(self.leave, by_its_key),
             "member.restart": Act(self.restart, by_its_key),
@@ -202,14 +204,19 @@ class Acts:
         )
 
     async def read_together(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
-        """{parts, mode} -> {outcome, known_leader, last_contact_ms}: what a transaction of looks alone shows, see
-        `txn.py`, at one moment that is as new as `mode` promises."""
+        """{parts, mode} -> {outcome, known_leader, last_contact_ms, filtered}: the result of a read-only transaction
+        (see `txn.py`), at one moment that is as new as `mode` promises."""
         looks = Looks(args["parts"])
         await self._node.barrier(args["mode"])
         await self._node.watches.until_whole()
         known, contact_ms = self._node.contact()
-        outcome = looks.outcome(self._node.store.tables)
-        return {"outcome": outcome, "known_leader": known, "last_contact_ms": contact_ms}
+        outcome = looks.outcome(self._node.store.tables, self._node.can(caller), self._node.who(caller))
+        return {"outcome": outcome, "known_leader": known, "last_contact_ms": contact_ms, "filtered": looks.is_filtered}
+
+    async def denied_operations(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{parts} -> [[position, message]] of the parts of a transaction that the caller lacks a permission for."""
+        await self._node.barrier("default")
+        return denied_parts(args["parts"], self._node.can(caller), self._node.who(caller), self._node.store.tables)
 
     async def force_leave(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{name, prune: bool}: an operator says that this node is gone for good."""

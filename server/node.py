@@ -284,7 +284,11 @@ class ServerNode:
         self, caller: Caller | None, can: Authorizer, allowed: Callable[[Authorizer], bool], asked: str
     ) -> Denied:
         """`can` did not pass `allowed`; see `refusal`."""
-        return Denied(refusal(self._who(caller or ANONYMOUS), can, allowed, asked))
+        return Denied(refusal(self.who(caller), can, allowed, asked))
+
+    def who(self, caller: Caller | None) -> str:
+        """Name the caller's token for an error message."""
+        return self._who(caller or ANONYMOUS)
 
     # -- writes -----------------------------------------------------------------------------------------------
 

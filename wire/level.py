@@ -17,7 +17,8 @@ from typing import Any
 #: 2: `propose` and `act` between servers end with their caller. This is release 0.1.0.
 #: 3: a cluster has a level; events; another state in the place of the present one; transactions; who held a lock;
 #:    configuration entries, and intentions for requests; the guard; twice as many clients are remembered.
-LEVEL = 3
+#: 4: transactions that only report errors; ACL rules in every spelling that Consul accepts.
+LEVEL = 4
 #: What says nothing exists since release 0.1.0, at whose level every cluster begins.
 FIRST_LEVEL = 2
 

@@ -25,7 +25,7 @@ from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.kv import DeleteKey, DeleteTree, SetKey
 from rostra.server.state.txn import LOOKS, PARTS_MAX, LookAtCatalog, LookAtKey, LookAtTree, transact
 from rostra.wire.codec import encode_value
-from rostra.wire.errors import BadRequest, TooLarge
+from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError, TooLarge
 
 Given = dict[str, Any]  # the fields of an operation, or of what it is about
 
@@ -53,20 +53,24 @@ async def transaction(request: Request, agent: Agent) -> Response:
     Better: a write is one entry of the log, and each refused operation says why.
     """
     operations = _operations(request, agent.config.kv_max_value_bytes)
-    parts: list[Any] = []
-    errors: list[tuple[int, str]] = []
+    parts: dict[int, Any] = {}  # by the position of the operation
+    invalid: list[tuple[int, str]] = []
     for at, (what, given) in enumerate(operations):
         try:
-            parts.append(_PART_OF[what](given))
+            parts[at] = _PART_OF[what](given)
         except HttpError as e:
-            errors.append((at, e.message))
-    names = [what for what, _ in operations]
-    if errors:
-        return _answer(names, (errors, ()))
-    if not all(isinstance(part, LOOKS) for part in parts):
-        return _answer(names, await write(agent.servers, transact(parts), request.caller))
-    args = {"parts": tuple(map(encode_value, parts)), "mode": read_options(request, agent).mode}
+            invalid.append((at, e.message))
+    names, valid = [what for what, _ in operations], list(parts.values())
+    if invalid and all(map(_is_unconditional, valid)):  # nothing more to learn from the Raft log
+        denied = await _denied(request, agent, valid) if valid and agent.config.acl_enabled else ()
+        return _answer(names, _with_errors((denied, ()), list(parts), invalid))
+    if not all(isinstance(part, LOOKS) for part in valid):
+        outcome = await _write(request, agent, valid, is_aborted=bool(invalid))
+        return _answer(names, _with_errors(outcome, list(parts), invalid))
+    args = {"parts": tuple(map(encode_value, valid)), "mode": read_options(request, agent).mode}
     answer = await agent.servers.act("txn.read", args, caller=request.caller)
+    if invalid:
+        return _answer(names, _with_errors(answer["outcome"], list(parts), invalid))
     known, contact_ms = answer["known_leader"], answer["last_contact_ms"]
     response = _answer(
         names, answer["outcome"], Index=0, LastContact=contact_ms, KnownLeader=known, ConsistencyLevel=""
@@ -75,7 +79,45 @@ async def transaction(request: Request, agent: Agent) -> Response:
         "X-Consul-KnownLeader": "true" if known else "false",
         "X-Consul-LastContact": str(contact_ms),
     }
+    if answer.get("filtered") and request.token:
+        response.headers["X-Consul-Results-Filtered-By-ACLs"] = "true"
     return response
+
+
+async def _write(request: Request, agent: Agent, parts: list[Any], *, is_aborted: bool) -> Any:
+    """Send the parts to the Raft log and return the outcome. A missing permission is an error of its operation."""
+    try:
+        return await write(agent.servers, transact(parts, is_aborted=is_aborted), request.caller)
+    except Denied:
+        if errors := await _denied(request, agent, parts):
+            return errors, ()
+        raise
+    except Conflict:
+        if not is_aborted:
+            raise
+        return (), ()  # until all servers are upgraded, only the invalid operations are reported
+
+
+async def _denied(request: Request, agent: Agent, parts: list[Any]) -> Any:
+    """Return (position, message) for each part that the caller lacks a permission for."""
+    try:
+        return await agent.servers.act("txn.denied", {"parts": transact(parts).parts}, caller=request.caller)
+    except RostraError:  # the token is unknown, or the server is of an older version
+        return ()
+
+
+def _is_unconditional(part: Any) -> bool:
+    """Whether the part succeeds whatever is stored."""
+    if isinstance(part, SetKey):
+        return part.cas is None and part.acquire is None and part.release is None
+    return isinstance(part, DeleteTree) or (isinstance(part, DeleteKey) and part.cas is None)
+
+
+def _with_errors(outcome: Any, positions: list[int], invalid: list[tuple[int, str]]) -> Any:
+    """Merge the errors of the invalid operations with those of the valid ones, which were at `positions`."""
+    if not invalid:
+        return outcome
+    return sorted([*invalid, *((positions[at], why) for at, why in outcome[0] if at < len(positions))]), ()
 
 
 def _operations(request: Request, value_bytes_max: int) -> list[tuple[str, Given]]:

@@ -3,17 +3,19 @@
 A part is a command, whose own rules decide (`kv.py`, `catalog.py`), or a look at something, which may have to be as its
 sender has seen it. Each part meets what those before it have done. Where one fails, the others are tried still: so all
 errors are told at once, and then all is undone. Looks alone need no log: the act `txn.read` answers them.
+A transaction that writes needs the permission for every part. One that only reads omits what the caller may not read.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
 import msgpack
 
-from rostra.acl.authorizer import Authorizer
+from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.acl.refusal import refusal
 from rostra.server.state.catalog import Deregister, Register, find
 from rostra.server.state.kv import NEVER, DeleteKey, DeleteTree, SetKey, delayed
 from rostra.server.state.resource import Resource
@@ -21,10 +23,13 @@ from rostra.server.state.rows import KVRow, ServiceRow
 from rostra.server.state.transaction import Leader, Tables, Tx
 from rostra.wire.codec import Unknown, Vocabulary, encode_value
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError, TooLarge
+from rostra.wire.level import Since
 
 PARTS_MAX = 64
 #: What a transaction shows. Every server remembers the result of a command until its sender has it.
 SHOWN_ROWS_MAX, SHOWN_BYTES_MAX = 2048, 1 << 20
+#: Keys that one read-only transaction may skip because the caller may not read them. It runs without yielding.
+SKIPPED_ROWS_MAX = 16_384
 
 Row = tuple[Any, ...]
 #: ((position of a part, why it failed), ...) and ((position, a row that it shows), ...): one of them is empty.
@@ -32,6 +37,9 @@ Outcome = tuple[tuple[tuple[int, str], ...], tuple[tuple[int, Row], ...]]
 
 _TOO_MUCH = (
     f"a transaction shows at most {SHOWN_ROWS_MAX} rows and {SHOWN_BYTES_MAX} bytes: read what is more outside of one"
+)
+_TOO_MANY_SKIPPED = (
+    f"a transaction skips at most {SKIPPED_ROWS_MAX} keys that the token may not read: use a longer prefix, or ?recurse"
 )
 
 _pack = msgpack.Packer(use_bin_type=True).pack
@@ -120,12 +128,17 @@ _PARTS = Vocabulary((SetKey, DeleteKey, DeleteTree, Register, Deregister, *LOOKS
 
 @dataclass(frozen=True, slots=True)
 class Transact:
-    """Do all parts, in their order, or nothing. Each is (its kind, its fields)."""
+    """Do all parts, in their order, or nothing. Each is (its kind, its fields).
+
+    `is_aborted`: the agent has already refused another operation of the request. The parts run only to report their own
+    errors and are always rolled back. The outcome then has an additional error, at the position after the last part.
+    """
 
     kind: ClassVar[str] = "txn.apply"
     since: ClassVar[int] = 3
     made_of: ClassVar[str] = "parts"
     parts: tuple[tuple[str, dict[str, Any]], ...]
+    is_aborted: Annotated[bool, Since(4)] = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return all(part.allowed(can, tables) for part in _read(_PARTS, self.parts))
@@ -134,18 +147,32 @@ class Transact:
         """What the leader decides about its parts. Raises BadRequest for what no server could apply."""
         parts = _read(_PARTS, self.parts)
         logged = [part.before_log(leader) if hasattr(part, "before_log") else part for part in parts]
-        return self if logged == parts else transact(logged)
+        return self if logged == parts else transact(logged, is_aborted=self.is_aborted)
 
     def apply(self, tx: Tx) -> Outcome:
-        outcome = _run(_read(_PARTS, self.parts), tx)
+        outcome = _run(_read(_PARTS, self.parts), tx, _do)
+        if self.is_aborted:
+            outcome = (*outcome[0], (len(self.parts), "another operation of the transaction is invalid")), ()
         if outcome[0]:
             tx.rollback()
         return outcome
 
 
-def transact(parts: Iterable[Any]) -> Transact:
+def transact(parts: Iterable[Any], *, is_aborted: bool = False) -> Transact:
     """The command that is made of these."""
-    return Transact(tuple(map(encode_value, parts)))
+    return Transact(tuple(map(encode_value, parts)), is_aborted)
+
+
+def denied_parts(parts: Any, can: Authorizer, who: str, tables: Tables) -> tuple[tuple[int, str], ...]:
+    """Return (position, message) for each encoded part that the caller lacks a permission for. Raises BadRequest."""
+    return _denied(enumerate(_read(_PARTS, parts)), can, who, tables)
+
+
+def _denied(parts: Iterable[tuple[int, Any]], can: Authorizer, who: str, tables: Tables) -> tuple[tuple[int, str], ...]:
+    def message(part: Any) -> str:
+        return refusal(who, can, lambda can: part.allowed(can, tables), repr(encode_value(part)[1]))
+
+    return tuple((at, message(part)) for at, part in parts if not part.allowed(can, tables))
 
 
 class Looks:
@@ -153,13 +180,39 @@ class Looks:
 
     def __init__(self, parts: Any) -> None:
         self._parts = _read(_LOOKS, parts)
+        self._skipped = 0
+        #: Whether `outcome` has omitted something that the caller may not read.
+        self.is_filtered = False
 
-    def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        return all(part.allowed(can, tables) for part in self._parts)
+    def outcome(self, tables: Tables, can: Authorizer = EVERYTHING, who: str = "") -> Outcome:
+        """Return what the parts see now, all at one moment. `who` names the caller in errors.
 
-    def outcome(self, tables: Tables) -> Outcome:
-        """What they see now, all at one moment."""
-        return _run(self._parts, Tx(tables))
+        A check of a key that the caller may not read is an error. Any other read of it gives nothing, whether or not
+        the key exists.
+        """
+        checks = ((at, part) for at, part in enumerate(self._parts) if _is_check(part))
+        if denied := _denied(checks, can, who, tables):
+            return denied, ()
+        return _run(self._parts, Tx(tables), lambda part, tx: self._readable_rows(part, tx, can))
+
+    def _readable_rows(self, part: Any, tx: Tx, can: Authorizer) -> Iterator[Row]:
+        if part.allowed(can, tx.tables):
+            yield from part.apply(tx)
+        elif isinstance(part, LookAtTree):
+            for row in part.apply(tx):
+                if can.key_read(row[0]):
+                    yield row
+                    continue
+                self.is_filtered = True
+                self._skipped += 1
+                if self._skipped > SKIPPED_ROWS_MAX:
+                    raise TooLarge(_TOO_MANY_SKIPPED)
+        else:
+            self.is_filtered = True
+
+
+def _is_check(part: Any) -> bool:
+    return isinstance(part, LookAtKey) and part != LookAtKey(part.key)
 
 
 class TransactionResource(Resource, commands=(Transact,)):
@@ -172,14 +225,14 @@ def _read(known: Vocabulary, parts: Any) -> list[Any]:
     return [known.decode(kind, fields) for kind, fields in parts]
 
 
-def _run(parts: Iterable[Any], tx: Tx) -> Outcome:
+def _run(parts: Iterable[Any], tx: Tx, do: Callable[[Any, Tx], Iterable[Row]]) -> Outcome:
     """Each part in its turn, as far as that is possible."""
     errors: list[tuple[int, str]] = []
     shown: list[tuple[int, Row]] = []
     size = 0
     for at, part in enumerate(parts):
         try:
-            for row in _do(part, tx):
+            for row in do(part, tx):
                 # Once it is too much it stays so: a prefix may have gigabytes, and each part looks at another one.
                 size += len(_pack(row)) if size <= SHOWN_BYTES_MAX else 0
                 if size > SHOWN_BYTES_MAX or len(shown) >= SHOWN_ROWS_MAX:

@@ -273,7 +273,7 @@ def test_who_may_change_little_changes_no_more(closed: Closed, attack: str) -> N
     method, path, body = CHANGES[attack]
     before = closed.state()
     answer = closed.ask(method, path.format(own=closed.accessor, policy=closed.policy), body)
-    assert answer.status in (400, 403), answer
+    assert answer.status in ((409,) if path == "/v1/txn" else (400, 403)), answer
     assert MARKER not in answer.text
     assert closed.state() == before
 

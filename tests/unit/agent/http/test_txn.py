@@ -10,6 +10,7 @@ import pytest
 from rostra.agent.config.settings import Config
 from rostra.server.state.kv import GetKey, SetKey
 from rostra.server.state.session import CreateSession
+from rostra.wire.errors import Conflict
 from tests.unit.agent.http.conftest import make_api
 
 SESSION = "8c5a5d4b-6d43-4a0f-9ad5-8b8e2a3c9f01"
@@ -143,3 +144,26 @@ async def test_nodes_services_and_checks_are_set_read_and_deleted_in_one(api):
     deleting = [{what: one[what] | {"Verb": "delete"}} for one in reversed(setting) for what in one]
     assert (await api.put("/v1/txn", deleting)).json["Results"] == []
     assert (await api.get("/v1/catalog/node/n1")).json is None
+
+
+@pytest.mark.parametrize("write", [[], [kv("set", "b")], [kv("delete-tree", "")]])
+async def test_invalid_operation_does_not_hide_the_errors_of_the_others(api, write):
+    api.servers.apply(SetKey("kept", b"1"))
+    reply = await api.put("/v1/txn", [kv("lock"), kv("get"), kv("set", ""), *write])
+    assert (reply.status, [(one["OpIndex"], one["What"]) for one in reply.json["Errors"]]) == (
+        409,
+        [(0, "missing session"), (1, 'key "a" doesn\'t exist'), (2, "Must provide key")],
+    )
+    assert list(api.servers.store.tables.kv.rows) == ["kept"]
+
+
+async def test_invalid_operation_rolls_back_conditional_writes_that_would_succeed(api):
+    reply = await api.put("/v1/txn", [kv("cas", "b", Index=0), kv("lock")])
+    assert reply.json == {"Results": None, "Errors": [{"OpIndex": 1, "What": "missing session"}]}
+    assert not api.servers.store.tables.kv.rows
+
+
+async def test_invalid_operation_is_reported_while_servers_are_too_old_to_try_the_others(api):
+    api.servers.write_errors.append(Conflict("txn.apply needs level 4"))
+    reply = await api.put("/v1/txn", [kv("cas", "b", Index=0), kv("lock")])
+    assert reply.json["Errors"] == [{"OpIndex": 1, "What": "missing session"}]

@@ -7,6 +7,7 @@ import msgpack
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
+from rostra.acl.rights import Rights
 from rostra.server.state import txn
 from rostra.server.state.catalog import Deregister, NodeServices, Register
 from rostra.server.state.kv import NEVER, DeleteKey, DeleteTree, GetKey, KeyNames, SetKey
@@ -234,3 +235,13 @@ def test_a_transaction_needs_the_level_of_the_newest_of_its_parts():
 def test_the_rows_of_a_key_are_the_state_s(log):
     rows = shown(log, SetKey("a", b"1"), LookAtKey("a"))
     assert rows[1][1] == log.ask(GetKey("a"))["a"]
+
+
+def test_read_only_transaction_skips_a_limited_number_of_unreadable_keys(log, monkeypatch):
+    monkeypatch.setattr("rostra.server.state.txn.SKIPPED_ROWS_MAX", 2)
+    for key in ("a", "b", "c"):
+        log.do(SetKey(key, b"1"))
+    nobody = Rights(frozenset())
+    assert Looks([encode_value(LookAtTree("a"))] * 2).outcome(log.store.tables, nobody) == ((), ())
+    ((_, error),), _ = Looks([encode_value(LookAtTree(""))]).outcome(log.store.tables, nobody)
+    assert "keys that the token may not read" in error
