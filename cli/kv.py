@@ -10,6 +10,7 @@ from rostra.cli.api import key_path
 from rostra.cli.arguments import bytes_argument, json_argument, text_argument
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
+from rostra.cli.kv_keys import delete_keys, read_keys, write_key
 from rostra.cli.output import block, is_terminal, progress, say, say_raw, tabbed_json, wide_columns
 
 #: How much `kv put` reads at most. The agent has its own limit, `limits.kv_max_value_size`.
@@ -25,7 +26,7 @@ def _get(call: Call) -> int | None:
             for name in client.find(key_path(key), {"keys": "", "separator": call["separator"]}) or []:
                 say(name)
             return 0
-        rows = client.find(key_path(key), {"recurse": ""} if call["recurse"] else {})
+        rows = read_keys(client, key, recurse=call["recurse"])
     if not rows:
         if call["recurse"]:
             return 0
@@ -88,9 +89,9 @@ def _delete(call: Call) -> None:
         raise Failed("Cannot specify both -cas and -recurse!")
     if call["cas"] and not call["modify-index"]:
         raise Failed("Must specify -modify-index with -cas!")
-    query = {"recurse": "" if call["recurse"] else None, "cas": call["modify-index"] if call["cas"] else None}
+    cas = call["modify-index"] if call["cas"] else None
     with failing(f"Error! Did not delete {key}"):
-        done = call.client.put(key_path(key), None, query, method="DELETE").text == "true"
+        done = delete_keys(call.client, key, recurse=call["recurse"], cas=cas)
     if not done:
         raise Failed(f"Error! Did not delete key {key}: CAS failed")
     say(f"Success! Deleted keys with prefix: {key}" if call["recurse"] else f"Success! Deleted key: {key}")
@@ -99,7 +100,7 @@ def _delete(call: Call) -> None:
 def _export(call: Call) -> None:
     key = _key(call, optional=True)
     with failing("Error querying the agent"):
-        rows = call.client.find(key_path(key), {"recurse": ""}) or []
+        rows = read_keys(call.client, key, recurse=True)
     say(tabbed_json([{"key": r["Key"], "flags": r["Flags"], "value": r["Value"] or ""} for r in rows]))
 
 
@@ -111,7 +112,7 @@ def _import(call: Call) -> None:
     for i, entry in enumerate(_checked(entries)):
         key, flags, value = entry
         try:
-            call.client.put(key_path(key), value, {"flags": flags or None})
+            write_key(call.client, key, value, flags)
         except Failed as e:
             raise Failed(f"Error! Failed writing data for key {key}: {e} ({i} of {len(entries)} imported)") from e
         say(f"Imported: {key}")
@@ -139,11 +140,21 @@ def _checked(entries: Any) -> list[tuple[str, int, bytes]]:
     return found
 
 
+def _exists(call: Call, key: str) -> bool:
+    try:
+        return bool(read_keys(call.client, key))
+    except Failed:  # the command's own request reports the problem
+        return False
+
+
 def _key(call: Call, *, is_read: bool = True, optional: bool = False) -> str:
-    """The key that was named; a leading slash is dropped where keys are read, as no key begins with one."""
+    """Return the key that was named, or with `optional` the prefix.
+
+    As in Consul, a leading slash is dropped, unless a transaction has stored a key of exactly that name.
+    """
     key = call.args[0] if call.args else ""
-    if is_read:
-        key = key.removeprefix("/")
+    if is_read and key.startswith("/") and (optional or not _exists(call, key)):
+        key = key[1:]
     if not key and not optional:
         raise Failed("Error! Missing KEY argument")
     return key

@@ -11,8 +11,9 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from rostra.cli.api import ApiError, Client, key_path, path
+from rostra.cli.api import ApiError, Client, path
 from rostra.cli.errors import Failed
+from rostra.cli.kv_keys import delete_keys, read_keys, write_key
 from rostra.mesh.entries import INTENTIONS, KINDS, decode, title
 
 Json = dict[str, Any]
@@ -184,9 +185,7 @@ class Keys(Resource):
         except ApiError as e:
             if e.code != 409:
                 raise
-            rows = [
-                row for key in some for row in client.find(key_path(key)) or ()
-            ]  # one has gone, or all are too large
+            rows = [row for key in some for row in read_keys(client, key)]  # one has gone, or all are too large
         if client is self.source:
             self.locked |= {row["Key"] for row in rows if row.get("Session")}
         return {row["Key"]: (row["Flags"], row["Value"] or "") for row in rows}
@@ -203,10 +202,10 @@ class Keys(Resource):
 
     def write(self, name: str, wanted: Any, there: Any) -> None:
         flags, value = wanted
-        self.target.put(key_path(name), binascii.a2b_base64(value), {"flags": flags or None})
+        write_key(self.target, name, binascii.a2b_base64(value), flags)
 
     def delete(self, name: str, there: Any) -> None:
-        self.target.put(key_path(name), method="DELETE")
+        delete_keys(self.target, name)
 
 
 def _batches(wanted: Mapping[str, Any]) -> Iterator[list[str]]:

@@ -1,0 +1,79 @@
+"""Reads, writes and deletes KV keys of any name.
+
+`/v1/txn` accepts keys that a URL path cannot carry: with control characters, empty or dot segments, or very long ones.
+These functions use `/v1/kv/KEY` if possible and a transaction of one operation otherwise, so that every stored key can
+be exported, imported and deleted.
+"""
+
+from __future__ import annotations
+
+import binascii
+import json
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from rostra.cli.api import ApiError, Client, key_path, path
+
+#: An agent's limit for the request line is 64 KiB.
+_PATH_CHARS_MAX = 60_000
+
+T = TypeVar("T")
+Json = dict[str, Any]
+
+
+def read_keys(client: Client, key: str, *, recurse: bool = False) -> list[Json]:
+    """Return the entry of a key, or all entries with that prefix. The list is empty if there is none."""
+    return _by_path_or_transaction(
+        key,
+        lambda: client.find(key_path(key), {"recurse": "" if recurse else None}) or [],
+        lambda: _transact(client, "get-tree" if recurse else "get", key, unless="doesn't exist") or [],
+    )
+
+
+def write_key(client: Client, key: str, value: bytes, flags: int) -> None:
+    encoded = binascii.b2a_base64(value, newline=False).decode()
+    _by_path_or_transaction(
+        key,
+        lambda: bool(client.put(key_path(key), value, {"flags": flags or None})),
+        lambda: bool(_transact(client, "set", key, Value=encoded, Flags=flags)),
+    )
+
+
+def delete_keys(client: Client, key: str, *, recurse: bool = False, cas: int | None = None) -> bool:
+    """Delete a key, or all keys with that prefix. Return False if the key's ModifyIndex is not `cas`."""
+    query = {"recurse": "" if recurse else None, "cas": cas}
+    verb = "delete-tree" if recurse else "delete" if cas is None else "delete-cas"
+    return _by_path_or_transaction(
+        key,
+        lambda: client.put(key_path(key), None, query, method="DELETE").text == "true",
+        lambda: _transact(client, verb, key, unless="index is stale", Index=cas or 0) is not None,
+    )
+
+
+def _by_path_or_transaction(key: str, by_path: Callable[[], T], by_transaction: Callable[[], T]) -> T:
+    *directories, last = key.split("/")
+    is_rewritten = "" in directories or bool({".", ".."} & {*directories, last})  # the agent would redirect
+    if is_rewritten or not key.isprintable() or len(key_path(key)) > _PATH_CHARS_MAX:
+        is_utf8 = not any("\ud800" <= c <= "\udfff" for c in key)
+        return by_transaction() if is_utf8 else by_path()  # no such key exists, and the agent says why
+    try:
+        return by_path()
+    except ApiError as e:
+        if e.code != 400 or "unprintable" not in e.text:
+            raise
+        return by_transaction()  # the agent's Python knows an older version of Unicode
+
+
+def _transact(client: Client, verb: str, key: str, *, unless: str = "", **fields: Any) -> list[Json] | None:
+    """Return the entries that one operation gives, or None if its error ends with `unless`. Raises ApiError."""
+    body = json.dumps([{"KV": {"Verb": verb, "Key": key, **fields}}], ensure_ascii=False).encode()
+    try:
+        answer = client.put(path("txn"), body)
+    except ApiError as e:
+        if e.code != 409 or not e.text.startswith("{"):
+            raise
+        error = json.loads(e.text)["Errors"][0]["What"]
+        if unless and error.endswith(unless):
+            return None
+        raise ApiError(e.code, error) from None
+    return [result["KV"] for result in json.loads(answer.body)["Results"] or ()]
