@@ -37,9 +37,11 @@ function Links({ title, chosen = [], set }) {
     </fieldset>`;
 }
 
+/** The command that does what Save does. With -no-merge it has to name every field, also those not shown here. */
 function commandOf(kind, row) {
   const flags = (name, all, spelled) => (all ?? []).map((one) => `-${name}=${spelled(one)}`);
   const joined = (...words) => words.filter(Boolean).join(":");
+  const variableOf = (template) => template.TemplateVariables?.Name;
   const command = cli(
     `acl ${kind} ${idOf(row) ? "update" : "create"}`,
     ...(idOf(row) ? [`-id=${idOf(row)}`, "-no-merge"] : []),
@@ -50,7 +52,9 @@ function commandOf(kind, row) {
     ...flags("policy-id", row.Policies, idOf),
     ...flags("role-id", row.Roles, idOf),
     ...flags("service-identity", row.ServiceIdentities, (one) => joined(one.ServiceName, one.Datacenters?.join())),
-    ...flags("node-identity", row.NodeIdentities, (one) => joined(one.NodeName, one.Datacenter)),
+    ...flags("node-identity", row.NodeIdentities, (one) => `${one.NodeName}:${one.Datacenter ?? ""}`),
+    ...flags("templated-policy", row.TemplatedPolicies, (one) => joined(one.TemplateName, one.Datacenters?.join())),
+    ...flags("var", row.TemplatedPolicies?.filter(variableOf), (one) => `name:${variableOf(one)}`),
   );
   return kind === "policy" ? piped(row.Rules ?? "", `${command} -rules=-`) : command;
 }
@@ -63,8 +67,10 @@ function Editor({ kind, stored, mayWrite }) {
   const field = (name, more) => html`<${Field} label=${name} value=${row[name]} set=${set(name)} ...${more} />`;
   const identities = row.ServiceIdentities ?? [];
   if (services !== undefined) {
-    const named = (ServiceName) => identities.find((one) => one.ServiceName === ServiceName) ?? { ServiceName };
-    row.ServiceIdentities = services.split(/[\s,]+/).filter(Boolean).map(named);
+    // A name keeps its datacenters, which are not shown. It may have several identities.
+    const byName = Map.groupBy(identities, (one) => one.ServiceName);
+    const names = [...new Set(services.split(/[\s,]+/).filter(Boolean))];
+    row.ServiceIdentities = names.flatMap((ServiceName) => byName.get(ServiceName) ?? { ServiceName });
   }
   row.ExpirationTTL ||= undefined;
   const id = idOf(row);
