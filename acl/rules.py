@@ -1,17 +1,18 @@
-"""The rules of a policy, as plain data of its HCL or JSON text: what they grant, and what of them means nothing.
+"""Reads the rules of an ACL policy: what they grant, and which parts have no effect.
 
     service "web" { policy = "write" intentions = "read" }
     key_prefix "" { policy = "read" }
     operator = "read"
 
-The language is Consul's (https://developer.hashicorp.com/consul/docs/secure/acl/rule). It takes what nobody knows, and
-that grants nothing: whoever writes a policy is told, see `Rules.remarks`.
+The language is Consul's (https://developer.hashicorp.com/consul/docs/secure/acl/rule). Keywords ignore case, repeated
+blocks all apply, and unknown keywords grant nothing (see `Rules.remarks`). Unlike in Consul, a deny always applies.
+The input is plain data: a block is a mapping, or a tuple of mappings as `parse_entries` of `wire/hcl.py` returns it.
 """
 
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 #: Resources with names, each of which has a twin for all names that begin with its own: `key_prefix`.
@@ -22,9 +23,9 @@ RESOURCES = (*SINGLE, "intention", *NAMED)
 #: The stronger comes later. A rule of one name that is given twice has the strongest.
 LEVELS = ("read", "list", "write", "deny")
 PREFIX = "_prefix"
-#: What a service's rule says of the intentions for it, where it says nothing.
-_INTENTIONS = {"read": "read", "write": "read", "deny": "deny"}
-_FIELDS = {"policy", "intentions", "sentinel"}
+_KEYWORDS = (*SINGLE, *NAMED, *(name + PREFIX for name in NAMED))
+
+Block = Mapping[str, Any] | tuple[Mapping[str, Any], ...]
 
 
 class Grant(NamedTuple):
@@ -56,6 +57,8 @@ class Remark(NamedTuple):
 class Rules(NamedTuple):
     grants: tuple[Grant, ...]
     remarks: tuple[Remark, ...]
+    #: Whether a keyword or level is not in lower case, or a level is empty. Feature level 3 does not read those.
+    has_loose_spelling: bool = False
 
 
 class BadRule(ValueError):
@@ -66,68 +69,145 @@ class BadRule(ValueError):
         self.container, self.key = container, key
 
 
-def read_rules(value: Mapping[str, Any]) -> Rules:
-    """What these rules grant. Raises BadRule."""
-    grants: list[Grant] = []
-    remarks: list[Remark] = []
-    levels: dict[tuple[str, str], str] = {}  # of the rules so far
-    for word, given in value.items():
-        resource = word.removesuffix(PREFIX)
-        if word in SINGLE:
-            grants.append(Grant(word, "", False, _level(value, word, word, "", given)))
-        elif resource in NAMED:
-            for container, name, rule in _rules(given):
-                new = tuple(_named(resource, name, word != resource, container, rule, remarks))
-                before = levels.setdefault((word, name), new[0].level)
-                if before != new[0].level:
-                    weak, strong = sorted((before, new[0].level), key=LEVELS.index)
-                    said = f'{word} "{name}" has two rules: {strong} decides, and {weak} does nothing'
-                    remarks.append(Remark(container, name, said))
-                    levels[word, name] = strong
-                grants += new
-        else:
-            known = [*SINGLE, *NAMED, *(name + PREFIX for name in NAMED)]
-            near = difflib.get_close_matches(word, known, 1, 0.6)
-            meant = f": did you mean {near[0]}?" if near else f", which are {', '.join(known)}"
-            remarks.append(Remark(value, word, f'"{word}" is no resource and grants nothing{meant}'))
-    return Rules(tuple(grants), tuple(remarks))
+class _Entry(NamedTuple):
+    container: Any
+    key: str
+    value: Any
 
 
-def _rules(given: Any) -> Iterator[tuple[Any, str, Any]]:
-    """(where it stands, name, rule) of each: a block with a label, blocks, or a map by name."""
-    for block in given if isinstance(given, list) else [given]:
-        if isinstance(block, dict):
-            for name, rule in block.items():
-                for one in rule if isinstance(rule, list) else [rule]:
-                    yield block, name, one
+def read_rules(rules: Block, *, is_stored: bool = False) -> Rules:
+    """Return what these rules grant. Raises BadRule.
+
+    `is_stored`: skip what is invalid instead. An earlier version ignored it, and the other rules must still apply.
+    """
+    reader = _Reader(is_stored)
+    reader.read(rules)
+    return Rules(tuple(reader.grants), tuple(reader.remarks), reader.has_loose_spelling)
 
 
-def _named(
-    resource: str, name: str, is_prefix: bool, container: Any, rule: Any, remarks: list[Remark]
-) -> Iterator[Grant]:
-    if not isinstance(rule, dict):
-        raise BadRule(container, name, f'{resource} "{name}": the rule is a block with a policy')
-    remarks += [
-        Remark(rule, field, f'"{field}" means nothing in the rule of {resource} "{name}"')
-        for field in rule
-        if field not in _FIELDS or (field == "intentions" and resource not in ("service", "identity"))
-    ]
-    level = _level(container, name, resource, name, rule.get("policy", ""))
-    yield Grant(resource, name, is_prefix, level)
-    if resource == "service":
-        intentions = rule.get("intentions") or _INTENTIONS[level]
-        if intentions not in _INTENTIONS:
-            raise BadRule(rule, "intentions", f'Invalid service intentions policy: {_shown(intentions)} for "{name}"')
-        yield Grant("intention", name, is_prefix, intentions)
+class _Reader:
+    def __init__(self, is_stored: bool) -> None:
+        self.grants: list[Grant] = []
+        self.remarks: list[Remark] = []
+        self.has_loose_spelling = False
+        self._is_stored = is_stored
+        self._levels: dict[tuple[str, str], str] = {}  # (keyword, name) -> the strongest level so far
+
+    def read(self, rules: Block) -> None:
+        singles: dict[str, list[_Entry]] = {}
+        for entry in _entries(rules):
+            keyword = self._keyword(entry.key, _KEYWORDS)
+            if keyword in SINGLE:
+                singles.setdefault(keyword, []).append(entry)
+            elif keyword:
+                for block in self._blocks(entry, f'{keyword} takes blocks, such as {keyword} "NAME" {{ policy = … }}'):
+                    for named in _entries(block):
+                        self._read_named(keyword, named)
+            else:
+                near = difflib.get_close_matches(entry.key.lower(), _KEYWORDS, 1, 0.6)
+                meant = f": did you mean {near[0]}?" if near else f", which are {', '.join(_KEYWORDS)}"
+                self._remark(entry, f'"{entry.key}" is no resource and grants nothing{meant}')
+        for resource, entries in singles.items():
+            written = self._level(entries, f"{resource} policy", "")
+            if written.lower() == "deny" or written in LEVELS:
+                self.grants.append(Grant(resource, "", False, written.lower()))
+            elif written:
+                hint = f'write {resource} = "{written.lower()}"'
+                self._remark(entries[-1], f'{resource} = "{written}" grants nothing, as in Consul: {hint}')
+            else:
+                self.has_loose_spelling = True
+
+    def _read_named(self, keyword: str, named: _Entry) -> None:
+        resource, name = keyword.removesuffix(PREFIX), named.key
+        known = ("policy", "sentinel", *(["intentions"] if resource in ("service", "identity") else []))
+        for rule in self._blocks(named, f'{resource} "{name}": the rule is a block with a policy'):
+            fields: dict[str, list[_Entry]] = {field: [] for field in known}
+            for entry in _entries(rule):
+                if field := self._keyword(entry.key, known):
+                    fields[field].append(entry)
+                else:
+                    self._remark(entry, f'"{entry.key}" means nothing in the rule of {resource} "{name}"')
+            written = self._level(fields["policy"], f"{resource} policy", f' for "{name}"')
+            if not written:
+                self._refuse(named, _invalid_level(f"{resource} policy", f'none is said for "{name}"'))
+                continue
+            grant = Grant(resource, name, keyword != resource, written.lower())
+            self._add(keyword, named, grant)
+            if resource == "service":
+                self.grants.append(self._intentions(named, grant, written, fields["intentions"]))
+
+    def _add(self, keyword: str, named: _Entry, grant: Grant) -> None:
+        self.grants.append(grant)
+        before = self._levels.setdefault((keyword, grant.name), grant.level)
+        if before != grant.level:
+            weak, strong = sorted((before, grant.level), key=LEVELS.index)
+            self._levels[keyword, grant.name] = strong
+            self._remark(named, f'{keyword} "{grant.name}" has two rules: {strong} decides, and {weak} does nothing')
+
+    def _intentions(self, named: _Entry, service: Grant, written: str, entries: Sequence[_Entry]) -> Grant:
+        """Return the rule for a service's intentions. By default they are readable if the service is."""
+        level = self._level(entries, "service intentions policy", f' for "{service.name}"').lower()
+        if not level:
+            level = "read" if written in ("read", "write") else "deny"
+            if service.level != "deny" and level == "deny":
+                hint = f'write "{service.level}"'
+                self._remark(named, f'policy = "{written}" denies reading the intentions, as in Consul: {hint}')
+        return service._replace(resource="intention", level=level)
+
+    def _level(self, entries: Sequence[_Entry], what: str, of: str) -> str:
+        """Return the level that these entries set, as written, or "". A deny wins; otherwise the last entry does."""
+        valid = [entry for entry in entries if entry.value in (None, "") or _is_level(entry.value, what)]
+        if entries and (not valid or valid[-1] is not entries[-1]):
+            self._refuse(entries[-1], _invalid_level(what, f"{_shown(entries[-1].value)}{of}"))
+        levels: list[str] = [entry.value or "" for entry in valid]
+        if not levels:
+            return ""
+        level = next((one for one in levels if one.lower() == "deny"), levels[-1])
+        if len({one.lower() for one in levels}) > 1:
+            self._remark(valid[-1], f'the {what}{of} is set more than once: "{level}" applies')
+        self.has_loose_spelling |= level != level.lower()
+        return level
+
+    def _keyword(self, written: str, known: Sequence[str]) -> str:
+        """Return the known keyword that was written in any case, or ""."""
+        keyword = written.lower().replace("\N{LATIN SMALL LETTER LONG S}", "s")  # as Go folds case
+        if keyword not in known:
+            return ""
+        self.has_loose_spelling |= keyword != written
+        return keyword
+
+    def _blocks(self, entry: _Entry, error: str) -> Iterator[Block]:
+        """Yield the block, or each block of the list, that is the entry's value."""
+        for value in entry.value if isinstance(entry.value, list) else [entry.value]:
+            if isinstance(value, Mapping | tuple):
+                yield value
+            else:
+                self._refuse(entry, error)
+
+    def _remark(self, entry: _Entry, text: str) -> None:
+        self.remarks.append(Remark(entry.container, entry.key, text))
+
+    def _refuse(self, entry: _Entry, text: str) -> None:
+        if not self._is_stored:
+            raise BadRule(entry.container, entry.key, text)
 
 
-def _level(container: Any, key: str, resource: str, name: str, given: Any) -> str:
-    allowed = LEVELS if resource == "key" else ("read", "write", "deny")
-    if isinstance(given, str) and given in allowed:
-        return given
-    of = f' for "{name}"' if resource in NAMED else ""
-    said = f"{_shown(given)}{of}" if given else f"none is said{of}"
-    raise BadRule(container, key, f"Invalid {resource} policy: {said}; it must be {', '.join(allowed)}")
+def _entries(block: Block) -> Iterator[_Entry]:
+    for container in block if isinstance(block, tuple) else (block,):
+        for key, value in container.items():
+            yield _Entry(container, key, value)
+
+
+def _allowed_levels(what: str) -> tuple[str, ...]:
+    return LEVELS if what == "key policy" else ("read", "write", "deny")
+
+
+def _is_level(value: Any, what: str) -> bool:
+    return isinstance(value, str) and value.lower() in _allowed_levels(what)
+
+
+def _invalid_level(what: str, found: str) -> str:
+    return f"Invalid {what}: {found}; it must be {', '.join(_allowed_levels(what))}"
 
 
 def _shown(given: Any) -> str:

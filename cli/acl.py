@@ -334,15 +334,15 @@ def _who_can(call: Call, kind: str) -> None:
 def _lint(call: Call, kind: str) -> int:
     """Looks at the rules here: no agent is asked."""
     from rostra.acl.rules import BadRule, read_rules
-    from rostra.wire.hcl import SyntaxProblem, parse_hcl
+    from rostra.wire.hcl import SyntaxProblem, parse_entries
 
     if not call.args:
         raise UsageError("which file? - is stdin")
     source = call.args[0]
     text = read_text(source)
     try:
-        document = parse_hcl(text, source)
-        rules = read_rules(document.value)
+        document = parse_entries(text, source)
+        rules = read_rules(document.entries)
     except SyntaxProblem as e:
         raise Failed(str(e)) from None
     except BadRule as e:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.rights import Rights
-from rostra.acl.rules import BadRule, Grant, read_rules
+from rostra.acl.rules import Grant, read_rules
 from rostra.acl.templates import grants_of
 from rostra.runtime.metrics import durations
 from rostra.server.state.acl import ANONYMOUS, ANONYMOUS_SECRET, Identity, RoleRow, TokenRow
@@ -24,7 +24,7 @@ from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
-from rostra.wire.hcl import SyntaxProblem, parse_hcl
+from rostra.wire.hcl import SyntaxProblem, parse_entries
 
 #: Secrets whose rights are remembered. Whoever guesses must not fill the memory. Each node of a fleet may have its own.
 KNOWN_MAX = 32_768
@@ -51,10 +51,10 @@ def secret_hash(key: str, secret: str) -> str:
 
 @functools.lru_cache(maxsize=512)
 def grants_in(rules: str) -> tuple[Grant, ...]:
-    """What a policy's text grants. One that cannot be read grants nothing: it was refused when it was written."""
+    """Return what a stored policy grants. Its syntax was checked when it was written."""
     try:
-        return read_rules(parse_hcl(rules, is_stored=True).value).grants
-    except (SyntaxProblem, BadRule):
+        return read_rules(parse_entries(rules, is_stored=True).entries, is_stored=True).grants
+    except SyntaxProblem:
         return ()
 
 

@@ -4,6 +4,7 @@ One scanner serves both: `parse_hcl` and `parse_json` give a `Document`, whose `
 `file:line:column` that an error message needs. It knows no key of a configuration and no rule. HCL1 as Consul reads it.
 A block that occurs once is a dict, one that is repeated is a list of dicts.
 A label is one more level: `service "web" { … }` is {"service": {"web": {…}}}. `${…}` is kept as written.
+`parse_entries` is for ACL rules, of which none may be lost: it merges nothing and keeps every repeated key.
 """
 
 from __future__ import annotations
@@ -40,6 +41,11 @@ _ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|x[0-9a-fA-F]{2}|[0-7]{
 _SIMPLE_ESCAPES = {"n": "\n", "t": "\t", "r": "\r", "a": "\a", "b": "\b", "f": "\f", "v": "\v", '"': '"', "\\": "\\"}
 _CONSTANTS = {"true": True, "false": False}
 _END = "end of file"
+#: A run of escapes for bytes above 127. An escaped backslash is matched too, so that it cannot start such a run.
+_HIGH_BYTES = re.compile(r"\\\\|(?:\\x[89a-fA-F][0-9a-fA-F]|\\[23][0-7]{2})+")
+
+#: A block as it was written: one {key: value} for each entry, in order.
+Entries = tuple[dict[str, Any], ...]
 
 
 class SyntaxProblem(ValueError):
@@ -56,6 +62,7 @@ class Document:
     def __init__(self, file: str, text: str) -> None:
         self.file = file
         self.value: dict[str, Any] = {}
+        self.entries: Entries = ()  # `parse_entries` sets this instead of `value`
         self.repeated: list[tuple[dict[str, Any], str]] = []  # scalars given twice in one block; the last one counts
         self._text = text
         self._offsets: dict[tuple[int, str | int], int] = {}  # (id of the container, key); `value` keeps them alive
@@ -77,24 +84,32 @@ def parse_hcl(text: str, file: str = "", *, is_stored: bool = False) -> Document
 
     `is_stored`: the text was accepted earlier, perhaps by a version that allowed huge numbers and lone surrogates.
     """
-    if text.lstrip(" \t\r\n\ufeff").startswith("{"):
+    if _is_json(text):
         return parse_json(text, file, is_stored=is_stored)
     scanner = _Hcl(file, text, is_stored)
-    scanner.document.value = scanner.items(closing="", depth=0)
+    scanner.document.value = scanner.top_level()
     return scanner.document
 
 
 def parse_json(text: str, file: str = "", *, is_stored: bool = False) -> Document:
     """The JSON object written in `text`. Raises SyntaxProblem."""
     scanner = _Json(file, text, is_stored)
-    kind, word, at = scanner.next()
-    if word != "{":
-        raise scanner.fail(at, f"expected an object that starts with '{{', found {_show(kind, word)}")
-    scanner.document.value = scanner.object(depth=1)
-    kind, word, at = scanner.next()
-    if kind:
-        raise scanner.fail(at, f"nothing may follow the object, found {_show(kind, word)}")
+    scanner.document.value = scanner.top_level()
     return scanner.document
+
+
+def parse_entries(text: str, file: str = "", *, is_stored: bool = False) -> Document:
+    """Parse like `parse_hcl`, but set `Document.entries`, in which every block is a tuple of its entries.
+
+    As in Consul's ACL rules, JSON may have trailing commas, and byte escapes in strings are UTF-8.
+    """
+    scanner = (_JsonEntries if _is_json(text) else _HclEntries)(file, text, is_stored)
+    scanner.document.entries = scanner.top_level()
+    return scanner.document
+
+
+def _is_json(text: str) -> bool:
+    return text.lstrip(" \t\r\n\ufeff").startswith("{")
 
 
 def number_problem(word: str) -> str:
@@ -183,6 +198,23 @@ class _Scanner:
 class _Json(_Scanner):
     token_pattern = _JSON_TOKEN
     space_pattern = _JSON_SPACE
+    allows_trailing_comma = False
+
+    def top_level(self) -> Any:
+        kind, word, at = self.next()
+        if word != "{":
+            raise self.fail(at, f"expected an object that starts with '{{', found {_show(kind, word)}")
+        found = self.object(depth=1)
+        kind, word, at = self.next()
+        if kind:
+            raise self.fail(at, f"nothing may follow the object, found {_show(kind, word)}")
+        return found
+
+    def put(self, found: dict[str, Any], name: str, value: Any, at: int) -> None:
+        if name in found:
+            self.document.repeated.append((found, name))
+        self.offsets[id(found), name] = at
+        found[name] = value
 
     def odd_escape(self, code: str, at: int) -> str:
         return "/" if code == "/" else super().odd_escape(code, at)
@@ -199,10 +231,7 @@ class _Json(_Scanner):
             colon_kind, colon, colon_at = self.next()
             if colon_kind != "mark" or colon != ":":
                 raise self.fail(colon_at, f"expected ':' after the key {key!r}, found {_show(colon_kind, colon)}")
-            if key in found:
-                self.document.repeated.append((found, key))
-            self.offsets[id(found), key] = at
-            found[key] = self.value(depth)
+            self.put(found, key, self.value(depth), at)
             kind, word, at = self.next()
             if kind == "mark" and word == "}":
                 return found
@@ -211,6 +240,8 @@ class _Json(_Scanner):
             comma_at = at
             kind, word, at = self.next()
             if kind == "mark" and word == "}":
+                if self.allows_trailing_comma:
+                    return found
                 raise self.fail(comma_at, "a comma after the last entry is not JSON")
 
     def array(self, depth: int) -> list[Any]:
@@ -218,7 +249,7 @@ class _Json(_Scanner):
         while True:
             before = self.position
             kind, word, at = self.next()
-            if word == "]" and not found:
+            if word == "]" and (not found or self.allows_trailing_comma):
                 return found
             self.position = before
             self.offsets[id(found), len(found)] = at
@@ -247,6 +278,9 @@ class _Json(_Scanner):
 class _Hcl(_Scanner):
     token_pattern = _HCL_TOKEN
     space_pattern = _HCL_SPACE
+
+    def top_level(self) -> Any:
+        return self.items(closing="", depth=0)
 
     def unusual(self, at: int) -> tuple[str, str, int]:
         if self.text.startswith('"', at):
@@ -382,6 +416,38 @@ class _Hcl(_Scanner):
         if indented and prefix and all(line.startswith(prefix) for line in lines):
             return "".join(line[len(prefix) :] + "\n" for line in lines)
         return body
+
+
+class _KeepsEntries(_Scanner):
+    """Stores each entry of a block under its position, so that no entry replaces or joins another."""
+
+    def put(self, found: dict[Any, Any], name: str, value: Any, at: int) -> None:
+        entry = found[len(found)] = {name: value}
+        self.offsets[id(entry), name] = at
+
+    def unquote(self, word: str, at: int) -> str:
+        return super().unquote(_HIGH_BYTES.sub(_as_utf8, word), at)
+
+
+class _JsonEntries(_KeepsEntries, _Json):
+    allows_trailing_comma = True
+
+    def object(self, depth: int) -> Any:
+        return tuple(super().object(depth).values())
+
+
+class _HclEntries(_KeepsEntries, _Hcl):
+    def items(self, closing: str, depth: int, opened_at: int = 0) -> Any:
+        return tuple(super().items(closing, depth, opened_at).values())
+
+
+def _as_utf8(escapes: re.Match[str]) -> str:
+    """Return the characters that byte escapes encode, or the escapes themselves if they are not UTF-8."""
+    codes = escapes[0].split("\\")[1:]
+    try:
+        return bytes(int(code[1:], 16) if code.startswith("x") else int(code, 8) for code in codes).decode()
+    except ValueError:
+        return escapes[0]
 
 
 def _number(word: str) -> int | float:

@@ -47,8 +47,8 @@ from rostra.server.state.acl import (
 from rostra.server.state.rows import read_row
 from rostra.wire.caller import Caller
 from rostra.wire.durations import MILLISECOND, SECOND, format_duration
-from rostra.wire.errors import BadRequest, Denied, RostraError
-from rostra.wire.hcl import SyntaxProblem, parse_hcl
+from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
+from rostra.wire.hcl import SyntaxProblem, parse_entries, parse_hcl
 
 _TTL_MIN_S, _TTL_MAX_S = 60, 24 * 3600
 #: Minimum length of a secret that a client chooses. Shorter ones can be guessed.
@@ -57,6 +57,10 @@ _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 #: Built-in objects have the IDs that begin with this.
 _RESERVED = "00000000-0000-0000-0000-0000000000"
 _NOT_FOUND = "ACL not found"
+_OLD_PARSER = (
+    "Older servers would misread these rules. Until all are upgraded, write keywords and levels in lower case, and"
+    " avoid repeated keys, empty levels, byte escapes and trailing commas"
+)
 _QUESTIONS_MAX, _REMARKS_MAX = 64, 8
 
 _LINK = Table(fields(Type.TEXT, "id name"), is_strict=False)
@@ -230,18 +234,23 @@ def _identities(body: Json) -> tuple[Identity, ...]:
     )
 
 
-def _remarks(rules: str) -> str:
-    """What of these rules grants nothing. Raises HttpError for what is wrong."""
+def _check_rules(text: str) -> tuple[str, bool]:
+    """Return the warnings about these rules, and `SetPolicy.needs_new_parser`. Raises HttpError for invalid rules."""
     try:
-        document = parse_hcl(rules, "rules")
-        grants, remarks = read_rules(document.value)
-        if not grants and not remarks:
-            return "it has no rules, and grants nothing"
-        return "; ".join(f"{document.where(one.container, one.key)}: {one.text}" for one in remarks[:_REMARKS_MAX])
+        document = parse_entries(text, "rules")
+        rules = read_rules(document.entries)
     except SyntaxProblem as e:
         raise HttpError(500, f"Failed to parse ACL rules: {e}") from None
     except BadRule as e:
         raise HttpError(500, f"{e} ({document.where(e.container, e.key)})") from None
+    warnings = [f"{document.where(one.container, one.key)}: {one.text}" for one in rules.remarks[:_REMARKS_MAX]]
+    if not rules.grants and not warnings:
+        warnings = ["it has no rules, and grants nothing"]
+    try:  # feature level 3 parses rules like a configuration file, in which a repeated key replaces the earlier one
+        is_same = set(read_rules(parse_hcl(text).value).grants) == set(rules.grants)
+    except (SyntaxProblem, BadRule):
+        is_same = False
+    return "; ".join(warnings), rules.has_loose_spelling or not is_same
 
 
 def as_declared(request: Request, table: Table, what: str) -> Json:
@@ -305,12 +314,17 @@ async def set_policy(request: Request, agent: Agent) -> Response:
     """Makes or replaces a policy. Rules that mean nothing are named in a warning."""
     body = as_declared(request, _POLICY, "Policy")
     policy_id = _id(request, body["id"], "Policy")
-    remarks = _remarks(body["rules"])
+    remarks, needs_new_parser = _check_rules(body["rules"])
     given = {name: body[name] for name in ("name", "description", "rules")} | {
         "datacenters": tuple(body["datacenters"])
     }
-    command = SetPolicy(policy_id or str(uuid.uuid4()), given, exists=bool(policy_id), cas=_cas(request))
-    await write(agent.servers, command, request.caller)
+    command = SetPolicy(policy_id or str(uuid.uuid4()), given, bool(policy_id), _cas(request), needs_new_parser)
+    try:
+        await write(agent.servers, command, request.caller)
+    except Conflict as e:
+        if needs_new_parser and "needs level" in e.message:
+            raise Conflict(f"{e.message}. {_OLD_PARSER}") from None
+        raise
     return _warning(_policy_shown(await row_of(request, agent, Policies, command.id)), remarks)
 
 

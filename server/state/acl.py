@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any, ClassVar, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 from sortedcontainers import SortedList
 
@@ -21,6 +21,7 @@ from rostra.server.state.resource import Resource, Table, regroup
 from rostra.server.state.transaction import Leader, OfServers, Tables, Tx, Undivided, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied
+from rostra.wire.level import Since
 
 RIGHTS = "table:rights"
 NO_ACLS = "this cluster has no ACLs yet: servers need acl.enabled = true"
@@ -168,7 +169,8 @@ class BootstrapAcls:
 class SetPolicy:
     """Create or replace a policy. `policy` has the fields of PolicyRow by name, without id and indexes.
 
-    `id` is chosen before the log. `exists`: there must be one, which is replaced.
+    `id` is chosen before the log. `exists`: there must be one, which is replaced. `needs_new_parser`: servers of
+    feature level 3 would read the rules differently, and could miss a deny. It only keeps the command out of their log.
     """
 
     kind: ClassVar[str] = "acl.set-policy"
@@ -178,6 +180,7 @@ class SetPolicy:
     policy: dict[str, Any]
     exists: bool = False
     cas: int | None = None
+    needs_new_parser: Annotated[bool, Since(4)] = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_write()
@@ -283,7 +286,10 @@ class DeleteRole:
 
 @dataclass(frozen=True, slots=True)
 class SetToken:
-    """As SetPolicy, of a token. `secret` is that of a new one; `ttl_ms`: 0 for one that has no end."""
+    """As SetPolicy, of a token. `secret` is that of a new one; `ttl_ms`: 0 for one that does not expire.
+
+    With `ttl_ms`, `token` may also give the exact `expires_ms`, which leaders of earlier versions ignore.
+    """
 
     kind: ClassVar[str] = "acl.set-token"
     since: ClassVar[int] = 3
@@ -304,7 +310,7 @@ class SetToken:
         if self.secret:
             token["hash"] = leader.hash_of(self.secret)
         if self.ttl_ms:
-            token["expires_ms"] = leader.wall_ms() + self.ttl_ms
+            token["expires_ms"] = self.token.get("expires_ms") or leader.wall_ms() + self.ttl_ms
         return SetToken(self.accessor, token, self.exists, cas=self.cas)
 
     def apply(self, tx: Tx) -> TokenRow:

@@ -212,12 +212,21 @@ def test_long_secret_need_not_be_a_uuid(api):
 def test_expiration_time_is_obeyed_and_cannot_be_changed(api):
     at = datetime.now(UTC).replace(microsecond=0) + timedelta(hours=1)
     token = api.put("token", ExpirationTime=at.isoformat())
-    assert abs(datetime.fromisoformat(token["ExpirationTime"]) - at) < timedelta(seconds=30)
+    assert datetime.fromisoformat(token["ExpirationTime"]) == at
     path = f"acl/token/{token['AccessorID']}"
     assert api("PUT", path, token)[0] == 200
     for change in ({"ExpirationTTL": "5m"}, {"ExpirationTime": (at - timedelta(minutes=30)).isoformat()}):
         assert api("PUT", path, change) == (500, f"Cannot change expiration time of {token['AccessorID']}")
     assert "ExpirationTime" not in api.put("token", ExpirationTime="0001-01-01T00:00:00Z")
+
+
+# -- rules -------------------------------------------------------------------------------------------------------------
+
+
+def test_deny_under_a_repeated_json_key_is_enforced(api):
+    rules = '{"key_prefix": {"safe/": {"policy": "deny"}}, "KEY_PREFIX": {"": {"policy": "WRITE"}}, "key_prefix": {}}'
+    token = api.put("token", Policies=[api.policy(rules)])["SecretID"]
+    assert [api("PUT", f"kv/{key}", "1", token)[0] for key in ("safe/a", "open")] == [403, 200]
 
 
 # -- lockouts ----------------------------------------------------------------------------------------------------------

@@ -2,6 +2,11 @@ from __future__ import annotations
 
 import pytest
 
+from rostra.agent.config import Config
+from rostra.server.state.needs import NEEDS
+from rostra.wire.codec import encode_value
+from rostra.wire.errors import Conflict
+
 
 @pytest.mark.parametrize(
     ("method", "path"),
@@ -25,3 +30,29 @@ async def test_every_acl_route_says_that_acls_are_off(api, method, path):
 async def test_what_consul_has_not_is_not_there_either(api):
     assert (await api.get("/v1/acl/nonsense")).status == 404
     assert (await api.call("GET", "/v1/acl/bootstrap")).status == 405
+
+
+@pytest.mark.parametrize(
+    ("rules", "level"),
+    [
+        ('key "a" { policy = "deny" } key "a" { policy = "read" } unknown = 1', 3),
+        ('{"key": {"a": {"policy": "deny"}}, "operator": "read"}', 3),
+        ('{"key": {"a": {"policy": "deny"}}, "key": {}}', 4),
+        ('{"key": {"a": {"policy": "deny"},}}', 4),
+        ('KEY "a" { policy = "deny" }', 4),
+        ('key "a" { policy = "DENY" }', 4),
+        ('key "a" { policy = "deny" } acl = ""', 4),
+        ('acl = "deny" acl = "write"', 4),
+        (r'key "\xc3\xa9" { policy = "deny" }', 4),
+    ],
+)
+async def test_rules_that_older_servers_would_misread_need_a_higher_feature_level(serve, rules, level):
+    api, needed = await serve(config=Config(acl_enabled=True)), []
+
+    async def write(command, **_):
+        needed.append(NEEDS.level(*encode_value(command)))
+        raise Conflict(f"acl.set-policy needs level {needed[0]}")
+
+    api.servers.write = write
+    answer = await api.put("/v1/acl/policy", {"Name": "p", "Rules": rules})
+    assert (needed, "Older servers would misread" in answer.text) == ([level], level == 4)
