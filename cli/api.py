@@ -287,11 +287,15 @@ def parse_address(text: str) -> str:
     return text if scheme == "unix" else f"{scheme}://{rest.rstrip('/')}"
 
 
+def is_port(text: str) -> bool:
+    return text.isdecimal() and len(text) <= 20 and int(text) <= 65535
+
+
 def _host_port(text: str, default: int) -> tuple[str, int]:
     host, colon, port = text.rpartition(":")
     if text.endswith("]") or not colon:
         return text.strip("[]"), default
-    if not port.isdigit() or int(port) > 65535:
+    if not is_port(port):
         raise Failed(f"{text}: {port!r} is no port; the address of an agent is host:port")
     return host.strip("[]"), int(port)
 

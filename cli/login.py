@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from rostra.cli.api import path
+from rostra.cli.api import is_port, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import note
@@ -70,7 +70,7 @@ def _with_browser(call: Call) -> Any:
             pass
 
     host, _, port = call["oidc-callback-listen-addr"].rpartition(":")
-    if not host or not port.isdecimal():
+    if not host or not is_port(port):
         raise Failed("-oidc-callback-listen-addr has the form HOST:PORT")
     with HTTPServer((host, int(port)), Page) as server:
         nonce = secrets.token_urlsafe(24)

@@ -18,7 +18,7 @@ _TYPE = {"consul": "server", "node": "client"}
 def _members(call: Call) -> int:
     try:
         wanted = re.compile(call["status"] or "")
-    except re.error as e:
+    except (re.error, RecursionError, OverflowError, ValueError) as e:
         raise Failed(f"-status: {call['status']!r} is not a regular expression: {e}") from None
     with failing("Error retrieving members"):
         query = {"wan": "1"} if call["wan"] else {"segment": call["segment"]}

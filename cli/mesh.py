@@ -11,8 +11,9 @@ from typing import NamedTuple
 
 from rostra.cli import flows
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, plain, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import say
 from rostra.cli.proxy import Json, of_envoy, proxies_of
 
 _ANSWER_S, _OPEN_S = 20.0, 1.0
@@ -31,9 +32,9 @@ def _check(call: Call) -> int:
     if not call.args or not call.args[0]:
         raise UsageError("name a service of this host")
     for link in _links(call, *call.args):
-        say(plain(f"{'BROKEN' if link.cure else 'ok':<8}{link.name}: {link.found}"))
+        say(f"{'BROKEN' if link.cure else 'ok':<8}{link.name}: {link.found}")
         if link.cure:
-            say(plain(f"{'cure':<8}{link.cure}"))
+            say(f"{'cure':<8}{link.cure}")
             return 2
     return 0
 

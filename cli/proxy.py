@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from rostra.cli.api import Client, path
-from rostra.cli.command import FORMAT, Call, Command, did_you_mean, plain, say
+from rostra.cli.command import FORMAT, Call, Command, did_you_mean
 from rostra.cli.errors import Failed, UsageError
-from rostra.cli.output import columns, tabbed_json
+from rostra.cli.output import columns, say, tabbed_json
 
 Json = dict[str, Any]
 
@@ -32,11 +32,11 @@ def _status(call: Call) -> int:
     found = proxies_of(call.client, *call.args)
     if not call.said_as_json(found):
         rows = [(one["ID"], one["Service"], _engines(one), _state(one), one["LeafValidBefore"] or "-") for one in found]
-        say(plain(columns([("Proxy", "Service", "Served by", "Envoy", "Leaf ends"), *rows])) if rows else "No proxies")
+        say(columns([("Proxy", "Service", "Served by", "Envoy", "Leaf ends"), *rows]) if rows else "No proxies")
         for one in found:
             for word in ("Problem", "Note"):
                 for text in one[word + "s"]:
-                    say(plain(f"{word} of {one['ID']}: {text}"))
+                    say(f"{word} of {one['ID']}: {text}")
     return 2 if any(one["Problems"] for one in found) else 0
 
 
@@ -73,7 +73,7 @@ def _clusters(call: Call) -> None:
                 state = "ejected" if one["Ejected"] else "healthy"
                 rows.append([name, f"{one['Address']}:{one['Port']}", state, *(str(one[key]) for key in rows[0][3:])])
             rows += [] if cluster["Endpoints"] else [[name, "none", *"----"]]
-        say(plain(columns(rows)))
+        say(columns(rows))
 
 
 def _routes(call: Call) -> None:
@@ -85,7 +85,7 @@ def _routes(call: Call) -> None:
             for host in table.get("virtual_hosts", ())
             for route in host["routes"]
         ]
-        say(plain(columns([("Listener", "Hosts", "Match", "To", "Timeout", "Retries"), *rows])))
+        say(columns([("Listener", "Hosts", "Match", "To", "Timeout", "Retries"), *rows]))
 
 
 def _match(match: Json) -> Iterator[str]:

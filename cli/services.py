@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from rostra.cli.api import path
+from rostra.cli.api import is_port, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import joined, note, say
@@ -58,7 +58,7 @@ def _address_port(text: str) -> dict[str, Any]:
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]"):
         return {"Address": text.strip("[]")}
-    if not port.isdigit():
+    if not is_port(port):
         raise Failed(f"-tagged-address: {text!r} must be address or address:port")
     return {"Address": host.strip("[]"), "Port": int(port)}
 

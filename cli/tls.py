@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 _CA, _CA_KEY = "{}-agent-ca.pem", "{}-agent-ca-key.pem"
 _SEALED = b"rostra tls seal v1"
 _SEALED_BYTES_MAX = 64 << 10
+_DAYS_MAX = 1_000_000
 _NO_CA = " (rostra tls ca create makes a CA)"
 
 
@@ -88,6 +89,8 @@ def _begun(days: int, name: x509.Name, serial: int) -> tuple[Any, x509.Certifica
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
 
+    if days > _DAYS_MAX:
+        raise UsageError(f"-days must be at most {_DAYS_MAX}")
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     builder = x509.CertificateBuilder().subject_name(name).public_key(key.public_key()).serial_number(serial)
     # Clocks differ: who gets it at once must not find that it is not valid yet.

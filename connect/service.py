@@ -24,6 +24,8 @@ from rostra.connect_proxy.outbound import ATTEMPTS_MAX
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.connect_proxy.source import AgentClient, AgentError
 from rostra.connect_proxy.tls import TlsError, parse_certificate, tls_context
+from rostra.runtime.client_settings import address_from, choose_token
+from rostra.runtime.inputs import InputError
 
 #: Is given the name of the calling service, too.
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter, str], Awaitable[None]]
@@ -46,14 +48,17 @@ class _Credentials(NamedTuple):
 class Service:
     """Speaks as the service `name`, for which the token needs `service:write`. Raises Refused.
 
-    Address and token default to CONSUL_HTTP_ADDR and CONSUL_HTTP_TOKEN. Making one waits for the agent. Close it, or
-    use it in a `with`.
+    Address and token default to the variables that the CLI reads, such as CONSUL_HTTP_ADDR, CONSUL_HTTP_TOKEN_FILE and
+    CONSUL_HTTP_TOKEN. Making one waits for the agent. Close it, or use it in a `with`.
     """
 
     def __init__(self, name: str, *, http_addr: str = "", token: str = "") -> None:
         self.name = name
-        self._address = http_addr or os.environ.get("CONSUL_HTTP_ADDR") or "127.0.0.1:8500"
-        self._token = token or os.environ.get("CONSUL_HTTP_TOKEN", "")
+        self._address = http_addr or address_from(os.environ) or "127.0.0.1:8500"
+        try:
+            self._token = choose_token(os.environ, token, flag="token").secret
+        except InputError as error:
+            raise Refused(str(error)) from None
         self._closed = threading.Event()
         self._now = self._fetch(None)
         threading.Thread(target=self._refresh, name=f"leaf of {name}", daemon=True).start()

@@ -25,7 +25,8 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address, ProxySnapshot, SnapshotError
-from rostra.runtime.client_tls import client_context
+from rostra.runtime.client_settings import tls_context
+from rostra.runtime.inputs import InputError
 from rostra.wire.address import is_address
 from rostra.wire.response import Malformed, Response
 from rostra.wire.targets import Targets
@@ -131,7 +132,7 @@ class AgentClient:
         if self.token:
             lines.append(f"X-Consul-Token: {self.token}")
         self._socket.settimeout(timeout_s)
-        self._socket.sendall(("\r\n".join(lines) + "\r\n\r\n").encode("latin-1") + body)
+        self._socket.sendall(("\r\n".join(lines) + "\r\n\r\n").encode() + body)
         response = Response(DOCUMENT_BYTES_MAX, unpacks=False, body_bytes_max=DOCUMENT_BYTES_MAX, also=(_HASH, _ORDER))
         while not response.ended:
             if response.step() or response.ended:
@@ -164,9 +165,11 @@ class AgentClient:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if not self._is_tls:
             return sock
-        context = client_context(ca_file=self._ca_file, ca_path=self._ca_path)
-        if self._client_cert:
-            context.load_cert_chain(self._client_cert, self._client_key or None, password="")
+        try:
+            context = tls_context(self._ca_file, self._ca_path, self._client_cert, self._client_key, password="")
+        except InputError as error:
+            sock.close()
+            raise AgentError(str(error)) from None
         return context.wrap_socket(sock, server_hostname=self._server_name or self._host)
 
 

@@ -148,3 +148,22 @@ def test_no_command_reads_stdin_or_a_text_file_by_itself():
         if not ast.unparse(node).startswith("inputs.")
     ]
     assert found == []
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "members -http-addr=a:{digits}",
+        "members -http-addr=a:\N{SUPERSCRIPT TWO}",
+        "members -status=a{{{digits}}}",
+        "members -status={deep}",
+        "kv put -flags={digits} k",
+        "lock -timeout={digits}s k true",
+        "services register -name=a -tagged-address=lan=a:{digits}",
+        "tls ca create -days=99999999999",
+    ],
+)
+def test_a_huge_number_in_a_flag_is_an_ordinary_error(run, line):
+    done, asked = run(line.format(digits="9" * 5000, deep="(" * 5000).replace("{", "{{").replace("}", "}}"), None)
+    assert (done.status, asked, len(done.err.splitlines())) == (1, [], 1)
+    assert "internal error" not in done.err
