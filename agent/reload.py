@@ -1,4 +1,4 @@
-"""The configuration is read anew while the agent runs: at SIGHUP, and by `PUT /v1/agent/reload`.
+"""Reloads the configuration: at SIGHUP, by `PUT /v1/agent/reload`, and with `auto_reload_config` when a file changes.
 
 It counts whole or not at all: a faulty file changes nothing. Services and checks that files do not have any more are
 deregistered, the others keep their state. Each part that takes settings over is in `parts`. Settings that need a
@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from rostra.agent.config import Config, ConfigErrors
+from rostra.agent.config.found import stamp
 from rostra.agent.context import InForce
 from rostra.agent.registration.local import LocalAgent
 from rostra.runtime import log as _log
@@ -20,6 +21,11 @@ from rostra.wire.errors import BadRequest, NotFound, RostraError
 
 log = _log.get("agent")
 
+#: How often `auto_reload_config` looks at the files. They must be unchanged for as long before they are read.
+POLL_S = 0.5
+#: A reload that failed is tried again after so many polls: the file that fixes it may not be watched yet.
+RETRY_POLLS = 10
+
 
 class Reload:
     """`read(running)` gives the configuration as it is on the disk now, see `agent/config/loading.py`."""
@@ -27,6 +33,7 @@ class Reload:
     def __init__(self, local: LocalAgent, in_force: InForce, read: Callable[[Config], Config]) -> None:
         self._local, self._in_force, self._read = local, in_force, read
         self._one_at_a_time = asyncio.Lock()
+        self._reloaded = asyncio.Event()
         #: Each is called with the new configuration, and must not fail.
         self.parts: list[Callable[[Config], None]] = []
 
@@ -58,6 +65,7 @@ class Reload:
             await self._local.put_back(*over_http)
             raise
         self._in_force.config = config
+        self._reloaded.set()
         for part in self.parts:
             part(config)
         for warning in config.warnings:
@@ -75,6 +83,36 @@ class Reload:
                 await self()
             except RostraError as e:
                 log.err("the configuration cannot be read anew, all stays as it was", reason=e.message)
+
+    async def when_files_change(self) -> None:
+        """Poll the files of the configuration while `auto_reload_config` is on.
+
+        Polling follows links, so it sees Kubernetes swap a mounted secret, and it works on network file systems.
+        """
+        seen: list[object] = []
+        quiet_polls, failure = 0, ""
+        while True:
+            await asyncio.sleep(POLL_S)
+            config = self._in_force.config
+            if not config.auto_reload:
+                await self._reloaded.wait()
+                self._reloaded.clear()
+                continue
+            before, seen = seen, await asyncio.to_thread(_stamps, config)
+            quiet_polls = quiet_polls + 1 if seen == before else 0
+            if seen == [at_reading for _, at_reading in config.sources]:
+                quiet_polls, failure = 0, ""
+            elif quiet_polls % RETRY_POLLS == 1:
+                try:
+                    await self()
+                except RostraError as e:
+                    if e.message != failure:
+                        log.err("files changed but cannot be reloaded; nothing was applied", reason=e.message)
+                    failure = e.message
+
+
+def _stamps(config: Config) -> list[object]:
+    return [stamp(path) for path, _ in config.sources]
 
 
 async def _register_files(local: LocalAgent, config: Config) -> None:

@@ -18,7 +18,6 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -35,6 +34,7 @@ from rostra.agent.cluster.servers import ServerAddress, ServerLink
 from rostra.agent.cluster.witness import witness
 from rostra.agent.config import Config
 from rostra.agent.config.settings import GRPC_PORT
+from rostra.agent.config.tls import GRPC, HTTPS, Listener
 from rostra.agent.context import Agent, InForce
 from rostra.agent.definitions.definition import Scripts
 from rostra.agent.dns_source import CatalogSource, dns_config
@@ -42,6 +42,7 @@ from rostra.agent.flows.host import HostFlows
 from rostra.agent.handlers import Handlers
 from rostra.agent.http.app import HttpServer
 from rostra.agent.http.dns import in_lines
+from rostra.agent.listener_tls import ListenerTls
 from rostra.agent.mesh.ads_ports import AdsPorts
 from rostra.agent.mesh.bundles import tell_bundles
 from rostra.agent.mesh.connections import obey_servers
@@ -70,7 +71,7 @@ from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.service import Tasks
 from rostra.runtime.steps import LoopSteps
-from rostra.runtime.tls import HttpsContext, HttpsFiles, oldest_version, own_https_context, peer_key_hash
+from rostra.runtime.tls import peer_key_hash
 from rostra.runtime.wall import Wall
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, NoLeader, RostraError
@@ -145,13 +146,14 @@ class RunningAgent:
         self._ends.append(("sync", sync.stop))
         dns_port = await self._serve_dns(agent, reload)
         await self._serve_mesh(agent, reload, own_url)
-        handlers = Handlers(http_url)
+        handlers = Handlers(http_url or own_url)
         handlers.follow(config)
         self._ends.append(("handlers", handlers.stop))
         reload.parts.append(handlers.follow)
         if is_server and not config.dev:
             self._tasks.keep("tell the core where to join", self._tell_core_where)
         self._tasks.keep("reload at SIGHUP", partial(reload.at_each, self._hang_up))
+        self._tasks.keep("reload when files change", reload.when_files_change)
         self._tasks.keep("push to statsd", partial(push_to_statsd, agent))
         self._tasks.keep("tell systemd", notify.live)
         gc.collect()
@@ -188,7 +190,7 @@ class RunningAgent:
             bind_address=config.bind_addr,
             scripts=Scripts(
                 remote=config.enable_script_checks,
-                local=config.enable_script_checks or config.enable_local_script_checks,
+                local=config.enable_local_script_checks,
             ),
             targets=Targets(config.check_targets),
             results=results,
@@ -302,7 +304,7 @@ class RunningAgent:
         ):
             for host in hosts if port >= 0 else ():
                 try:
-                    ports.listen(host, port, await self._tls(reload, verify=False) if name == "grpc_tls" else None)
+                    ports.listen(host, port, await self._tls(reload, GRPC) if name == "grpc_tls" else None)
                 except OSError as e:
                     why = f"{host}:{port}: {_in_the_way(e, f'ports.{name}', f'addresses.{name}')}"
                     if not (config.dev and port == GRPC_PORT):  # nobody has asked for that one
@@ -497,13 +499,15 @@ class RunningAgent:
             identity,
             lambda: info,
             lambda: [ServerHint(s.host, s.port, s.key_hash) for s in self._known.now],
+            networks=config.node_networks,
         )
+        host, flag = (config.join_addr, "serf_lan") if config.join_addr else (config.bind_addr, "-bind")
         try:
-            await listener.start(config.bind_addr, config.join_port)
+            await listener.start(host, config.join_port)
         except OSError as e:
             raise Conflict(
-                f"cannot listen for joins and probes on {config.bind_addr}:{config.join_port}: "
-                f"{_in_the_way(e, '-serf-lan-port or ports.serf_lan', '-bind')}"
+                f"cannot listen for joins and probes on {host}:{config.join_port}: "
+                f"{_in_the_way(e, '-serf-lan-port or ports.serf_lan', flag)}"
             ) from None
         self._ends.append(("join port", listener.stop))
         self._tasks.keep("probe for the leader", partial(witness, self._session, identity))
@@ -627,28 +631,16 @@ class RunningAgent:
             return ""
         return f"unix://{path}"
 
-    async def _tls(self, reload: Reload, *, verify: bool = True) -> ssl.SSLContext:
-        """Of HTTPS, and of gRPC. Envoy shows no certificate there: it gets its first one by that way."""
-        oldest = oldest_version(self.config.tls_min_version)
-        if not self.config.https_cert_file:
-            identity = await self._own_identity()
-            return own_https_context(identity, verify=verify and self.config.https_verify, oldest=oldest)
-        files = HttpsContext(_https_context(self.config, verify, oldest))
-
-        def follow(config: Config) -> None:
-            try:
-                files.follow(_https_context(config, verify, oldest))
-            except ValueError as e:  # it was another one when the configuration was read
-                log.err("HTTPS goes on with the certificate of before", reason=str(e))
-
-        reload.parts.append(follow)
-        return files
+    async def _tls(self, reload: Reload, listener: Listener) -> ssl.SSLContext:
+        tls = ListenerTls(listener, self.config, None if self.config.dev else await self._own_identity())
+        reload.parts.append(tls.follow)
+        return tls.context
 
     async def _listen_https(self, http: HttpServer, reload: Reload) -> None:
-        config, context = self.config, await self._tls(reload)
+        config, context = self.config, await self._tls(reload, HTTPS)
         for host in config.https_addrs:
             try:
-                await http.listen_tcp(host, config.https_port, tls=context)
+                await http.listen_tcp(host, config.https_port, tls=context, handshake_s=config.https_handshake_s)
             except OSError as e:
                 why = _in_the_way(e, "-https-port or ports.https", "addresses.https")
                 raise Conflict(f"cannot listen for HTTPS on {host}:{config.https_port}: {why}") from None
@@ -667,13 +659,6 @@ class RunningAgent:
         """Raises where there is none: then nobody is shown a number."""
         assert self._identity is not None
         return self._identity.ends_at - self._wall.now()
-
-
-def _https_context(config: Config, verify: bool, oldest: ssl.TLSVersion) -> ssl.SSLContext:
-    files = HttpsFiles(
-        config.https_cert_file, config.https_key_file, config.https_ca_file, verify and config.https_verify
-    )
-    return files.context(datetime.now(UTC), oldest)
 
 
 def _node_meta(config: Config) -> dict[str, str]:

@@ -12,9 +12,11 @@ import asyncio
 import contextlib
 import hashlib
 import os
+import re
 import resource
 import socket
 import ssl
+import stat
 import threading
 import time
 from collections import Counter
@@ -24,6 +26,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from rostra.runtime import inputs
 from rostra.runtime.enrolment_ca import JOIN_NAME, LAPSED_S, split_pem
 from rostra.runtime.tls_group import GROUP
 from rostra.runtime.tls_layer import Buffers, TlsLayer
@@ -48,7 +51,20 @@ RECORD_BYTES_MAX = (16 << 10) + 256
 #: X509_V_FLAG_NO_CHECK_TIME of OpenSSL, which Python has no name for.
 _NO_CHECK_TIME = 0x200000
 _ENCODING_DER = 2  # of `_ssl.Certificate.public_bytes`
-
+CA_FILES_MAX = 1000
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\r\n \t]+-----END CERTIFICATE-----")
+#: The TLS 1.2 suites that both Consul knows and Python allows by default, by IANA name.
+_CIPHER_SUITES = {
+    f"TLS_ECDHE_{key}_WITH_{iana}": f"ECDHE-{key}-{openssl}"
+    for key in ("ECDSA", "RSA")
+    for iana, openssl in (
+        ("AES_128_GCM_SHA256", "AES128-GCM-SHA256"),
+        ("AES_256_GCM_SHA384", "AES256-GCM-SHA384"),
+        ("AES_128_CBC_SHA256", "AES128-SHA256"),
+        ("CHACHA20_POLY1305", "CHACHA20-POLY1305"),
+        ("CHACHA20_POLY1305_SHA256", "CHACHA20-POLY1305"),
+    )
+}
 
 _WHY_NOT = (
     "is `encrypt` the same on both nodes? A node that was away while the cluster CA was changed needs `encrypt` or a"
@@ -134,66 +150,129 @@ def oldest_version(wanted: str) -> ssl.TLSVersion:
     return ssl.TLSVersion.TLSv1_3 if wanted in ("TLSv1_3", "tls13") else ssl.TLSVersion.TLSv1_2
 
 
-def own_https_context(identity: Identity, *, verify: bool, oldest: ssl.TLSVersion) -> ssl.SSLContext:
-    """For listeners of HTTPS, with the node's own certificate: clients trust the cluster CA. With `verify` they have to
-    show one of its certificates."""
-
-    def make(protocol: int, identity: Identity) -> ssl.SSLContext:
-        context = ssl.SSLContext(protocol)
-        context.minimum_version = oldest
-        context.load_cert_chain(identity.cert_path, identity.key_path)
-        context.load_verify_locations(cadata=identity.anchors_pem)
-        if verify:
-            context.verify_mode = ssl.CERT_REQUIRED
-        return context
-
-    return Reloading(ssl.PROTOCOL_TLS_SERVER, identity, make)
+def cipher_suites(names: str) -> dict[str, str]:
+    """Map each IANA name in a comma-separated list to OpenSSL's name, or to "" if the suite is unknown or weak."""
+    return {name: _CIPHER_SUITES.get(name, "") for name in map(str.strip, names.split(",")) if name}
 
 
 class HttpsFiles(NamedTuple):
-    """Paths. `ca` is for the certificates that clients show; with `verify` they have to."""
+    """The TLS settings of a listener for clients.
+
+    With `verify`, clients must present a certificate from the file `ca` or, if there is none, from the directory
+    `ca_path`. `ciphers` is as for `cipher_suites`; it can only narrow what Python allows.
+    """
 
     cert: str
     key: str
     ca: str = ""
     verify: bool = False
+    ca_path: str = ""
+    ciphers: str = ""
 
-    def context(self, now: datetime, oldest: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2) -> ssl.SSLContext:
-        """For listeners. Raises ValueError with what is wrong with a file."""
+    def context(self, now: datetime | None, oldest: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2) -> ssl.SSLContext:
+        """Raises ValueError with what is wrong with a file, and if the certificate has expired by `now`."""
+        if expired := self.expiry(now):
+            raise ValueError(expired)
+        _read_pem(self.key)
+        context = self.without_certificate(oldest, self.anchors())
+        try:
+            with inputs.pem_path(self.cert) as cert, inputs.pem_path(self.key) as key:
+                context.load_cert_chain(cert, key, password="")  # else OpenSSL asks for one on the terminal
+        except OSError as e:
+            is_anothers = isinstance(e, ssl.SSLError) and e.reason == "KEY_VALUES_MISMATCH"
+            why = "it is not the key of the certificate" if is_anothers else "it has no private key as PEM, unencrypted"
+            raise ValueError(f"{self.key}: {why}") from None
+        return context
+
+    def expiry(self, now: datetime | None) -> str:
+        """Say when the certificate expired; "" if it has not by `now`. Raises ValueError if it cannot be read."""
         from cryptography import x509
 
-        for path in filter(None, (self.cert, self.key, self.ca)):
+        pem = _read_pem(self.cert)
+        try:
+            ends = x509.load_pem_x509_certificate(pem.encode()).not_valid_after_utc
+        except ValueError:
+            raise ValueError(f"{self.cert}: it has no certificate as PEM") from None
+        is_over = now is not None and ends < now
+        return f"{self.cert}: the certificate has expired on {ends:%Y-%m-%d %H:%M} UTC" if is_over else ""
+
+    def ca_files(self) -> list[str]:
+        """List the files with the CAs of clients. Raises ValueError for a `ca_path` that is unreadable or empty."""
+        if self.ca or not (self.ca_path and self.verify):
+            return [self.ca] if self.ca else []
+
+        def fail(error: OSError) -> None:
+            raise ValueError(f"{error.filename}: {error.strerror}")
+
+        files: list[str] = []
+        for directory, below, names in os.walk(self.ca_path, onerror=fail):
+            below[:] = [name for name in below if not name.startswith(".")]  # Kubernetes keeps copies in `..data`
+            files += [os.path.join(directory, name) for name in sorted(names) if not name.startswith(".")]
+            if len(files) > CA_FILES_MAX:
+                raise ValueError(f"{self.ca_path}: it has more than {CA_FILES_MAX} files")
+        if not files:
+            raise ValueError(f"{self.ca_path}: it has no CA certificates")
+        return files
+
+    def anchors(self) -> str:
+        """Read the CAs of clients, as PEM. Raises ValueError with what is wrong with a file."""
+        found = []
+        for path in self.ca_files():
+            text = "\n".join(_CERTIFICATE.findall(_read_pem(path)))
             try:
-                mode = os.stat(path).st_mode
-                with open(path, "rb") as file:
-                    pem = file.read(1 << 20)
-            except OSError as e:
-                raise ValueError(f"{path}: {e.strerror}") from None
-            if mode & 0o002 or (path == self.key and mode & 0o004):
-                raise ValueError(f"{path}: other users of this host can {'read' if path == self.key else 'change'} it")
-            if path == self.cert:
-                try:
-                    ends = x509.load_pem_x509_certificate(pem).not_valid_after_utc
-                except ValueError:
-                    raise ValueError(f"{path}: it has no certificate as PEM") from None
-                if ends < now:
-                    raise ValueError(f"{path}: the certificate has expired on {ends:%Y-%m-%d %H:%M} UTC")
+                ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(cadata=text)
+            except (ssl.SSLError, ValueError):
+                raise ValueError(f"{path}: it has no certificates as PEM") from None
+            found.append(text)
+        return "\n".join(found)
+
+    def without_certificate(self, oldest: ssl.TLSVersion, anchors_pem: str) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = oldest
-        try:
-            context.load_cert_chain(self.cert, self.key)
-        except ssl.SSLError as e:
-            is_anothers = e.reason == "KEY_VALUES_MISMATCH"
-            why = "it is not the key of the certificate" if is_anothers else "it has no private key as PEM"
-            raise ValueError(f"{self.key}: {why}") from None
-        if self.ca:
-            try:
-                context.load_verify_locations(self.ca)
-            except ssl.SSLError:
-                raise ValueError(f"{self.ca}: it has no certificates as PEM") from None
+        if suites := cipher_suites(self.ciphers):
+            if usable := ":".join(filter(None, suites.values())):
+                context.set_ciphers(f"@SECLEVEL=2:{usable}")
+            else:
+                context.minimum_version = ssl.TLSVersion.TLSv1_3
+        if anchors_pem:
+            context.load_verify_locations(cadata=anchors_pem)
+        if self.ca or self.ca_path:
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in Go, a listed intermediate is an anchor
         if self.verify:
             context.verify_mode = ssl.CERT_REQUIRED
         return context
+
+
+def _read_pem(path: str) -> str:
+    """Raises ValueError for a file that cannot be read, or that every user may change."""
+    try:
+        mode = os.stat(path).st_mode
+    except OSError as e:
+        raise ValueError(f"{path}: {e.strerror}") from None
+    if not stat.S_ISREG(mode):
+        raise ValueError(f"{path}: it is not a regular file")
+    if mode & 0o002:
+        raise ValueError(f"{path}: other users of this host can change it")
+    return inputs.read_pem(path)
+
+
+def own_https_context(
+    identity: Identity, *, verify: bool, oldest: ssl.TLSVersion, files: HttpsFiles | None = None
+) -> ssl.SSLContext:
+    """For listeners that serve the node's own certificate; their clients trust the cluster CA.
+
+    With `verify`, clients must present a certificate from the CAs of `files`, or from the cluster CA if there are none.
+    Raises ValueError with what is wrong with a file.
+    """
+    settings = (files or HttpsFiles("", ""))._replace(verify=verify)
+    anchors_pem = settings.anchors() if verify else ""
+
+    def make(protocol: int, identity: Identity) -> ssl.SSLContext:
+        context = settings.without_certificate(oldest, anchors_pem or identity.anchors_pem)
+        context.load_cert_chain(identity.cert_path, identity.key_path)
+        return context
+
+    return Reloading(ssl.PROTOCOL_TLS_SERVER, identity, make)
 
 
 class HttpsContext(_Handing):

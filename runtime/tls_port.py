@@ -35,9 +35,14 @@ def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
     return listener
 
 
-async def serve(listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol]) -> None:
-    """Accepts until it is cancelled, and then ends the unfinished handshakes. The listener stays the caller's."""
-    handshakes = Handshakes(lambda: context, pace=PACE, timeout_s=HANDSHAKE_S, closing_s=CLOSING_S)
+async def serve(
+    listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol], handshake_s: float = 0.0
+) -> None:
+    """Accepts until it is cancelled, and then ends the unfinished handshakes. The listener stays the caller's.
+
+    `handshake_s` replaces HANDSHAKE_S.
+    """
+    handshakes = Handshakes(lambda: context, pace=PACE, timeout_s=handshake_s or HANDSHAKE_S, closing_s=CLOSING_S)
     of_host: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def let_in(accepted: socket.socket, host: str) -> None:

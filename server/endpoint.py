@@ -24,6 +24,7 @@ from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.accept import accept
 from rostra.runtime.enrolment_ca import OF_FORMER_CA
 from rostra.runtime.log import RateLimited, get
+from rostra.runtime.networks import OUTSIDE, Networks
 from rostra.runtime.tls import (
     HANDSHAKE_S,
     Handshakes,
@@ -54,7 +55,7 @@ from rostra.wire.bounds import NAME_CHARS_MAX, NODE_NAME_RULE, check_arguments, 
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.codec import Unknown
 from rostra.wire.connection import FrameConnection
-from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError, TooLarge
+from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, Internal, NoLeader, RostraError, TooLarge
 from rostra.wire.frames import PEER_FRAME_BYTES_MAX, RPC_FRAME_BYTES_MAX
 from rostra.wire.level import LEVEL, level_in, version_in
 from rostra.wire.rpc import (
@@ -94,6 +95,10 @@ CLIENTS_OF_A_CONNECTION_MAX = 8
 SMALL_ANSWER_ROWS = 32
 
 _Answer = Callable[[Any, ServedStream, Authorizer], None]
+#: The queries and RPC methods that a server refuses while `connect.enabled` is false.
+_OF_MESH_CA = frozenset(
+    ("ca.roots", "ca.config", "ca.status", "ca.configure", "ca.rotate", "ca.request", "ca.import", "connect.sign")
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,8 +130,10 @@ class Endpoint:
         acts: dict[str, Act],
         about: Callable[[], dict[str, Any]],
         met: Callable[[str, dict[str, Any]], None] = lambda server_id, hello: None,
+        mesh_enabled: bool = True,
     ) -> None:
         self._node, self._spawn = node, spawn
+        self._disabled = frozenset() if mesh_enabled else _OF_MESH_CA
         self._met = met  # (server id, its hello): a server of the list has connected
         self._server_key = server_key  # key hash -> server id in the replicated member list, or None
         self._stranger_key = stranger_key  # the same of servers that were introduced: for Raft only
@@ -147,13 +154,27 @@ class Endpoint:
     # -- doors ------------------------------------------------------------------------------------------------
 
     def listen_tcp(
-        self, listener: socket.socket, context: Callable[[], ssl.SSLContext], has_server: Callable[[str], bool]
+        self,
+        listener: socket.socket,
+        context: Callable[[], ssl.SSLContext],
+        has_server: Callable[[str], bool],
+        networks: Sequence[str] = (),
     ) -> None:
-        """Who comes from an address that `has_server` waits in a line apart: no fleet keeps the quorum from forming."""
+        """Accept nodes from `networks` (CIDRs; none means all).
+
+        Peers from an address that `has_server` have their own queue, so that no fleet keeps the quorum from forming.
+        """
         listener.setblocking(False)
         self._sockets.append(listener)
         servers, others = Handshakes(context), Handshakes(context)
-        self._spawn(self._accept(listener, lambda s, a: self._tls(s, a, servers if has_server(a) else others)))
+        allowed = Networks(networks)
+
+        async def serve(accepted: socket.socket, address: str) -> None:
+            if address not in allowed:
+                raise PermissionError(OUTSIDE)
+            await self._tls(accepted, address, servers if has_server(address) else others)
+
+        self._spawn(self._accept(listener, serve))
 
     def listen_unix(self, path: Path) -> None:
         listener = listen_locally(path)
@@ -434,6 +455,8 @@ class Endpoint:
     def _handle_rpc(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
         if verb == "write":
             self._write(served, request_id, arguments)
+        elif self._disabled and verb in ("read", "watch", "act") and str(arguments[0]) in self._disabled:
+            raise RostraError(MESH_DISABLED)
         elif verb in ("read", "watch") and self._node.raft is None:
             raise NoLeader("No cluster leader: this server has not read its log yet")
         elif verb == "read":

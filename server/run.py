@@ -141,7 +141,7 @@ class Core:
             self._release()
             raise
         self._make_parts()
-        self._endpoint.listen_tcp(listener, self._identity.server_context, self._peers.has_server)
+        self._endpoint.listen_tcp(listener, self._identity.server_context, self._peers.has_server, s.node_networks)
         path = socket_path(directory)
         self._endpoint.listen_unix(path)
         self._socket_path = path
@@ -223,7 +223,7 @@ class Core:
             holds=lambda *node: self._endpoint.agents.holds(*node),
             metrics=self.metrics,
         )
-        self._mesh_ca = MeshCa(node, self._seal_keys, self._acts.bound, s.ca_config)
+        self._mesh_ca = MeshCa(node, self._seal_keys, self._acts.bound, s.ca_config, s.trust_domain)
         node.on_effects = self._note_names
         node.on_outdated = lambda: self._exit(EXIT_DAMAGED)
         self._own_certificate = OwnCertificate(self._identity, node, self._acts, s.node_name)
@@ -265,6 +265,7 @@ class Core:
             },
             about=self._about,
             met=self._met,
+            mesh_enabled=s.mesh_enabled,
         )
 
     async def stop(self) -> None:

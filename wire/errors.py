@@ -21,6 +21,10 @@ class RostraError(Exception):
         self.message = message
 
 
+#: Consul's answer while `connect.enabled` is false. Its clients compare the text.
+MESH_DISABLED = "Connect must be enabled in order to use this endpoint"
+
+
 class BadRequest(RostraError):
     """The request can never succeed as it stands."""
 

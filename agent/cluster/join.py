@@ -21,6 +21,7 @@ from typing import Any
 from rostra.runtime import log as _log
 from rostra.runtime.accept import accept
 from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.networks import OUTSIDE, Networks
 from rostra.runtime.proof import NONCE_BYTES, Prover
 from rostra.runtime.service import Tasks
 from rostra.runtime.tls import Handshakes, explain, peer_key_hash
@@ -90,7 +91,9 @@ class JoinListener:
         connections_max: int = CONNECTIONS_MAX,
         timeout_s: float = TIMEOUT_S,
         idle_s: float = IDLE_S,
+        networks: Sequence[str] = (),
     ) -> None:
+        self._networks = Networks(networks)
         self._identity, self._info, self._servers = identity, info, servers
         self._connections_max, self._timeout_s, self._idle_s = connections_max, timeout_s, idle_s
         self._prover = Prover(identity.key_path, identity.node_name)
@@ -119,6 +122,10 @@ class JoinListener:
     async def _accept(self, listener: socket.socket) -> None:
         while True:
             accepted, host = await accept(listener)
+            if host not in self._networks:
+                accepted.close()
+                self._reject(host, OUTSIDE)
+                continue
             if self.connections >= self._connections_max and not self._handshakes.make_room():
                 accepted.close()
                 self._reject(host, f"{self.connections} connections are open")

@@ -1,13 +1,15 @@
 """The agent's configuration: flags, JSON and HCL files → one frozen `Config`, or every problem at once.
 
-`settings.py` is the table; `loading.py` reads, `found.py` collects, `rules.py` settles. It runs before anything heavy
-is loaded: it imports the standard library, and of ours what imports no more either.
+`settings.py` and `ignored.py` are the table. `loading.py` reads, `found.py` collects and applies precedence, and
+`rules.py` checks settings against each other. This package runs before anything heavy is loaded: it imports the
+standard library, and modules of ours that import no more than that.
 """
 
 from rostra.agent.config.found import ConfigErrors
+from rostra.agent.config.ignored import UNUSED
 from rostra.agent.config.loading import load, read_definitions, usage, validate
 from rostra.agent.config.rules import host_addresses, pick_address
-from rostra.agent.config.settings import SETTINGS, UNUSED, Config
+from rostra.agent.config.settings import SETTINGS, Config
 from rostra.agent.definitions.values import Secret
 
 __all__ = [

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import stat
 
-from rostra.agent.config.found import Found
+from rostra.agent.config.found import Found, is_hidden_or_backup
 
 SUFFIXES = (".hcl", ".json")
 #: How many skipped entries one warning names.
@@ -18,6 +18,7 @@ NAMED_MAX = 20
 
 def files_in(found: Found, directory: str, *, has_format: bool) -> list[str]:
     """Return the files to read, sorted by name. With `-config-format` they need no suffix, as in Consul."""
+    found.watch(directory)
     try:
         names = sorted(os.listdir(directory))
     except OSError as e:
@@ -26,7 +27,7 @@ def files_in(found: Found, directory: str, *, has_format: bool) -> list[str]:
     files, skipped = [], []
     for name in names:
         path, has_suffix = os.path.join(directory, name), name.endswith(SUFFIXES)
-        if name.startswith(".#") or (not has_suffix and (name.startswith((".", "#")) or name.endswith("~"))):
+        if name.startswith(".#") or (not has_suffix and is_hidden_or_backup(name)):
             continue  # `.#a.hcl` is the lock of Emacs, a link that leads nowhere
         if has_suffix or (has_format and not os.path.isdir(path)):
             if reason := _why_no_file(path):

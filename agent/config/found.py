@@ -5,10 +5,12 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from rostra.agent.config.settings import SETTINGS, Definition
+from rostra.agent.config.tolerant import Unusable
 from rostra.agent.definitions.values import Kind
 
 BAD: Any = object()
@@ -33,16 +35,28 @@ class ConfigErrors(Exception):
         self.problems = tuple(problems)
 
 
+class Given(NamedTuple):
+    """A value as one key or flag gave it. `key` is empty for a flag."""
+
+    value: Any
+    where: str
+    key: str
+
+
 class Found:
     """Of one load."""
 
     def __init__(self) -> None:
+        self.given: dict[str, Given] = {}  # by key; `choose` makes `values` of it
         self.values: dict[str, Any] = {}
         self.origins: dict[str, tuple[str, str]] = {}  # field → (where, key)
         self.problems: list[Problem] = []
         self.warnings: list[str] = []
         self.concerns: list[str] = []
-        self.unused: dict[str, None] = {}
+        self.ignored: dict[str, Given] = {}  # by the name in `ignored.py`
+        self.unused: dict[str, None] = {}  # for the one warning about harmless keys
+        self.sources: dict[str, object] = {}
+        self.is_reload = False
         self.services: list[Definition] = []
         self.checks: list[Definition] = []
         self.watches: list[Definition] = []
@@ -61,16 +75,37 @@ class Found:
     def named(self, key: str) -> bool:
         return any(p.key == key for p in self.problems)
 
-    def put(self, field_name: str, value: Any, where: str, key: str) -> None:
-        combine = SETTINGS[field_name].kind.combine
-        if combine and field_name in self.values:
-            value = combine(self.values[field_name], value)
-        self.values[field_name] = value
-        self.origins[field_name] = (where, key)
+    def put(self, key: str, kind: Kind, given: Given) -> None:
+        """Record a value. It replaces an earlier one of the same key, or is joined with it."""
+        if kind.combine and key in self.given:
+            given = given._replace(value=kind.combine(self.given[key].value, given.value))
+        self.given[key] = given
+
+    def choose(self) -> None:
+        """Give each setting the value of its first key that was given, in whichever file and order."""
+        for name, setting in SETTINGS.items():
+            ranked = [self.given[key] for key in (*(setting.keys or [name]), *setting.inherits) if key in self.given]
+            if not ranked:
+                continue
+            chosen, *others = ranked
+            value = chosen.value
+            for other in others:
+                if setting.kind.combine:
+                    value = setting.kind.combine(other.value, value)
+                elif other.value != value and other.key in setting.keys and _is_alias(other.key, chosen.key):
+                    self.concern(other.where, other.key, f"overridden by {chosen.key} ({chosen.where}); remove one")
+            self.values[name], self.origins[name] = value, (chosen.where, chosen.key)
+
+    def watch(self, path: str) -> None:
+        """Note a file or directory for `auto_reload_config`. Call it before reading, so that no change is missed."""
+        self.sources.setdefault(path, stamp(path))
 
     def convert(self, read: Callable[[Any], Any], kind: Kind, raw: Any, where: str, key: str) -> Any:
         try:
             return read(raw)
+        except Unusable as e:
+            self.concern(where, key, str(e))
+            return e.replacement
         except TypeError:
             shown = f'"{raw}"' if where.startswith("-") and not key and isinstance(raw, str) else describe(raw)
             self.problem(where, key, f"must be {kind.expects}, not {shown}")
@@ -80,8 +115,31 @@ class Found:
 
     def complain(self, field_name: str, message: str) -> None:
         """A problem with a setting's value, told where it was set."""
-        where, key = self.origins.get(field_name, ("", SETTINGS[field_name].keys[0]))
-        self.problem(where, key, message)
+        self.problem(*self.origin(field_name), message)
+
+    def origin(self, field_name: str) -> tuple[str, str]:
+        """Where a setting was given, and by which key."""
+        return self.origins.get(field_name, ("", SETTINGS[field_name].name))
+
+
+def _is_alias(key: str, other: str) -> bool:
+    """Whether two keys of a setting are its old and new name, as opposed to a default and an override for HTTPS."""
+    return ("https" in key) == ("https" in other)
+
+
+def is_hidden_or_backup(name: str) -> bool:
+    return name.startswith((".", "#")) or name.endswith("~")
+
+
+def stamp(path: str) -> object:
+    """Return a value that changes when a file is written or replaced, or a directory gains or loses an entry."""
+    try:
+        if os.path.isdir(path):
+            return sorted(name for name in os.listdir(path) if not is_hidden_or_backup(name))
+        about = os.stat(path)
+    except OSError:
+        return None
+    return about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns
 
 
 def describe(value: Any) -> str:

@@ -1,36 +1,30 @@
-"""What a server's files say about the mesh's beginning: `connect.ca_config` and `config_entries.bootstrap`.
+"""Checks what a server's files say about the mesh's first state: `connect.ca_config` and `config_entries.bootstrap`.
 
-Both are judged here as the API judges them, so that `rostra validate` names their faults. Both may hold keys, so they
-are kept as secrets, in JSON. `rules.py` imports this only where one is given.
+Both are validated as the API validates them, so that `rostra validate` names their errors. Both may hold keys, so they
+are kept as secrets, in JSON. `rules.py` imports this module only if one of them is given.
 """
 
 from __future__ import annotations
 
 import json
+import re
+from typing import Any
 
 from rostra.agent.config.found import Found
 from rostra.agent.definitions.values import Secret
 from rostra.agent.mesh.entries import read_entry
 from rostra.mesh.entries import key_of, title
-from rostra.mesh.fields import repeated
+from rostra.mesh.fields import folded, nearest, repeated
 from rostra.wire.errors import BadRequest
+
+#: Options of Consul's Vault provider without which Rostra would trust another server or another root.
+_VAULT_TRUST = {"capath": "ca_file", "rootpkinamespace": "namespace"}
 
 
 def settle_founding(found: Found) -> None:
-    """`ca_config` becomes a body of `set-config`."""
-    from rostra.server.ca.settings import read_config
-
     v = found.values
     if v["ca_config"] or v["ca_provider"] != "consul":
-        fields = {name: value for block in _blocks(v["ca_config"]) for name, value in block.items()}
-        config = {"Provider": v["ca_provider"], "Config": fields}
-        v["ca_config"] = Secret(json.dumps(config))
-        try:
-            if "Token" not in read_config(config)[1] and v["ca_provider"] == "vault":
-                found.complain("ca_config", "must provide a Vault token")
-        except BadRequest as error:
-            for line in error.message.splitlines():
-                found.complain("ca_config", line)
+        _settle_ca(found)
     decoded = [read_entry(block) for block in _blocks(v["first_entries"])]
     for n, (entry, faults) in enumerate(decoded):
         for fault in faults:
@@ -39,5 +33,48 @@ def settle_founding(found: Found) -> None:
         found.complain("first_entries", f"{kind}/{name} is named twice")
 
 
-def _blocks(kept: Secret) -> list[dict[str, object]]:
+def _settle_ca(found: Found) -> None:
+    """Turn `ca_config` into a body of `set-config`, and its `cluster_id` into the trust domain."""
+    from rostra.server.ca.settings import read_config
+
+    v = found.values
+    # By folded name, so that a later block replaces a key in any spelling.
+    given = {folded(name): (name, value) for block in _blocks(v["ca_config"]) for name, value in block.items()}
+    if (cluster_id := given.pop("clusterid", ("", None))[1]) is not None:
+        if not re.fullmatch(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}", str(cluster_id)):
+            found.complain("ca_config", "cluster_id was supplied but was not a valid UUID")
+        v["trust_domain"] = f"{cluster_id}.consul".lower()
+    config = {"Provider": v["ca_provider"], "Config": _usable_fields(found, given)}
+    v["ca_config"] = Secret(json.dumps(config))
+    try:
+        if "Token" not in read_config(config)[1] and v["ca_provider"] == "vault":
+            found.complain("ca_config", "must provide a Vault token")
+    except BadRequest as error:
+        for line in error.message.splitlines():
+            found.complain("ca_config", line)
+
+
+def _usable_fields(found: Found, given: dict[str, tuple[str, Any]]) -> dict[str, Any]:
+    """Leave out, each with a warning, the keys that Consul passes over or that only Consul acts on."""
+    from rostra.server.ca.settings import CONFIG, OF_A_VAULT
+
+    provider, origin = found.values["ca_provider"], found.origin("ca_config")
+    names = [field.name for field in CONFIG.fields]
+    of_other_provider = ("PrivateKey", "RootCert") if provider == "vault" else ("Token", *OF_A_VAULT)
+    fields = {}
+    for key, (name, value) in given.items():
+        if key in map(folded, of_other_provider):
+            found.concern(*origin, f'{name} is ignored, because connect.ca_provider is "{provider}"')
+        elif key == "privatekeybits" and value == 224:
+            found.concern(*origin, f"{name} = 224 is not supported by TLS 1.3; 256 applies")
+        elif key in map(folded, names):
+            fields[name] = value
+        elif provider == "vault" and value and key in _VAULT_TRUST:
+            found.complain("ca_config", f"{name} is not supported: use {_VAULT_TRUST[key]} in its place")
+        else:
+            found.concern(*origin, f"{name[:64]} is not supported, and is ignored{nearest(name, names)}")
+    return fields
+
+
+def _blocks(kept: Secret) -> list[dict[str, Any]]:
     return list(json.loads(kept.reveal() or "[]"))

@@ -7,23 +7,16 @@ lists and maps of strings. `wire/hcl.py` is imported only where there is a file 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.config.directory import SUFFIXES, files_in
-from rostra.agent.config.found import BAD, ConfigErrors, Found, describe
+from rostra.agent.config.found import BAD, ConfigErrors, Found, Given, describe
+from rostra.agent.config.ignored import IGNORED_BY_NAME, UNUSED, UNUSED_FLAGS, UNUSED_SWITCHES
 from rostra.agent.config.rules import settle, settle_definitions
-from rostra.agent.config.settings import (
-    DEFAULTS,
-    GRPC_PORT,
-    SETTINGS,
-    UNUSED,
-    UNUSED_FLAGS,
-    UNUSED_SWITCHES,
-    Config,
-    Definition,
-)
+from rostra.agent.config.settings import DEFAULTS, GRPC_PORT, SETTINGS, Config, Definition
 from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH, Form, Many, MapOf, Table, Type
 from rostra.agent.definitions.values import DEFINED, SWITCH, TEXT, Kind, update
 from rostra.runtime import inputs
@@ -37,9 +30,10 @@ if TYPE_CHECKING:
 def load(argv: Sequence[str], running: Config | None = None) -> Config:
     """The configuration that these arguments (without program and noun) and the files they name make up.
 
-    Raises ConfigErrors with all problems. Later files win over earlier ones, flags over files, -hcl over flags; lists
-    are joined, those of the flags first. `running`: that of an agent that reads it anew. What needs a restart stays as
-    it is there, and `needs_restart` names it.
+    Raises ConfigErrors with all problems. For the same key, later files win over earlier ones, flags over files, and
+    -hcl over flags; lists are joined, those of the flags first. Between different keys of one setting, `settings.py`
+    decides. `running` is the configuration of an agent that reloads: settings that need a restart keep their values
+    from there, and `needs_restart` names them.
     """
     loading = Loading()
     flags = loading.read_flags(argv)
@@ -49,6 +43,7 @@ def load(argv: Sequence[str], running: Config | None = None) -> Config:
     for name, text in settings:
         loading.take_flag(name, text, lists=True)
     for path in loading.config_paths(flags):
+        loading.watch(path)
         loading.read_file(path, format)
     for name, text in settings:
         loading.take_flag(name, text, lists=False)
@@ -114,12 +109,18 @@ class Loading(Found):
         kind = _FLAGS[name]
         if lists != (kind.combine is not None):
             return
-        field_name = _FIELD_OF_FLAG.get(name)
-        if field_name is None:
-            self.unused[f"-{name}"] = None
         value = self.convert(kind.parse, kind, text, f"-{name}", "")
-        if value is not BAD and field_name is not None:
-            self.put(field_name, value, f"-{name}", "")
+        if value is BAD:
+            return
+        given, field_name = Given(value, f"-{name}", ""), _FIELD_OF_FLAG.get(name)
+        if field_name is None:
+            self.ignored[f"-{name}"] = given
+            return
+        # A flag replaces what files gave by any key, and takes the lowest rank, so that any key in -hcl replaces it.
+        *higher, lowest = SETTINGS[field_name].keys or [field_name]
+        for key in higher:
+            self.given.pop(key, None)
+        self.put(lowest, kind, given)
 
     # -- files
 
@@ -175,9 +176,7 @@ class Loading(Found):
         """Of each key that is known: its name, as it is written, its value, and where. The others are problems."""
         for raw, item in value.items():
             name = _find(raw, names)
-            if name is None and "*" in names:
-                self.unused[prefix + raw] = None
-            elif name is None:
+            if name is None:
                 message = f"unknown configuration key{_did_you_mean(raw, names)}"
                 self.problem(document.where(value, raw), prefix + raw, message)
             elif item is not None:
@@ -186,17 +185,25 @@ class Loading(Found):
     def take_settings(self, document: hcl.Document, value: dict[str, Any], tree: dict[str, Any], prefix: str) -> None:
         for name, raw, item, where in self.known(document, value, tree, prefix):
             node, key = tree[name], prefix + name
-            if node == _UNUSED_LEAF or node == {"*": _UNUSED_LEAF}:
-                self.unused[key] = None
+            if node == _UNUSED_LEAF:
+                if item != [] or key not in self.ignored:  # lists are joined
+                    self.ignored[key] = Given(item, where, prefix + raw if name.endswith("*") else key)
             elif isinstance(node, _Definitions):
                 self.take_definitions(document, value, raw, item, node)
             elif isinstance(node, dict):
                 for block in self.blocks(item, where, key):
                     self.take_settings(document, block, node, f"{key}.")
             else:
-                found = self.written(SETTINGS[node].kind, item, where, key)
-                if found is not BAD:
-                    self.put(node, found, where, key)
+                self.take_setting(SETTINGS[node].kind, item, where, key)
+
+    def take_setting(self, kind: Kind, item: Any, where: str, key: str) -> None:
+        value = self.written(kind, item, where, key)
+        if value is BAD:
+            return
+        before = self.given.get(key)
+        if before and not kind.combine and before.value != value and _file_of(before.where) == _file_of(where):
+            self.warnings.append(f"{where}: {key}: given more than once; the last one counts")
+        self.put(key, kind, Given(value, where, key))
 
     def blocks(self, item: Any, where: str, key: str) -> list[dict[str, Any]]:
         blocks = [b for b in item if b is not None] if isinstance(item, list) else [item]
@@ -274,6 +281,8 @@ class Loading(Found):
     # -- the whole
 
     def finish(self, running: Config | None) -> Config:
+        self.is_reload = running is not None
+        self.choose()
         values = self.values
         if values.get("dev"):
             values.setdefault("server", True)
@@ -288,6 +297,7 @@ class Loading(Found):
         settle_definitions(self)
         if self.problems:
             raise ConfigErrors(self.problems)
+        self.report_ignored()
         if self.unused:
             self.warnings.append(
                 f"accepted because Consul knows them, without effect here: {', '.join(sorted(self.unused))}"
@@ -300,12 +310,23 @@ class Loading(Found):
             warnings=tuple(self.warnings),
             concerns=tuple(self.concerns),
             needs_restart=needs_restart,
+            sources=tuple(self.sources.items()),
         )
+
+    def report_ignored(self) -> None:
+        for name, given in self.ignored.items():
+            row = IGNORED_BY_NAME[name]
+            if row.warns_if is not None and row.warns_if(given.value):
+                self.concern(given.where, given.key, f"not supported: {row.reason}")
+            else:
+                self.unused[given.key or name] = None
 
     def keep_running(self, running: Config) -> tuple[str, ...]:
         """Put the running agent's values where a restart is needed. The settings that say something else now."""
         kept = {name: getattr(running, name) for name, setting in SETTINGS.items() if not setting.reloadable}
-        changed = tuple(SETTINGS[name].name for name, value in kept.items() if self.values[name] != value)
+        changed = tuple(
+            self.origin(name)[1] or SETTINGS[name].name for name, value in kept.items() if self.values[name] != value
+        )
         self.values |= kept
         return changed
 
@@ -335,7 +356,7 @@ def _tree() -> dict[str, Any]:
     leaves |= {key: _Definitions(key, table) for key, table in tables.items()}
     tree: dict[str, Any] = {}
     for path, leaf in leaves.items():
-        *blocks, last = path.split(".")
+        *blocks, last = re.split(r"\.(?!\d)", path)  # one key is named disable_compat_1.9
         here = tree
         for block in blocks:
             here = here.setdefault(block, {})
@@ -353,11 +374,19 @@ def _find(raw: str, known: Mapping[str, Any]) -> str | None:
     if raw in known:
         return raw
     folded = raw.replace("_", "").lower()
-    return next((name for name in known if name.replace("_", "") == folded), None)
+    for name in known:
+        plain = name.replace("_", "")
+        if plain == folded or (plain.endswith("*") and folded.startswith(plain[:-1])):
+            return name
+    return None
+
+
+def _file_of(where: str) -> str:
+    return where.rsplit(":", 2)[0]
 
 
 def _did_you_mean(word: str, known: Mapping[str, Any], prefix: str = "") -> str:
     import difflib
 
-    close = difflib.get_close_matches(word.lower(), [k for k in known if k != "*"], n=1, cutoff=0.7)
+    close = difflib.get_close_matches(word.lower(), list(known), n=1, cutoff=0.7)
     return f'; did you mean "{prefix}{close[0]}"?' if close else ""

@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from rostra.agent.config.found import Found
+from rostra.agent.config.settings import DEFAULTS
+from rostra.agent.config.tls import settle_tls
 from rostra.agent.definitions.values import ANY_ADDRESS
 from rostra.wire.address import is_address, pack_address, parse_recursor
 
@@ -26,6 +28,7 @@ def settle(found: Found) -> None:
     _settle_names(found)
     _settle_servers(found)
     _settle_addresses(found)
+    _settle_acls(found)
     _settle_rest(found)
     if found.watches or not found.values["disable_remote_exec"]:
         _settle_watches(found)
@@ -115,6 +118,7 @@ def _settle_servers(found: Found) -> None:
 def _settle_addresses(found: Found) -> None:
     v = found.values
     v["bind_addr"] = v["bind_addr"] or "0.0.0.0"
+    v["node_networks"] = tuple(part.strip() for text in v["node_networks"] for part in text.split(","))
     if v["advertise_addr"] in ANY_ADDRESS:
         found.complain("advertise_addr", "advertise address cannot be 0.0.0.0, :: or [::]")
     elif not v["advertise_addr"] and v["bind_addr"] not in ANY_ADDRESS:
@@ -131,8 +135,10 @@ def _settle_addresses(found: Found) -> None:
         found.complain("dns_addrs", "DNS is not served on unix sockets")
     for name in ("https_addrs", "grpc_addrs", "grpc_tls_addrs"):
         v[name] = v[name] or tuple(a for a in v["client_addrs"] if not a.startswith("unix://"))
-    if v["https_port"] >= 0 or v["grpc_tls_port"] >= 0:
-        _check_https(found)
+    if any(a.startswith("unix://") for a in v["https_addrs"]):
+        found.concern(*found.origin("https_addrs"), "HTTPS is not served on unix sockets; they are left out")
+        v["https_addrs"] = tuple(a for a in v["https_addrs"] if not a.startswith("unix://"))
+    settle_tls(found)
     if v["sidecar_min_port"] > v["sidecar_max_port"]:
         found.complain("sidecar_min_port", f"{v['sidecar_min_port']} is above ports.sidecar_max_port")
     for field_name, is_wanted in (("join_port", True), ("server_port", v["server"])):
@@ -146,25 +152,29 @@ def _settle_addresses(found: Found) -> None:
         )
 
 
-def _check_https(found: Found) -> None:
-    from datetime import UTC, datetime
-
-    from rostra.runtime.tls import HttpsFiles
-
+def _settle_acls(found: Found) -> None:
     v = found.values
-    if not v["https_cert_file"] and not v["https_key_file"] and not v["dev"]:
-        return  # it has the node's own
-    if not v["https_cert_file"] or not v["https_key_file"]:
-        found.complain("https_port", "HTTPS needs a certificate: give cert_file and key_file")
-    elif v["https_verify"] and not v["https_ca_file"]:
-        found.complain("https_verify", "who signs the certificates of clients? Give ca_file")
-    else:
-        try:
-            HttpsFiles(v["https_cert_file"], v["https_key_file"], v["https_ca_file"], v["https_verify"]).context(
-                datetime.now(UTC)
-            )
-        except ValueError as e:
-            found.complain("https_cert_file", str(e))
+    is_explicit, legacy = "acl_enabled" in found.origins, found.given.get("acl_datacenter")
+    if legacy is not None and not is_explicit:
+        v["acl_enabled"] = True  # in Consul this key enables ACLs, even if it is empty
+    elif legacy is not None and not v["acl_enabled"]:
+        where = found.origin("acl_enabled")[0]
+        found.concern(legacy.where, legacy.key, f"ACLs stay disabled, because acl.enabled is false ({where})")
+    elif not is_explicit and (automatic := found.ignored.get("auto_config.enabled")) and automatic.value:
+        found.problem(
+            automatic.where,
+            automatic.key,
+            "not supported: this agent would get no ACL settings from the servers, and start without access control;"
+            " set acl.enabled and acl.default_policy here",
+        )
+    elif not is_explicit and v["acl_default_policy"] == "deny":
+        found.concern(*found.origin("acl_default_policy"), "nothing is denied until acl.enabled is true")
+    if v["primary_datacenter"].lower() not in ("", v["datacenter"]):
+        found.concern(
+            *found.origin("primary_datacenter"),
+            f'not supported: there is no federation, so "{v["datacenter"]}" is a cluster of its own. The ACLs,'
+            " intentions and CA of the primary datacenter do not apply, and ACLs must be bootstrapped here",
+        )
 
 
 def _refuse_shared_ports(found: Found) -> None:
@@ -173,7 +183,7 @@ def _refuse_shared_ports(found: Found) -> None:
     listeners = [("DNS", "dns_port", v["dns_addrs"]), ("HTTP", "http_port", v["http_addrs"])]
     listeners += [("HTTPS", "https_port", v["https_addrs"])]
     listeners += [("gRPC", "grpc_port", v["grpc_addrs"]), ("gRPC TLS", "grpc_tls_port", v["grpc_tls_addrs"])]
-    listeners += [("join", "join_port", (v["bind_addr"],))]
+    listeners += [("join", "join_port", (v["join_addr"] or v["bind_addr"],))]
     listeners += [("server RPC", "server_port", (v["bind_addr"],))] if v["server"] else []
     for label, field_name, addresses in listeners:
         port = v[field_name]
@@ -191,16 +201,18 @@ def _settle_rest(found: Found) -> None:
         if v[name] < 0:
             found.complain(name, f"cannot be {v[name]}")
     if v["rpc_rate"] > 0 and not 1 <= v["rpc_max_burst"] < 2**63:
-        found.complain("rpc_max_burst", f"cannot be {v['rpc_max_burst']} with limits.rpc_rate; the default is 1000")
+        burst, v["rpc_max_burst"] = v["rpc_max_burst"], min(max(1, v["rpc_max_burst"]), 2**63 - 1)
+        found.concern(
+            *found.origin("rpc_max_burst"), f"cannot be {burst} with limits.rpc_rate; {v['rpc_max_burst']} applies"
+        )
     if v["check_output_bytes_max"] < 1:
         found.complain("check_output_bytes_max", f"cannot be {v['check_output_bytes_max']}; it must be at least 1")
-    if not re.fullmatch(r"[0-7]{3,4}", v["unix_mode"]):
-        found.complain("unix_mode", f'"{v["unix_mode"]}" is no mode such as 0660')
+    _settle_unix_mode(found)
     if v["retry_interval_s"] == 0:
         found.complain("retry_interval_s", "cannot be 0")
     if len(v["check_targets"]) > 256:
         found.complain("check_targets", f"has {len(v['check_targets'])} networks; the limit is 256")
-    for name in ("allow_write_http_from", "check_targets", "dns_trusted_networks"):
+    for name in ("allow_write_http_from", "check_targets", "dns_trusted_networks", "node_networks"):
         for network in v[name]:
             import ipaddress
 
@@ -208,8 +220,6 @@ def _settle_rest(found: Found) -> None:
                 ipaddress.ip_network(network, strict=False)
             except ValueError:
                 found.complain(name, f'"{network}" is not a network such as 10.0.0.0/8')
-    if not 0 < v["dns_recursor_timeout_s"] <= 30:
-        found.complain("dns_recursor_timeout_s", "must be more than 0s and at most 30s")
     for name in ("dns_udp_answer_limit", "dns_a_record_limit", "dns_rate_limit"):
         if v[name] < 0:
             found.complain(name, f"cannot be {v[name]}; 0 or more")
@@ -230,6 +240,18 @@ def _settle_rest(found: Found) -> None:
     for name, value in v["http_response_headers"].items():
         if not _HEADER.fullmatch(f"{name}: {value}"):
             found.complain("http_response_headers", f"{name!a} and its value make no line of HTTP")
+
+
+def _settle_unix_mode(found: Found) -> None:
+    v = found.values
+    v["unix_mode"] = v["unix_mode"] or DEFAULTS["unix_mode"]
+    if re.fullmatch(r"0*[0-7]{1,4}", v["unix_mode"]):
+        return
+    message = f'"{v["unix_mode"]}" is no mode such as 0660'
+    if any(a.startswith("unix://") for name in ("http_addrs", "grpc_addrs", "grpc_tls_addrs") for a in v[name]):
+        found.complain("unix_mode", message)
+    else:  # Consul, too, reads it only for a socket
+        found.concern(*found.origin("unix_mode"), message)
 
 
 def _is_own_dns(recursor: str, hosts: Sequence[str], port: int) -> bool:
@@ -257,7 +279,7 @@ def settle_definitions(found: Found) -> None:
     from rostra.agent.definitions.files import problems
 
     v = found.values
-    scripts = Scripts(v["enable_script_checks"], v["enable_script_checks"] or v["enable_local_script_checks"])
+    scripts = Scripts(v["enable_script_checks"], v["enable_local_script_checks"])
     data_dir = "" if v["dev"] else v["data_dir"]
     wrong = problems(
         found.services,
@@ -288,8 +310,13 @@ def _settle_watches(found: Found) -> None:
             f"{len(found.watches)} watches take most of the {connections} connections that a host may have open to the"
             " agent: raise limits.http_max_conns_per_client"
         )
-    if found.values["http_port"] < 0 and not any(a.startswith("unix://") for a in found.values["http_addrs"]):
-        found.complain("http_port", "`watches` and remote execution need HTTP, which is off")
+    v = found.values
+    # Without an HTTP port, handlers use the agent's socket in the data directory, which -dev does not have.
+    if v["dev"] and v["http_port"] < 0 and not any(a.startswith("unix://") for a in v["http_addrs"]):
+        found.concern(
+            *found.origin("http_port"), "with -dev, `watches` and remote execution need HTTP; they do not run"
+        )
+        found.watches, v["disable_remote_exec"] = [], True
     if not found.values["disable_remote_exec"]:
         found.warnings.append(
             "disable_remote_exec = false: whoever can write keys and fire events runs programs here as the agent's user"

@@ -1,7 +1,8 @@
 """The settings: each field of `Config` names its key, its flag and its meaning.
 
-Nothing else has to be edited for a new one, but the docs, which a test compares. Keys that Consul knows and Rostra has
-no use for are accepted with one warning (`UNUSED`).
+A setting with several keys lists them by precedence: specific before general, current before deprecated. The first one
+that is given anywhere applies. A new setting also needs a row in the docs, which a test compares. Consul's keys that
+Rostra does not act on are in `ignored.py`, each with its reason.
 """
 
 # ruff: noqa: RUF009  (setting() returns a dataclass field)
@@ -12,6 +13,15 @@ from dataclasses import MISSING, dataclass, field, fields
 from functools import partial
 from typing import Any, NamedTuple
 
+from rostra.agent.config.tolerant import (
+    JOIN_ADDRESS,
+    LISTEN_ADDRESSES,
+    OPTIONAL_PORT,
+    RATE,
+    duration_up_to,
+    tolerant,
+    tolerant_texts,
+)
 from rostra.agent.definitions.values import (
     ADDRESS,
     ADDRESSES,
@@ -19,7 +29,6 @@ from rostra.agent.definitions.values import (
     DURATIONS,
     JOINS,
     LOG_LEVEL,
-    NUMBER,
     PORT,
     SECRET_BLOCKS,
     SECRET_KEY,
@@ -39,10 +48,14 @@ from rostra.agent.definitions.values import (
 #: Where Envoy looks for its agent.
 GRPC_PORT = 8502
 _TO_65535 = r"(?:[1-5]?\d{1,4}|6[0-4]\d{3}|65[0-4]\d\d|655[0-2]\d|6553[0-5])"
-_TLS_VERSION = shaped(TEXT, r"|TLS_AUTO|TLSv1_[0-3]|tls1[0-3]", "TLSv1_2 or TLSv1_3")._replace(
-    combine=lambda first, later: first if first.endswith("3") else later
+_TLS_VERSION = shaped(TEXT, r"|TLS_AUTO|TLSv1_[0-3]|tls1[0-3]", "TLSv1_2 or TLSv1_3")
+_SINK = tolerant(
+    shaped(TEXT, rf"|unix:///.+|(?:[\w.-]*|\[[0-9a-fA-F:]+\]):{_TO_65535}", "HOST:PORT or unix:///PATH"),
+    "",
+    "no metrics are sent there",
 )
-_SINK = shaped(TEXT, rf"|unix:///.+|(?:[\w.-]*|\[[0-9a-fA-F:]+\]):{_TO_65535}", "HOST:PORT or unix:///PATH")
+_METRICS_PREFIX = tolerant(shaped(TEXT, r"|[A-Za-z_][\w.-]*", "consul"), "consul", "the default applies")
+_RECURSOR_STRATEGY = tolerant(one_of("sequential", "random"), "sequential", "the default applies")
 
 
 class Definition(NamedTuple):
@@ -57,10 +70,11 @@ class Definition(NamedTuple):
 
 class Setting(NamedTuple):
     kind: Kind
-    keys: tuple[str, ...]
+    keys: tuple[str, ...]  # by precedence
     flag: str
     help: str
     reloadable: bool  # a running agent takes another value over, see agent/reload.py
+    inherits: tuple[str, ...]  # keys of other settings that apply if none of `keys` is given, by precedence
 
     @property
     def name(self) -> str:
@@ -69,10 +83,17 @@ class Setting(NamedTuple):
 
 
 def setting(
-    default: Any, kind: Kind, keys: str = "", flag: str = "", help: str = "", *, can_reload: bool = False
+    default: Any,
+    kind: Kind,
+    keys: str = "",
+    flag: str = "",
+    help: str = "",
+    *,
+    can_reload: bool = False,
+    inherits: str = "",
 ) -> Any:
     """A field of Config: `keys` are dotted configuration keys (several are separated by spaces)."""
-    metadata = {"setting": Setting(kind, tuple(keys.split()), flag, help, can_reload)}
+    metadata = {"setting": Setting(kind, tuple(keys.split()), flag, help, can_reload, tuple(inherits.split()))}
     if isinstance(default, dict):
         return field(default_factory=dict, metadata=metadata)
     return field(default=default, metadata=metadata)
@@ -94,7 +115,7 @@ class Config:
     bootstrap: bool = setting(False, SWITCH, "bootstrap", "bootstrap", "Form a cluster of one server.")
     bootstrap_expect: int = setting(0, WHOLE, "bootstrap_expect", "bootstrap-expect",
         "Number of servers that form the cluster at its first start.")
-    non_voting_server: bool = setting(False, SWITCH, "non_voting_server read_replica", "non-voting-server",
+    non_voting_server: bool = setting(False, SWITCH, "read_replica non_voting_server", "non-voting-server",
         "Run a server that has everything and never votes.")
     node_name: str = setting("", TEXT, "node_name", "node",
         "Name of this node, unique in the cluster. Default: the host name.")
@@ -103,6 +124,8 @@ class Config:
     node_meta: dict[str, str] = reloadable({}, TEXT_MAP, "node_meta", "node-meta",
         "key:value to attach to this node. Repeatable.")
     datacenter: str = setting("dc1", TEXT, "datacenter", "datacenter", "Datacenter of this node.")
+    primary_datacenter: str = setting("", TEXT, "primary_datacenter acl_datacenter", "",
+        "Any other than this node's own gets a warning. acl_datacenter also enables ACLs, unless acl.enabled is given.")
     domain: str = reloadable("consul", TEXT, "domain", "domain", "DNS domain.")
     alt_domain: str = reloadable("", TEXT, "alt_domain", "alt-domain", "A second DNS domain.")
     data_dir: str = setting("", TEXT, "data_dir", "data-dir", "Directory for the state of this node.")
@@ -111,6 +134,8 @@ class Config:
     access_log_dir: str = reloadable("", TEXT, "access_log_dir", "",
         "Where access logs of the type file are written; by default access-logs in the data directory.")
     pid_file: str = setting("", TEXT, "pid_file", "pid-file", "File to write the process id to.")
+    auto_reload: bool = reloadable(False, SWITCH, "auto_reload_config", "auto-reload-config",
+        "Reload when a configuration file, certificate, key or CA file changes.")
 
     # Addresses and ports
     bind_addr: str = setting("0.0.0.0", ADDRESS, "bind_addr", "bind", "Address for cluster communication.")
@@ -127,35 +152,63 @@ class Config:
         "Addresses for DNS instead of client_addr.")
     http_port: int = setting(8500, PORT, "ports.http", "http-port",
         "HTTP port; -1 switches HTTP off, 0 takes any free one.")
-    https_port: int = setting(-1, PORT, "ports.https", "https-port",
+    https_port: int = setting(-1, OPTIONAL_PORT, "ports.https", "https-port",
         "HTTPS port; by default with the node's own certificate.")
-    https_addrs: tuple[str, ...] = setting((), ADDRESSES, "addresses.https", "",
+    https_addrs: tuple[str, ...] = setting((), LISTEN_ADDRESSES, "addresses.https", "",
         "Addresses for HTTPS instead of client_addr.")
-    https_cert_file: str = reloadable("", TEXT, "cert_file tls.defaults.cert_file tls.https.cert_file", "",
-        "Certificate for HTTPS, as PEM, with those above it.")
-    https_key_file: str = reloadable("", TEXT, "key_file tls.defaults.key_file tls.https.key_file", "",
-        "Its private key.")
-    https_ca_file: str = reloadable("", TEXT, "ca_file tls.defaults.ca_file tls.https.ca_file", "",
-        "Who signs the certificates of clients.")
-    https_verify: bool = reloadable(False, SWITCH,
-        "verify_incoming_https verify_incoming tls.defaults.verify_incoming tls.https.verify_incoming", "",
-        "Let only those in over HTTPS who show a certificate of ca_file.")
-    tls_min_version: str = setting("TLSv1_2", _TLS_VERSION,
-        "tls_min_version tls.defaults.tls_min_version tls.https.tls_min_version", "",
-        "TLSv1_3 keeps clients of TLS 1.2 from HTTPS and gRPC. Older ones never get in. The strictest counts.")
-    grpc_port: int = setting(-1, PORT, "ports.grpc", "grpc-port",
+    grpc_port: int = setting(-1, OPTIONAL_PORT, "ports.grpc", "grpc-port",
         "Port for Envoys that are started by hand; 8502 with -dev. The agent's own need none.")
-    grpc_tls_port: int = setting(-1, PORT, "ports.grpc_tls", "grpc-tls-port",
-        "The same with the certificate of HTTPS; usually 8503.")
-    grpc_addrs: tuple[str, ...] = setting((), ADDRESSES, "addresses.grpc", "",
+    grpc_tls_port: int = setting(-1, OPTIONAL_PORT, "ports.grpc_tls", "grpc-tls-port",
+        "The same with TLS, as tls.grpc configures it; usually 8503.")
+    grpc_addrs: tuple[str, ...] = setting((), LISTEN_ADDRESSES, "addresses.grpc", "",
         "Addresses for gRPC instead of client_addr; unix:///path for a socket.")
-    grpc_tls_addrs: tuple[str, ...] = setting((), ADDRESSES, "addresses.grpc_tls", "", "The same with TLS.")
+    grpc_tls_addrs: tuple[str, ...] = setting((), LISTEN_ADDRESSES, "addresses.grpc_tls", "", "The same with TLS.")
     dns_port: int = setting(8600, PORT, "ports.dns", "dns-port", "DNS port; -1 switches DNS off, 0 takes any free one.")
     server_port: int = setting(8300, PORT, "ports.server", "server-port", "Port of the servers' RPC and Raft.")
     join_port: int = setting(8301, PORT, "ports.serf_lan", "serf-lan-port",
         "Port on which agents answer probes and joins.")
+    join_addr: str = setting("", JOIN_ADDRESS, "serf_lan", "serf-lan-bind", "Address of that port instead of -bind.")
+    node_networks: tuple[str, ...] = setting((), TEXTS, "serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs",
+        "Networks (CIDR) from which other nodes may connect to the join port and the server port. Repeatable.")
     sidecar_min_port: int = setting(21000, PORT, "ports.sidecar_min_port", "", "First of the ports given to sidecars.")
     sidecar_max_port: int = setting(21255, PORT, "ports.sidecar_max_port", "", "Last of the ports given to sidecars.")
+
+    # TLS of the HTTPS port and the gRPC port
+    https_cert_file: str = reloadable("", TEXT, "tls.https.cert_file tls.defaults.cert_file cert_file", "",
+        "Certificate for HTTPS, as PEM, followed by its intermediates.")
+    https_key_file: str = reloadable("", TEXT, "tls.https.key_file tls.defaults.key_file key_file", "",
+        "Its private key.")
+    https_ca_file: str = reloadable("", TEXT, "tls.https.ca_file tls.defaults.ca_file ca_file", "",
+        "CA certificates that sign the certificates of clients.")
+    https_ca_path: str = reloadable("", TEXT, "tls.https.ca_path tls.defaults.ca_path ca_path", "",
+        "Directory of such files, used if there is no ca_file.")
+    https_verify: bool = reloadable(False, SWITCH,
+        "tls.https.verify_incoming verify_incoming_https tls.defaults.verify_incoming verify_incoming", "",
+        "Require a client certificate from those CAs.")
+    tls_min_version: str = reloadable("TLSv1_2", _TLS_VERSION,
+        "tls.https.tls_min_version tls.defaults.tls_min_version tls_min_version", "",
+        "TLSv1_3 refuses clients of TLS 1.2. Older versions are always refused.")
+    https_ciphers: str = reloadable("", TEXT,
+        "tls.https.tls_cipher_suites tls.defaults.tls_cipher_suites tls_cipher_suites", "",
+        "Cipher suites allowed with TLS 1.2, by their IANA names, with commas between them.")
+    https_handshake_s: float = setting(10.0, duration_up_to(3600, 10), "limits.https_handshake_timeout", "",
+        "How long a TLS handshake on the HTTPS port may take.")
+    # gRPC falls back on the certificate and version of tls.https, which configurations of earlier releases rely on.
+    grpc_cert_file: str = reloadable("", TEXT, "tls.grpc.cert_file", "", "As for HTTPS, for ports.grpc_tls.",
+        inherits="tls.defaults.cert_file cert_file tls.https.cert_file")
+    grpc_key_file: str = reloadable("", TEXT, "tls.grpc.key_file", "", "As for HTTPS.",
+        inherits="tls.defaults.key_file key_file tls.https.key_file")
+    grpc_ca_file: str = reloadable("", TEXT, "tls.grpc.ca_file", "", "As for HTTPS.",
+        inherits="tls.defaults.ca_file ca_file")
+    grpc_ca_path: str = reloadable("", TEXT, "tls.grpc.ca_path", "", "As for HTTPS.",
+        inherits="tls.defaults.ca_path ca_path")
+    grpc_verify: bool = reloadable(False, SWITCH, "tls.grpc.verify_incoming", "",
+        "As for HTTPS. As in Consul, the top-level verify_incoming does not apply.",
+        inherits="tls.defaults.verify_incoming")
+    grpc_min_version: str = reloadable("TLSv1_2", _TLS_VERSION, "tls.grpc.tls_min_version", "", "As for HTTPS.",
+        inherits="tls.defaults.tls_min_version tls_min_version tls.https.tls_min_version")
+    grpc_ciphers: str = reloadable("", TEXT, "tls.grpc.tls_cipher_suites", "", "As for HTTPS.",
+        inherits="tls.defaults.tls_cipher_suites tls_cipher_suites")
 
     # Joining
     retry_join: tuple[str, ...] = reloadable((), JOINS, "retry_join", "retry-join",
@@ -193,10 +246,10 @@ class Config:
     request_limits: str = reloadable("disabled", one_of("disabled", "permissive", "enforcing"),
         "limits.request_limits.mode", "",
         "Whether the two rates below count.")
-    read_rate: int = reloadable(-1, WHOLE, "limits.request_limits.read_rate", "",
+    read_rate: float = reloadable(-1.0, RATE, "limits.request_limits.read_rate", "",
         "Reads that an address or a token may make in a second; -1 is no limit.")
-    write_rate: int = reloadable(-1, WHOLE, "limits.request_limits.write_rate", "", "The same of writes.")
-    rpc_rate: float = reloadable(-1.0, NUMBER, "limits.rpc_rate", "",
+    write_rate: float = reloadable(-1.0, RATE, "limits.request_limits.write_rate", "", "The same of writes.")
+    rpc_rate: float = reloadable(-1.0, RATE, "limits.rpc_rate", "",
         "Requests for the servers that this agent takes in a second; -1 is no limit.")
     rpc_max_burst: int = reloadable(1000, WHOLE, "limits.rpc_max_burst", "", "So many of them may come at once.")
     watches_per_token: int = reloadable(4096, WHOLE, "limits.watches_per_token", "",
@@ -213,9 +266,9 @@ class Config:
     # DNS
     recursors: tuple[str, ...] = reloadable((), TEXTS, "recursors", "recursor",
         "Upstream DNS server for other names. Repeatable.")
-    dns_recursor_strategy: str = reloadable("sequential", one_of("sequential", "random"),
+    dns_recursor_strategy: str = reloadable("sequential", _RECURSOR_STRATEGY,
         "dns_config.recursor_strategy", "", "In which order recursors are asked.")
-    dns_recursor_timeout_s: float = reloadable(2.0, DURATION, "dns_config.recursor_timeout", "",
+    dns_recursor_timeout_s: float = reloadable(2.0, duration_up_to(30, 2), "dns_config.recursor_timeout", "",
         "How long a recursor may be silent before the next is asked.")
     dns_trusted_networks: tuple[str, ...] = setting((), TEXTS, "dns_config.trusted_networks", "",
         "Networks (CIDR) whose DNS clients are not limited; default: loopback and the private ones.")
@@ -243,7 +296,8 @@ class Config:
         "Allow script checks, from the API too.")
     enable_local_script_checks: bool = setting(False, SWITCH,
         "enable_local_script_checks", "enable-local-script-checks",
-        "Allow script checks from configuration files only.")
+        "Allow script checks from configuration files. Default: as enable_script_checks.",
+        inherits="enable_script_checks")
     check_update_interval_s: float = reloadable(300.0, DURATION, "check_update_interval", "",
         "How often a check's output alone is written to the catalog.")
     check_targets: tuple[str, ...] = reloadable((), TEXTS, "check_targets", "",
@@ -267,14 +321,14 @@ class Config:
         "So much of the disk the flows of this host may take; 0: none are counted.")
     leave_on_terminate: bool = reloadable(False, SWITCH, "leave_on_terminate", "",
         "Take the node out of the cluster at SIGTERM, and not only stop.")
-    leave_drain_s: float = reloadable(0.0, DURATION, "performance.leave_drain_time", "",
+    leave_drain_s: float = reloadable(0.0, duration_up_to(float("inf"), 0), "performance.leave_drain_time", "",
         "How long a node that leaves goes on serving, after its services were taken out of all answers.")
     session_ttl_min_s: float = reloadable(10.0, DURATION, "session_ttl_min", "", "Shortest session TTL.")
 
     # Metrics
-    metrics_prefix: str = setting("consul", shaped(TEXT, r"|[A-Za-z_][\w.-]*", "consul"), "telemetry.metrics_prefix",
+    metrics_prefix: str = setting("consul", _METRICS_PREFIX, "telemetry.metrics_prefix",
         "", "What the names of metrics begin with.")
-    metrics_filter: tuple[str, ...] = reloadable((), shaped(TEXTS, "[+-].*", "+consul.raft or -consul.api"),
+    metrics_filter: tuple[str, ...] = reloadable((), tolerant_texts("[+-].*", "+consul.raft or -consul.api"),
         "telemetry.prefix_filter", "", "Beginnings of the names of metrics that are shown (+) and left out (-).")
     metrics_filter_default: bool = reloadable(True, SWITCH, "telemetry.filter_default", "",
         "Show the metrics that prefix_filter does not name.")
@@ -283,7 +337,7 @@ class Config:
     statsd_address: str = setting("", _SINK, "telemetry.statsd_address", "", "Send metrics to statsd, by UDP.")
     statsite_address: str = setting("", _SINK, "telemetry.statsite_address", "", "Send metrics to statsite, by TCP.")
     dogstatsd_addr: str = setting("", _SINK, "telemetry.dogstatsd_addr", "", "Send metrics to DogStatsD, with tags.")
-    dogstatsd_tags: tuple[str, ...] = setting((), shaped(TEXTS, r"[^|\n]+", "team:shop"), "telemetry.dogstatsd_tags",
+    dogstatsd_tags: tuple[str, ...] = setting((), tolerant_texts(r"[^|\n]+", "team:shop"), "telemetry.dogstatsd_tags",
         "", "Tags of all that DogStatsD gets.")
     certificate_critical_days: int = setting(7, WHOLE, "telemetry.certificate.critical_threshold_days", "",
         "A certificate that must be replaced by hand is critical from so many days before its end.")
@@ -291,6 +345,8 @@ class Config:
         "The same for a warning.")
 
     # Mesh
+    mesh_enabled: bool = setting(True, SWITCH, "connect.enabled", "",
+        "With false, the mesh CA's endpoints answer with an error, and a server signs no certificates for services.")
     ca_provider: str = setting("consul", one_of("consul", "vault"), "connect.ca_provider", "",
         "Of a server: the CA with which a cluster begins; `rostra connect ca set-config` chooses another later.")
     ca_config: Secret = setting(Secret(), SECRET_BLOCKS, "connect.ca_config", "", "Its configuration.")
@@ -325,11 +381,15 @@ class Config:
     services: tuple[Definition, ...] = ()
     checks: tuple[Definition, ...] = ()
     watches: tuple[Definition, ...] = ()
+    #: Of a new cluster's mesh, from `connect.ca_config.cluster_id`; "" lets the cluster's own ID decide.
+    trust_domain: str = ""
     warnings: tuple[str, ...] = ()
     #: Those of the warnings that `rostra doctor` repeats.
     concerns: tuple[str, ...] = ()
     #: Settings that differ from those of the running agent, which keeps its own until it is started anew.
     needs_restart: tuple[str, ...] = ()
+    #: Each file and directory that was read, with its `stamp` from before the reading.
+    sources: tuple[tuple[str, object], ...] = field(default=(), compare=False)
 
     @property
     def has_page(self) -> bool:
@@ -345,54 +405,3 @@ class Config:
 
 DEFAULTS: dict[str, Any] = {f.name: {} if f.default is MISSING else f.default for f in fields(Config) if f.metadata}
 SETTINGS: dict[str, Setting] = {f.name: f.metadata["setting"] for f in fields(Config) if f.metadata}
-
-# Keys of Consul's that have no effect here, accepted with one warning. `x.*` is x with all below it.
-UNUSED: tuple[str, ...] = tuple(  # one word each, as prose: a list would be 170 lines
-    """
-    acl.disabled_ttl
-    acl.enable_token_replication acl.msp_disable_bootstrap acl.policy_ttl acl.role_ttl acl.token_ttl acl.tokens.*
-    acl_agent_master_token acl_datacenter acl_disabled_ttl
-    acl_enforce_version_8 acl_replication_token acl_ttl
-    advertise_addr_ipv4 advertise_addr_ipv6 advertise_addr_wan advertise_addr_wan_ipv4
-    advertise_addr_wan_ipv6 advertise_reconnect_timeout ae_interval audit.* auto_config.* auto_encrypt.*
-    auto_reload_config autopilot.cleanup_dead_servers autopilot.disable_upgrade_migration
-    autopilot.last_contact_threshold autopilot.max_trailing_logs autopilot.min_quorum autopilot.redundancy_zone_tag
-    autopilot.server_stabilization_time autopilot.upgrade_version_tag ca_path cache.*
-    check_deregister_interval_min check_reap_interval cloud.*
-    connect.enable_mesh_gateway_wan_federation connect.enable_serverless_plugin connect.enabled
-    connect.test_ca_leaf_root_change_spread consul.* disable_anonymous_signature
-    disable_host_node_id disable_http_unprintable_char_filter disable_keyring_file
-    disable_update_check discovery_max_stale dns_config.allow_stale dns_config.cache_max_age
-    dns_config.disable_compression dns_config.enable_additional_node_meta_txt dns_config.max_stale
-    dns_config.prefer_namespace dns_config.use_cache
-    enable_acl_replication enable_agent_tls_for_checks enable_central_service_config enable_debug enable_syslog
-    encrypt_verify_incoming encrypt_verify_outgoing experiments gossip_lan.* gossip_wan.* http_config.max_header_bytes
-    http_config.use_cache leave_drain_time license_path limits.http_max_header_bytes
-    limits.https_handshake_timeout limits.rpc_client_timeout limits.rpc_handshake_timeout
-    limits.rpc_max_conns_per_client locality.* log_file
-    log_rotate_bytes log_rotate_duration log_rotate_max_files log_sublevels.* partition peering.*
-    performance.grpc_keepalive_interval performance.grpc_keepalive_timeout
-    performance.rpc_hold_timeout ports.expose_max_port ports.expose_min_port
-    ports.proxy_max_port ports.proxy_min_port ports.serf_wan primary_datacenter primary_gateways
-    primary_gateways_interval protocol raft_boltdb.* raft_logstore.* raft_protocol raft_snapshot_interval
-    raft_snapshot_threshold raft_trailing_logs reconnect_timeout reconnect_timeout_wan rejoin_after_leave reporting.*
-    retry_interval_wan retry_join_wan retry_max_wan revision rpc.* rpc_hold_timeout segment segment_limit
-    segment_name_limit segments serf_lan serf_lan_allowed_cidrs serf_wan serf_wan_allowed_cidrs server_name
-    server_rejoin_age_max skip_leave_on_interrupt snapshot_agent.* start_join_wan sync_coordinate_interval_min
-    sync_coordinate_rate_target syslog_facility tagged_addresses.* telemetry.* tls.* tls_cipher_suites
-    tls_prefer_server_cipher_suites translate_wan_addrs ui_config.content_path ui_config.dashboard_url_templates.*
-    ui_config.dir ui_config.metrics_provider ui_config.metrics_provider_files
-    ui_config.metrics_provider_options_json ui_config.metrics_proxy.* ui_content_path ui_dir
-    use_streaming_backend verify_incoming_rpc verify_outgoing
-    verify_server_hostname version version_prerelease xds.*
-    """.split()  # noqa: SIM905
-)
-UNUSED_FLAGS = """
-    advertise-wan join-wan log-file log-rotate-bytes log-rotate-duration
-    log-rotate-max-files primary-gateway protocol raft-protocol retry-interval-wan retry-join-wan retry-max-wan
-    segment serf-lan-allowed-cidrs serf-lan-bind serf-wan-allowed-cidrs serf-wan-bind serf-wan-port ui-content-path
-    ui-dir
-    """.split()  # noqa: SIM905
-UNUSED_SWITCHES = """
-    disable-host-node-id disable-keyring-file rejoin syslog
-    """.split()  # noqa: SIM905

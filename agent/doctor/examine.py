@@ -26,8 +26,8 @@ def read_configuration(argv: Sequence[str]) -> tuple[Config | None, tuple[str, .
         return load(argv), (), ""
     except ConfigErrors as e:
         problems = tuple(map(str, e.problems))
-    try:  # a certificate that has expired must not hide all else
-        return load([*argv, "-https-port=-1"]), (), "; ".join(problems)
+    try:  # an unusable certificate must not hide all else
+        return load([*argv, "-https-port=-1", "-grpc-tls-port=-1"]), (), "; ".join(problems)
     except ConfigErrors:
         return None, problems, ""
 

@@ -82,6 +82,10 @@ def _configuration(facts: Facts) -> Verdict:
     return [Fault(problem) for problem in facts.config_problems]
 
 
+def _settings(facts: Facts) -> Verdict:
+    return None if facts.config is None else [Fault(concern) for concern in facts.config.concerns]
+
+
 def _config_access(facts: Facts) -> Verdict:
     user = facts.user
     if user is None:
@@ -264,7 +268,10 @@ def _https_certificate(facts: Facts) -> Verdict:
         return None
     if facts.https_problem:
         return [Fault(facts.https_problem)]
-    return _ages([one for one in facts.certificates if one.path == facts.config.https_cert_file], facts.now)
+    own = [one for one in facts.certificates if one.path == facts.config.https_cert_file]
+    expired = [one for one in own if one.end < facts.now]
+    faults = [Fault(f"{one.path}: the certificate has expired {_span(facts.now - one.end)} ago") for one in expired]
+    return faults or _ages(own, facts.now)
 
 
 def _ages(certificates: Sequence[Certificate], now: float) -> list[Fault]:
@@ -424,6 +431,12 @@ TESTS = (
         "the configuration can be read",
         "correct it; `rostra validate DIRECTORY` reads it again",
         _configuration,
+    ),
+    Test(
+        "settings",
+        "the agent applies every setting as it is written",
+        "correct or remove the setting; docs/configuration.md lists the unsupported ones",
+        _settings,
     ),
     Test(
         "config-access",

@@ -210,7 +210,9 @@ def ports(config: Config) -> tuple[Port, ...]:
     wanted += [("gRPC", "ports.grpc_tls", "tcp", host, config.grpc_tls_port) for host in config.grpc_tls_addrs]
     wanted += [("DNS", "ports.dns", each, host, config.dns_port) for host in config.dns_addrs for each in _BOTH]
     if not config.dev:
-        wanted += [("joins and probes", "ports.serf_lan", "tcp", config.bind_addr, config.join_port)]
+        wanted += [
+            ("joins and probes", "ports.serf_lan", "tcp", config.join_addr or config.bind_addr, config.join_port)
+        ]
         if config.server:
             wanted += [("server", "ports.server", "tcp", config.bind_addr, config.server_port)]
     return tuple(Port(*one) for one in wanted if one[4] > 0 and not one[3].startswith("unix://"))

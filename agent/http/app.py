@@ -129,7 +129,9 @@ class HttpServer:
 
     def follow(self, config: Config) -> None:
         """Take over what this configuration says of requests, answers and connections."""
-        self._gate = Gate(config.http_block_endpoints, config.allow_write_http_from, config.http_response_headers)
+        self._gate = Gate(
+            config.http_block_endpoints, config.allow_write_http_from, config.http_response_headers, config.mesh_enabled
+        )
         self._per_client = config.http_max_conns_per_client
         is_limited = config.request_limits == "enforcing"
         self._rates = Rates(config.read_rate, config.write_rate) if is_limited else Rates(0, 0)
@@ -161,7 +163,7 @@ class HttpServer:
         self._allow_fast_ways()
 
     async def listen_tcp(
-        self, host: str, port: int, *, tls: ssl.SSLContext | None = None, sock: Any = None
+        self, host: str, port: int, *, tls: ssl.SSLContext | None = None, sock: Any = None, handshake_s: float = 0.0
     ) -> tuple[str, int]:
         """Accept on `host:port` (0: any free one), or on a socket that is bound already; the address it got."""
         loop = asyncio.get_running_loop()
@@ -170,7 +172,9 @@ class HttpServer:
             from rostra.runtime import tls_port
 
             sock = sock or tls_port.listen("http", host, port, BACKLOG)
-            serving = self._tls_ports.keep(f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._server))
+            serving = self._tls_ports.keep(
+                f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._server, handshake_s)
+            )
             serving.add_done_callback(lambda _: sock.close())
             return sock.getsockname()[:2]
         if sock:

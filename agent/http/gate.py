@@ -1,7 +1,7 @@
 """What the configuration says about whole requests: paths that are blocked, who may write, headers for every answer.
 
 `http_config.block_endpoints`, `allow_write_http_from` and `response_headers` of Consul's configuration. Asked by
-`app.py` before a handler runs; knows no resource.
+`app.py` before a handler runs. `connect.enabled = false` blocks the paths of the mesh CA.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ import ipaddress
 from collections.abc import Mapping, Sequence
 
 from rostra.agent.http.errors import HttpError
+from rostra.wire.errors import MESH_DISABLED
 
 READS = frozenset({"GET", "HEAD", "OPTIONS"})
+_OF_MESH_CA = ("/v1/connect/ca/", "/v1/agent/connect/ca/", "/v1/discovery-chain/")
 
 
 class Gate:
@@ -22,20 +24,24 @@ class Gate:
         block: Sequence[str] = (),
         writes_from: Sequence[str] = (),
         headers: Mapping[str, str] | None = None,
+        mesh_enabled: bool = True,
     ) -> None:
+        self._mesh_enabled = mesh_enabled
         self._block = tuple(block)
         self._networks = tuple(ipaddress.ip_network(n, strict=False) for n in writes_from)
         self.headers = dict(headers or {})
 
     @property
     def is_open(self) -> bool:
-        """Whether it lets all requests pass."""
+        """Whether it lets all requests for keys pass."""
         return not (self._block or self._networks)
 
     def check(self, method: str, path: str, remote: str) -> None:
-        """Raises HttpError 403 with the setting that refuses the request."""
+        """Raises HttpError if a setting refuses the request."""
         if self._block and path.startswith(self._block):
             raise HttpError(403, "Endpoint is blocked by agent configuration (http_config.block_endpoints)")
+        if not self._mesh_enabled and path.startswith(_OF_MESH_CA):
+            raise HttpError(500, MESH_DISABLED)
         if self._networks and method not in READS and remote:
             address = ipaddress.ip_address(remote)
             address = getattr(address, "ipv4_mapped", None) or address

@@ -46,7 +46,7 @@ class TooMany(HttpError):
 class Rates:
     """`reads` and `writes` a second; 0 or less is no limit."""
 
-    def __init__(self, reads: int, writes: int, *, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, reads: float, writes: float, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._rates = (max(0, reads), max(0, writes))
         self._clock = clock
         self._due: dict[tuple[str, bool], float] = {}  # caller -> when its requests so far are worked off
@@ -62,7 +62,7 @@ class Rates:
         rate = self._rates[is_write]
         if not rate:
             return
-        setting = f"limits.request_limits.{'write' if is_write else 'read'}_rate = {rate}"
+        setting = f"limits.request_limits.{'write' if is_write else 'read'}_rate = {rate:g}"
         now = self._clock()
         for caller, whose in ((address, f"address {address}"), (token and f"token {token}", "this token")):
             if not caller:
@@ -70,7 +70,7 @@ class Rates:
             due = max(now, self._due.pop((caller, is_write), 0.0))
             if len(self._due) >= CALLERS_MAX:
                 del self._due[next(iter(self._due))]
-            wait_s = due - now - BURST_S + 1 / rate
+            wait_s = due - now - max(BURST_S, 1 / rate) + 1 / rate  # a rate below 1 still allows one request
             self._due[caller, is_write] = due if wait_s > 0 else due + 1 / rate
             if wait_s > 0:
                 raise TooMany(wait_s, f"too many requests by {whose}", setting)

@@ -10,6 +10,7 @@ from rostra.mesh.entries import key_of, title
 from rostra.runtime import log as logging
 from rostra.server.ca.issue import create_cluster_ca, create_root
 from rostra.server.ca.mesh_ca import MeshCa
+from rostra.server.ca.settings import read_config, settings_of
 from rostra.server.members.roster import Roster
 from rostra.server.node import ServerNode
 from rostra.server.raft.members import Members
@@ -41,15 +42,21 @@ async def _found_mesh(node: ServerNode, mesh_ca: MeshCa) -> None:
     while not all(server.level for server in node.level.announced()) and node.clock() < deadline:
         await asyncio.sleep(0.02)
     await node.level.raise_it()
-    trust_domain = f"{node.cluster_id}.consul"
-    if mesh_ca.first_config:
+    trust_domain, is_sealed = mesh_ca.first_trust_domain(), node.level.in_force >= SetAuthority.since
+    if mesh_ca.first_config and not (is_sealed and _is_built_in(mesh_ca.first_config)):
         return  # `MeshCa.keep` makes that one: a provider that is away must hold up no duty of the leader
-    if node.level.in_force >= SetAuthority.since:
+    if is_sealed:
         await mesh_ca.found(trust_domain)
     else:
         fields, key_pem = await asyncio.to_thread(create_root, trust_domain, node.wall_ms(), 1)
         await node.own_write(SetRoot(root=fields, private_key_pem=key_pem, expected_active=""), hold_s=5)
         log.warn("the mesh CA's first root is not sealed: a server is old or away", later="rostra connect ca rotate")
+
+
+def _is_built_in(config: str) -> bool:
+    """Whether the first root needs nothing that could be away or wrong: no provider, and no key of the operator's."""
+    stored, handed = read_config(json.loads(config))
+    return settings_of(stored).provider == "consul" and not handed
 
 
 async def _write_missing(node: ServerNode, entries: str) -> None:

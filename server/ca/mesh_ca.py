@@ -54,11 +54,20 @@ _T = TypeVar("_T")
 class MeshCa:
     """`table` is as that of `Acts`. `bound` gives the member whose key a peer has proved.
 
-    `first_config`: for the first root, in JSON; "" is the usual one.
+    `first_config`: for the first root, in JSON; "" is the usual one. `trust_domain`: of that root; "" derives it from
+    the cluster's ID.
     """
 
-    def __init__(self, node: ServerNode, keys: SealKeys, bound: Callable[[Peer], MemberRow], first_config: str) -> None:
+    def __init__(
+        self,
+        node: ServerNode,
+        keys: SealKeys,
+        bound: Callable[[Peer], MemberRow],
+        first_config: str,
+        trust_domain: str = "",
+    ) -> None:
         self._node, self._keys, self._bound, self.first_config = node, keys, bound, first_config
+        self._trust_domain = trust_domain
         self._alarms = RateLimited(log, ALARM_AGAIN_S)
         self._renewal_at = 0.0
         self._have_reported: set[str] = set()  # a moment ago
@@ -76,8 +85,16 @@ class MeshCa:
 
     # -- by itself ----------------------------------------------------------------------------------------------------
 
+    def first_trust_domain(self) -> str:
+        return self._trust_domain or f"{self._node.cluster_id}.consul"
+
     async def found(self, trust_domain: str) -> None:
         """The first root. Raises as a write does."""
+        async with self._changing:  # the leader's duties and `keep` may both get here
+            if not self._node.tables.roots.rows:
+                await self._make_first_root(trust_domain)
+
+    async def _make_first_root(self, trust_domain: str) -> None:
         ca = authority_of(self._node.tables)
         config, handed = read_config(json.loads(self.first_config)) if self.first_config else (ca.config, {})
         provider = await beside(new_provider, config, handed, trust_domain, self._node.wall_ms())
@@ -93,7 +110,7 @@ class MeshCa:
         if node.level.in_force < SetAuthority.since:
             raise node.level.too_early("connect.ca_config", SetAuthority.since)
         try:
-            await self.found(f"{node.cluster_id}.consul")
+            await self.found(self.first_trust_domain())
         except BadRequest as error:
             self._renewal_at = node.clock() + FOUNDING_AGAIN_S
             why = error.message

@@ -126,6 +126,7 @@ CONFIG = Block(
     Field("CAFile", Text(), "On each server: the CA of Vault's HTTPS."),
     Field("IntermediatePKIPath", Text(), "Without effect: servers keep the intermediate."),
     Field("RotationPeriod", _Lifetime(), "Without effect, as in Consul."),
+    Field("cluster_id", Unread(), "Shown if a server's files chose the trust domain, which never changes."),
 )
 _TABLE = Block(
     Field("Provider", Text("consul vault external", 'unknown CA provider "{}"'), "Who has the root's key."),

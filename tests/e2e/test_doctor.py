@@ -244,6 +244,12 @@ def a_typing_error_in_the_configuration(hosts: Hosts) -> Iterator[Look]:
         yield Look()
 
 
+@fault("settings", "log_file: not supported")
+def an_unsupported_setting(hosts: Hosts) -> Iterator[Look]:
+    with extra(hosts, {"log_file": "/var/log/rostra.log"}):
+        yield Look()
+
+
 @fault("config-access", "nobody, who runs the agent, cannot read")
 def a_configuration_that_the_agents_user_cannot_read(hosts: Hosts) -> Iterator[Look]:
     hosts.configure("n1", hosts.settings("n1"))

@@ -84,17 +84,15 @@ def test_the_benchmarks_command_line_is_understood(write: Any) -> None:
     assert len(c.warnings) == 1
 
 
-def test_of_two_oldest_versions_of_tls_the_stricter_counts() -> None:
+def test_tls_version_of_https_overrides_the_default() -> None:
     both = 'tls { https { tls_min_version = "TLSv1_3" } defaults { tls_min_version = "TLSv1_2" } }'
     assert from_hcl(both).tls_min_version == "TLSv1_3"
 
 
-def test_a_rate_towards_the_servers_may_be_a_fraction_and_needs_a_burst() -> None:
+def test_a_rate_towards_the_servers_may_be_a_fraction() -> None:
     c = from_hcl("limits { rpc_rate = 0.5 rpc_max_burst = 3 }")
     assert (c.rpc_rate, c.rpc_max_burst, c.warnings) == (0.5, 3, ())
-    for wrong, said in (("5 rpc_max_burst = 0", "cannot be 0"), ('"5"', "a number"), ("1e30", "too large")):
-        with pytest.raises(ConfigErrors, match=said):
-            from_hcl(f"limits {{ rpc_rate = {wrong} }}")
+    assert "must be a number" in hcl_problems('limits { rpc_rate = "5" }')[0]
 
 
 def test_the_mesh_benchmarks_command_line_is_understood() -> None:
@@ -327,17 +325,16 @@ def test_a_key_given_twice_is_warned_about() -> None:
     )
 
 
-def test_consuls_unused_keys_give_one_warning_that_names_them_all() -> None:
+def test_harmless_keys_give_one_warning_that_names_them_all() -> None:
     c = from_hcl(
-        'raft_protocol = 3 disable_update_check = true segments = [{ name = "x" }] telemetry { circonus_x = "x" } '
+        "raft_protocol = 3 disable_update_check = true "
         'gossip_lan { gossip_nodes = 3 } acl { tokens { replication = "s3cr3t" } } rejoin_after_leave = true',
         "-raft-protocol=3",
         "-disable-host-node-id",
     )
     assert c.warnings == (
         "accepted because Consul knows them, without effect here: -disable-host-node-id, -raft-protocol, "
-        "acl.tokens.replication, disable_update_check, gossip_lan, raft_protocol, rejoin_after_leave, segments, "
-        "telemetry.circonus_x",
+        "acl.tokens.replication, disable_update_check, gossip_lan, raft_protocol, rejoin_after_leave",
     )
 
 
@@ -660,7 +657,6 @@ def test_a_definition_is_refused_with_its_place_before_anything_starts(text: str
         ('recursors = ["0.0.0.0:53"]', "cannot be 0.0.0.0, :: or [::]"),
         ('recursors = ["127.0.0.1:8600"]', '"127.0.0.1:8600" is this agent\'s own DNS'),
         ('recursors = ["127.0.0.53"] ports { dns = 53 } addresses { dns = "0.0.0.0" }', "is this agent's own DNS"),
-        ('dns_config { recursor_timeout = "0s" }', "dns_config.recursor_timeout: must be more than 0s"),
         ('dns_config { trusted_networks = ["lan"] }', '"lan" is not a network'),
         ('node_meta { "consul-x" = "y" }', "reserved for internal use"),
     ],
@@ -717,8 +713,6 @@ def test_watches_are_read_with_one_value_where_there_may_be_several(write: Any) 
             '-hcl:1:26: watches.arg: unknown configuration key; did you mean "args"?',
         ),
         ('watches { type = "nodes" args = [1] }', "-hcl:1:26: watches.args: must be a string or a list of strings"),
-        ('ports { http = -1 } watches { type = "nodes" args = ["x"] }', "need HTTP"),
-        ("ports { http = -1 } disable_remote_exec = false", "need HTTP"),
     ],
 )
 def test_a_wrong_watch_is_one_line_with_its_place(text: str, said: str) -> None:
@@ -740,7 +734,7 @@ DOCS = Path(__file__).parents[3] / "docs" / "configuration.md"
 def rows_of_the_page() -> list[tuple[list[str], list[str], list[str]]]:
     """Keys, flags and defaults of each row; a dash, or prose, is no key and no flag."""
     rows = []
-    for line in DOCS.read_text().split("## Accepted without effect")[0].splitlines():
+    for line in DOCS.read_text().split("## Reload")[0].splitlines():
         cells = [cell.strip() for cell in line.split("|")[1:-1]]
         if len(cells) == 4 and cells[0] not in ("key", "---"):
             keys, flags = (re.findall(r"`-?([^`=]+)[^`]*`", cell) for cell in cells[:2])
@@ -785,15 +779,6 @@ def test_the_page_on_configuration_has_every_field_of_a_definition_with_its_mean
         rows = re.findall(r"^\| `(\w+)` \| (.+) \|$", part, re.MULTILINE)
         assert dict(rows) == {name: table.in_bodies[name].help for name in table.in_files if name in table.in_bodies}
         assert all(help for _, help in rows)
-
-
-@pytest.mark.parametrize(
-    "wrong", ['statsd_address = "host"', 'dogstatsd_addr = "h:65536"', 'prefix_filter = ["a"]', 'metrics_prefix = "1"']
-)
-def test_a_wrong_setting_of_telemetry_is_refused_with_an_example(wrong: str) -> None:
-    assert from_hcl('telemetry { statsd_address = "[::1]:8125" prefix_filter = ["-a"] }').metrics_filter == ("-a",)
-    with pytest.raises(ConfigErrors, match="must look like"):
-        from_hcl(f"telemetry {{ {wrong} }}")
 
 
 def test_the_first_ca_and_entries_of_a_server_are_judged_with_its_files_and_never_shown():

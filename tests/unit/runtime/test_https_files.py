@@ -42,7 +42,7 @@ def test_a_ca_is_not_overwritten(made: Path, capsys: pytest.CaptureFixture[str])
     [
         ({"cert": "nope.pem"}, "nope.pem: No such file"),
         ({"key": "dc1-client-consul-0-key.pem"}, "dc1-client-consul-0-key.pem: it is not the key of the certificate"),
-        ({"key": "consul-agent-ca.pem"}, "other users of this host can read it"),
+        ({"key": "consul-agent-ca.pem"}, "it has no private key as PEM"),
         ({"cert": "consul-agent-ca-key.pem"}, "it has no certificate as PEM"),
         ({"ca": "consul-agent-ca-key.pem"}, "it has no certificates as PEM"),
     ],

@@ -1,0 +1,217 @@
+"""The second half of the settings table: Consul's keys and flags that Rostra accepts and does not act on.
+
+Each has a reason. A harmless key changes nothing that its user relies on; one warning lists all of them. An unsupported
+key gets a warning of its own, which `rostra doctor` repeats, whenever its value asks for something that Rostra does not
+do. `x.*` is the block `x` with anything in it, and `x_*` any key with that prefix. docs/configuration.md shows this
+table, and a test compares the two.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from rostra.wire.durations import SECOND, parse_duration
+
+
+class Ignored(NamedTuple):
+    """`names`: keys, and flags with their dash. `warns_if`: the values that get a warning; None if it is harmless."""
+
+    names: tuple[str, ...]
+    reason: str
+    warns_if: Callable[[Any], bool] | None
+
+
+def harmless(names: str, reason: str) -> Ignored:
+    return Ignored(tuple(names.split()), reason, None)
+
+
+def unsupported(names: str, reason: str, warns_if: Callable[[Any], bool] = bool) -> Ignored:
+    """By default, all values but false, zero and empty ones get the warning."""
+    return Ignored(tuple(names.split()), reason, warns_if)
+
+
+def _other_than(*same: Any) -> Callable[[Any], bool]:
+    return lambda value: value not in same
+
+
+def _below(limit: int) -> Callable[[Any], bool]:
+    """Match a number that is stricter than Rostra's fixed limit. Zero means no limit."""
+    return lambda value: not isinstance(value, int | float) or 0 < value < limit
+
+
+def _shorter_than(seconds: int) -> Callable[[Any], bool]:
+    def is_stricter(value: Any) -> bool:
+        try:
+            return 0 < parse_duration(str(value)) < seconds * SECOND
+        except ValueError:
+            return True
+
+    return is_stricter
+
+
+def _in_tls(blocks: str, keys: str) -> str:
+    return " ".join(f"tls.{block}.{key}" for block in blocks.split() for key in keys.split())
+
+
+_AUTOPILOT = "autopilot is not configured from files: use `rostra operator autopilot set-config`"
+
+# fmt: off
+IGNORED: tuple[Ignored, ...] = (
+    # TLS and encryption
+    harmless(
+        "verify_outgoing verify_server_hostname verify_incoming_rpc server_name "
+        + _in_tls("defaults https grpc internal_rpc", "verify_outgoing verify_server_hostname") + " "
+        + _in_tls("internal_rpc", "verify_incoming ca_file ca_path cert_file key_file tls_min_version")
+        + " tls.internal_rpc.tls_cipher_suites",
+        "nodes always use mutual TLS 1.3 with certificates of the cluster's own CA, and verify a server by its key"),
+    harmless(_in_tls("defaults https grpc internal_rpc", "use_auto_cert") + " auto_encrypt.allow_tls",
+        "every node gets a certificate from the cluster, and a TLS port without `cert_file` serves that one"),
+    harmless("tls_prefer_server_cipher_suites", "the server's order of cipher suites always applies"),
+    harmless("encrypt_verify_incoming encrypt_verify_outgoing", "traffic between nodes is always encrypted"),
+    harmless("disable_keyring_file -disable-keyring-file", "there is no keyring file"),
+    unsupported("auto_encrypt.tls auto_encrypt.dns_san auto_encrypt.ip_san",
+        "without `cert_file`, HTTPS serves the node's own certificate, which the cluster CA signs and not the mesh CA,"
+        " with no extra names; set `cert_file` and `key_file` if clients need another"),
+    unsupported(
+        "auto_config.enabled auto_config.authorization.* auto_config.intro_token auto_config.intro_token_file"
+        " auto_config.server_addresses auto_config.dns_sans auto_config.ip_sans",
+        "agents get no settings from the servers: use `join_token`, and set `acl` and `tls` on every agent"),
+    unsupported("enable_agent_tls_for_checks",
+        "checks trust the system's CAs and not `ca_file`, and present no client certificate"),
+
+    # ACLs
+    harmless("acl.policy_ttl acl.role_ttl acl.token_ttl acl_ttl acl.disabled_ttl acl_disabled_ttl",
+        "the servers notify agents of ACL changes, so no cache has to expire"),
+    harmless("acl_enforce_version_8", "all ACL rules are always enforced"),
+    unsupported("acl.tokens.agent_recovery acl.tokens.agent_master acl_agent_master_token",
+        "this token grants nothing; while no server answers, `acl.down_policy` decides"),
+    unsupported("acl.msp_disable_bootstrap acl.tokens.managed_service_provider",
+        "there are no managed service providers; to disable the ACL bootstrap, set `acl.tokens.initial_management`"),
+    unsupported("audit.*", "the audit log is not configured here: servers always keep one, see `rostra audit`"),
+
+    # Limits
+    unsupported("limits.rpc_handshake_timeout", "a handshake between nodes may always take 3s", _shorter_than(3)),
+    unsupported("limits.rpc_max_conns_per_client",
+        "a server allows 8 connections for each node's key, and does not count them by address", _below(8)),
+    unsupported("limits.grpc_max_conns_per_client", "gRPC connections are not limited by address", _below(2**31)),
+    unsupported("http_config.max_header_bytes limits.http_max_header_bytes",
+        "the headers of a request may always have 256 KiB", _below(256 << 10)),
+    unsupported("http_config.read_timeout http_config.read_header_timeout http_config.write_timeout",
+        "a request may always take 30s, plus the wait of a blocking query", _shorter_than(30)),
+    unsupported("http_config.idle_timeout", "an idle connection is always closed after 5m", _shorter_than(300)),
+    harmless("limits.rpc_client_timeout performance.rpc_hold_timeout rpc_hold_timeout",
+        "requests to the servers have fixed deadlines"),
+    harmless("disable_http_unprintable_char_filter disable_kv_key_validation",
+        "the checks of paths and keys cannot be relaxed"),
+    unsupported("token_dirs", "no token files of Vault's auth methods are read"),
+
+    # Other datacenters, and Consul Enterprise
+    unsupported(
+        "retry_join_wan start_join_wan primary_gateways connect.enable_mesh_gateway_wan_federation"
+        " acl.enable_token_replication enable_acl_replication -join-wan -retry-join-wan -primary-gateway",
+        "there is no federation: this datacenter is a cluster of its own, with its own ACLs, intentions and CA"),
+    harmless(
+        "acl.tokens.replication acl_replication_token ports.serf_wan primary_gateways_interval reconnect_timeout_wan"
+        " retry_interval_wan retry_max_wan serf_wan serf_wan_allowed_cidrs gossip_wan.* translate_wan_addrs"
+        " federation_state_anti_entropy_sync_interval peering.* -retry-interval-wan -retry-max-wan"
+        " -serf-wan-allowed-cidrs -serf-wan-bind -serf-wan-port",
+        "no WAN port is opened, and no other datacenter or peer can connect"),
+    unsupported(
+        "advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 advertise_addr_ipv4 advertise_addr_ipv6"
+        " tagged_addresses.* -advertise-wan",
+        "all tagged addresses of a node are its `advertise_addr`"),
+    unsupported("partition", "there are no admin partitions: this node shares catalog and ACLs with all others",
+        _other_than("", "default")),
+    unsupported("segment segments -segment", "there are no network segments: every node must reach every server"),
+    unsupported("cloud.*", "the cluster is not linked to HCP"),
+    harmless(
+        "license_path reporting.* locality.* segment_limit segment_name_limit dns_config.prefer_namespace"
+        " autopilot.disable_upgrade_migration autopilot.redundancy_zone_tag autopilot.upgrade_version_tag"
+        " snapshot_agent.*",
+        "only Consul Enterprise acts on it"),
+
+    # Membership and Raft
+    unsupported("autopilot.cleanup_dead_servers", _AUTOPILOT, _other_than(True)),
+    unsupported("autopilot.min_quorum", _AUTOPILOT),
+    unsupported("autopilot.last_contact_threshold", _AUTOPILOT, _other_than("200ms")),
+    unsupported("autopilot.max_trailing_logs", _AUTOPILOT, _other_than(250)),
+    unsupported("autopilot.server_stabilization_time", _AUTOPILOT, _other_than("10s")),
+    unsupported("reconnect_timeout advertise_reconnect_timeout",
+        "a failed node is not removed after this time: use `rostra force-leave -prune`"),
+    unsupported("server_rejoin_age_max", "a server may start however long it was down"),
+    unsupported("skip_leave_on_interrupt",
+        "SIGINT stops an agent without leaving the cluster: use `leave_on_terminate` or `rostra leave`",
+        _other_than(True)),
+    unsupported("leave_drain_time", "write it as `performance.leave_drain_time`"),
+    harmless("rejoin_after_leave -rejoin", "an agent always joins its cluster when it starts"),
+    harmless("disable_host_node_id -disable-host-node-id", "the node ID is random, and kept in the data directory"),
+    harmless("gossip_lan.* protocol -protocol", "there is no gossip: the servers detect failed nodes"),
+    harmless(
+        "raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs raft_prevote_disabled"
+        " raft_boltdb.* raft_logstore.* -raft-protocol",
+        "it tunes Consul's Raft library and log store; Rostra has its own"),
+
+    # Reads, DNS and the mesh
+    unsupported("dns_config.allow_stale",
+        "DNS answers from what the agent last knew while no server can be reached", _other_than(True)),
+    unsupported("dns_config.max_stale",
+        "DNS answers from what the agent last knew, however old; alert on the metric `dns.age_seconds`",
+        _shorter_than(87600 * 3600)),
+    harmless(
+        "cache.* discovery_max_stale dns_config.use_cache dns_config.cache_max_age http_config.use_cache"
+        " rpc.* use_streaming_backend",
+        "the servers push changes to the agents' caches"),
+    harmless("dns_config.disable_compression", "every DNS client must accept compressed names"),
+    harmless("dns_config.enable_additional_node_meta_txt", "node metadata is only sent for TXT and ANY queries"),
+    unsupported("enable_central_service_config",
+        "`service-defaults` and `proxy-defaults` always apply", _other_than(True)),
+    unsupported("connect.virtual_ip_cidr_v4 connect.virtual_ip_cidr_v6", "the range of virtual IPs is fixed"),
+    unsupported("connect.enable_serverless_plugin", "Envoy extensions are not applied"),
+    harmless("ports.expose_min_port ports.expose_max_port ports.proxy_min_port ports.proxy_max_port",
+        "no port is taken from these ranges"),
+    harmless(
+        "xds.* performance.enable_xds_load_balancing performance.grpc_keepalive_interval"
+        " performance.grpc_keepalive_timeout",
+        "each agent serves the Envoys of its own host"),
+
+    # Logs, metrics and the web UI
+    unsupported("log_file enable_syslog -log-file -syslog",
+        "the log goes to standard error only, where systemd's journal collects it"),
+    harmless(
+        "log_rotate_bytes log_rotate_duration log_rotate_max_files syslog_facility -log-rotate-bytes"
+        " -log-rotate-duration -log-rotate-max-files",
+        "it only qualifies `log_file` or `enable_syslog`"),
+    unsupported("log_sublevels.*", "`log_level` applies to all parts"),
+    unsupported("telemetry.circonus_*", "metrics are not sent to Circonus"),
+    unsupported("telemetry.enable_host_metrics", "there are no metrics of the host: use a node exporter"),
+    harmless(
+        "telemetry.prometheus_retention_time telemetry.retry_failed_connection telemetry.disable_compat_1.9"
+        " telemetry.disable_per_tenancy_usage_metrics telemetry.certificate.enabled"
+        " telemetry.certificate.cache_duration telemetry.certificate.info_threshold_days"
+        " telemetry.certificate.exclude_auto_renewable",
+        "Prometheus and certificate metrics are always served, and sinks are always retried"),
+    unsupported("ui_config.content_path ui_content_path -ui-content-path", "the web UI is always at `/ui`",
+        _other_than("", "/ui", "/ui/", "ui")),
+    unsupported("ui_config.dir ui_dir -ui-dir", "only the built-in web UI is served"),
+    harmless(
+        "ui_config.dashboard_url_templates.* ui_config.metrics_provider ui_config.metrics_provider_files"
+        " ui_config.metrics_provider_options_json ui_config.metrics_proxy.*",
+        "the web UI shows Rostra's own metrics, and proxies no requests"),
+    harmless("enable_debug", "there are no profiling endpoints"),
+    harmless("disable_update_check disable_anonymous_signature", "the agent never checks for updates"),
+
+    harmless(
+        "ae_interval check_deregister_interval_min check_reap_interval connect.test_ca_leaf_root_change_spread"
+        " consul.* experiments feature_gates revision sync_coordinate_interval_min sync_coordinate_rate_target"
+        " version version_prerelease version_metadata build_date",
+        "it is internal to Consul, or for its tests and experiments"),
+)
+# fmt: on
+
+#: By key or flag. The key of a block has no `.*` here.
+IGNORED_BY_NAME = {name.removesuffix(".*"): row for row in IGNORED for name in row.names}
+UNUSED = tuple(name for name in IGNORED_BY_NAME if not name.startswith("-"))
+UNUSED_FLAGS = tuple(name[1:] for name in IGNORED_BY_NAME if name.startswith("-"))
+#: Those of the flags that take no value.
+UNUSED_SWITCHES = ("disable-host-node-id", "disable-keyring-file", "rejoin", "syslog")

@@ -1,0 +1,126 @@
+"""Checks the TLS settings and files of the HTTPS port and the gRPC port, if they are open."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from rostra.agent.config.found import Found
+
+if TYPE_CHECKING:
+    from rostra.runtime.tls import HttpsFiles
+
+
+class Listener(NamedTuple):
+    """A TLS port. `prefix`, `port` and `min_version` name its fields in `Config`."""
+
+    label: str
+    prefix: str
+    port: str
+    min_version: str
+
+    def files(self, value_of: Callable[[str], Any]) -> HttpsFiles:
+        from rostra.runtime.tls import HttpsFiles
+
+        names = ("cert_file", "key_file", "ca_file", "verify", "ca_path", "ciphers")
+        return HttpsFiles(*(value_of(f"{self.prefix}_{name}") for name in names))
+
+
+HTTPS = Listener("HTTPS", "https", "https_port", "tls_min_version")
+GRPC = Listener("gRPC with TLS", "grpc", "grpc_tls_port", "grpc_min_version")
+
+
+def settle_tls(found: Found) -> None:
+    v = found.values
+    for listener in (HTTPS, GRPC):
+        if v[listener.port] >= 0:
+            _check(found, listener)
+    of_grpc = [given for key, given in sorted(found.given.items()) if key.startswith("tls.grpc.") and given.value]
+    if of_grpc and v["grpc_port"] >= 0 and v["grpc_tls_port"] < 0:
+        found.concern(of_grpc[0].where, "tls.grpc", "it applies to ports.grpc_tls, which is off; ports.grpc has no TLS")
+    general = found.given.get("verify_incoming")
+    if (
+        general
+        and general.value
+        and not v["https_verify"]
+        and found.origin("https_verify")[1] == "verify_incoming_https"
+    ):
+        found.warnings.append(
+            f"{found.origin('https_verify')[0]}: verify_incoming_https: HTTPS requires no client certificate; before"
+            " Consul 1.12, verify_incoming = true required one regardless"
+        )
+
+
+def _check(found: Found, listener: Listener) -> None:
+    v, prefix = found.values, listener.prefix
+    files = listener.files(v.__getitem__)
+    if not files.cert and not files.key and v["dev"] and not files.verify:
+        found.concern(*found.origin(listener.port), "this port stays closed: with -dev it needs cert_file and key_file")
+        v[listener.port] = -1
+    elif bool(files.cert) != bool(files.key) or (v["dev"] and not files.cert):
+        found.complain(listener.port, f"{listener.label} needs a certificate: give cert_file and key_file")
+    elif files.cert and files.verify and not files.ca and not files.ca_path:
+        found.complain(f"{prefix}_verify", f"{listener.label} needs the CA of its clients: give ca_file or ca_path")
+    elif _can_read_cas(found, prefix, files) and files.cert:  # without one, it serves the node's own
+        _check_certificate(found, prefix, files)
+    if files.ca and files.ca_path:
+        found.concern(*found.origin(f"{prefix}_ca_path"), "not used, because ca_file takes precedence, as in Consul")
+    _check_ciphers(found, prefix, files)
+
+
+def _can_read_cas(found: Found, prefix: str, files: HttpsFiles) -> bool:
+    if not files.cert and not files.verify:
+        return True
+    try:
+        if files.ca_path and not files.ca:
+            found.watch(files.ca_path)
+        for path in files.ca_files():
+            found.watch(path)
+            if not files.ca:
+                found.watch(os.path.dirname(path))
+        files.anchors()
+    except ValueError as e:
+        _complain_once(found, f"{prefix}_ca_file" if files.ca else f"{prefix}_ca_path", str(e))
+        return False
+    return True
+
+
+def _check_certificate(found: Found, prefix: str, files: HttpsFiles) -> None:
+    """An expired certificate must not keep DNS and the mesh from starting, but a reload does not switch to one."""
+    from datetime import UTC, datetime
+
+    found.watch(files.cert)
+    found.watch(files.key)
+    now = datetime.now(UTC)
+    try:
+        files.context(now if found.is_reload else None)
+        expiry, is_readable = files.expiry(now), os.stat(files.key).st_mode & 0o004
+    except (ValueError, OSError) as e:
+        is_of_key = files.key != files.cert and str(e).startswith(f"{files.key}: ")
+        _complain_once(found, f"{prefix}_key_file" if is_of_key else f"{prefix}_cert_file", str(e))
+        return
+    if expiry and expiry not in found.warnings:
+        found.warnings.append(expiry)  # `rostra doctor` has its own test for this
+    if is_readable:
+        found.concern(
+            *found.origin(f"{prefix}_key_file"),
+            f"every user of this host can read the private key: chmod o-r {files.key}",
+        )
+
+
+def _check_ciphers(found: Found, prefix: str, files: HttpsFiles) -> None:
+    from rostra.runtime.tls import cipher_suites
+
+    suites = cipher_suites(files.ciphers)
+    if unusable := [name for name, usable in suites.items() if not usable]:
+        rest = "" if any(suites.values()) else "; none is left, so TLS 1.3 is required"
+        found.concern(
+            *found.origin(f"{prefix}_ciphers"), f"unknown or weak, and not offered: {', '.join(unusable)}{rest}"
+        )
+
+
+def _complain_once(found: Found, field_name: str, message: str) -> None:
+    """Both ports may have the same file from `tls.defaults`."""
+    if (*found.origin(field_name), message) not in found.problems:
+        found.complain(field_name, message)

@@ -1,0 +1,98 @@
+"""Kinds of values for settings whose every value an earlier release accepted.
+
+If Consul takes a value that Rostra cannot use, the agent must still start with it. These kinds raise `Unusable` with
+a replacement that never protects less. The loader takes the replacement, and warns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from rostra.agent.definitions.values import ADDRESS, ADDRESSES, DURATION, PORT, TEXT, TEXTS, WHOLE, Kind, shaped
+
+
+class Unusable(Exception):
+    """`str(e)` says what is wrong with a value, and what applies instead: `replacement`."""
+
+    def __init__(self, message: str, replacement: Any) -> None:
+        super().__init__(message)
+        self.replacement = replacement
+
+
+def tolerant(kind: Kind, replacement: Any, consequence: str) -> Kind:
+    """Replace a wrong value. A value of the wrong type remains an error, as in Consul."""
+
+    def wrap(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        def tolerate(value: Any) -> Any:
+            try:
+                return read(value)
+            except ValueError as e:
+                raise Unusable(f"{e}; {consequence}", replacement) from None
+
+        return tolerate
+
+    return kind._replace(read=wrap(kind.read), parse=wrap(kind.parse))
+
+
+def tolerant_texts(pattern: str, example: str) -> Kind:
+    """Drop the strings of a list that do not match."""
+    one = shaped(TEXT, pattern, example)
+
+    def read(value: Any) -> tuple[str, ...]:
+        kept, wrong = [], []
+        for text in TEXTS.read(value):
+            try:
+                kept.append(one.read(text))
+            except ValueError as e:
+                wrong.append(str(e))
+        if wrong:
+            raise Unusable(f"{wrong[0]}; it is ignored", tuple(kept))
+        return tuple(kept)
+
+    return TEXTS._replace(read=read)
+
+
+def _but_templates(kind: Kind, replacement: Any, consequence: str) -> Kind:
+    def read(value: Any) -> Any:
+        if isinstance(value, str) and "{{" in value:
+            raise Unusable(f"go-sockaddr templates are not supported; {consequence}", replacement)
+        return kind.read(value)
+
+    return kind._replace(read=read, parse=read)
+
+
+def _optional_port(value: Any) -> int:
+    return int(PORT.read(max(-1, WHOLE.read(value))))
+
+
+def _rate(value: Any) -> float:
+    if type(value) not in (int, float) or value != value:
+        raise TypeError
+    return float(value) if abs(value) <= 1e18 else -1.0
+
+
+#: Loopback and not `client_addr`, which may be wider than what the template selects.
+LISTEN_ADDRESSES = _but_templates(ADDRESSES, ("127.0.0.1",), "this port listens on 127.0.0.1 only")
+JOIN_ADDRESS = _but_templates(ADDRESS, "", "the join port listens on bind_addr")
+#: Any negative number disables it.
+OPTIONAL_PORT = PORT._replace(read=_optional_port, parse=lambda text: _optional_port(WHOLE.parse(text)))
+#: Per second. A rate that cannot be reached is no limit, -1.
+RATE = Kind("a number", _rate, lambda text: _rate(float(text)))
+
+
+def duration_up_to(most_s: float, default_s: float) -> Kind:
+    """A positive duration: a longer one becomes `most_s`, and zero or less the default."""
+
+    def read(value: Any) -> float:
+        if isinstance(value, str) and value.startswith("-"):
+            seconds = -DURATION.read(value[1:])
+        else:
+            seconds = DURATION.read(value) if value != "" else default_s
+        if seconds > most_s:
+            raise Unusable(f"must be at most {most_s:g}s, which applies instead", most_s)
+        if (seconds <= 0 and default_s > 0) or seconds < 0:
+            raise Unusable(f"cannot be {value}; the default of {default_s:g}s applies", default_s)
+        return float(seconds)
+
+    return DURATION._replace(read=read, parse=read)

@@ -1,0 +1,44 @@
+"""The TLS context of the HTTPS port or the gRPC port, which follows each reload."""
+
+from __future__ import annotations
+
+import ssl
+from functools import partial
+
+from rostra.agent.config import Config
+from rostra.agent.config.tls import Listener
+from rostra.runtime import log as logging
+from rostra.runtime.tls import HttpsContext, Identity, oldest_version, own_https_context
+from rostra.wire.errors import BadRequest
+
+log = logging.get("agent")
+
+
+class ListenerTls:
+    """`identity` has the certificate that is served without `cert_file`; None in development mode.
+
+    Raises BadRequest if a file has become unusable since the configuration was read.
+    """
+
+    def __init__(self, listener: Listener, config: Config, identity: Identity | None) -> None:
+        self._listener, self._identity = listener, identity
+        try:
+            self.context = HttpsContext(self._made_of(config))
+        except ValueError as e:
+            raise BadRequest(f"cannot serve {listener.label}: {e}") from None
+
+    def follow(self, config: Config) -> None:
+        """Apply this configuration to new connections."""
+        try:
+            self.context.follow(self._made_of(config))
+        except ValueError as e:  # a file has changed since the configuration was read
+            log.err("keeping the previous TLS settings", port=self._listener.label, reason=str(e))
+
+    def _made_of(self, config: Config) -> ssl.SSLContext:
+        files = self._listener.files(partial(getattr, config))
+        oldest = oldest_version(getattr(config, self._listener.min_version))
+        if files.cert:
+            return files.context(None, oldest)
+        if self._identity is None:
+            raise ValueError("it needs cert_file and key_file")
+        return own_https_context(self._identity, verify=files.verify, oldest=oldest, files=files)

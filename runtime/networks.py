@@ -1,0 +1,22 @@
+"""`serf_lan_allowed_cidrs`: the networks from which other nodes may connect."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable
+
+OUTSIDE = "its address is not in serf_lan_allowed_cidrs"
+
+
+class Networks:
+    """`host in networks` for the address of a peer. An empty list allows every address."""
+
+    def __init__(self, cidrs: Iterable[str] = ()) -> None:
+        self._networks = [ipaddress.ip_network(cidr, strict=False) for cidr in cidrs]
+
+    def __contains__(self, host: str) -> bool:
+        if not self._networks:
+            return True
+        address = ipaddress.ip_address(host)
+        address = getattr(address, "ipv4_mapped", None) or address
+        return any(address in network for network in self._networks)

@@ -1,0 +1,226 @@
+"""Each of Consul's keys is obeyed, harmless, or gets a warning of its own; misspelt keys are errors."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from rostra.agent.config import ConfigErrors, load
+from rostra.agent.config.ignored import IGNORED
+from rostra.agent.doctor.facts import Facts
+from rostra.agent.doctor.findings import FAULT, examine
+
+BASE = ["-data-dir=/nonexistent/rostra", "-bind=127.0.0.1", "-node=n1"]
+UUID = "11111111-2222-3333-4444-555555555555"
+
+
+def of(text, *flags):
+    return load([*BASE, *flags, f"-hcl={text}"])
+
+
+def nested(key, value):
+    *blocks, last = re.split(r"\.(?!\d)", key)
+    return "".join(f"{block} {{ " for block in blocks) + f'"{last}" = {json.dumps(value)}' + " }" * len(blocks)
+
+
+def error_of(text, *flags):
+    with pytest.raises(ConfigErrors) as raised:
+        of(text, *flags)
+    (problem,) = raised.value.problems
+    return str(problem)
+
+
+# -- ACLs
+
+
+def test_acl_datacenter_enables_acls():
+    config = of('acl_datacenter = "dc1" acl_default_policy = "deny"')
+    assert (config.acl_enabled, config.intentions_default_allow, config.warnings) == (True, False, ())
+    assert not of('primary_datacenter = "dc1"').acl_enabled
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ('acl_datacenter = "dc1" acl { enabled = false }', "acl_datacenter: ACLs stay disabled"),
+        ('acl_default_policy = "deny"', "acl_default_policy: nothing is denied until acl.enabled is true"),
+        ('acl_datacenter = "dc2"', "acl_datacenter: not supported: there is no federation"),
+        ('primary_datacenter = "dc2"', "primary_datacenter: not supported: there is no federation"),
+    ],
+)
+def test_acl_settings_that_do_less_than_they_seem_get_a_warning(text, said):
+    (concern,) = of(text).concerns
+    assert said in concern
+
+
+def test_auto_config_without_acl_settings_does_not_start():
+    assert "start without access control" in error_of("auto_config { enabled = true }")
+    assert "auto_config.enabled" in of("auto_config { enabled = true } acl { enabled = true }").concerns[0]
+    assert of("auto_config { enabled = false }").concerns == ()
+
+
+# -- misspelt keys
+
+
+@pytest.mark.parametrize(
+    ("key", "meant"),
+    [
+        ("tls.default", "defaults"),
+        ("tls.grpc.verify_incomming", "verify_incoming"),
+        ("tls.internal_rpc.verify_server_hostnam", "verify_server_hostname"),
+        ("acl.tokens.defualt", "default"),
+        ("telemetry.statsd_adress", "statsd_address"),
+        ("telemetry.certificate.warning_threshold_day", "warning_threshold_days"),
+        ("auto_config.enable", "enabled"),
+        ("auto_encrypt.allow_tsl", "allow_tls"),
+    ],
+)
+def test_misspelt_key_is_an_error_with_the_likely_key(key, meant):
+    message = error_of("\n" + nested(key, "x"))
+    assert re.fullmatch(rf'-hcl:2:\d+: {key}: unknown configuration key; did you mean "{meant}"\?', message)
+
+
+@pytest.mark.parametrize("block", ["defaults", "https", "grpc", "internal_rpc"])
+def test_every_tls_block_takes_all_keys_of_consul(block):
+    texts = "".join(f'{key} = "" ' for key in ("ca_file", "ca_path", "cert_file", "key_file", "tls_cipher_suites"))
+    switches = "verify_incoming = true verify_outgoing = true verify_server_hostname = true use_auto_cert = true"
+    assert of(f'tls {{ {block} {{ {texts} {switches} tls_min_version = "TLSv1_2" }} }}').concerns == ()
+
+
+# -- keys that Rostra does not act on
+
+
+@pytest.mark.parametrize("row", IGNORED, ids=lambda row: row.names[0])
+def test_every_ignored_key_is_named_and_its_value_is_not(row):
+    for name in row.names:
+        key = name.removesuffix(".*").replace("*", "x")
+        if name.startswith("-"):
+            config = of("", name if name[1:] in ("syslog", "rejoin") or "disable" in name else f"{name}=s3cret")
+        else:
+            config = of("acl { enabled = true } " + nested(key, "s3cret"))
+        (warning,) = config.warnings
+        assert key in warning
+        assert "s3cret" not in warning
+        assert config.concerns == ((warning,) if row.warns_if else ())
+
+
+@pytest.mark.parametrize(
+    ("key", "fine", "stricter"),
+    [
+        ("enable_syslog", False, True),
+        ("dns_config.allow_stale", True, False),
+        ("limits.rpc_max_conns_per_client", 100, 4),
+        ("limits.rpc_handshake_timeout", "5s", "1s"),
+        ("http_config.max_header_bytes", 1 << 20, 4096),
+        ("autopilot.cleanup_dead_servers", True, False),
+        ("partition", "default", "team"),
+    ],
+)
+def test_unsupported_key_gets_its_own_warning_only_if_its_value_asks_for_more(key, fine, stricter):
+    assert of(nested(key, fine)).concerns == ()
+    (concern,) = of(nested(key, stricter)).concerns
+    assert f"{key}: not supported: " in concern
+
+
+def test_doctor_repeats_each_warning_of_its_own():
+    config = of('log_file = "/var/log/x" primary_datacenter = "dc2" raft_protocol = 3')
+    found = [one for one in examine(Facts(0.0, "", config=config)) if one.name == "settings"]
+    assert [(one.status, one.found) for one in found] == [(FAULT, concern) for concern in config.concerns]
+    assert len(found) == 2
+
+
+def test_docs_give_the_reason_of_every_ignored_key():
+    text = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text()
+    for title, is_unsupported in (("Unsupported keys", True), ("Harmless keys", False)):
+        rows = re.findall(r"^\| (`.+`) \| (.+) \|$", text.split(f"## {title}\n")[1].split("\n## ")[0], re.MULTILINE)
+        assert rows == [
+            (", ".join(f"`{name}`" for name in row.names), row.reason)
+            for row in IGNORED
+            if (row.warns_if is not None) == is_unsupported
+        ]
+
+
+# -- values that Consul and earlier releases take
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "applies"),
+    [
+        ('dns_config { recursor_timeout = "60s" }', "dns_recursor_timeout_s", 30),
+        ('dns_config { recursor_timeout = "0s" }', "dns_recursor_timeout_s", 2),
+        ('dns_config { recursor_strategy = "" }', "dns_recursor_strategy", "sequential"),
+        ('performance { leave_drain_time = "-1s" }', "leave_drain_s", 0),
+        ("limits { rpc_rate = 5 rpc_max_burst = 0 }", "rpc_max_burst", 1),
+        ('limits { https_handshake_timeout = "0s" }', "https_handshake_s", 10),
+        ('telemetry { statsd_address = "host" }', "statsd_address", ""),
+        ('telemetry { dogstatsd_addr = "h:65536" }', "dogstatsd_addr", ""),
+        ('telemetry { prefix_filter = ["a", "-b"] }', "metrics_filter", ("-b",)),
+        ('telemetry { dogstatsd_tags = ["", "a:b"] }', "dogstatsd_tags", ("a:b",)),
+        ('telemetry { metrics_prefix = "1" }', "metrics_prefix", "consul"),
+        ('client_addr = "0.0.0.0" addresses { https = "{{ GetPrivateIP }}" }', "https_addrs", ("127.0.0.1",)),
+        ('addresses { https = "unix:///run/s 127.0.0.2" }', "https_addrs", ("127.0.0.2",)),
+        ('serf_lan = "{{ GetPrivateIP }}"', "join_addr", ""),
+        ('unix_sockets { mode = "rw" }', "unix_mode", "rw"),
+    ],
+)
+def test_unusable_value_is_replaced_with_a_warning(text, name, applies):
+    config = of(text)
+    assert (getattr(config, name), len(config.concerns)) == (applies, 1)
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "applies"),
+    [
+        ("limits { request_limits { read_rate = 0.5 } }", "read_rate", 0.5),
+        ("limits { rpc_rate = 1e30 }", "rpc_rate", -1),
+        ("ports { grpc = -2 }", "grpc_port", -1),
+        ('unix_sockets { mode = "00660" }', "unix_mode", "00660"),
+        ('telemetry { statsd_address = "[::1]:8125" }', "statsd_address", "[::1]:8125"),
+        ('serf_lan_allowed_cidrs = ["10.0.0.0/8"]', "node_networks", ("10.0.0.0/8",)),
+    ],
+)
+def test_value_of_consul_is_taken(text, name, applies):
+    config = of(text)
+    assert (getattr(config, name), config.warnings) == (applies, ())
+
+
+def test_watches_need_no_http_port_except_with_dev():
+    text = 'ports { http = -1 } watches { type = "nodes" args = ["x"] }'
+    assert (len(of(text).watches), of(text).warnings) == (1, ())
+    config = load(["-dev", f"-hcl={text}"])
+    assert (config.watches, len(config.concerns)) == ((), 1)
+
+
+# -- connect.ca_config
+
+
+def ca_config(text, provider="consul"):
+    return f'server = true connect {{ ca_provider = "{provider}" ca_config {{ {text} }} }}'
+
+
+def test_cluster_id_is_the_trust_domain():
+    config = of(ca_config(f'cluster_id = "{UUID}"'))
+    assert (config.trust_domain, config.warnings) == (f"{UUID}.consul", ())
+    assert "not a valid UUID" in error_of(ca_config('cluster_id = "abc"'))
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ('leaf_cert_tll = "1h"', 'leaf_cert_tll is not supported, and is ignored; did you mean "LeafCertTTL"?'),
+        ('token = "s3cret"', 'token is ignored, because connect.ca_provider is "consul"'),
+        ("private_key_bits = 224", "private_key_bits = 224 is not supported by TLS 1.3; 256 applies"),
+    ],
+)
+def test_ca_key_that_consul_takes_gets_a_warning(text, said):
+    config = of(ca_config(text))
+    (concern,) = config.concerns
+    assert concern.endswith(f"connect.ca_config: {said}")
+    assert json.loads(config.ca_config.reveal())["Config"] == {}
+
+
+def test_vault_option_that_decides_whom_to_trust_is_not_ignored():
+    vault = 'address = "https://v" root_pki_path = "p" token = "t"'
+    assert "use ca_file" in error_of(ca_config(f'{vault} ca_path = "/etc/cas"', "vault"))
+    assert "tls_skip_verify" in of(ca_config(f"{vault} tls_skip_verify = true", "vault")).concerns[0]
