@@ -95,7 +95,8 @@ def _lint(call: Call) -> int:
     found = [Finding("invalid", what, where, "error") for where, what in files.faults]
     if not found:  # without a faulty entry, the others would be blamed for its absence
         found += [Finding("contradiction", problem, level="error") for problem in contradictions_among(files.entries)]
-        for entry, remark in remarks_among(files.entries):
+        default_allow = call["default"] == "allow" if call["default"] else None
+        for entry, remark in remarks_among(files.entries, default_allow):
             found.append(Finding(remark.rule, str(remark), files.written[key_of(entry)].where(remark.path)))
     return report(found, call["format"], "rostra intention lint", f"No findings in {len(files.written)} entries")
 
@@ -147,7 +148,10 @@ COMMANDS = {
         "intention lint [options] FILE|DIR...",
         "Find what is wrong, unreachable or wide open in configuration entries",
         _lint,
-        (findings.FORMAT,),
+        (
+            Flag("default", "The cluster's default intention policy. Default: not known.", values=("allow", "deny")),
+            findings.FORMAT,
+        ),
         text="""
 It needs no cluster, and takes the files for all entries that there are.
 Exit status: 0 nothing, 2 warnings, 1 errors.""",

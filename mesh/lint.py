@@ -34,17 +34,22 @@ class Remark(NamedTuple):
         return f"{dotted(self.path)}: {self.message}" if self.path else self.message
 
 
-def remarks(entry: Json, find: Find) -> Iterator[Remark]:
-    """About one entry. `find` knows at least what the chain of its name reads."""
+def remarks(entry: Json, find: Find, default_allow: bool | None = None) -> Iterator[Remark]:
+    """About one entry. `find` knows at least what the chain of its name reads.
+
+    `default_allow`: the cluster's default intention policy, or None if it is not known.
+    """
     if entry["Kind"] in _OF_KIND:
         yield from _OF_KIND[entry["Kind"]](entry, find)
+    if entry["Kind"] == INTENTIONS and default_allow is not False:
+        yield from _left_to_default(entry, find, is_known=default_allow is not None)
 
 
-def remarks_among(entries: Mapping[EntryKey, Json]) -> Iterator[tuple[Json, Remark]]:
+def remarks_among(entries: Mapping[EntryKey, Json], default_allow: bool | None = None) -> Iterator[tuple[Json, Remark]]:
     """About all entries that there are, each with its entry."""
     named = {name for _, name in entries}
     for entry in entries.values():
-        for remark in remarks(entry, entries.get):
+        for remark in remarks(entry, entries.get, default_allow):
             yield entry, remark
         for service in services_of(entry):
             if service not in named:
@@ -74,8 +79,49 @@ def _intentions(entry: Json, find: Find) -> Iterator[Remark]:
             yield Remark("not-http", f"it denies all, for {name} speaks tcp: set Protocol in its service-defaults", at)
         if "OpenConnections" in source and source.get("Action") == "allow":
             yield Remark("never-matches", "OpenConnections counts for a deny only", at)
-        matches = [one["HTTP"] | ({"JWT": one["JWT"]} if "JWT" in one else {}) for one in permissions]
-        yield from _unreachable(matches, (*at, "Permissions"))
+        yield from _unreachable([*map(_match_of, permissions)], (*at, "Permissions"))
+
+
+def _match_of(permission: Json) -> Json:
+    return {**permission["HTTP"], **({"JWT": permission["JWT"]} if "JWT" in permission else {})}
+
+
+def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[Remark]:
+    """A request that matches no permission gets the default policy, not the next intention.
+
+    That is probably unintended if the permissions only allow, or if they overrule a deny. If the default is not known
+    to be allow, only the second case is reported: permissions that only allow are usual under default deny.
+    """
+    name, everything = entry["Name"], _Demands.of({})
+    if protocol_of(name, find)[0] not in HTTP_PROTOCOLS:
+        return
+    general = {one["Name"]: one.get("Action") for one in (find((INTENTIONS, ANY)) or {}).get("Sources", ())}
+    own = {one["Name"]: one.get("Action") for one in entry["Sources"]}
+    for i, source in enumerate(entry["Sources"]):
+        permissions = source.get("Permissions", ())
+        if not permissions or any(_Demands.of(_match_of(one)).covers(everything) for one in permissions):
+            continue
+        overruled = _overruled_deny(source["Name"], name, own, general)
+        if overruled or (is_known and all(one["Action"] == "allow" for one in permissions)):
+            why = "the default policy is allow, so" if is_known else "if the default policy is allow,"
+            despite = f" ({overruled} (deny) does not apply to it)" if overruled else ""
+            fix = 'end the list with { Action = "deny", HTTP = { PathPrefix = "/" } }'
+            message = f"{why} a request that matches no permission is allowed{despite}: {fix}"
+            yield Remark("default-allow", message, ("Sources", i, "Permissions"))
+
+
+def _overruled_deny(source: str, destination: str, own: Json, general: Json) -> str:
+    """The deny that would decide without the intention `source => destination`, or "".
+
+    `own` and `general` have the action of each source, for this destination and for `*`.
+    """
+    if source == ANY:
+        denied = (name for name, action in general.items() if action == "deny" and (name == ANY or name not in own))
+        return next((f"{name} => {ANY}" for name in denied), "")
+    for name, target, actions in ((ANY, destination, own), (source, ANY, general), (ANY, ANY, general)):
+        if name in actions:
+            return f"{name} => {target}" if actions[name] == "deny" else ""
+    return ""
 
 
 def _router(entry: Json, find: Find) -> Iterator[Remark]:

@@ -218,7 +218,11 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
     needs_http = asks_http or entry["Kind"] in ("fault-injection", "rate-limit")
     legs = subsets_named(entry)
     known = entries_in(await rows(ChainEntries(entry["Name"])) if needs_http or legs else {})
-    for remark in remarks(entry, known.get):
+    default_allow = agent.config.intentions_default_allow
+    if asks_http and default_allow:
+        with suppress(RostraError):  # the writer may lack the permission to read them
+            known |= entries_in(await rows(ConfigEntries(INTENTIONS, "*")))
+    for remark in remarks(entry, known.get, default_allow):
         yield str(remark)
     if asks_http and not agent.proxies.has_envoy:
         yield ONLY_TCP

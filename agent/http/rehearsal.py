@@ -43,7 +43,7 @@ async def lint(request: Request, agent: Agent) -> Response:
     """What is unreachable or wide open in a draft of a service-intentions entry; 400 with its faults."""
     draft = await _draft(request)
     entries = await _entries(request, agent, draft["Name"])
-    found = zip(range(FAULTS_MAX), remarks(draft, entries.get))
+    found = zip(range(FAULTS_MAX), remarks(draft, entries.get, agent.config.intentions_default_allow))
     return json_response([{"Rule": remark.rule, "Text": str(remark)} for _, remark in found])
 
 

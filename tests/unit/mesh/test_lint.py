@@ -61,3 +61,37 @@ def test_retries_that_outlast_their_request_and_a_route_to_nowhere_are_named() -
 def test_what_can_never_match_is_named(destination: str, source: Any, said: str) -> None:
     given = entry("service-intentions", destination, Sources={"Name": "web"} | source)
     assert [(one.rule, str(one)) for _, one in remarks_among(by_key(all_http(), given))] == [("never-matches", said)]
+
+
+HEALTH, ADMIN = permission("allow", PathExact="/health"), permission("deny", PathPrefix="/admin")
+
+
+@pytest.mark.parametrize(
+    ("permissions", "other", "found_by_default"),
+    [
+        ([HEALTH], intentions("*", any="deny"), {True: True, None: True, False: False}),
+        ([HEALTH], intentions("db", any="deny"), {True: True, None: False, False: False}),
+        ([ADMIN], intentions("db", any="deny"), {True: False, None: False}),
+        ([ADMIN, HEALTH], intentions("*", web="deny"), {True: True, None: True, False: False}),
+        ([ADMIN], intentions("*", web="allow", any="deny"), {True: False, None: False}),
+        ([HEALTH, permission("deny", PathPrefix="/")], intentions("*", any="deny"), {True: False, None: False}),
+    ],
+)
+def test_permissions_that_leave_other_requests_to_a_default_of_allow_are_reported(
+    permissions: Any, other: Any, found_by_default: Any
+) -> None:
+    entries = by_key(all_http(), intentions("api", web=permissions), other)
+    for default_allow, is_found in found_by_default.items():
+        assert [one.rule for _, one in remarks_among(entries, default_allow)] == ["default-allow"] * is_found
+
+
+@pytest.mark.parametrize(
+    ("entries", "overruled"),
+    [
+        ([intentions("api", web=[ADMIN], any="deny")], "* => api"),
+        ([intentions("api", any=[ADMIN]), intentions("*", thief="deny")], "thief => *"),
+    ],
+)
+def test_the_finding_names_the_deny_that_permissions_overrule(entries: Any, overruled: str) -> None:
+    ((_, remark),) = remarks_among(by_key(all_http(), *entries))
+    assert f"{overruled} (deny) does not apply" in remark.message
