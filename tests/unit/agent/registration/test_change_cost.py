@@ -8,8 +8,6 @@ import sys
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
-import pytest
-
 from rostra.agent.cluster.results import Results
 from rostra.agent.cluster.servers_port import Delta
 from rostra.agent.mesh.envoys import Envoys
