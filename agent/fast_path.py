@@ -21,9 +21,11 @@ class FastPath:
         #: The settings that turn it off.
         self.disabled_by: tuple[str, ...] = ()
 
-    def report_incompatible(self, aiohttp_version: str) -> None:
+    def report_incompatible(self) -> None:
         """Record that the startup test of aiohttp's internals has failed."""
-        self.problem = f"aiohttp {aiohttp_version} does not behave as this version of Rostra expects"
+        from importlib.metadata import version  # the agent does not run the `__init__` that sets `aiohttp.__version__`
+
+        self.problem = f"aiohttp {version('aiohttp')} does not behave as this version of Rostra expects"
         log.warn(
             "HTTP fast path is off: requests are slower, and one client's flood can delay others",
             reason=self.problem,

@@ -144,6 +144,7 @@ class HttpServer:
         self._router = Router(replace(r, body_bytes_max=sizes.get(r.path, r.body_bytes_max)) for r in self._routes)
         self._forget_hot()
         self._allow_fast_ways()
+        self._agent.fast_path.follow(config)
 
     def _allow_fast_ways(self) -> None:
         """Where nothing has to be asked about each request."""
@@ -160,6 +161,8 @@ class HttpServer:
     async def start(self) -> None:
         """Must be called once before listening."""
         self._fits = await insides_fit(self._server)
+        if not self._fits:
+            self._agent.fast_path.report_incompatible()
         self._allow_fast_ways()
 
     async def listen_tcp(

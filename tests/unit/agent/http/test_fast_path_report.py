@@ -1,0 +1,71 @@
+"""When the HTTP fast path is off, the log and the API that `rostra doctor` reads say why."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import aiohttp
+import pytest
+
+from rostra.agent.config import Config
+from rostra.agent.http import about, app
+from rostra.agent.http.routing import Request
+from rostra.runtime import log
+
+
+@pytest.fixture
+def logged():
+    lines = []
+    stop_following = log.follow(lambda line: lines.append(line) if "fast path" in line else None, "info")
+    yield lines
+    stop_following()
+
+
+async def report(api):
+    return (await api.get("/v1/agent/version")).json["HTTPFastPath"]
+
+
+async def test_fast_path_is_on_with_the_installed_aiohttp(logged, api):
+    assert api.server.hot.enabled
+    assert (await report(api), logged) == ({"Problem": "", "DisabledBy": []}, [])
+
+
+async def test_incompatible_aiohttp_is_reported(logged, serve, monkeypatch):
+    async def differs(make_connection):
+        return False
+
+    monkeypatch.setattr(app, "insides_fit", differs)
+    api = await serve()
+    assert not api.server.hot.enabled
+    assert f"aiohttp {aiohttp.__version__}" in (await report(api))["Problem"]
+    (line,) = logged
+    assert "WARN" in line
+    assert aiohttp.__version__ in line
+
+
+@pytest.mark.parametrize(
+    ("changes", "setting"),
+    [
+        ({"rpc_rate": 100.0}, "limits.rpc_rate"),
+        ({"request_limits": "enforcing", "write_rate": 100}, "limits.request_limits"),
+        ({"http_block_endpoints": ("/v1/acl",)}, "http_config.block_endpoints"),
+        ({"allow_write_http_from": ("127.0.0.0/8",)}, "http_config.allow_write_http_from"),
+    ],
+)
+async def test_setting_that_turns_it_off_is_named_once(logged, api, changes, setting):
+    for _ in range(2):
+        api.server.follow(replace(Config(), **changes))
+    assert not api.server.hot_writes.enabled
+    (named,) = (await report(api))["DisabledBy"]
+    assert named == setting + (" (writes only)" if api.server.hot.enabled else "")
+    api.server.follow(replace(Config(), request_limits="permissive", write_rate=100))
+    assert api.server.hot_writes.enabled
+    off, on = logged
+    assert setting in off
+    assert "on again" in on
+
+
+async def test_other_hosts_are_not_told(api):
+    response = await about.version(Request("GET", "/v1/agent/version", {}, remote="192.0.2.1"), api.agent)
+    assert "HTTPFastPath" not in json.loads(response.body)
