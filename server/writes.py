@@ -16,6 +16,7 @@ from rostra.server.members.level import ClusterLevel
 from rostra.server.state.needs import NEEDS
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, from_wire
+from rostra.wire.level import FIRST_LEVEL
 from rostra.wire.rpc import Lost
 
 #: How long a request waits for a leader before it is refused (Consul's rpc_hold_timeout).
@@ -125,7 +126,7 @@ class Write:
         if peer is None or not peer.open:
             self._wait(NoLeader().message)
             return
-        if self.kind in NEEDS and (needed := NEEDS.level(self.kind, self.args)) > peer.level:
+        if self.kind in NEEDS and (needed := NEEDS.level(self.kind, self.args)) > max(peer.level, FIRST_LEVEL):
             self.set_exception(node.level.too_early(self.kind, needed))  # the leader does not know it
             return
         node.counts["writes_forwarded"] += 1

@@ -29,6 +29,7 @@ from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
+from rostra.wire.level import FIRST_LEVEL
 from rostra.wire.outcome import Outcome
 from rostra.wire.resume import Held
 from rostra.wire.rounds import Rounds
@@ -182,7 +183,7 @@ class ServerLink:
                     client = self._client
                     if client is None or not client.open:
                         client = await self._connected_by(deadline)
-                    if kind in NEEDS and (needed := NEEDS.level(kind, args)) > client.level:
+                    if kind in NEEDS and (needed := NEEDS.level(kind, args)) > max(client.level, FIRST_LEVEL):
                         name, version = self.server_hello.get("name", ""), client.version or "an older version"
                         why = f"{kind} needs level {needed}: upgrade server {name}, which runs {version}"
                         raise Timeout(UNKNOWN) if is_unknown else Conflict(why)
