@@ -6,9 +6,9 @@ from types import SimpleNamespace
 from tests.support.mesh_entries import all_http, intentions, permission
 
 
-async def test_writing_permissions_that_only_allow_warns_under_default_allow(api, monkeypatch):
+async def test_writing_permissions_that_only_allow_warns_under_default_allow(serve, monkeypatch):
     monkeypatch.setattr("rostra.agent.http.config_entry._WARNINGS_S", 60)  # a busy machine must not cut them off
-    monkeypatch.setattr(api.agent, "proxies", SimpleNamespace(has_envoy=True))
+    api = await serve(proxies=SimpleNamespace(has_envoy=True))
 
     async def warnings(entry):
         reply = await api.call("PUT", "/v1/config", json.dumps(entry).encode())
