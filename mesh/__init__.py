@@ -8,6 +8,7 @@ graph.py    whether entries fit together
 merge.py    central defaults and a proxy's registration → its settings
 proxy_config.py  the keys of a proxy's `config`
 gateways.py which routes are bound to which listeners
+hosts.py    host names as gateways compare them
 virtual.py  a service's address for transparent proxies
 rollout.py  the weights of a canary, and when it has to go
 explain.py  why a call is allowed or denied, in words

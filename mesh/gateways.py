@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from rostra.mesh.entries import EntryKey, Find
 from rostra.mesh.fields import Json
+from rostra.mesh.hosts import Host
 
 INGRESS, TERMINATING, API = GATEWAYS = ("ingress-gateway", "terminating-gateway", "api-gateway")
 ROUTES = ("http-route", "tcp-route")
@@ -59,7 +60,7 @@ def certificate_names(ingress: Json, datacenter: str) -> list[str]:
     """The DNS names in the leaf of an ingress gateway; none where no listener shows that leaf."""
     if not any("Enabled" in holder.get("TLS", ()) for holder in (ingress, *ingress.get("Listeners", ()))):
         return []
-    hosts = {host.partition(":")[0].lower() for _, one in behind(ingress, ()) for host in one.get("Hosts", ())}
+    hosts = {Host.of(host).domain for _, one in behind(ingress, ()) for host in one.get("Hosts", ())}
     return sorted(hosts - {"*"} | {"*.ingress.consul", f"*.ingress.{datacenter}.consul"})
 
 

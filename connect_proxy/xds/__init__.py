@@ -9,7 +9,7 @@
     session     one ADS stream: what is sent when              protos      dicts → protobuf
     telemetry   spans and access logs                          tracing.lua reads and writes the headers of traces
     headers     header tests of permissions                    headers.lua compares the values of repeated headers
-    rules       building blocks of RBAC rules
+    rules       building blocks of RBAC rules                  domains     which hosts of a gateway serve a domain
     program     finds Envoy, and becomes it
 
 Resources are plain dicts in the JSON form of Envoy's API v3. The built-in proxy imports none of this.

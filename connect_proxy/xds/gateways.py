@@ -7,13 +7,14 @@ from itertools import groupby
 from operator import itemgetter
 
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
-from rostra.connect_proxy.xds import clusters, flows, inbound, jwt, limits, rbac, routes, shapes, tls
+from rostra.connect_proxy.xds import clusters, domains, flows, inbound, jwt, limits, rbac, routes, shapes, tls
 from rostra.connect_proxy.xds.routes import Leg, Step
 from rostra.connect_proxy.xds.rules import ALL, negated
 from rostra.connect_proxy.xds.shapes import DENIED, ROUTES, SECRETS, UNSENT, Made, extension, some
 from rostra.connect_proxy.xds.traffic import Inbound, Linked, Outbound
 from rostra.mesh import gateways
 from rostra.mesh.fields import Json
+from rostra.mesh.hosts import Host
 from rostra.wire.durations import MILLISECOND
 
 #: By name in lower case.
@@ -35,11 +36,16 @@ def add_terminating(
 ) -> None:
     """It tells services and subsets apart by the name that a caller asks for, and closes for any other."""
     chains: list[Json] = []
-    taken: set[str] = set()
+    owners: dict[str, str] = {}
     for linked in sorted(services, key=lambda one: -len(one.inbound.service)):  # the service a.b before b's subset a
-        names = {subset: f"{subset}.{linked.inbound.service}".lstrip(".").lower() for subset in linked.endpoints}
-        free = {subset: tiers for subset, tiers in linked.endpoints.items() if names[subset] not in taken}
-        taken.update(names.values())
+        service, free = linked.inbound.service, {}
+        for subset, tiers in linked.endpoints.items():
+            what = f"the subset {subset} of {service}" if subset else f"the service {service}"
+            owner = owners.setdefault(f"{subset}.{service}".lstrip(".").lower(), what)
+            if owner == what:
+                free[subset] = tiers
+            else:
+                made.problems.append(f"{what} cannot be reached: {owner} has the same server name")
         chains += _of_linked(made, own, linked._replace(endpoints=free), roots)
     if not all(at.port for at in binds):
         made.problems.append("a terminating gateway needs a port in its definition")
@@ -88,12 +94,7 @@ def add_ingress(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams:
         if protocol == "tcp":
             filters = [routes.of_connections(made, outbound) for outbound, _ in found]
         else:
-            hosts = {
-                _domain(name): routes.host(outbound.name, routes.of_chain(made, outbound)) | routes.changes_of(one)
-                for outbound, one in found
-                for name in one.get("Hosts", (f"{outbound.name}.ingress.*",))
-            }
-            filters = [_of_requests(made, own, listener, hosts)]
+            filters = [_of_requests(made, own, listener, _ingress_hosts(made, listener, found))]
         general = entry.get("TLS", {})
         settings = general | listener.get("TLS", {})
         sds = general.get("SDS", {}) | settings.get("SDS", {})
@@ -101,12 +102,71 @@ def add_ingress(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams:
         shown = _discovered(sds) or [tls.secret(tls.leaf_name(made.own, own.service))] * is_enabled
         chains = [
             tls.from_callers(settings, protocol, _discovered(sds | its))
-            | {"filter_chain_match": {"server_names": sorted({*map(_domain, one["Hosts"])})}}
-            for _, one in found
-            if "CertResource" in (its := one.get("TLS", {}).get("SDS", {}))
+            | {"filter_chain_match": {"server_names": names}}
+            for its, names in _server_names(made, listener, [one for _, one in found])
         ]
         chains += [tls.from_callers(settings, protocol, shown)] if shown else []
         _listen(made, own, listener, binds, chains, filters)
+
+
+def _ingress_hosts(made: Made, listener: Json, found: list[tuple[Outbound, Json]]) -> dict[str, Json]:
+    """The virtual host of each domain."""
+    claims = [
+        (written, outbound, service)
+        for outbound, service in found
+        for written in service.get("Hosts", (f"{outbound.name}.ingress.*",))
+    ]
+    # Earlier versions stored entries in which two services spell one host differently. The plain spelling wins.
+    claims.sort(key=lambda claim: claim[0].lower() != str(Host.of(claim[0])))
+    owners: dict[Host, str] = {}
+    for written, outbound, _ in claims:
+        if (owner := owners.setdefault(host := Host.of(written), outbound.name)) != outbound.name:
+            lost = f"{outbound.name} does not get the host {written}"
+            made.problems.append(f"port {listener['Port']}: {lost}, because {owner} has {host}")
+    chains = {outbound.name: routes.of_chain(made, outbound) for outbound, _ in found}
+    changes = {outbound.name: routes.changes_of(service) for outbound, service in found}
+
+    def virtual_host(candidates: list[domains.Candidate]) -> Json:
+        names = [owners[one.host] for one in candidates]
+        if len(set(names)) == 1 and not candidates[-1].port:
+            return routes.host(names[0], chains[names[0]]) | changes[names[0]]
+        each = [(route, name) for one, name in zip(candidates, names) for route in one.restrict(chains[name])]
+        return routes.host(names[0], [_then_changed(route, changes[name]) for route, name in each])
+
+    return {
+        domain: virtual_host([one for group in groups for one in group])
+        for domain, groups in domains.candidates(owners).items()
+    }
+
+
+def _then_changed(route: Json, changes: Json) -> Json:
+    """The route with header changes that apply after its own, as they would on its virtual host."""
+    merged: Json = {}
+    for add, remove in ((f"{side}_headers_to_add", f"{side}_headers_to_remove") for side in ("request", "response")):
+        removed = {name.lower() for name in changes.get(remove, ())}
+        kept = [one for one in route.get(add, ()) if one["header"]["key"].lower() not in removed]
+        merged |= {add: [*kept, *changes.get(add, ())], remove: [*route.get(remove, ()), *changes.get(remove, ())]}
+    return {name: value for name, value in route.items() if name not in merged} | some(**merged)
+
+
+def _server_names(made: Made, listener: Json, services: list[Json]) -> Iterator[tuple[Json, list[str]]]:
+    """The `SDS` of each service that has a certificate of its own, and the server names for which it is shown.
+
+    A server name has no port, and Envoy refuses a listener that has one name twice. The host without a port wins.
+    """
+    certified = [one for one in services if "CertResource" in one.get("TLS", {}).get("SDS", {})]
+    claims = [(Host.of(written), one) for one in certified for written in one["Hosts"]]
+    owners: dict[str, Json] = {}
+    for host, service in sorted(claims, key=lambda claim: bool(claim[0].port)):
+        if (owner := owners.setdefault(host.domain, service))["TLS"] != service["TLS"]:
+            made.problems.append(
+                f"port {listener['Port']}: {host.domain} is served with the certificate of {owner['Name']}, "
+                f"not that of {service['Name']}: TLS cannot tell hosts apart by port"
+            )
+    for service in certified:
+        own = {Host.of(written).domain for written in service["Hosts"]}
+        if names := sorted(domain for domain in own if owners[domain] is service):
+            yield service["TLS"]["SDS"], names
 
 
 # -- api-gateway ------------------------------------------------------------------------------------------------------
@@ -143,7 +203,7 @@ def _hosts(
     made: Made, bound: list[tuple[Json, Json]], upstreams: Upstreams, guards: dict[str, list[Json]]
 ) -> dict[str, Json]:
     """The most exact match comes first, as the Gateway API orders them. `guards`: the tokens of each service."""
-    ranked: dict[str, list[tuple[tuple[int, ...], list[Json]]]] = {}
+    ranked: dict[Host, list[tuple[tuple[int, ...], list[Json]]]] = {}
     has_tokens = False
     for listener, route in bound:
         # A request cannot say which listener of a port it means, so it meets the demands of all that have this route.
@@ -162,15 +222,19 @@ def _hosts(
                 tests = (len(match.get(name, ())) for name in ("Methods", "Header", "QueryParam"))
                 pair = (*rank, *tests), found
                 for name in gateways.hosts_of(route, listener):
-                    ranked.setdefault(_domain(name), []).append(pair)
+                    ranked.setdefault(Host.of(name), []).append(pair)
     # Such a path could meet a rule that asks for no token, and mean one that does.
     odd = shapes.regex(rf"{rbac.ANY_PATH}|\C*(?:;|//|(?i:%(?:[23]f|3b|5c|23|00)))\C*")
     first = [routes.refusal(odd, 400, "ambiguous_path")] * has_tokens
+
+    def in_order(group: list[domains.Candidate]) -> Iterator[Json]:
+        """Among equally exact matches, that of a host with a port comes first."""
+        pairs = [(rank, one.restrict(its)) for one in group for rank, its in ranked[one.host]]
+        return (route for _, its in sorted(pairs, key=itemgetter(0), reverse=True) for route in its)
+
     return {
-        name: routes.host(
-            name, first + [one for _, its in sorted(pairs, key=itemgetter(0), reverse=True) for one in its]
-        )
-        for name, pairs in ranked.items()
+        domain: routes.host(domain, first + [route for group in groups for route in in_order(group)])
+        for domain, groups in domains.candidates(ranked).items()
     }
 
 
@@ -294,10 +358,6 @@ def _listen(
 
 def _speaks(upstreams: Upstreams, name: str, protocol: str) -> bool:
     return name in upstreams and upstreams[name].is_http == (protocol != "tcp")
-
-
-def _domain(host: str) -> str:
-    return host.partition(":")[0].removesuffix(".").lower()
 
 
 def _discovered(sds: Json) -> list[Json]:
