@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, decide
 from rostra.agent.cluster.results import Rendering
 from rostra.agent.cluster.servers_port import Key, Row
@@ -20,7 +21,7 @@ from rostra.agent.definitions.schema import Table, Type, api_name, fields
 from rostra.agent.http.config_entry import as_header, warnings_header
 from rostra.agent.http.declared import parameters, read_body, read_parameters
 from rostra.agent.http.errors import HttpError, write
-from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.permissions import at_servers, check_rights
 from rostra.agent.http.reads import answer, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.http.shapes import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
@@ -255,7 +256,13 @@ async def match(request: Request, agent: Agent) -> Response:
     if len(names) == 1:
         name = _name("name", names[0])
         asked = IntentionsFor(name) if by == "destination" else Intentions(source=name)
+    if not isinstance(asked, IntentionsFor):  # the servers would only filter, and an empty list would hide denies
+        await check_rights(request, agent, _reads_named_intentions)
     return await answer(request, agent, asked, _matched(names, by), cacheable=True)
+
+
+def _reads_named_intentions(can: Authorizer, request: Request, agent: Agent) -> bool:
+    return all(can.intention_read(_name("name", name)) for name in request.query.all("name"))
 
 
 def _matched(names: list[str], by: str) -> Rendering:

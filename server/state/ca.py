@@ -149,7 +149,8 @@ class CaConfig(Undivided):
     kind: ClassVar[str] = "ca.config"
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        return can.operator_read()
+        """As in Consul, reading needs the write permission: the configuration describes the CA's provider."""
+        return can.operator_write()
 
     def keys(self, view: View) -> list[str]:
         view.reads("table:ca")
