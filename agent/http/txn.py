@@ -50,6 +50,8 @@ _OPERATION = Table(
 async def transaction(request: Request, agent: Agent) -> Response:
     """Does up to 64 operations on keys, nodes, services and checks: all of them, or none.
 
+    Each needs the permission of its own route; see [acl.md](acl.md#transactions).
+
     Better: a write is one entry of the log, and each refused operation says why.
     """
     operations = _operations(request, agent.config.kv_max_value_bytes)
