@@ -11,8 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.cli.errors import HelpWanted, UsageError
-from rostra.cli.output import block as plain  # noqa: F401
-from rostra.cli.output import note, progress, say, tabbed_json  # noqa: F401
+from rostra.cli.output import say, tabbed_json
 from rostra.runtime.flags import BOOLEANS, take_flags
 
 if TYPE_CHECKING:

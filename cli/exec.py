@@ -8,6 +8,7 @@ from __future__ import annotations
 import binascii
 import json
 import math
+import re
 import time
 from typing import Any
 
@@ -126,7 +127,7 @@ class _Answers:
         elif name == "exit":
             self._show(node, b"", is_last=True)
             text = self._value(key).decode(errors="replace")
-            self.exits[node] = int(text) if text.removeprefix("-").isdigit() else -1
+            self.exits[node] = int(text) if re.fullmatch("-?[0-9]{1,10}", text) else -1
             say(f"==> {node}: finished with exit code {text}")
         elif name.startswith("out/"):
             data = self._value(key)

@@ -160,10 +160,6 @@ def _key(call: Call, *, is_read: bool = True, optional: bool = False) -> str:
     return key
 
 
-def read_data(text: str) -> bytes:
-    return text_argument(text).encode()
-
-
 _BASE64 = Flag("base64", "The value is shown, or was given, in base 64.", "switch")
 _CAS = Flag("cas", "Check-and-set: only if the key still has the index given by -modify-index.", "switch")
 _RECURSE = Flag("recurse", "All keys that begin with the argument.", "switch")

@@ -16,6 +16,7 @@ from typing import Any
 from rostra.cli.api import Client, key_path
 from rostra.cli.errors import Failed
 from rostra.cli.kept_session import Session
+from rostra.runtime.inputs import parse_json
 
 LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
 
@@ -121,7 +122,7 @@ def holders_in(row: dict[str, Any]) -> dict[str, Any] | None:
     if row["Flags"] != SEMAPHORE_FLAGS:
         return None
     try:
-        said = json.loads(a2b_base64(row["Value"] or ""))
+        said = parse_json(a2b_base64(row["Value"] or "").decode())
         return {"Limit": int(said["Limit"]), "Holders": dict(said["Holders"] or {})}
     except (ValueError, TypeError, KeyError):
         return None

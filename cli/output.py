@@ -78,14 +78,14 @@ def pairs(values: Mapping[str, str], separator: str = ", ") -> str:
 def say(*lines: str) -> None:
     """Print lines of the command's result to stdout; without any, an empty line."""
     progress("")
-    sys.stdout.write(f"{joined(map(block, lines))}\n")
+    sys.stdout.write(f"{joined(lines)}\n")
 
 
 def note(*lines: str) -> None:
     """Print warnings, hints or errors to stderr."""
     progress("")
     sys.stdout.flush()
-    sys.stderr.write(f"{joined(map(block, lines))}\n")
+    sys.stderr.write(f"{joined(lines)}\n")
 
 
 def say_raw(data: bytes) -> None:

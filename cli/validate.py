@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from rostra.cli.command import Call, Command, Flag, note, say
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed
+from rostra.cli.output import joined, note, say
 
 
 def _validate(call: Call) -> None:
@@ -14,7 +15,8 @@ def _validate(call: Call) -> None:
     try:
         found = config.validate(call.args, call["config-format"] or "")
     except config.ConfigErrors as e:
-        raise Failed(f"Config validation failed: {e}" if len(e.problems) == 1 else str(e)) from e
+        problems = joined(map(str, e.problems))
+        raise Failed(f"Config validation failed: {problems}" if len(e.problems) == 1 else problems) from e
     for warning in found.warnings:
         note(warning)
     if not call["quiet"]:

@@ -104,6 +104,8 @@ def parse_json(text: str, name: str = "") -> Any:
     def error(at: int, reason: str) -> InputError:
         return InputError(name, reason, text.count("\n", 0, at) + 1, at - text.rfind("\n", 0, at))
 
+    if not text.strip():
+        raise InputError(name, "it is empty")
     depth = 0
     for token in re.finditer(_JSON_WORD, text):
         word, problem = token[0], ""

@@ -1,0 +1,111 @@
+"""The output layer escapes control characters, and no command prints around it."""
+
+import ast
+import json
+import unicodedata
+from pathlib import Path
+
+import rostra.cli
+from rostra.cli.output import as_json, block, columns, note, say
+
+MODULES = {path.name: ast.parse(path.read_text()) for path in Path(rostra.cli.__file__).parent.glob("*.py")}
+BIDI = "\u061c\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069"
+CONTROLS = BIDI + "".join(c for c in map(chr, range(0x3000)) if unicodedata.category(c) in ("Cc", "Zl", "Zp"))
+
+
+def places(is_wrong):
+    return [
+        f"{name}:{node.lineno}"
+        for name, tree in MODULES.items()
+        for node in ast.walk(tree)
+        if name != "output.py" and is_wrong(node)
+    ]
+
+
+def is_call(node, *names):
+    return isinstance(node, ast.Call) and ast.unparse(node.func) in names
+
+
+def test_only_the_output_layer_uses_stdout_and_stderr():
+    streams = {"stdout", "stderr", "__stdout__", "__stderr__"}
+
+    def is_wrong(node):
+        if isinstance(node, ast.Attribute):
+            return ast.unparse(node.value) == "sys" and node.attr in streams
+        if isinstance(node, ast.ImportFrom):
+            return node.module == "sys" and any(alias.name in streams for alias in node.names)
+        if is_call(node, "os.write", "open", "os.fdopen"):
+            return ast.unparse(node.args[0]) in ("1", "2", "'/dev/stdout'", "'/dev/stderr'", "'/dev/tty'")
+        return is_call(node, "print", "input", "pprint", "Escaped")
+
+    assert places(is_wrong) == []
+
+
+def test_only_kv_get_prints_raw_bytes():
+    assert [place.partition(":")[0] for place in places(lambda node: is_call(node, "say_raw"))] == ["kv.py"]
+
+
+def test_no_command_passes_a_line_break_or_unformatted_json_as_one_line():
+    def has_break(node):
+        if is_call(node, "joined", "block") or (
+            isinstance(node, ast.Call) and ast.unparse(node.func).endswith("split")
+        ):
+            return False
+        if is_call(node, "json.dumps") or (isinstance(node, ast.Constant) and "\n" in str(node.value)):
+            return True
+        return any(map(has_break, ast.iter_child_nodes(node)))
+
+    assert places(lambda node: is_call(node, "say", "note", "Failed", "UsageError") and has_break(node)) == []
+
+
+def test_each_argument_is_printed_as_one_line_without_control_characters(capsys):
+    say(CONTROLS, "a\nb\x1b[2J\u202e\udcff")
+    note(CONTROLS)
+    out, err = capsys.readouterr()
+    first, second = out.splitlines()
+    assert first.isascii()
+    assert first.isprintable()
+    assert second == r"a\nb\x1b[2J\u202e\xff"
+    assert err == first + "\n"
+
+
+def test_ordinary_text_is_printed_unchanged(capsys):
+    text = "Köln 東京 שלום C:\\new \U0001f468\u200d\U0001f4bb a\u00a0b"
+    say(text)
+    assert capsys.readouterr().out == text + "\n"
+
+
+def test_columns_are_aligned_after_escaping():
+    assert columns([["a\nb", "x"], ["c", "y\t"]]) == "a\\nb  x\nc     y\\t"
+
+
+def test_a_block_keeps_only_its_line_breaks_and_tabs():
+    assert block("a\r\n\tb\r\x9b") == "a\n\tb\\r\\x9b"
+
+
+def test_json_keeps_its_value_and_has_no_control_characters(capsys):
+    value = {CONTROLS: ["\\" + CONTROLS, "ö\U0001f600\ud800"]}
+    say(as_json(value, 2))
+    out = capsys.readouterr().out
+    assert json.loads(out) == value
+    assert set(out) & set(CONTROLS) == {"\n"}
+
+
+def test_an_error_from_the_agent_cannot_forge_a_message(agent, rostra_cli):
+    agent.on("GET", "/v1/catalog/nodes", b"no\x1b[2J\nSuccess", 500)
+    assert rostra_cli("catalog", "nodes").err == (
+        "Error listing nodes: Unexpected response code: 500 (no\\x1b[2J\n  Success)\n"
+    )
+
+
+def test_monitor_escapes_the_log_and_keeps_json_valid(agent, rostra_cli):
+    agent.on("GET", "/v1/agent/monitor", '{"a": "\x9b\u202e"}\n'.encode())
+    assert rostra_cli("monitor").out == '{"a": "\\x9b\\u202e"}\n'
+    assert rostra_cli("monitor", "-log-json").out == '{"a": "\\u009b\\u202e"}\n'
+
+
+def test_audit_entries_are_escaped(agent, rostra_cli):
+    entry = {"At": "now", "Actor": "a", "Source": "s", "Kind": "kv.set", "On": ["key=a\x9b\nb"]}
+    agent.on("GET", "/v1/operator/audit", json.dumps(entry).encode() + b"\n")
+    assert rostra_cli("audit", "tail").out.endswith("key=a\\x9b\\nb\n")
+    assert rostra_cli("audit", "tail", "-format=json").out == json.dumps(entry) + "\n"
