@@ -9,6 +9,7 @@ from typing import Any
 from rostra import __version__
 from rostra.agent.cluster.known_servers import joined_servers
 from rostra.agent.config import Config
+from rostra.agent.config.settings import DEFAULTS
 from rostra.runtime.identity import has_certificate
 from rostra.runtime.secret import (
     Secret,
@@ -62,10 +63,24 @@ def core_settings(config: Config) -> dict[str, Any]:
         "trust_domain": config.trust_domain,
         "mesh_enabled": config.mesh_enabled,
         "node_networks": list(config.node_networks),
+        "first_autopilot": _first_autopilot(config),
         "first_entries": config.first_entries.reveal(),
         "log_level": config.log_level,
         "log_json": config.log_json,
         "version": __version__,
+    }
+
+
+def _first_autopilot(config: Config) -> dict[str, Any] | None:
+    """The fields of `SetAutopilot`; None if they all have their defaults."""
+    if all(getattr(config, name) == default for name, default in DEFAULTS.items() if name.startswith("autopilot_")):
+        return None
+    return {
+        "cleanup_dead_servers": config.autopilot_cleanup,
+        "last_contact_threshold_ms": round(config.autopilot_contact_s * 1000),
+        "max_trailing_logs": config.autopilot_trailing,
+        "min_quorum": config.autopilot_min_quorum,
+        "server_stabilization_time_ms": round(config.autopilot_stable_s * 1000),
     }
 
 

@@ -71,6 +71,8 @@ class Reload:
         for warning in config.warnings:
             if warning not in before.warnings:
                 log.warn(warning)
+        if config.needs_restart and config.needs_restart != before.needs_restart:
+            log.warn("these settings do not apply until the agent restarts", settings=", ".join(config.needs_restart))
         log.info("read the configuration anew", needs_restart=", ".join(config.needs_restart) or "nothing")
         return config
 

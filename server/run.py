@@ -198,7 +198,9 @@ class Core:
             start_round=lambda *round_: self._spawn(self._probing.carry_out(*round_)),
             peer=self._peers.client,
             probe=self._probing.answers,
-            ensure_roots=lambda: found(node, self._roster, self._members, self._mesh_ca, s.first_entries),
+            ensure_roots=lambda: found(
+                node, self._roster, self._members, self._mesh_ca, s.first_entries, s.first_autopilot
+            ),
             remove_server=lambda node_id: self._roster.remove(node_id=node_id),
             is_leaving=self._roster.leaving.__contains__,
             duties=(cluster_ca.care, *((acls.care,) if s.acl_enabled else ())),

@@ -38,6 +38,7 @@ class CoreSettings:
     trust_domain: str = ""  # of that root; "" derives it from the cluster's ID
     mesh_enabled: bool = True
     node_networks: tuple[str, ...] = ()  # CIDRs from which nodes may connect; empty allows all
+    first_autopilot: dict[str, Any] | None = None  # fields of `SetAutopilot`, for a cluster that has none yet
     first_entries: str = ""  # configuration entries, as JSON
     log_level: str = "info"
     log_json: bool = False

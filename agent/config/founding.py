@@ -14,7 +14,7 @@ from rostra.agent.config.found import Found
 from rostra.agent.definitions.values import Secret
 from rostra.agent.mesh.entries import read_entry
 from rostra.mesh.entries import key_of, title
-from rostra.mesh.fields import folded, nearest, repeated
+from rostra.mesh.fields import folded, nearest
 from rostra.wire.errors import BadRequest
 
 #: Options of Consul's Vault provider without which Rostra would trust another server or another root.
@@ -25,12 +25,16 @@ def settle_founding(found: Found) -> None:
     v = found.values
     if v["ca_config"] or v["ca_provider"] != "consul":
         _settle_ca(found)
-    decoded = [read_entry(block) for block in _blocks(v["first_entries"])]
-    for n, (entry, faults) in enumerate(decoded):
+    first_of_name: dict[tuple[str, str], dict[str, Any]] = {}
+    blocks = _blocks(v["first_entries"])
+    for n, block in enumerate(blocks):
+        entry, faults = read_entry(block)
         for fault in faults:
             found.complain("first_entries", f"{title(entry) if entry else f'entry {n + 1}'}: {fault}")
-    for kind, name in repeated([key_of(entry) for entry, faults in decoded if not faults]):
-        found.complain("first_entries", f"{kind}/{name} is named twice")
+        if not faults and first_of_name.setdefault(key_of(entry), block) is not block:
+            found.concern(*found.origin("first_entries"), f"{title(entry)} is given twice; only the first is written")
+    if len(first_of_name) < len(blocks):
+        v["first_entries"] = Secret(json.dumps(list(first_of_name.values())))
 
 
 def _settle_ca(found: Found) -> None:
@@ -67,6 +71,8 @@ def _usable_fields(found: Found, given: dict[str, tuple[str, Any]]) -> dict[str,
             found.concern(*origin, f'{name} is ignored, because connect.ca_provider is "{provider}"')
         elif key == "privatekeybits" and value == 224:
             found.concern(*origin, f"{name} = 224 is not supported by TLS 1.3; 256 applies")
+        elif key.startswith("csrmax") and isinstance(value, int | float) and value < 0:
+            continue  # no limit, as in Consul, and the default here
         elif key in map(folded, names):
             fields[name] = value
         elif provider == "vault" and value and key in _VAULT_TRUST:

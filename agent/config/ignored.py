@@ -54,8 +54,6 @@ def _in_tls(blocks: str, keys: str) -> str:
     return " ".join(f"tls.{block}.{key}" for block in blocks.split() for key in keys.split())
 
 
-_AUTOPILOT = "autopilot is not configured from files: use `rostra operator autopilot set-config`"
-
 # fmt: off
 IGNORED: tuple[Ignored, ...] = (
     # TLS and encryption
@@ -132,11 +130,6 @@ IGNORED: tuple[Ignored, ...] = (
         "only Consul Enterprise acts on it"),
 
     # Membership and Raft
-    unsupported("autopilot.cleanup_dead_servers", _AUTOPILOT, _other_than(True)),
-    unsupported("autopilot.min_quorum", _AUTOPILOT),
-    unsupported("autopilot.last_contact_threshold", _AUTOPILOT, _other_than("200ms")),
-    unsupported("autopilot.max_trailing_logs", _AUTOPILOT, _other_than(250)),
-    unsupported("autopilot.server_stabilization_time", _AUTOPILOT, _other_than("10s")),
     unsupported("reconnect_timeout advertise_reconnect_timeout",
         "a failed node is not removed after this time: use `rostra force-leave -prune`"),
     unsupported("server_rejoin_age_max", "a server may start however long it was down"),

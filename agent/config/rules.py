@@ -34,6 +34,8 @@ def settle(found: Found) -> None:
         _settle_watches(found)
     if given := [name for name in ("ca_provider", "ca_config", "first_entries") if name in found.origins]:
         _settle_founding(found, given)
+    if not found.values["server"]:
+        found.unused |= {key: None for key in found.given if key.startswith("autopilot.")}
 
 
 def _settle_founding(found: Found, given: Sequence[str]) -> None:
@@ -232,7 +234,7 @@ def _settle_rest(found: Found) -> None:
         if plain in ANY_ADDRESS or host.strip("[]") in ANY_ADDRESS:
             found.complain("recursors", f'"{recursor}" is no address of a server: it cannot be 0.0.0.0, :: or [::]')
             continue
-        is_port = colon and port.isdecimal() and 0 < int(port) < 65536
+        is_port = colon and port.isdecimal() and len(port) <= 5 and 0 < int(port) < 65536
         if not is_address(plain) and not (is_port and is_address(host.strip("[]"))):
             found.complain("recursors", f'"{recursor}" is not an address or address:port')
         elif _is_own_dns(recursor, v["dns_addrs"], v["dns_port"]):
@@ -288,6 +290,8 @@ def settle_definitions(found: Found) -> None:
         scripts=scripts,
         data_dir=data_dir,
         is_server=v["server"],
+        bind_address=v["bind_addr"],
+        warn=found.warnings.append,
     )
     for where, what, message in wrong:
         found.problem(where, what, message)

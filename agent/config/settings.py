@@ -19,8 +19,10 @@ from rostra.agent.config.tolerant import (
     OPTIONAL_PORT,
     RATE,
     duration_up_to,
+    empty_as,
     tolerant,
     tolerant_texts,
+    whole_up_to,
 )
 from rostra.agent.definitions.values import (
     ADDRESS,
@@ -56,6 +58,7 @@ _SINK = tolerant(
 )
 _METRICS_PREFIX = tolerant(shaped(TEXT, r"|[A-Za-z_][\w.-]*", "consul"), "consul", "the default applies")
 _RECURSOR_STRATEGY = tolerant(one_of("sequential", "random"), "sequential", "the default applies")
+_DOWN_POLICY = empty_as("extend-cache", one_of("extend-cache", "async-cache", "deny", "allow"))
 
 
 class Definition(NamedTuple):
@@ -225,6 +228,17 @@ class Config:
     raft_multiplier: int = setting(1, between(1, 10), "performance.raft_multiplier", "",
         "Scales the election timeouts.")
 
+    # Autopilot. A leader writes these if the cluster has no autopilot configuration yet.
+    autopilot_cleanup: bool = setting(True, SWITCH, "autopilot.cleanup_dead_servers", "", "Remove failed servers.")
+    autopilot_min_quorum: int = setting(0, whole_up_to(1 << 31), "autopilot.min_quorum", "",
+        "Remove no failed server if fewer voters would remain.")
+    autopilot_contact_s: float = setting(0.2, duration_up_to(86_400, 0.2), "autopilot.last_contact_threshold", "",
+        "How long a healthy server may be without contact with the leader.")
+    autopilot_trailing: int = setting(250, whole_up_to(1 << 31), "autopilot.max_trailing_logs", "",
+        "How many Raft log entries a healthy server may lag behind.")
+    autopilot_stable_s: float = setting(10.0, duration_up_to(86_400, 10, may_be_zero=True),
+        "autopilot.server_stabilization_time", "", "How long a new server must be healthy before it votes.")
+
     # Logs
     log_level: str = reloadable("info", LOG_LEVEL, "log_level", "log-level",
         "trace, debug, info, warn or error.")
@@ -321,7 +335,8 @@ class Config:
         "So much of the disk the flows of this host may take; 0: none are counted.")
     leave_on_terminate: bool = reloadable(False, SWITCH, "leave_on_terminate", "",
         "Take the node out of the cluster at SIGTERM, and not only stop.")
-    leave_drain_s: float = reloadable(0.0, duration_up_to(float("inf"), 0), "performance.leave_drain_time", "",
+    leave_drain_s: float = reloadable(0.0, duration_up_to(float("inf"), 0, may_be_zero=True),
+        "performance.leave_drain_time", "",
         "How long a node that leaves goes on serving, after its services were taken out of all answers.")
     session_ttl_min_s: float = reloadable(10.0, DURATION, "session_ttl_min", "", "Shortest session TTL.")
 
@@ -357,7 +372,7 @@ class Config:
     acl_enabled: bool = setting(False, SWITCH, "acl.enabled", "", "Access control by tokens.")
     acl_default_policy: str = setting("allow", one_of("allow", "deny"), "acl.default_policy acl_default_policy", "",
         "What tokens may do that no rule names; decides unmatched intentions when acl.enabled.")
-    acl_down_policy: str = setting("extend-cache", one_of("extend-cache", "async-cache", "deny", "allow"),
+    acl_down_policy: str = setting("extend-cache", _DOWN_POLICY,
         "acl.down_policy acl_down_policy", "",
         "What tokens may do here while no server can be asked: what was known last (the first two), nothing, all.")
     acl_lists_keys: bool = setting(False, SWITCH, "acl.enable_key_list_policy acl_enable_key_list_policy", "",

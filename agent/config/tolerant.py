@@ -81,8 +81,24 @@ OPTIONAL_PORT = PORT._replace(read=_optional_port, parse=lambda text: _optional_
 RATE = Kind("a number", _rate, lambda text: _rate(float(text)))
 
 
-def duration_up_to(most_s: float, default_s: float) -> Kind:
-    """A positive duration: a longer one becomes `most_s`, and zero or less the default."""
+def empty_as(default: str, kind: Kind) -> Kind:
+    return kind._replace(read=lambda value: kind.read(default if value == "" else value))
+
+
+def whole_up_to(most: int) -> Kind:
+    """A number outside of 0 to `most` becomes the nearer of the two."""
+
+    def read(value: Any) -> int:
+        number: int = WHOLE.read(value)
+        if (nearest := min(max(0, number), most)) != number:
+            raise Unusable(f"must be between 0 and {most}; {nearest} applies", nearest)
+        return number
+
+    return WHOLE._replace(read=read)
+
+
+def duration_up_to(most_s: float, default_s: float, *, may_be_zero: bool = False) -> Kind:
+    """A duration that is too long becomes `most_s`, and one that is too short the default."""
 
     def read(value: Any) -> float:
         if isinstance(value, str) and value.startswith("-"):
@@ -91,7 +107,7 @@ def duration_up_to(most_s: float, default_s: float) -> Kind:
             seconds = DURATION.read(value) if value != "" else default_s
         if seconds > most_s:
             raise Unusable(f"must be at most {most_s:g}s, which applies instead", most_s)
-        if (seconds <= 0 and default_s > 0) or seconds < 0:
+        if seconds < 0 or not (seconds or may_be_zero):
             raise Unusable(f"cannot be {value}; the default of {default_s:g}s applies", default_s)
         return float(seconds)
 

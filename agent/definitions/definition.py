@@ -48,13 +48,15 @@ class ScriptsDisabled(Denied):
 class Scripts:
     """Whose script checks are run."""
 
-    remote: bool = False  # enable_script_checks: registered over HTTP, too
+    remote: bool = False  # enable_script_checks: registered over HTTP
     local: bool = False  # enable_local_script_checks: from configuration files
 
     def allow(self, spec: CheckSpec, from_file: bool) -> None:
         """Raises ScriptsDisabled."""
-        if not kinds.of(spec).runs_programs or self.remote or (from_file and self.local):
+        if not kinds.of(spec).runs_programs or (self.local if from_file else self.remote):
             return
+        if from_file and self.remote:
+            raise ScriptsDisabled("Scripts are disabled in configuration files: 'enable_local_script_checks' is false")
         if from_file:
             raise ScriptsDisabled(
                 "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or "

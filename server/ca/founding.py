@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from typing import Any
 
 from rostra.mesh.entries import key_of, title
 from rostra.runtime import log as logging
@@ -18,6 +19,7 @@ from rostra.server.state.authority import SetAuthority
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.cluster import Bootstrap
 from rostra.server.state.config_entry import ChangeEntries, checked, entry_row
+from rostra.server.state.operator import SetAutopilot
 from rostra.wire.errors import NoLeader, RostraError, Timeout
 
 log = logging.get("server")
@@ -25,10 +27,22 @@ log = logging.get("server")
 MEETING_S = 5.0
 
 
-async def found(node: ServerNode, roster: Roster, members: Members, mesh_ca: MeshCa, entries: str) -> None:
-    """What of it is not there yet. `entries`: a list in JSON, or "". Raises as a write does."""
+async def found(
+    node: ServerNode,
+    roster: Roster,
+    members: Members,
+    mesh_ca: MeshCa,
+    entries: str,
+    autopilot: dict[str, Any] | None = None,
+) -> None:
+    """Write whatever of it is missing. Raises as a write does.
+
+    `entries`: a list in JSON, or "". `autopilot`: fields of `SetAutopilot`.
+    """
     if not node.store.cluster_id:
         await _found_cluster(node, members)
+    if autopilot and not node.tables.autopilot.rows:
+        await node.own_write(SetAutopilot(**autopilot, cas=0), hold_s=5)
     await roster.keep_rows()
     if not node.tables.roots.rows:
         await _found_mesh(node, mesh_ca)

@@ -45,6 +45,7 @@ def test_server_with_the_usual_files_of_consul(tmp_path, processes):
         acl_master_token = "{CLUSTER_ID}"
         acl_agent_token = "{CLUSTER_ID}"
         auto_reload_config = true
+        autopilot {{ min_quorum = 3 }}
         connect {{ enabled = true ca_config {{ cluster_id = "{CLUSTER_ID}" }} }}
     """)
     agent = processes.server("s1", f"-https-port={port}", f"-config-file={settings}", host=host, wait=False)
@@ -62,6 +63,7 @@ def test_server_with_the_usual_files_of_consul(tmp_path, processes):
     context.load_cert_chain(tmp_path / "dc1-cli-consul-0.pem", tmp_path / "dc1-cli-consul-0-key.pem")
     eventually("the management token works", lambda: ask("PUT", "kv/a", "1", CLUSTER_ID)[0] == 200)
     assert ask("PUT", "kv/a", "1")[0] == 403
+    assert json.loads(ask("GET", "operator/autopilot/configuration", token=CLUSTER_ID)[1])["MinQuorum"] == 3
     assert "every user of this host can read the private key" in agent.process.log
 
     eventually("the CA exists", lambda: json.loads(ask("GET", "connect/ca/roots")[1])["TrustDomain"])

@@ -113,7 +113,6 @@ def test_every_ignored_key_is_named_and_its_value_is_not(row):
         ("limits.rpc_max_conns_per_client", 100, 4),
         ("limits.rpc_handshake_timeout", "5s", "1s"),
         ("http_config.max_header_bytes", 1 << 20, 4096),
-        ("autopilot.cleanup_dead_servers", True, False),
         ("partition", "default", "team"),
     ],
 )
@@ -160,6 +159,7 @@ def test_docs_give_the_reason_of_every_ignored_key():
         ('telemetry { metrics_prefix = "1" }', "metrics_prefix", "consul"),
         ('client_addr = "0.0.0.0" addresses { https = "{{ GetPrivateIP }}" }', "https_addrs", ("127.0.0.1",)),
         ('addresses { https = "unix:///run/s 127.0.0.2" }', "https_addrs", ("127.0.0.2",)),
+        ("autopilot { max_trailing_logs = -1 }", "autopilot_trailing", 0),
         ('serf_lan = "{{ GetPrivateIP }}"', "join_addr", ""),
         ('unix_sockets { mode = "rw" }', "unix_mode", "rw"),
     ],
@@ -174,6 +174,8 @@ def test_unusable_value_is_replaced_with_a_warning(text, name, applies):
     [
         ("limits { request_limits { read_rate = 0.5 } }", "read_rate", 0.5),
         ("limits { rpc_rate = 1e30 }", "rpc_rate", -1),
+        ('acl_down_policy = ""', "acl_down_policy", "extend-cache"),
+        ('server = true autopilot { server_stabilization_time = "0s" }', "autopilot_stable_s", 0),
         ("ports { grpc = -2 }", "grpc_port", -1),
         ('unix_sockets { mode = "00660" }', "unix_mode", "00660"),
         ('telemetry { statsd_address = "[::1]:8125" }', "statsd_address", "[::1]:8125"),
@@ -190,6 +192,18 @@ def test_watches_need_no_http_port_except_with_dev():
     assert (len(of(text).watches), of(text).warnings) == (1, ())
     config = load(["-dev", f"-hcl={text}"])
     assert (config.watches, len(config.concerns)) == ((), 1)
+
+
+def test_of_two_bootstrap_entries_with_one_name_the_first_is_written():
+    entries = ", ".join(f'{{ kind = "service-defaults" name = "a" protocol = "{one}" }}' for one in ("http", "tcp"))
+    config = of(f"server = true config_entries {{ bootstrap = [{entries}] }}")
+    assert [entry["protocol"] for entry in json.loads(config.first_entries.reveal())] == ["http"]
+    assert "service-defaults/a is given twice" in config.concerns[0]
+
+
+def test_specific_key_disables_script_checks_of_files():
+    check = 'check { name = "c" args = ["x"] interval = "10s" }'
+    assert "Scripts are disabled" in error_of(f"enable_local_script_checks = false enable_script_checks = true {check}")
 
 
 # -- connect.ca_config
