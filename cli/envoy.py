@@ -18,7 +18,7 @@ from rostra.runtime.inputs import read_pem
 
 
 def _run(call: Call) -> None:
-    from rostra.connect_proxy.xds.program import features_of, find_envoy, unusable
+    from rostra.connect_proxy.xds.program import altered, features_of, find_envoy, unusable
 
     proxy = call.client.get(path("agent", "service", _proxy_id(call)))
     if call["dump"]:
@@ -28,7 +28,7 @@ def _run(call: Call) -> None:
             return say(as_json(_bootstrap(call, proxy), 2))
         program = call["envoy-binary"] or find_envoy()
         start = _bootstrap(call, proxy, features_of(program))
-        if not (program and call["ignore-envoy-compatibility"]) and (why := unusable(program)):
+        if why := altered(program) if program and call["ignore-envoy-compatibility"] else unusable(program):
             raise Failed(why)
         file = os.memfd_create("bootstrap", 0)  # it has the token
         os.write(file, json.dumps(start).encode())

@@ -10,7 +10,7 @@
     telemetry   spans and access logs                          tracing.lua reads and writes the headers of traces
     headers     header tests of permissions                    headers.lua compares the values of repeated headers
     rules       building blocks of RBAC rules                  domains     which hosts of a gateway serve a domain
-    program     finds Envoy, and becomes it
+    program     finds Envoy, and becomes it                    pinned      the SHA-256 of its binary
 
 Resources are plain dicts in the JSON form of Envoy's API v3. The built-in proxy imports none of this.
 """

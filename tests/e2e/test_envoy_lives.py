@@ -198,7 +198,7 @@ def test_without_a_usable_envoy_tcp_goes_on_and_health_says_why(processes: Proce
         reaches(caller(agent, "web", "api")[0], "a")
     eventually("its health says so", lambda: told in agent.api.get("/v1/health/checks/api").text)
     (check,) = agent.api.get("/v1/health/checks/api").json()
-    assert (check["Status"], "rostra[envoy]" in check["Output"]) == ("passing", True)
+    assert (check["Status"], "'.[envoy]'" in check["Output"]) == ("passing", True)
 
 
 # -- by hand ----------------------------------------------------------------------------------------------------------
