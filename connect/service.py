@@ -1,7 +1,8 @@
 """A service of the mesh inside an application: its certificates, who may call it, and the way to others.
 
 It asks the agent of its host by the routes that Consul has for native applications. A thread keeps leaf and roots
-current. Intentions are asked once, when a connection is accepted: a later deny does not end it.
+current. It also asks again about the callers of `accept` and `start_server`, and closes the connections of those that
+are denied now, or all of them if the servers refuse the token.
 """
 
 from __future__ import annotations
@@ -16,10 +17,12 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
+from rostra.connect.callers import Callers
 from rostra.connect_proxy.outbound import ATTEMPTS_MAX
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.connect_proxy.source import AgentClient, AgentError
@@ -32,6 +35,7 @@ Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter, str], Awaitable[
 
 REFRESH_S = 2.0
 HANDSHAKE_S = 10.0
+_AUTHORIZE = "/v1/agent/connect/authorize"
 
 
 class Refused(ConnectionError):
@@ -60,6 +64,7 @@ class Service:
         except InputError as error:
             raise Refused(str(error)) from None
         self._closed = threading.Event()
+        self._callers = Callers(lambda uri: self._request(_AUTHORIZE, {"Target": name, "ClientCertURI": uri}))
         self._now = self._fetch(None)
         threading.Thread(target=self._refresh, name=f"leaf of {name}", daemon=True).start()
 
@@ -70,7 +75,7 @@ class Service:
         self.close()
 
     def close(self) -> None:
-        """Certificates are no longer renewed. Connections go on."""
+        """Certificates are no longer renewed. Connections go on, whatever is denied later."""
         self._closed.set()
 
     # -- for frameworks that take a context -----------------------------------------------------------------------
@@ -85,7 +90,7 @@ class Service:
     def authorize(self, connection: ssl.SSLSocket | ssl.SSLObject) -> str:
         """The name of the service that has connected. Raises Refused unless the intentions allow it."""
         peer = _identity(connection)
-        told = self._ask("/v1/agent/connect/authorize", {"Target": self.name, "ClientCertURI": peer.uri})
+        told = self._ask(_AUTHORIZE, {"Target": self.name, "ClientCertURI": peer.uri})
         if told["Authorized"] is not True:
             raise Refused(f"{peer.service} may not call {self.name}: {told['Reason']}")
         return peer.service
@@ -105,7 +110,9 @@ class Service:
         secure = self.ssl_context().wrap_socket(accepted, server_side=True)
         try:
             secure.settimeout(timeout_s)
-            return secure, self.authorize(secure)
+            source = self.authorize(secure)
+            self._callers.add(secure, _identity(secure).uri, _shut_down)
+            return secure, source
         except OSError:
             secure.close()
             raise
@@ -136,7 +143,9 @@ class Service:
         async def admit(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with closing(writer):
                 try:
-                    source = await asyncio.to_thread(self.authorize, writer.get_extra_info("ssl_object"))
+                    secure, loop = writer.get_extra_info("ssl_object"), asyncio.get_running_loop()
+                    source = await asyncio.to_thread(self.authorize, secure)
+                    self._callers.add(writer, _identity(secure).uri, partial(_abort, loop))
                 except Refused:
                     return
                 await handler(reader, writer, source)
@@ -172,6 +181,7 @@ class Service:
 
     def _refresh(self) -> None:
         while not self._closed.wait(REFRESH_S):
+            self._callers.close_denied()
             with suppress(Refused, TlsError):  # the leaf at hand is good for hours, and the next look mends it
                 self._now = self._fetch(self._now)
 
@@ -189,12 +199,22 @@ class Service:
 
     def _ask(self, path: str, body: Any = None) -> Any:
         try:
-            with closing(
-                AgentClient(self._address, self._token, ca_file=os.environ.get("CONSUL_CACERT", ""))
-            ) as client:
-                return client.ask("GET" if body is None else "POST", path, body)
+            return self._request(path, body)
         except AgentError as error:
             raise Refused(str(error)) from None
+
+    def _request(self, path: str, body: Any) -> Any:
+        with closing(AgentClient(self._address, self._token, ca_file=os.environ.get("CONSUL_CACERT", ""))) as client:
+            return client.ask("GET" if body is None else "POST", path, body)
+
+
+def _shut_down(secure: ssl.SSLSocket) -> None:
+    """Only the TCP connection: SSLSocket.shutdown would drop the TLS state under a thread that is reading."""
+    socket.socket.shutdown(secure, socket.SHUT_RDWR)
+
+
+def _abort(loop: asyncio.AbstractEventLoop, writer: asyncio.StreamWriter) -> None:
+    loop.call_soon_threadsafe(writer.transport.abort)
 
 
 def _identity(connection: ssl.SSLSocket | ssl.SSLObject) -> ServiceIdentity:

@@ -79,7 +79,9 @@ async def authorize(request: Request, agent: Agent) -> Response:
         )
     else:
         reason = f"No intention matches, access is {'allowed' if decision.allowed else 'denied'} by default"
-    return json_response({"Authorized": decision.allowed, "Reason": reason})
+    drain_ms = decision.winner.drain_ms if isinstance(decision.winner, IntentionRow) else 0
+    drain = {"DrainMs": drain_ms} if drain_ms and not decision.allowed else {}
+    return json_response({"Authorized": decision.allowed, "Reason": reason} | drain)
 
 
 async def proxy(request: Request, agent: Agent) -> Response:

@@ -1,0 +1,52 @@
+"""Which open connections of a native service are closed when the agent is asked about their callers again."""
+
+from __future__ import annotations
+
+import pytest
+
+from rostra.acl.intention import KEEP
+from rostra.connect.callers import Callers
+from rostra.connect_proxy.source import AgentError, Forbidden, Unreachable
+
+
+class Connection:
+    is_open = True
+
+    def close(self):
+        self.is_open = False
+
+
+@pytest.mark.parametrize(
+    ("answer", "stays_open"),
+    [
+        ({"Authorized": False}, False),
+        ({"Authorized": False, "DrainMs": 3_600_000}, True),
+        ({"Authorized": False, "DrainMs": KEEP}, True),
+        (Forbidden("ACL not found"), False),
+        (AgentError("No cluster leader"), True),
+        (Unreachable("connection refused"), True),
+    ],
+)
+def test_a_deny_or_a_refused_token_closes_a_connection_and_an_outage_does_not(answer, stays_open):
+    def authorize(uri):
+        if uri == "other":
+            return {"Authorized": True}
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    callers, web, other = Callers(authorize), Connection(), Connection()
+    callers.add(web, "web", Connection.close)
+    callers.add(other, "other", Connection.close)
+    callers.close_denied()
+    assert (web.is_open, other.is_open) == (stays_open, True)
+
+
+def test_a_connection_is_closed_when_its_drain_time_is_over(monkeypatch):
+    callers, web = Callers(lambda uri: {"Authorized": False, "DrainMs": 30_000}), Connection()
+    callers.add(web, "web", Connection.close)
+    for now, stays_open in ((100.0, True), (129.0, True), (130.0, False)):
+        with monkeypatch.context() as patch:
+            patch.setattr("time.monotonic", lambda now=now: now)
+            callers.close_denied()
+        assert web.is_open == stays_open
