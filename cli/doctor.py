@@ -125,12 +125,12 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tu
         pass  # no server answers the agent
     # While the agent is away, anybody may listen at its port: tokens go to its socket alone.
     if not client.address.startswith("unix://"):
-        return api._replace(leader=leader, proxies=_proxies(client), envoy_problems=_envoy_problems(client)), peers
+        return _with_proxies(api._replace(leader=leader), client), peers
     tokens = _tokens(config)
     is_known, lacks = _rights(config, client, tokens) if config.acl_enabled and leader else (None, ())
     own = client if flags["token"] or flags["token-file"] else client.with_token(tokens.agent)
     api = api._replace(leader=leader, token_is_known=is_known, lacks=lacks)
-    return api._replace(proxies=_proxies(own), envoy_problems=_envoy_problems(own)), peers
+    return _with_proxies(api, own), peers
 
 
 def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
@@ -180,11 +180,19 @@ def _rights(config: Config, client: Client, tokens: Tokens) -> tuple[bool | None
     return True, tuple(lacks)
 
 
-def _envoy_problems(client: Client) -> tuple[str, ...]:
+def _with_proxies(api: Api, client: Client) -> Api:
     try:
-        return tuple(f"{one['ID']}: {text}" for one in proxies_of(client) for text in one["Problems"])
+        found = proxies_of(client)
     except Failed:
-        return ()
+        found = []
+    closed = {one["ID"]: one["TokenProblem"] for one in found if one.get("TokenProblem")}
+    return api._replace(
+        proxies=tuple((proxy_id, port) for proxy_id, port in _proxies(client) if proxy_id not in closed),
+        envoy_problems=tuple(
+            f"{one['ID']}: {text}" for one in found if one["ID"] not in closed for text in one["Problems"]
+        ),
+        proxy_token_problems=tuple((f"{i} is closed because {why['Reason']}", why["Fix"]) for i, why in closed.items()),
+    )
 
 
 def _proxies(client: Client) -> tuple[tuple[str, int], ...]:

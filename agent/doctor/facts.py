@@ -101,6 +101,8 @@ class Api(NamedTuple):
     proxies: tuple[tuple[str, int], ...] = ()
     #: What `rostra proxy status` calls problems, each with its proxy.
     envoy_problems: tuple[str, ...] = ()
+    #: Proxies that are closed because a token is refused: what was found, and what to do.
+    proxy_token_problems: tuple[tuple[str, str], ...] = ()
     #: Why the HTTP fast path cannot work, or ""; and the settings that turn it off.
     fast_path_problem: str | None = None
     fast_path_disabled_by: tuple[str, ...] = ()

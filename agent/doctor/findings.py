@@ -251,6 +251,10 @@ def _proxies(facts: Facts) -> Verdict:
     ]
 
 
+def _proxy_tokens(facts: Facts) -> Verdict:
+    return None if facts.api is None or facts.api.error else [Fault(*one) for one in facts.api.proxy_token_problems]
+
+
 def _envoy(facts: Facts) -> Verdict:
     return None if facts.api is None or facts.api.error else [*map(Fault, facts.api.envoy_problems)]
 
@@ -529,6 +533,12 @@ TESTS = (
         "the proxies of this host's services run",
         "`rostra connect proxy -sidecar-for SERVICE` for one that the agent does not supervise; else see its log",
         _proxies,
+    ),
+    Test(
+        "proxy-tokens",
+        "the servers accept the token of each proxy",
+        "give the proxy a token that has `service:write` on its service",
+        _proxy_tokens,
     ),
     Test(
         "envoy",

@@ -91,6 +91,7 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("open-files", "process 11 may open 1024 files", {"core": Process(11, 1024)}),
     ("agent-answers", "process 10 runs, and does not answer: timed out", {"api": Api("", error="timed out")}),
     ("agent-version", "runs 0.1.0, and 0.2.0 is installed", {"api": api(version="0.1.0")}),
+    ("proxy-tokens", "db is closed", {"api": api(proxy_token_problems=(("db is closed", "register it again"),))}),
     ("envoy", "web-proxy: Envoy refuses", {"api": api(envoy_problems=("web-proxy: Envoy refuses",))}),
     ("proxies", "web-proxy: nothing listens on port 21000", {"api": api(proxies=(("web-proxy", 21000),))}),
     ("node-certificate", "has expired 40 days ago", {"certificates": node_certificate(-90, -40)}),
