@@ -58,14 +58,14 @@ Listener = Callable[[TokenState], None]
 
 @dataclass(eq=False)
 class _Watched:
-    task: asyncio.Task[None] = field(init=False)
+    task: asyncio.Task[None] | None = None
     state: TokenState | None = None
     listeners: dict[object, Listener] = field(default_factory=dict)
     lingering: asyncio.TimerHandle | None = None
 
 
 class TokenWatches:
-    """Constructed without IO. `servers` is None if ACLs are off: then no token ever has a state."""
+    """Constructed without IO. `servers` is None if this agent has ACLs off: no token has a state until `enable`."""
 
     def __init__(self, servers: Servers | None = None) -> None:
         self._servers = servers
@@ -78,6 +78,13 @@ class TokenWatches:
     async def stop(self) -> None:
         await self._tasks.stop()
 
+    def enable(self, servers: Servers) -> None:
+        """Call when the servers have refused a token: they enforce ACLs, whatever this agent's configuration says."""
+        if self._servers is None:
+            self._servers = servers
+            for token, watched in self._watched.items():
+                self._start(token, watched)
+
     def state(self, token: str) -> TokenState | None:
         """The last answer about a token that is followed; None until the servers have given one."""
         watched = self._watched.get(token)
@@ -87,10 +94,10 @@ class TokenWatches:
         """Call `listener` with each new answer, changed or not, until the returned function is called."""
         watched = self._watched.get(token)
         if watched is None:
-            if self._servers is None or self._tasks.stopped or (len(self._watched) >= TOKENS_MAX and not of_proxy):
+            if len(self._watched) >= TOKENS_MAX and not of_proxy:
                 return lambda: None
             watched = self._watched[token] = _Watched()
-            watched.task = self._tasks.keep("watch a token", partial(self._watch, self._servers, token, watched))
+            self._start(token, watched)
         if watched.lingering is not None:
             watched.lingering.cancel()
         handle = object()
@@ -112,6 +119,10 @@ class TokenWatches:
             with suppress(RostraError):
                 return await self._ask(self._servers, token)
         return None
+
+    def _start(self, token: str, watched: _Watched) -> None:
+        if self._servers is not None and not self._tasks.stopped:
+            watched.task = self._tasks.keep("watch a token", partial(self._watch, self._servers, token, watched))
 
     async def _ask(self, servers: Servers, token: str) -> TokenState:
         await servers.barrier("default")  # afterwards this agent's server knows every token that the leader knows
@@ -147,7 +158,7 @@ class TokenWatches:
     def _unfollow(self, token: str, watched: _Watched, handle: object) -> None:
         if watched.listeners.pop(handle, None) is None or watched.listeners:
             return
-        if watched.state is not None and not watched.state.exists:
+        if watched.task is None or (watched.state is not None and not watched.state.exists):
             self._forget(token, watched)
         else:
             watched.lingering = asyncio.get_running_loop().call_later(LINGER_S, self._forget, token, watched)
@@ -155,4 +166,5 @@ class TokenWatches:
     def _forget(self, token: str, watched: _Watched) -> None:
         if self._watched.get(token) is watched:
             del self._watched[token]
-            watched.task.cancel()
+            if watched.task is not None:
+                watched.task.cancel()

@@ -123,7 +123,8 @@ class Ads(Server):
         with _connected(envoys, feed, "" if self._is_own else name):
             try:
                 async with asyncio.TaskGroup() as group:
-                    works = [feed.run(send)] if self._is_own else [feed.run(send), rights.watch()]
+                    is_trusted = self._is_own or envoys.authorize is None
+                    works = [feed.run(send)] if is_trusted else [feed.run(send), rights.watch()]
                     tasks = [group.create_task(work) for work in works]
                     while request is not None:
                         asked = protos.asked(request, is_delta)

@@ -208,6 +208,8 @@ class Leaves:
                 held.leaf = await self._sign(key, held.leaf, roots)
             except Exception as e:  # what fails once must not end the renewals: nobody would ask for them again
                 error = e if isinstance(e, RostraError) else Internal(repr(e))
+                if isinstance(error, Denied):
+                    self.watches.enable(self.servers)
                 held.failures, held.failure = held.failures + 1, type(error).__name__
                 if held.leaf is None or self._now_ms() >= held.leaf.valid_before_ms:
                     held.leaf, held.error = None, error

@@ -190,6 +190,8 @@ class FollowedProxy:
         try:
             served = self._make()
         except RostraError as error:
+            if isinstance(error, Denied):
+                self._owner.leaves.watches.enable(self._owner.leaves.servers)
             self._fail(self.named(error))
         except ValueError as error:  # SnapshotError is one
             self._fail(BadRequest(f"no snapshot can be made for {self.row.id}: {error}"))

@@ -83,8 +83,8 @@ class Revocations:
             self._process_problems.pop(proxy_id, None)
 
     def is_closed_with(self, proxy_id: str, token: str) -> bool:
-        """Whether `token` is the refused token of that proxy's registration."""
-        return proxy_id in self.closed and token == self._token_of[proxy_id]
+        """Whether the registration's token is refused, and `token` is that one or the one of the proxy's process."""
+        return proxy_id in self.closed and token in (self._token_of[proxy_id], self._process_tokens.get(proxy_id))
 
     async def must_close(self, proxy_id: str, token: str) -> bool:
         """Whether the process that presents `token` must stop serving. False while the servers cannot say."""

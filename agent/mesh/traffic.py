@@ -201,7 +201,7 @@ class EnvoyProxy(FollowedProxy):
     def _with_virtual(self, proxy: Json, upstreams: list[Json]) -> list[Json]:
         """And each service of the mesh that intentions let this one call."""
         own, watched = self._destination, self._of_entries
-        rules = [one for one in watched.each(Intentions(), _intention) if one.source in (own, "*")]
+        rules = [one for one in watched.each(Intentions(source=own), _intention) if one.source in (own, "*")]
         rules = [one._replace(action="allow") if one.permissions or one.jwt else one for one in rules]
         outside = entries_in(watched.rows_if_any(ConfigEntries(gateways.TERMINATING))).values()
         others = [one.destination for one in rules] + [

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import http.client
 import json
 import os
 import signal
+import socket
+import ssl
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
 import pytest
 
+from rostra.connect import Service
 from rostra.connect_proxy.xds.program import find_envoy
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import ROSTRA, Agent, Ports, Processes, eventually, free_port, new_host
@@ -173,9 +177,9 @@ def test_a_deleted_token_closes_its_proxies_until_they_are_registered_with_a_new
         grant.delete()
     for one in callees:
         eventually("callers no longer find it", lambda one=one: not one.is_listed())
-    for command in (("proxy", "status", callees[0].name), ("mesh", "check", callees[1].name)):
+    for command in (("proxy", "status", callees[0].name), ("mesh", "check", callees[1].name), ("doctor",)):
         done = agent.rostra(*command)
-        assert (done.status, grant.token["AccessorID"] in done.out, grant.secret in done.out) == (2, True, False)
+        assert (done.status > 0, grant.token["AccessorID"] in done.out, grant.secret in done.out) == (True, True, False)
         assert "register the service again with a token that has service:write" in done.out
     new = Grant.of(agent, *(one.name for one in callees))
     for one in callees:
@@ -290,6 +294,45 @@ def test_gateways_close_what_their_token_may_no_longer_serve(host: Host) -> None
         with closes(outside[1]):
             grant.delete()
         eventually("the ingress gateway has closed", lambda: not outside[1].answers(kept), 5)
+
+
+def test_a_native_service_closes_open_connections_after_a_deny_and_when_its_token_is_refused(host: Host) -> None:
+    agent = host.agent
+
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: str) -> None:
+        while data := await reader.read(1):
+            writer.write(data)
+
+    def echoes(connection: Any) -> bool:
+        with suppress(OSError):
+            connection.sendall(b"x")
+            return connection.recv(1) == b"x"
+        return False
+
+    def call(at: At, source: str) -> Any:
+        return mesh_client(agent, source).wrap_socket(socket.create_connection(at, 60))
+
+    def with_streams(at: At) -> None:
+        with call(at, "web") as web, call(at, "job") as job:
+            assert (echoes(web), echoes(job)) == (True, True)
+            write(agent, intentions("vault", web="deny", job="allow"))
+            eventually("the denied connection is closed", lambda: not echoes(web), 5, 0.1)
+            assert echoes(job)
+
+    async def serve() -> None:
+        async with await vault.start_server(echo, agent.host, 0) as server:
+            await asyncio.to_thread(with_streams, server.sockets[0].getsockname())
+
+    grant = Grant.of(agent, "vault")
+    write(agent, intentions("vault", web="allow", job="allow"))
+    with Service("vault", http_addr=agent.api.address, token=grant.secret) as vault:
+        asyncio.run(serve())
+        with socket.create_server((agent.host, 0)) as listener, ThreadPoolExecutor() as pool:
+            accepted = pool.submit(lambda: vault.accept(listener.accept()[0])[0])
+            with call(listener.getsockname(), "job") as job, accepted.result():
+                grant.delete()
+                with suppress(ssl.SSLError, ConnectionError):  # a timeout fails the test
+                    assert job.recv(1) == b""
 
 
 def test_a_parked_query_ends_when_its_token_loses_the_permission(host: Host) -> None:
