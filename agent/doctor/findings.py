@@ -48,10 +48,14 @@ class Test(NamedTuple):
     mend: str
     judge: Callable[[Facts], Verdict]
     because: tuple[str, ...] = ()  # a fault of these explains one of this
+    remark: Callable[[Facts], str] | None = None  # what is worth knowing although it is no fault
 
 
 class Finding(NamedTuple):
-    """One line of the report. `status`: FAULT, HEALTHY or UNKNOWN; only a fault has `found` and `mend`."""
+    """One line of the report. `status`: FAULT, HEALTHY or UNKNOWN; only a fault has `mend`.
+
+    `found` describes the fault, or is the remark of a healthy test.
+    """
 
     name: str
     status: str
@@ -69,7 +73,7 @@ def examine(facts: Facts) -> list[Finding]:
         if faults is None or (faults and any(verdicts[cause] for cause in test.because)):
             findings.append(Finding(test.name, UNKNOWN, test.holds))
         elif not faults:
-            findings.append(Finding(test.name, HEALTHY, test.holds))
+            findings.append(Finding(test.name, HEALTHY, test.holds, test.remark(facts) if test.remark else ""))
         else:
             findings += [Finding(test.name, FAULT, test.holds, f.found, f.mend or test.mend) for f in faults]
     return findings
@@ -239,6 +243,18 @@ def _agent_version(facts: Facts) -> Verdict:
         return None
     runs = facts.api.version
     return [Fault(f"the agent runs {runs}, and {facts.version} is installed")] if runs != facts.version else []
+
+
+def _fast_path(facts: Facts) -> Verdict:
+    problem = facts.api.fast_path_problem if facts.api else None
+    if problem is None:
+        return None
+    return [Fault(f"the HTTP fast path is off, so requests are slower: {problem}")] if problem else []
+
+
+def _fast_path_settings(facts: Facts) -> str:
+    settings = facts.api.fast_path_disabled_by if facts.api else ()
+    return f"the HTTP fast path is off because of {', '.join(settings)}" if settings else ""
 
 
 def _proxies(facts: Facts) -> Verdict:
@@ -527,6 +543,13 @@ TESTS = (
         "the agent runs the version that is installed",
         "restart it (`systemctl restart rostra`)",
         _agent_version,
+    ),
+    Test(
+        "http-fast-path",
+        "the HTTP fast path works with the installed aiohttp",
+        "install the version of aiohttp that Rostra's `constraints.txt` names, and restart the agent",
+        _fast_path,
+        remark=_fast_path_settings,
     ),
     Test(
         "proxies",

@@ -34,7 +34,7 @@ WELL = Facts(
     listeners=(Listener("tcp", "127.0.0.1", 8500, 10, "rostra"), Listener("tcp", "0.0.0.0", 8300, 11, "rostra")),
     agent=Process(10, 65536),
     core=Process(11, 65536),
-    api=Api("http://127.0.0.1:8500", "", "0.2.0", "10.0.0.1:8300", True),
+    api=Api("http://127.0.0.1:8500", "", "0.2.0", "10.0.0.1:8300", True, fast_path_problem=""),
     certificates=(Certificate("/var/lib/rostra/tls/issued.pem", NOW - DAY_S, NOW + DAY_S),),
     servers=(S1, S2, S3),
     joins={},
@@ -90,6 +90,7 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("server", "its core does not run", {"core": None, "listeners": WELL.listeners and WELL.listeners[:1]}),
     ("open-files", "process 11 may open 1024 files", {"core": Process(11, 1024)}),
     ("agent-answers", "process 10 runs, and does not answer: timed out", {"api": Api("", error="timed out")}),
+    ("http-fast-path", "aiohttp 3.14.0", {"api": api(fast_path_problem="aiohttp 3.14.0 differs")}),
     ("agent-version", "runs 0.1.0, and 0.2.0 is installed", {"api": api(version="0.1.0")}),
     ("proxy-tokens", "db is closed", {"api": api(proxy_token_problems=(("db is closed", "register it again"),))}),
     ("envoy", "web-proxy: Envoy refuses", {"api": api(envoy_problems=("web-proxy: Envoy refuses",))}),
@@ -122,6 +123,12 @@ def test_a_fault_is_one_line_of_one_test(name: str, found: str, changes: dict[st
     told = faults(replace(WELL, **changes))
     assert list(told) == [name]
     assert found in told[name]
+
+
+def test_setting_that_turns_the_fast_path_off_is_named_but_is_no_fault() -> None:
+    findings = examine(replace(WELL, api=api(fast_path_disabled_by=("limits.rpc_rate",))))
+    remarks = [(one.status, one.found) for one in findings if one.found]
+    assert remarks == [(HEALTHY, "the HTTP fast path is off because of limits.rpc_rate")]
 
 
 def test_each_test_has_a_fault_that_it_finds() -> None:
