@@ -18,6 +18,7 @@ from typing import Any
 #: 3: a cluster has a level; events; another state in the place of the present one; transactions; who held a lock;
 #:    configuration entries, and intentions for requests; the guard; twice as many clients are remembered.
 #: 4: transactions that only report errors; ACL rules in every spelling that Consul accepts.
+#:    The mesh CA's configuration may have `cluster_id`.
 LEVEL = 4
 #: What says nothing exists since release 0.1.0, at whose level every cluster begins.
 FIRST_LEVEL = 2

@@ -19,7 +19,7 @@ from rostra.server.ca import issue, rotation
 from rostra.server.ca.leaves import present_ca
 from rostra.server.ca.providers import External, Provider, beside, new_provider, provider_of
 from rostra.server.ca.seal_keys import SealKeys
-from rostra.server.ca.settings import OF_A_VAULT, read_config, settings_of
+from rostra.server.ca.settings import CLUSTER_ID_SINCE, OF_A_VAULT, read_config, settings_of, with_cluster_id
 from rostra.server.ca.status import health_of, status_of
 from rostra.server.ca.trial import CHAIN_CHARS_MAX, tried_cross, tried_root
 from rostra.server.endpoint import Act
@@ -97,6 +97,8 @@ class MeshCa:
     async def _make_first_root(self, trust_domain: str) -> None:
         ca = authority_of(self._node.tables)
         config, handed = read_config(json.loads(self.first_config)) if self.first_config else (ca.config, {})
+        if self._trust_domain and self._node.level.in_force >= CLUSTER_ID_SINCE:
+            config = with_cluster_id(config, trust_domain.removesuffix(".consul"))
         provider = await beside(new_provider, config, handed, trust_domain, self._node.wall_ms())
         root, key_pem = await beside(self._intermediate, provider, config, trust_domain, "")
         first = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
@@ -181,6 +183,7 @@ class MeshCa:
         (config, handed), forced = read_config(args["config"]), self._forced(args)
         async with self._changing:
             ca = await self._to_change()
+            config = with_cluster_id(config, ca.config.get("Config", {}).get("cluster_id", ""))
             if ca.rotation.next_id and config == ca.rotation.config and not handed:
                 return True
             rotation.refuse_during_rotation(ca)

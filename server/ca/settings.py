@@ -18,6 +18,8 @@ KEY_BITS = {"ec": (256, 384, 521), "rsa": (4096, 2048, 3072)}
 OF_A_VAULT = ("Address", "Namespace", "RootPKIPath", "CAFile")
 #: These are used, and never stored with the configuration or shown.
 _HANDED = ("Token", "PrivateKey", "RootCert")
+#: The feature level from which a stored configuration may have `cluster_id`.
+CLUSTER_ID_SINCE = 4
 _HOUR_S, _YEAR_S = 3600, 8760 * 3600
 
 
@@ -59,6 +61,15 @@ def read_config(given: Any) -> tuple[Json, dict[str, str]]:
         raise BadRequest(lines(findings.faults))
     fields = config.get("Config", {})
     return config, {name: fields.pop(name) for name in _HANDED if name in fields}
+
+
+def with_cluster_id(config: Json, cluster_id: str) -> Json:
+    """Return the configuration with this `cluster_id` in place of its own; "" removes it."""
+    fields = {name: value for name, value in config.get("Config", {}).items() if name != "cluster_id"}
+    if cluster_id:
+        fields["cluster_id"] = cluster_id
+    rest = {name: value for name, value in config.items() if name != "Config"}
+    return {"Config": fields, **rest} if fields else rest
 
 
 class _Lifetime(Duration):
@@ -126,7 +137,7 @@ CONFIG = Block(
     Field("CAFile", Text(), "On each server: the CA of Vault's HTTPS."),
     Field("IntermediatePKIPath", Text(), "Without effect: servers keep the intermediate."),
     Field("RotationPeriod", _Lifetime(), "Without effect, as in Consul."),
-    Field("cluster_id", Unread(), "Shown if a server's files chose the trust domain, which never changes."),
+    Field("cluster_id", Text(), "Shown if a server's files chose the trust domain. It cannot be changed."),
 )
 _TABLE = Block(
     Field("Provider", Text("consul vault external", 'unknown CA provider "{}"'), "Who has the root's key."),

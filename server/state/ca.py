@@ -159,13 +159,7 @@ class CaConfig(Undivided):
 
     def row(self, view: View, key: str) -> tuple[dict[str, Any], int] | None:
         ca = view.tables.ca.get("")
-        if key != "config" or ca is None or not ca.config_index:
-            return None
-        # A trust domain that is not this cluster's own ID was chosen by `cluster_id`, or came with a snapshot.
-        cluster, chosen = view.tables.cluster.get(""), ca.trust_domain.removesuffix(".consul")
-        if cluster is None or chosen in ("", cluster.cluster_id) or "Provider" not in ca.config:
-            return ca.config, ca.config_index
-        return ca.config | {"Config": {**ca.config.get("Config", {}), "cluster_id": chosen}}, ca.config_index
+        return (ca.config, ca.config_index) if key == "config" and ca is not None and ca.config_index else None
 
 
 class CaResource(Resource, commands=(SetRoot, DropRoot, SetCaConfig, NextSerial), queries=(Roots, CaConfig)):
