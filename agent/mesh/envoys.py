@@ -74,7 +74,7 @@ class _Divided:
             division = divide(self.row.kind, proxy, self._owner.config().proxy_escape_hatches)
             if division != self.division:
                 self.division = division
-                self._owner.changed()
+                self._owner.changed([self.row.id])
 
 
 @dataclass(eq=False)
@@ -103,10 +103,13 @@ class Envoys:
     recorded: set[str] = field(default_factory=set)
     #: Set while pushes are traced: see agent/telemetry/control.py.
     trace_push: Callable[[str, str, int, float, bool], None] | None = None
+    #: For callbacks of `on_change`: the IDs of the proxies that the change concerns, or None for all.
+    last_changed: Collection[str] | None = None
     _is_tried: bool = False
     _has_known_all: bool = False
     _divided: dict[str, _Divided] = field(default_factory=dict)
     _names: dict[str, str] = field(default_factory=dict)  # by proxy id: of the Envoy that this host runs for it
+    _pages: dict[str, str] = field(default_factory=dict)  # by ID of a supervised proxy that has one, see `pages`
     _remover: Callable[[], None] | None = None
 
     def start(self) -> None:
@@ -142,15 +145,29 @@ class Envoys:
                 return
             await asyncio.sleep(LOOK_AGAIN_S)
 
-    def changed(self) -> None:
-        """Tells all who depend on divisions and feeds."""
-        needing = {i: one.division for i, one in self._divided.items() if one.division and one.division.has_envoy}
-        if needing or self.feeds:
+    def changed(self, proxy_ids: Collection[str] | None = None) -> None:
+        """Tell all who depend on divisions and feeds. `proxy_ids`: nothing has changed but these proxies."""
+        if proxy_ids is None or not self._has_known_all:
+            proxy_ids = None
+            self._names.clear()
+            self._pages.clear()
+        self.last_changed = proxy_ids
+        by_hand, can_run, is_needed = {*self.feeds.values()}, self._is_tried and not self.lack, False
+        for proxy_id in self._divided if proxy_ids is None else proxy_ids:
+            self._names.pop(proxy_id, None)
+            self._pages.pop(proxy_id, None)
+            if (division := self._division(proxy_id)) is None:
+                continue
+            is_needed |= division.has_envoy
+            if division.has_envoy and can_run and proxy_id not in by_hand:
+                self._names[proxy_id] = self._name(proxy_id, division)
+            if PAGE in division.at_start:
+                self._pages[proxy_id] = division.at_start[PAGE]
+        if is_needed or self.feeds:
             self.is_needed.set()
-        by_hand, can_run = {*self.feeds.values()}, self._is_tried and not self.lack
-        self._names = {i: self._name(i, division) for i, division in needing.items() if can_run and i not in by_hand}
-        is_divided = all(one.division for one in self._divided.values()) and (self._is_tried or not needing)
-        self._has_known_all |= is_divided or bool(self.lack)
+        if not self._has_known_all:
+            is_divided = all(one.division for one in self._divided.values()) and (self._is_tried or not is_needed)
+            self._has_known_all = is_divided or bool(self.lack)
         for tell in (*self.on_change, *(feed.wake for feed in self.feeds)):
             tell()
 
@@ -161,14 +178,13 @@ class Envoys:
         """Until then, proxies that have outlived the agent's last run must stay as they are."""
         return self._has_known_all
 
-    @property
-    def supervised(self) -> Collection[str]:
-        """The IDs of the proxies whose processes this host runs."""
-        return self._divided.keys()
-
     def needs_envoy(self, proxy_id: str) -> bool:
+        division = self._division(proxy_id)
+        return division is not None and division.has_envoy
+
+    def _division(self, proxy_id: str) -> Division | None:
         one = self._divided.get(proxy_id)
-        return bool(one and one.division and one.division.has_envoy)
+        return one.division if one is not None else None
 
     def runs_builtin(self, proxy_id: str) -> bool:
         one = self._divided.get(proxy_id)
@@ -196,8 +212,8 @@ class Envoys:
 
     def pages(self) -> dict[str, str]:
         """By proxy id: where the agent is to listen for Prometheus."""
-        supervised = {i: one.division.at_start.get(PAGE, "") for i, one in self._divided.items() if one.division}
-        return {i: at for i, at in (self.configs.pages() | supervised).items() if at and i not in self.feeds.values()}
+        others = {i: at for i, at in self.configs.pages().items() if at and self._division(i) is None}
+        return {i: at for i, at in (others | self._pages).items() if at and i not in self.feeds.values()}
 
     def feed_of(self, proxy_id: str) -> Feed | None:
         """The newest."""
@@ -276,7 +292,7 @@ class Envoys:
                 before.close()
             is_other = True
         if is_other or not self._has_known_all:
-            self.changed()
+            self.changed(proxy_ids)
         for feed in self.feeds if proxy_ids else ():
             if any(proxy_id in feed.proxies for proxy_id in proxy_ids):
                 feed.look_at_registrations()

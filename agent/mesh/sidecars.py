@@ -6,7 +6,7 @@ A sidecar comes from `connect { sidecar_service }`; `proxy.config.supervise = fa
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from rostra.agent.config import Config
@@ -28,6 +28,7 @@ class Sidecars:
     tokens: Tokens = field(default_factory=Tokens)
     is_shared: bool = False
     envoys: Envoys | None = None
+    _builtin: dict[str, str] = field(default_factory=dict)  # by ID of a built-in proxy that runs here: its token
     _remover: Callable[[], None] | None = None
 
     def start(self) -> None:
@@ -35,7 +36,7 @@ class Sidecars:
         self._remover = self.local.on_change(self._local_changed)
         self.tokens.on_change.append(self._compare)
         if self.envoys is not None:
-            self.envoys.on_change.append(self._compare)
+            self.envoys.on_change.append(self._envoys_changed)
         self._compare()
 
     def follow(self, config: Config) -> None:
@@ -48,23 +49,27 @@ class Sidecars:
             self._remover()
             self.tokens.on_change.remove(self._compare)
             if self.envoys is not None:
-                self.envoys.on_change.remove(self._compare)
+                self.envoys.on_change.remove(self._envoys_changed)
         await self.processes.stop()
 
     def _local_changed(self) -> None:
         if self.envoys is None and self.local.last_change.proxies:  # `envoys` reports the changes that matter
-            self._compare()
+            self._compare(self.local.last_change.proxies)
 
-    def _compare(self) -> None:
+    def _envoys_changed(self) -> None:
+        self._compare(self.envoys.last_changed if self.envoys else None)
+
+    def _compare(self, proxy_ids: Collection[str] | None = None) -> None:
+        """Look at these proxies again, or at all, and tell `processes` what is to run."""
         envoys = self.envoys
         if envoys is not None and not envoys.is_decided:
             return
-        services = self.local.services
-        proxies = {i: services[i] for i in envoys.supervised if i in services} if envoys else services
-        tokens = {
-            proxy_id: self.tokens.of_service(service.token, from_file=bool(service.from_file))
-            for proxy_id, service in proxies.items()
-            if service.row.kind == SIDECAR and (envoys.runs_builtin(proxy_id) if envoys else wants_supervision(service))
-        }
+        for proxy_id in [*self._builtin, *self.local.services] if proxy_ids is None else proxy_ids:
+            service = self.local.services.get(proxy_id)
+            is_sidecar = service is not None and service.row.kind == SIDECAR
+            if service and is_sidecar and (envoys.runs_builtin(proxy_id) if envoys else wants_supervision(service)):
+                self._builtin[proxy_id] = self.tokens.of_service(service.token, from_file=bool(service.from_file))
+            else:
+                self._builtin.pop(proxy_id, None)
         of_envoy = envoys.processes() if envoys else {}
-        self.processes.follow(Wanted(self.http_addr, self.log_level, tokens, self.is_shared, of_envoy))
+        self.processes.follow(Wanted(self.http_addr, self.log_level, dict(self._builtin), self.is_shared, of_envoy))

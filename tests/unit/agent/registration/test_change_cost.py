@@ -134,6 +134,7 @@ async def change_remote(host):
 CHANGES = {
     "register": lambda host: host.local.register_service({"Name": "new", "Check": TTL}),
     "register with a sidecar": lambda host: host.local.register_service(with_sidecar("new", 29000, UNSUPERVISED)),
+    "register with a supervised sidecar": lambda host: host.local.register_service(with_sidecar("own", 29001, {})),
     "register again": lambda host: host.local.register_service({"Name": "plain", "Tags": ["a"], "Check": TTL}),
     "preview": lambda host: host.local.preview_service({"Name": "plain", "Check": TTL}),
     "deregister with a sidecar": lambda host: host.local.deregister_service("new"),
