@@ -377,7 +377,7 @@ def test_neither_the_leaf_nor_the_proxy_of_a_deleted_token_holds_up_a_rotation(h
 
 
 @pytest.mark.long
-def test_proxies_of_the_unit_outlive_an_outage_but_not_a_token_deleted_while_the_agent_was_away(
+def test_proxies_outlive_an_outage_but_not_a_token_deleted_while_the_agent_was_away(
     processes: Processes,
 ) -> None:
     addresses = new_host(), new_host()
@@ -390,12 +390,19 @@ def test_proxies_of_the_unit_outlive_an_outage_but_not_a_token_deleted_while_the
     )
     eventually("the unit runs", (data / "proxies.lock").exists)
     flags += [f"-retry-join={server.host}", "-retry-interval=1s", "-hcl=proxy { shared = true }"]
+    grpc = addresses[1], free_port(addresses[1])
+    flags.append(f"-hcl=ports {{ grpc = {grpc[1]} }}")
     client = processes.agent("c1", *flags, host=addresses[1], ports=ports, data_dir=data)
     eventually("it has joined", client.is_registered, 25)
     with closing(App(client.host, "app")) as app:
         callees, grant = both(client, app)
         grant.agent, bystander = server, Callee.of(client, app, "http")
         bystander.register()
+        own = Callee.of(client, app, "http")  # an Envoy that is started by hand, with a token of its own
+        own.register(supervise=False)
+        of_envoy = Grant.of(server, own.name)
+        by_hand(Host(client, app, grpc, bystander), processes, "delta", own, of_envoy.secret)
+        callees.append(own)
         upstreams = caller(client, "web", *(one.name for one in callees))
         for at in upstreams:
             eventually("web reaches it", lambda at=at: ask(at).status == 200, 20, 0.1)
@@ -407,14 +414,15 @@ def test_proxies_of_the_unit_outlive_an_outage_but_not_a_token_deleted_while_the
             processes.restart(client)
             refused = lambda: client.process.log.count("/v1/agent/connect/proxy/") >= 4  # noqa: E731
             eventually("the agent has refused the proxies repeatedly", refused, 30, 0.2)
-            assert [ask(at).status for at in upstreams] == [200, 200]
+            assert [ask(at).status for at in upstreams] == [200] * 3
         finally:
             os.kill(core, signal.SIGCONT)
         eventually("it has joined again", client.is_registered, 25)
 
-        with closes(*callees, within_s=15):
+        with closes(*callees, within_s=40):  # Envoy waits up to 30 s before it reconnects
             client.process.stop()
             grant.delete()
+            of_envoy.delete()
             processes.restart(client)
             eventually("it has joined again", client.is_registered, 25)
         assert bystander.answers()
