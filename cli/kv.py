@@ -33,11 +33,12 @@ def _get(call: Call) -> int | None:
         raise Failed(f"Error! No key exists at: {key}")
     for i, row in enumerate(rows):
         value = (row["Value"] or "").encode() if call["base64"] else binascii.a2b_base64(row["Value"] or "")
-        text = value.decode(errors="surrogateescape")
+        # A value from a file ends with a line break. It cannot forge a line, so it is printed as Consul prints it.
+        text, end = value.removesuffix(b"\n").decode(errors="surrogateescape"), [""] * value.endswith(b"\n")
         if call["detailed"]:
-            say(*([""] if i else []), _details(row, text))
+            say(*([""] if i else []), _details(row, text), *end)
         elif call["recurse"]:
-            say(f"{row['Key']}:{text}")
+            say(f"{row['Key']}:{text}", *end)
         else:
             say_raw(value + b"\n")
     return 0
