@@ -363,9 +363,7 @@ BODIES = {
     "a name twice, the first one of others": b'{"name": "db", "Name": "web", "ID": "db-1"}',
     "what other languages take for a class": b'{"Name": "web", "ID": "db-1", "__proto__": {"Name": "db"}}',
     "a name that looks the same": '{"Name": "\u0064b", "ID": "x"}'.encode(),
-    "a check of a place that gives credentials": json.dumps(
-        {"Name": "db", "Check": {"HTTP": "http://169.254.169.254/latest/meta-data/", "Interval": "1s"}}
-    ).encode(),
+    "a check for a service of others": json.dumps({"Name": "db", "Check": {"TTL": "1h"}}).encode(),
     "a script": json.dumps({"Name": "db", "Check": {"Args": ["/bin/true"], "Interval": "1s"}}).encode(),
 }
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import gzip
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
 
@@ -473,8 +475,11 @@ async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, p
     to_it.close()
 
 
-@pytest.mark.parametrize("host", ["169.254.169.254", "[::ffff:169.254.169.254]", "2852039166"])
-async def test_no_check_asks_a_clouds_metadata_service(host: str) -> None:
-    result = await http.run(spec(http=f"http://{host}/latest/meta-data/iam/security-credentials/"))
+@pytest.mark.parametrize("host", ["127.0.0.1", "[::ffff:127.0.0.1]", "2130706433"])
+async def test_no_check_asks_a_clouds_metadata_service(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Loopback stands in for the metadata networks, so that a broken guard reaches only this test's socket.
+    monkeypatch.setattr("rostra.wire.targets.METADATA", (ip_network("127.0.0.0/8"),))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        result = await http.run(spec(http=f"http://{host}:{listener.getsockname()[1]}/latest/meta-data/"))
     assert result.status == "critical"
     assert "where clouds keep credentials" in result.output

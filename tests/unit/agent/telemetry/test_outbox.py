@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import closing
+from ipaddress import ip_network
 from types import SimpleNamespace
 from typing import Any
 
@@ -76,8 +77,9 @@ async def test_what_a_collector_refuses_does_not_hold_up_the_rest(way: Any, stat
     assert way.count("dropped") == 1
 
 
-async def test_the_metadata_of_a_cloud_is_never_dialled(way: Any) -> None:
-    way.url = "http://169.254.169.254"
+async def test_the_metadata_of_a_cloud_is_never_dialled(way: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Loopback stands in for the metadata networks, so that a broken guard reaches only this test's collector.
+    monkeypatch.setattr("rostra.wire.targets.METADATA", (ip_network("127.0.0.0/8"),))
     way.add("a")
     assert not await way.box.flush()
     assert "where clouds keep credentials" in way.said[0]
