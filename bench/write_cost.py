@@ -107,11 +107,12 @@ def cpu_s(pids: Iterable[int]) -> float:
 
 def cpu_s_when_idle(pids: list[int]) -> float:
     """Wait for the work that requests left behind, and return the CPU time at the start of the idle period."""
-    while True:
+    for _ in range(100):
         before = cpu_s(pids)
         time.sleep(IDLE_S)
         if cpu_s(pids) - before < IDLE_SHARE * IDLE_S:
             return before
+    raise Failure(f"the cluster is not idle {100 * IDLE_S:.0f} s after the last request")
 
 
 def send(connection: http.client.HTTPConnection, requests: Iterable[Request]) -> None:

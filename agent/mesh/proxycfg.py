@@ -208,6 +208,7 @@ class FollowedProxy:
     def _show(self, of_page: dict[str, Any]) -> None:
         if of_page != self.of_page:
             self.of_page = of_page
+            (self._owner.with_page.add if of_page else self._owner.with_page.discard)(self)
             for tell in self._owner.on_page:
                 tell()
 
@@ -306,6 +307,7 @@ class ProxyConfigs:
     has_envoy: bool = False
     counts_flows: bool = False
     on_page: list[Callable[[], None]] = field(default_factory=list)
+    with_page: set[FollowedProxy] = field(default_factory=set)  # those whose `of_page` is not empty
     _proxies: dict[str, FollowedProxy] = field(default_factory=dict)
     _sent: dict[str, deque[tuple[str, Holder]]] = field(default_factory=dict)  # by proxy: its last few, with hashes
     _held: dict[str, Holder] = field(default_factory=dict)
@@ -388,7 +390,7 @@ class ProxyConfigs:
         return self._proxies.get(proxy_id)
 
     def pages(self) -> dict[str, str]:
-        return {proxy_id: one.of_page.get(PAGE, "") for proxy_id, one in self._proxies.items()}
+        return {one.row.id: one.of_page.get(PAGE, "") for one in self.with_page if self.followed(one.row.id) is one}
 
     def orders(self, proxy_id: str) -> Orders | None:
         """None where no process has asked for this proxy's snapshot."""
