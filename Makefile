@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 
-.PHONY: compiled demo test unit lab attack fuzz-http fuzz-api fuzz-dns sim torture mutants check check-ansible docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
+.PHONY: compiled demo test test-slow test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim torture mutants check check-ansible docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
 
 demo: compiled  ## the whole product on this machine, step by step, each step verified
 	@$(VENV)/bin/python deploy/local/demo.py
@@ -11,8 +11,15 @@ demo: compiled  ## the whole product on this machine, step by step, each step ve
 compiled: venv
 	@$(VENV)/bin/python -m compileall -q -j 0 $(wildcard src/rostra/*/.) tests -x /test_
 
-test: compiled  ## every test that this machine can run
-	@$(VENV)/bin/pytest -q -n 4 --dist loadfile --no-loadscope-reorder
+PYTEST := $(VENV)/bin/pytest -q -n 4 --dist loadfile --no-loadscope-reorder
+
+test: compiled  ## tests of every part, Envoy included; about five minutes on two cores
+	@$(PYTEST) -m "not slow and not long and not lab"
+
+test-slow: compiled  ## the tests that `make test` leaves out to stay short
+	@$(PYTEST) -m "slow and not long and not lab"
+
+test-all: test test-slow  ## both
 
 unit: compiled  ## the tests of single parts
 	@$(VENV)/bin/pytest -q -n 4 --dist loadfile tests/unit
