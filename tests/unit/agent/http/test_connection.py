@@ -130,7 +130,8 @@ async def test_a_head_that_trickles_is_refused_when_its_time_is_over(api):
             await asyncio.sleep(0.02)
 
     trickling = asyncio.create_task(trickle())
-    got = await asyncio.wait_for(reader.read(), 20)
+    # Not to the end of the stream: a byte that arrives while the server closes resets the connection.
+    got = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 20)
     trickling.cancel()
     assert got.startswith(b"HTTP/1.1 408 ")
     assert b"Connection: close" in got
