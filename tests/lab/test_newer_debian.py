@@ -1,4 +1,4 @@
-"""Debian 13 beside Debian 12 in one cluster, each with the wheelhouse for its Python."""
+"""Debian 13 beside Debian 12 in one cluster, each with the wheelhouse for its Python, and with Envoy."""
 
 from __future__ import annotations
 
@@ -13,20 +13,39 @@ from tests.support.processes import REPO, eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
+#: Prints the status of a request to the upstream, and the intention that denied it. Only Envoy sets that header.
+ASK = """
+import http.client, sys
+connection = http.client.HTTPConnection("127.0.0.1", 9191, timeout=10)
+connection.request("GET", sys.argv[1])
+response = connection.getresponse()
+print(response.status, response.getheader("x-rostra-denied"))
+"""
+PERMISSIONS = [
+    {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
+    {"Action": "allow", "HTTP": {"PathPrefix": "/"}},
+]
 
-def test_hosts_of_two_releases_make_one_cluster_with_a_mesh(lab: hosts.Lab, wheelhouse: Path) -> None:
+
+def intentions(**of_web: object) -> dict[str, object]:
+    return {"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", **of_web}]}
+
+
+def test_hosts_of_two_debian_releases_carry_tcp_and_http(lab: hosts.Lab, wheelhouse: Path) -> None:
     installed(lab)
     newer = REPO / hosts.run("make", "-s", "-C", str(REPO), "wheelhouse", "FOR=3.13").split()[-1]
+    envoy = REPO / hosts.run("make", "-s", "-C", str(REPO), "envoy-deb").split()[-1]
     web, api = lab.add("web-1", hosts.root_tree(TREES, "trixie")), lab.add("api-1")
 
     def group(host: hosts.Host, wheels: Path) -> dict[str, object]:
         about = {"ansible_host": host.address, "rostra_wheelhouse": str(wheels)}
         return {"hosts": {host.name: about | {"rostra_services": [SERVICES[host.name]]}}}
 
-    common = {
+    common: dict[str, object] = {
         "ansible_user": "root",
         "ansible_python_interpreter": "/usr/bin/python3",
-        "rostra_intentions": [{"source": "web", "destination": "api"}],
+        "rostra_envoy_package": str(envoy),
+        "rostra_config_entries": [intentions(Action="allow")],
     }
     children = {"rostra_servers": group(web, newer), "rostra_agents": group(api, wheelhouse)}
     ansible = Ansible(lab, {"all": {"vars": common, "children": children}})
@@ -34,6 +53,27 @@ def test_hosts_of_two_releases_make_one_cluster_with_a_mesh(lab: hosts.Lab, whee
     assert done.returncode == 0, done.stdout + done.stderr
     api.said(*APPLICATION)
     eventually("web reaches api through the mesh", lambda: web.said(*REACH) == "200\n", 30)
+
+    common["rostra_config_entries"] = [
+        {"Kind": "service-defaults", "Name": "api", "Protocol": "http"},
+        intentions(Permissions=PERMISSIONS),
+    ]
+    done = ansible.play("site")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+    def answers(path: str, wanted: str) -> None:
+        def look() -> bool:
+            got = web.said("python3", "-c", ASK, path).strip()
+            assert got == wanted, [got, *(one.said("journalctl", "-n", "20", "-u", "rostra*") for one in (web, api))]
+            return True
+
+        eventually(f"{path} gets {wanted}", look, 30, 1)
+
+    answers("/admin", "403 web => api: Permissions[0]")
+    answers("/", "200 None")
+    # The header shows that api's sidecar is Envoy. So must web's be, on the newer Python.
+    assert web.said("python3", "-c", "import sys; print(sys.version_info >= (3, 13))") == "True\n"
+    assert web.said("pgrep", "--full", "^envoy ")
     eventually("doctor finds no fault", lambda: web.said("rostra", "doctor"), 20)
     again = ansible.play("site")
     assert set(ansible.changed(again).values()) == {(0, 0)}, again.stdout
