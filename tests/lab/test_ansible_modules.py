@@ -132,6 +132,9 @@ def test_what_an_owner_no_longer_names_is_removed_and_nothing_of_others(ansible:
         "policies": ["b", "theirs"],
         "intentions": ["b", "theirs"],
     }
+    moved = {"Kind": "service-intentions", "Name": "b", "Sources": [{"Name": "x", "Action": "deny"}]}
+    role(rostra_kv={"b": [2]}, rostra_config_entries=[moved])
+    assert _content(closed)["intentions"] == ["b", "theirs"]
     closed.api.put(f"/v1/kv/rostra.rostra.site?token={MANAGEMENT}", b'["b", "theirs"]')  # by one who may write that key
     role()
     assert _content(closed) == {name: ["theirs"] for name in ("keys", "policies", "intentions")}

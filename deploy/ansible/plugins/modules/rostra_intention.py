@@ -64,6 +64,13 @@ options:
       - Makes O(intentions) all intentions of this owner. Others of it are deleted.
       - An intention is of it where C(owner) in its C(Meta) says so.
     type: str
+  keep_destinations:
+    description:
+      - Intentions to these services are not deleted because of O(owner).
+      - Name the services whose intentions a C(service-intentions) configuration entry now manages.
+    type: list
+    elements: str
+    default: []
 extends_documentation_fragment:
   - rostra.rostra.api
 attributes:
@@ -122,6 +129,7 @@ def main():
                 "options": {**{name: {**spec, "required": True} for name, spec in PAIR.items()}, **ABOUT},
             },
             "owner": {"type": "str"},
+            "keep_destinations": {"type": "list", "elements": "str", "default": []},
         },
         required_one_of=[("source", "intentions")],
         mutually_exclusive=[(name, "intentions") for name in (*PAIR, *ABOUT)],
@@ -131,6 +139,7 @@ def main():
     )
     owner = module.params["owner"]
     mark = {"owner": owner} if owner else {}
+    kept = {name.lower() for name in module.params["keep_destinations"]}
     wanted = {}
     for one in module.params["intentions"] or ([module.params] if module.params["source"] else []):
         name = f"{one['source']} => {one['destination']}"
@@ -144,7 +153,7 @@ def main():
         before, after = {}, {}
         for name, one in found.items():
             meta = one.get("Meta") or {}
-            if name in wanted or (owner and meta.get("owner") == owner):
+            if name in wanted or (owner and meta.get("owner") == owner and one["DestinationName"].lower() not in kept):
                 before[name] = {"Action": one["Action"], "Description": one["Description"], "Meta": meta}
         for name, one in wanted.items():
             if one["state"] == "present":

@@ -23,6 +23,11 @@
     - name: Write the intentions
       rostra.rostra.rostra_intention:
         intentions: "{{ rostra_intentions }}"
+        # An intention that has moved into an entry still has the owner's mark.
+        keep_destinations: >-
+          {{ (rostra_config_entries | selectattr('Kind', 'defined') | selectattr('Kind', 'eq', 'service-intentions') | list
+          + rostra_config_entries | selectattr('kind', 'defined') | selectattr('kind', 'eq', 'service-intentions') | list)
+          | map('dict2items') | flatten | selectattr('key', 'in', ['Name', 'name']) | map(attribute='value') | list }}
         owner: "{{ rostra_owner }}"
 
     - name: Write the keys
