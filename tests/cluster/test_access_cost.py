@@ -30,6 +30,8 @@ CONFIG = {
 PERMISSIONS = ({"Action": "allow", "HTTP": {"PathPrefix": "/"}},)
 #: The modules whose work is counted. The others keep connections and Raft going, at a rate that depends on time.
 COUNTED = ("/server/state/", "/server/logins", "/agent/http/", "/agent/cluster/results", "/mesh/", "/acl/")
+#: The leader's periodic duties. What they call is not counted: a slower request would see more of their runs.
+DUTIES = ("/server/leader.py", "/server/ca/")
 
 
 class Client:
@@ -49,10 +51,22 @@ class Client:
         return self.reply.json if status == 200 else self.reply.text
 
     def _trace(self, frame, event, arg):
-        if event == "call" and not any(part in frame.f_code.co_filename for part in COUNTED):
+        if event == "call" and (not is_in(frame, COUNTED) or is_called_by_duty(frame)):
             return None
         self.lines[self.step] += 1
         return self._trace
+
+
+def is_in(frame, modules):
+    return any(part in frame.f_code.co_filename for part in modules)
+
+
+def is_called_by_duty(frame):
+    """The search ends at a caller that is being counted, because that one has passed this test."""
+    while (frame := frame.f_back) is not None and frame.f_trace is None:
+        if is_in(frame, DUTIES):
+            return True
+    return False
 
 
 async def use_intentions(ask):
@@ -129,6 +143,11 @@ async def store_acls(write):
     await write(SetBinding(one, {"method": f"m-{one}", "bind_type": "role", "bind_name": "x"}) for one in ids)
 
 
+def grown(few, many):
+    """The requests that execute at least one more line for each stored object."""
+    return {step: (few[step], lines) for step, lines in many.items() if lines >= few[step] + STORED}
+
+
 @pytest.mark.parametrize(("use", "store"), [(use_intentions, store_intentions), (use_acls, store_acls)])
 async def test_one_access_does_not_visit_the_other_objects(tmp_path, monkeypatch, use, store):
     monkeypatch.setattr("rostra.server.logins.TOGETHER_S", 0.0)
@@ -139,14 +158,18 @@ async def test_one_access_does_not_visit_the_other_objects(tmp_path, monkeypatch
             await use(client)
             return client.lines
 
-        # The lowest count of several runs: the first fills caches, and a duty of the leader may fall into any.
-        few = await lines_per_request() & await lines_per_request()
+        # A request also handles what the previous one changed, so the first run at each size is not comparable.
+        await use(Client(api))
+        few = await lines_per_request()
         await store(lambda commands: asyncio.gather(*map(core.node.own_write, commands)))
+        await use(Client(api))
+        # Background work can only add lines, so the lowest count of each request decides.
         many = await lines_per_request()
         for _ in range(5):
-            if grown := {step: (few[step], lines) for step, lines in many.items() if lines >= few[step] + STORED}:
-                many &= await lines_per_request()
-        assert grown == {}
+            if not grown(few, many):
+                break
+            many &= await lines_per_request()
+        assert grown(few, many) == {}
 
 
 async def test_a_server_that_ignores_the_narrowing_fields_gives_the_same_results(tmp_path, monkeypatch):

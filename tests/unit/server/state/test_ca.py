@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 
 from rostra.server.state.ca import CaConfig, DropRoot, NextSerial, Roots, SetCaConfig, SetRoot
@@ -71,8 +73,11 @@ def test_the_trust_domain_stays(log):
 def test_no_query_shows_a_private_key(log):
     log.do(SetRoot(root("a"), "SECRET KEY"))
     for query in QUERIES:
-        fields = {name: "a" for name in query.__match_args__}
-        assert "SECRET KEY" not in repr(log.ask(query(**fields)))
+        fields = dataclasses.fields(query)
+        required = {field.name: "a" for field in fields if field.default is dataclasses.MISSING}
+        texts = {field.name: "a" for field in fields if isinstance(field.default, str)}
+        for given in (required, required | texts):
+            assert "SECRET KEY" not in repr(log.ask(query(**given)))
 
 
 def test_the_configuration_is_replaced_by_version(log):
