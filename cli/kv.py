@@ -6,11 +6,11 @@ import binascii
 import re
 from typing import Any
 
-from rostra.cli.api import key_path
+from rostra.cli.api import ApiError, key_path
 from rostra.cli.arguments import bytes_argument, json_argument, text_argument
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.kv_keys import delete_keys, read_keys, write_key
+from rostra.cli.kv_keys import delete_keys, list_keys, read_keys, write_key
 from rostra.cli.output import block, is_terminal, progress, say, say_raw, tabbed_json, wide_columns
 
 #: How much `kv put` reads at most. The agent has its own limit, `limits.kv_max_value_size`.
@@ -23,7 +23,7 @@ def _get(call: Call) -> int | None:
     client = call.client
     with failing("Error querying the agent"):
         if call["keys"]:
-            for name in client.find(key_path(key), {"keys": "", "separator": call["separator"]}) or []:
+            for name in list_keys(client, key, call["separator"]):
                 say(name)
             return 0
         rows = read_keys(client, key, recurse=call["recurse"])
@@ -73,7 +73,15 @@ def _put(call: Call) -> None:
                 raise Failed("Error! Missing -session (required with -acquire and -release)")
             query[lock] = call["session"]
     with failing("Error! Failed writing data"):
-        done = call.client.put(key_path(key), data, query).text == "true"
+        try:
+            done = call.client.put(key_path(key), data, query).text == "true"
+        except ApiError as e:
+            if e.code == 301 or (e.code == 400 and "unprintable" in e.text):  # more likely a typo than meant
+                raise Failed(
+                    f"the key {key!r} has an unprintable character, or an empty, '.' or '..' segment."
+                    " If that is intended, write it with rostra kv import"
+                ) from None
+            raise
     if not done and call["acquire"]:
         raise Failed("Error! Did not acquire lock")
     if not done and call["release"]:

@@ -30,6 +30,20 @@ def read_keys(client: Client, key: str, *, recurse: bool = False) -> list[Json]:
     )
 
 
+def list_keys(client: Client, prefix: str, separator: str) -> list[str]:
+    """Return the keys with this prefix, each cut after the first separator that follows the prefix."""
+
+    def shortened(key: str) -> str:
+        end = key.find(separator, len(prefix)) if separator else -1
+        return key if end < 0 else key[: end + len(separator)]
+
+    return _by_path_or_transaction(
+        prefix,
+        lambda: client.find(key_path(prefix), {"keys": "", "separator": separator}) or [],
+        lambda: sorted({shortened(row["Key"]) for row in _transact(client, "get-tree", prefix) or ()}),
+    )
+
+
 def write_key(client: Client, key: str, value: bytes, flags: int) -> None:
     encoded = binascii.b2a_base64(value, newline=False).decode()
     _by_path_or_transaction(

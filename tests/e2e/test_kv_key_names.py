@@ -57,3 +57,17 @@ def test_prefix_that_a_path_cannot_carry_is_exported_and_deleted(agent, kv):
     assert [entry["key"] for entry in json.loads(kv("export", "app//")[1])] == ["app//b"]
     assert kv("delete", "-recurse", "app/a\t")[0] == 0
     assert stored(agent) == {*KEYS, *NEIGHBOURS} - {"app/a\tb"}
+
+
+def test_keys_are_listed_under_a_prefix_that_a_path_cannot_carry(agent, kv):
+    agent.api.done("/v1/txn", [{"KV": {"Verb": "set", "Key": key}} for key in ("odd//a", "odd//b/1", "odd//b/2")])
+    assert kv("get", "-keys", "odd//") == (0, "odd//a\nodd//b/\n")
+    assert kv("get", "-keys", "-separator=", "odd//b") == (0, "odd//b/1\nodd//b/2\n")
+    assert kv("delete", "-recurse", "odd")[0] == 0
+
+
+def test_put_says_why_it_refuses_a_key_that_a_path_cannot_carry(kv):
+    for key in ("app//b", "app/../b", "app/a\tb"):
+        status, output = kv("put", key, "y")
+        assert (status, "rostra kv import" in output) == (1, True), output
+        assert kv("get", key) == (0, "x\n")
