@@ -99,6 +99,8 @@ class _Reader:
             keyword = self._keyword(entry.key, _KEYWORDS)
             if keyword in SINGLE:
                 singles.setdefault(keyword, []).append(entry)
+            elif keyword and entry.value is None:
+                continue  # JSON encoders write null for an empty map
             elif keyword:
                 for block in self._blocks(entry, f'{keyword} takes blocks, such as {keyword} "NAME" {{ policy = … }}'):
                     for named in _entries(block):

@@ -49,6 +49,12 @@ def test_deny_of_an_unnamed_resource_applies_in_every_spelling(text):
     assert not Rights(frozenset(read(text).grants), default_allow=True).operator_read()
 
 
+def test_null_in_place_of_named_rules_is_no_rule():
+    """JSON encoders write it for an empty map."""
+    rules = read('{"key": null, "node": {"a": {"policy": "read"}}}')
+    assert ([grant.rule for grant in rules.grants], rules.remarks) == (['node "a" { policy = "read" }'], ())
+
+
 def test_byte_escapes_in_a_name_are_utf8():
     text = r'key "\xc3\xa9\303\251\\xc3" { policy = "deny" }'
     assert [grant.name for grant in read(text).grants] == ["éé\\xc3"]
