@@ -26,7 +26,7 @@ from rostra.server.members.level import ClusterLevel
 from rostra.server.raft.log import Outcome, RaftLog
 from rostra.server.rights import secret_hash
 from rostra.server.spans import Spans
-from rostra.server.state.acl import NO_ACLS
+from rostra.server.state.acl import NO_ACLS, SetToken
 from rostra.server.state.capture import Dump, Loader, dump
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.commands import COMMAND_VOCABULARY
@@ -359,6 +359,8 @@ class ServerNode:
             actor = f"{accessor} at {actor}"
             if kind in CAN_LOCK_OUT:
                 check_lockout(command, accessor, store.tables, self.datacenter, self.wall_ms())
+            if isinstance(command, SetToken):
+                command.check_secrets_stay_private(self)
         if kind in NEEDS:
             self.level.check(kind, args)
         if (before_log := getattr(command, "before_log", None)) is not None:

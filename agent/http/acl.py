@@ -515,6 +515,12 @@ def _check_chosen_ids(accessor: str, secret: str) -> None:
             f"Invalid Token: SecretID is not a valid UUID, and a secret of fewer than {SECRET_CHARS_MIN} characters"
             " can be guessed. Use a random UUID, or omit the secret to have one generated",
         )
+    if secret != secret.strip() or not secret.isprintable():
+        raise HttpError(
+            500,
+            "Invalid Token: SecretID has a control character, or a space at its start or end, which an HTTP header"
+            " cannot carry. Remove it",
+        )
     if secret and secret.lower() == accessor.lower():
         raise HttpError(500, "Invalid Token: SecretID must differ from AccessorID, which is shown in lists and logs")
 

@@ -304,6 +304,16 @@ class SetToken:
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_write()
 
+    def check_secrets_stay_private(self, leader: Leader) -> None:
+        """Refuse a new token that would make an AccessorID, which is shown in lists and logs, a token's secret.
+
+        The leader calls this for clients' writes only, so that a secret from the configuration always works.
+        """
+        if self.secret and self.secret.lower() in leader.tables.tokens.rows:
+            raise BadRequest("Invalid Token: SecretID is already in use")
+        if self.secret and leader.hash_of(self.accessor) in leader.tables.accessors:
+            raise BadRequest("Invalid Token: AccessorID is already in use")
+
     def before_log(self, leader: Leader) -> SetToken:
         _check_identities(self.token)
         token = {name: value for name, value in self.token.items() if name not in ("hash", "expires_ms")}

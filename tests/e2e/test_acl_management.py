@@ -190,6 +190,8 @@ def test_token_update_does_not_confirm_a_secret_to_a_caller_without_acl_write(ap
         ("token", {"SecretID": "<hidden>"}, "Invalid Token: SecretID is not a valid UUID"),
         ("bootstrap", {"BootstrapSecret": "root"}, "Invalid Token: SecretID is not a valid UUID"),
         ("token", {"SecretID": "00000000-0000-0000-0000-000000000007"}, "are reserved"),
+        ("token", {"SecretID": "short".ljust(16)}, "an HTTP header cannot carry"),
+        ("bootstrap", {"BootstrapSecret": "correct-horse-battery-staple\n"}, "an HTTP header cannot carry"),
         ("token", {"AccessorID": "x"}, "AccessorID is not a valid UUID"),
         ("token", dict.fromkeys(("AccessorID", "SecretID"), str(uuid.UUID(int=1 << 100))), "must differ"),
         ("token", {"ExpirationTime": "2020-01-01T00:00:00Z"}, "cannot be before CreateTime"),
@@ -202,6 +204,15 @@ def test_new_token_with_a_guessable_secret_or_invalid_field_is_refused(api, path
     before = api("GET", "acl/tokens")[1]
     assert error in api("PUT", f"acl/{path}", body)[1]
     assert api("GET", "acl/tokens")[1] == before
+
+
+def test_no_secret_is_the_accessor_of_another_token(api):
+    """AccessorIDs are shown in lists, logs and error messages."""
+    other = api.put("token")
+    for secret in (other["AccessorID"], other["AccessorID"].upper()):
+        assert api("PUT", "acl/token", {"SecretID": secret}) == (500, "Invalid Token: SecretID is already in use")
+    refused = api("PUT", "acl/token", {"AccessorID": other["SecretID"]})
+    assert refused == (500, "Invalid Token: AccessorID is already in use")
 
 
 def test_long_secret_need_not_be_a_uuid(api):
