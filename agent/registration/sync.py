@@ -340,7 +340,7 @@ class _Written:
             if (write := self._rows.get(key)) is not None and write.until == until:
                 what, folded = key
                 scope = Scope(checks={folded}) if what == "check" else Scope(services={folded})
-                if not _shows(watches.picture(scope), what, write.id, write.row):
+                if not _shows(_by_folded_id(watches.picture(scope)).get(key), write.row):
                     return False
                 del self._rows[key]
             heapq.heappop(self._due)
@@ -369,10 +369,11 @@ class _Written:
         `hidden_s`: the read has left out rows that the token may not see. A missing one counts as there for so long.
         """
         rows, self._rows, self._due = self._rows, {}, []
-        for (what, _), (row_id, row, _) in rows.items():
-            if _shows(read, what, row_id, row):
+        shown = _by_folded_id(read)
+        for (what, folded), (row_id, row, _) in rows.items():
+            if _shows(shown.get((what, folded)), row):
                 self._put(what, row_id, row, WATCH_LAG_S)
-            elif hidden_s is not None and _shows(read, what, row_id, None):
+            elif hidden_s is not None and (what, folded) not in shown:
                 self._put(what, row_id, row, hidden_s)
 
     def due_at(self) -> float | None:
@@ -380,8 +381,14 @@ class _Written:
         return self._due[0][0] if self._due else None
 
 
-def _shows(picture: Picture, what: str, name: str, row: Any) -> bool:
-    there = picture.node if what == "node" else (picture.services if what == "service" else picture.checks).get(name)
+def _by_folded_id(picture: Picture) -> dict[tuple[str, str], Any]:
+    """The rows, keyed as `_Written` keys them: a write hides a row in any other spelling, too."""
+    rows: dict[tuple[str, str], Any] = {("node", ""): picture.node} if picture.node is not None else {}
+    rows |= {("service", i.lower()): row for i, row in picture.services.items()}
+    return rows | {("check", i.lower()): row for i, row in picture.checks.items()}
+
+
+def _shows(there: Any, row: Any) -> bool:
     if row is None or there is None:
         return row is there
     return _same_but_for_indexes(row, there)

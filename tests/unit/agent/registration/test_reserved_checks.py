@@ -4,6 +4,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
+from rostra.agent.config import load
 from rostra.agent.definitions.definition import parse_check
 from rostra.agent.registration.local_files import Files
 from rostra.server.state.catalog import Deregister, Register
@@ -141,3 +142,10 @@ def test_service_token_cannot_end_the_maintenance_of_others_in_the_catalog():
     servers.apply(Register("n", skip_node_update=True, checks=checks))
     for check_id in RESERVED[:4]:
         assert not Deregister("n", check_id=check_id).allowed(Only("web"), servers.store.tables)
+
+
+def test_validation_warns_of_a_reserved_id_and_names_the_file(tmp_path):
+    (tmp_path / "web.hcl").write_text('check { id = "_node_maintenance" ttl = "1h" }')
+    (warning,) = [text for text in load(["-dev", f"-config-dir={tmp_path}"]).warnings if "reserved" in text]
+    assert "web.hcl" in warning
+    assert "runs as 'renamed:_node_maintenance'" in warning

@@ -477,6 +477,16 @@ async def test_a_withheld_service_leaves_the_catalog_and_comes_back_with_its_che
         assert w.checks() == {"service:web": "passing"}
 
 
+async def test_a_foreign_service_in_another_spelling_of_one_just_removed_is_removed_too() -> None:
+    async with world() as w:
+        await w.local.register_service({"Name": "web"})
+        assert await w.sync.settled(within_s=60) == ""
+        await w.local.deregister_service("web")
+        assert await w.sync.settled(within_s=60) == ""
+        w.servers.apply(Register("n", skip_node_update=True, service={"name": "WEB"}))
+        await eventually(lambda: not w.services())
+
+
 @pytest.mark.parametrize("seed", range(8))
 async def test_catalog_converges_after_random_changes_without_a_full_round(
     monkeypatch: pytest.MonkeyPatch, seed: int
