@@ -32,6 +32,8 @@ DEPTH_MAX = 32
 OBJECT_S = 0.03
 
 Test = Callable[[Any], bool]
+#: Fields, each as the names that lead to it: `("Meta", "rack")`.
+Paths = frozenset[tuple[str, ...]]
 
 
 class Kind(Enum):
@@ -68,9 +70,13 @@ class ByName:
 
 
 @functools.lru_cache(maxsize=512)
-def compiled(expression: str, fields: Fields) -> Test:
-    """The test of an object, which may lack fields that are empty. Raises BadRequest with the reason and its place."""
-    tests = tuple(test for _, test in conditions(expression, fields))
+def compiled(expression: str, fields: Fields, unknown: Paths = frozenset()) -> Test:
+    """The test of an object, which may lack fields that are empty. Raises BadRequest with the reason and its place.
+
+    A comparison of an `unknown` field is neither true nor false, as with SQL's NULL: the object matches only if the
+    other fields decide that it does.
+    """
+    tests = tuple(test for _, test in conditions(expression, fields, unknown))
     return tests[0] if len(tests) == 1 else lambda row: all(test(row) for test in tests)
 
 
@@ -92,7 +98,7 @@ class _Clock:
             raise BadRequest("the filter takes too long: write patterns with fewer repetitions")
 
 
-def conditions(expression: str, fields: Fields) -> list[tuple[str, Test]]:
+def conditions(expression: str, fields: Fields, unknown: Paths = frozenset()) -> list[tuple[str, Test]]:
     """What has to be so, all of it: the parts that `and` joins, each in its words and as a test. Raises BadRequest.
 
     The first is asked first of each object: its test starts the clock.
@@ -107,7 +113,7 @@ def conditions(expression: str, fields: Fields) -> list[tuple[str, Test]]:
         raise BadRequest(_syntax_error(e, expression)) from None
     parts, depth = (tree.children, 1) if tree.data == "both" else ([tree], 0)
     clock = _Clock()
-    tests = [_test(part, fields, depth, clock) for part in parts]
+    tests = [_test(part, fields, depth, clock, unknown) for part in parts]
     tests[0] = clock.starts_with(tests[0])
     return [
         (expression[part.meta.start_pos : part.meta.end_pos], test) for part, test in zip(parts, tests, strict=True)
@@ -193,12 +199,16 @@ _MATCHES = {
 }
 
 
-def _test(tree: Any, fields: Fields, depth: int, clock: _Clock) -> Test:
+def _test(tree: Any, fields: Fields, depth: int, clock: _Clock, unknown: Paths, is_negated: bool = False) -> Test:
     if depth > DEPTH_MAX:
         raise BadRequest(f"the expression is nested deeper than {DEPTH_MAX}")
     if tree.data in _MATCHES:
-        return _match(_MATCHES[tree.data], tree.children, fields, clock)
-    tests = tuple(_test(child, fields, depth + 1, clock) for child in tree.children)
+        path, comparison = _match(_MATCHES[tree.data], tree.children, fields, clock)
+        if any(one[: len(path)] == path for one in unknown):
+            return lambda row: is_negated  # false after the `not`s around it
+        return comparison
+    is_negated ^= tree.data == "no"
+    tests = tuple(_test(child, fields, depth + 1, clock, unknown, is_negated) for child in tree.children)
     if tree.data == "either":
         return lambda row: any(test(row) for test in tests)
     if tree.data == "both":
@@ -207,14 +217,15 @@ def _test(tree: Any, fields: Fields, depth: int, clock: _Clock) -> Test:
     return one if tree.data == "group" else lambda row: not one(row)
 
 
-def _match(match: _Match, operands: list[Any], fields: Fields, clock: _Clock) -> Test:
+def _match(match: _Match, operands: list[Any], fields: Fields, clock: _Clock) -> tuple[tuple[str, ...], Test]:
+    """Return the path of the field that is compared, and the comparison."""
     selector, value = operands[0], operands[-1]
     if not match.selector_first:
         selector, value = value, selector
     path = tuple(_names(selector))
     wanted = "" if match.operator == "Is Empty" else _text(value)
     leaf = _Leaf(match, ".".join(path), wanted, clock)
-    return _reach(path, fields, leaf)
+    return path, _reach(path, fields, leaf)
 
 
 def _names(operand: Any) -> Iterator[str]:

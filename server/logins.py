@@ -32,7 +32,7 @@ from rostra.acl.auth_method import (
     read_settings,
 )
 from rostra.acl.authorizer import Authorizer
-from rostra.runtime.filter import ByName, Fields, Kind, compiled
+from rostra.runtime.filter import ByName, Fields, Kind, Paths, compiled
 from rostra.runtime.log import RateLimited, get
 from rostra.server.endpoint import Act
 from rostra.server.fetch import Unreachable
@@ -248,10 +248,15 @@ class Logins:
             mapped = attributes(settings, claims)
         except NotBelieved as e:
             raise Denied(str(e)) from None
-        _warn_if_incomplete(method, settings, claims, mapped, userinfo_error)
-        links = self._links(method, settings, mapped)
+        withheld, reason = _withheld(settings, claims, mapped, userinfo_error)
+        missing = ",".join(withheld.values())
+        if reason:  # not rate-limited: only a user whom the provider has authenticated can cause it
+            about = {"method": method.name, "subject": str(claims.get("sub", ""))[:200], "missing": missing}
+            log.warn("login with incomplete claims; binding rules that need them are skipped", **about, reason=reason)
+        links = self._links(method, settings, mapped, frozenset(withheld))
         if not any(links.values()):
-            raise Denied(f"Permission denied: no binding rule of {method.name} fits what the token says")
+            why = f" (claims that did not arrive: {missing}; {reason})" if missing else ""
+            raise Denied(f"Permission denied: no binding rule of {method.name} fits what the token says{why}")
         said = f": {json.dumps(_checked(meta), separators=(',', ':'))}" if meta else ""
         token = {
             "description": f"token created via login{said}",
@@ -264,16 +269,19 @@ class Logins:
         log.info("login", method=method.name, accessor=made[0])
         return {"token": made, "secret": secret}
 
-    def _links(self, method: MethodRow, settings: Settings, said: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    def _links(
+        self, method: MethodRow, settings: Settings, said: dict[str, dict[str, Any]], unknown: Paths
+    ) -> dict[str, Any]:
         """What all binding rules that fit give together. A role or policy that is not there gives nothing."""
         tables = self._node.store.tables
         variables = bind_variables(settings, said["value"])
+        known = {name: value for name, value in variables.items() if ("value", name) not in unknown}
         policies: dict[str, None] = {}
         roles: dict[str, None] = {}
         identities: dict[Identity, None] = {}
         for binding_id in tables.bindings_of_method.get(method.name, ()):
             row = tables.bindings.rows[binding_id]
-            if not _fits(row, said):
+            if not _fits(row, said, unknown) or (unknown and not _can_be_named(row, known)):
                 continue
             name = _bound(row, row.bind_name, variables)
             if row.bind_type == "policy" and name in tables.policy_ids:
@@ -292,32 +300,50 @@ class Logins:
         return {"policies": tuple(policies), "roles": tuple(roles), "identities": tuple(identities)}
 
 
-def _warn_if_incomplete(
-    method: MethodRow, settings: Settings, claims: dict[str, Any], mapped: dict[str, Any], userinfo_error: str
-) -> None:
-    """Log a login whose provider has claims that did not arrive: a selector with `not in` or `!=` may then match.
+def _withheld(
+    settings: Settings, claims: dict[str, Any], mapped: dict[str, Any], userinfo_error: str
+) -> tuple[dict[tuple[str, ...], str], str]:
+    """Return the mapped claims that the user may have but that did not arrive, by their selectors, and the reason.
 
-    Every such login is logged, without a rate limit. Only a user whom the provider has authenticated can cause one.
+    They must not be treated as absent: `"contractors" not in list.groups` would then match a contractor.
     """
-    missing = [claim for claim, name in settings.claims.items() if name not in mapped["value"]]
-    missing += [claim for claim, name in settings.lists.items() if name not in mapped["list"]]
-    referenced = claims.get("_claim_names")  # OpenID Connect Core 5.6.2, as for a user with very many groups
+    missing: dict[tuple[str, ...], str] = {
+        (kind, name): claim
+        for kind, mappings in (("value", settings.claims), ("list", settings.lists))
+        for claim, name in mappings.items()
+        if name not in mapped[kind]
+    }
     if userinfo_error:
-        reason = f"userinfo failed: {userinfo_error}"
-    elif isinstance(referenced, dict) and any(claim.removeprefix("/") in referenced for claim in missing):
-        reason = "the provider sent aggregated or distributed claims (_claim_names), which are not resolved"
-    else:
-        return
-    about = {"method": method.name, "subject": str(claims.get("sub", ""))[:200], "missing": ",".join(missing)}
-    log.warn("login with incomplete claims; binding rules treat the missing ones as absent", **about, reason=reason)
+        return missing, f"userinfo failed: {userinfo_error}"
+    referenced = claims.get("_claim_names")  # OpenID Connect Core 5.6.2, as for a user with very many groups
+    if isinstance(referenced, dict):
+        withheld = {path: claim for path, claim in missing.items() if _top_level_name(claim) in referenced}
+        if withheld:
+            return withheld, "the provider sent aggregated or distributed claims (_claim_names), which are not resolved"
+    return {}, ""
 
 
-def _fits(row: BindingRow, said: dict[str, dict[str, Any]]) -> bool:
-    """A selector that cannot be asked fits nobody."""
+def _top_level_name(claim: str) -> str:
+    """Return a claim's name, or the first name of a JSON pointer."""
+    return claim.split("/")[1].replace("~1", "/").replace("~0", "~") if claim.startswith("/") else claim
+
+
+def _fits(row: BindingRow, said: dict[str, dict[str, Any]], unknown: Paths) -> bool:
+    """A selector that cannot be evaluated, or whose result depends on an `unknown` claim, matches nobody."""
     try:
-        return not row.selector or compiled(row.selector, SELECTED)(said)
+        return not row.selector or compiled(row.selector, SELECTED, unknown)(said)
     except RostraError:
         return False
+
+
+def _can_be_named(row: BindingRow, variables: dict[str, str]) -> bool:
+    """Tell whether the rule's bind name and variables use only these `variables`."""
+    try:
+        for text in (row.bind_name, *(row.variables or {}).values()):
+            bound_name(text, variables)
+    except BadMethod:
+        return False
+    return True
 
 
 def _bound(row: BindingRow, text: str, values: dict[str, str]) -> str:

@@ -126,7 +126,7 @@ def test_somebody_logs_in_with_the_browser(agent: Agent, tmp_path: Path) -> None
     assert asked["code_challenge"] == base64.urlsafe_b64encode(digest.digest()).decode().rstrip("=")
 
 
-def test_login_survives_a_slow_token_endpoint_and_logs_claims_that_userinfo_withheld(agent: Agent) -> None:
+def test_login_survives_a_failing_provider_and_grants_nothing_for_claims_that_it_withheld(agent: Agent) -> None:
     def call(method, path, body):
         return agent.api.request(method, f"/v1/acl/{path}?token={MANAGEMENT}", body, timeout_s=30).json()
 
@@ -135,7 +135,7 @@ def test_login_survives_a_slow_token_endpoint_and_logs_claims_that_userinfo_with
         url = call("POST", "oidc/auth-url", {**asked, "RedirectURI": "http://localhost/back"})["AuthURL"]
         query = dict(urllib.parse.parse_qsl(url))
         token = call("POST", "oidc/callback", {**asked, "State": query["state"], "Code": query["nonce"]})
-        return [one["ServiceName"] for one in token["ServiceIdentities"]]
+        return sorted(one["ServiceName"] for one in token["ServiceIdentities"])
 
     with running_provider() as provider:
         config = {
@@ -144,25 +144,34 @@ def test_login_survives_a_slow_token_endpoint_and_logs_claims_that_userinfo_with
             "OIDCClientSecret": CLIENT_SECRET,
             "JWTSupportedAlgs": ["ES256"],
             "AllowedRedirectURIs": ["http://localhost/back"],
+            "ClaimMappings": {"sub": "who", "stage": "stage"},
             "ListClaimMappings": {"groups": "teams"},
         }
         call("PUT", "auth-method", {"Name": "strict", "Type": "oidc", "Config": config})
-        for name, selector in (("ops", '"ops" in list.teams'), ("guest", '"ops" not in list.teams')):
+        rules = {
+            "ops": '"ops" in list.teams',
+            "guest": '"ops" not in list.teams',
+            "ann": '"ops" in list.teams or value.who == "ann"',
+            "db${value.stage}": "",
+        }
+        for name, selector in rules.items():
             rule = {"AuthMethod": "strict", "BindType": "service", "BindName": name, "Selector": selector}
             call("PUT", "binding-rule", rule)
         provider.token_delay_s = 3
-        assert log_in() == ["ops"]
+        assert log_in() == ["ann", "db", "ops"]
+        provider.token_delay_s, provider.userinfo = 0, {"sub": "ann", "stage": "-test"}
+        assert log_in() == ["ann", "db-test", "guest"]
         assert "incomplete claims" not in agent.process.log
-        provider.token_delay_s, provider.responses = 0, {"/userinfo": (401, b"")}
-        assert log_in() == log_in() == ["guest"]
+        provider.responses = {"/userinfo": (401, b"")}
+        assert log_in() == log_in() == ["ann"]
         provider.responses, provider.userinfo = {}, {"sub": "ann", "_claim_names": {"groups": "elsewhere"}}
-        assert log_in() == ["guest"]
+        assert log_in() == ["ann", "db"]
 
     def warnings():
         return [line for line in agent.process.log.splitlines() if "incomplete claims" in line]
 
     eventually("each login is logged", lambda: len(warnings()) == 3)
-    assert all(part in warnings()[0] for part in ("method=strict", "subject=ann", "missing=groups", "status 401"))
+    assert all(part in warnings()[0] for part in ("method=strict", "subject=ann", "missing=stage,groups", "status 401"))
     assert "_claim_names" in warnings()[2]
 
 

@@ -147,3 +147,23 @@ def test_an_object_that_was_made_for_a_pattern_is_given_up_soon() -> None:
     row = {"Checks": [{"Status": "a" * 1500}] * 2000}
     with pytest.raises(BadRequest, match="takes too long"):
         compiled(expression, FIELDS)(row)
+
+
+@pytest.mark.parametrize(
+    ("expression", "matches"),
+    [
+        ("Meta.lost == a", False),
+        ("Meta.lost != a", False),
+        ("not Meta.lost == a", False),
+        ("not (not Meta.lost != a)", False),
+        ("lost not in Meta", False),
+        ("Meta is empty", False),
+        ("Meta.absent != a", True),
+        ("Meta.lost == a or Name == web", True),
+        ("Meta.lost != a and Name == web", False),
+        ("not (Meta.lost == a and Name == db)", True),
+        ("not (Meta.lost == a or Name == db)", False),
+    ],
+)
+def test_expression_matches_only_if_an_unknown_field_cannot_change_the_result(expression, matches):
+    assert compiled(expression, FIELDS, frozenset({("Meta", "lost")}))({"Name": "web"}) is matches
