@@ -26,6 +26,8 @@ FEW, MANY = 5, 50
 SOURCE = local_module.__file__.removesuffix("agent/registration/local.py")
 TTL = {"TTL": "1h"}
 CLOCK = SimpleNamespace(now=0.0, monotonic=lambda: CLOCK.now)
+#: Tasks that wake by the real clock, whether anything changes or not.
+TIMERS = ("watch janitor", "full sync")
 UNSUPERVISED = {"Config": {"supervise": False}}
 
 
@@ -156,6 +158,8 @@ async def lines_run(change, host):
         nonlocal count
         name = frame.f_code.co_filename
         if not name.startswith(SOURCE) or "/tests/" in name or "-packages/" in name:
+            return None
+        if event == "call" and (task := asyncio.current_task()) and task.get_name().endswith(TIMERS):
             return None
         count += 1
         return trace
