@@ -166,7 +166,7 @@ class Client:
         self, method: str, path: str, query: Query | None, body: bytes | IO[bytes] | None, within_s: float = 0.0
     ) -> Iterator[tuple[socket.socket, HTTPResponse]]:
         pairs = [(k, v) for k, v in {**(query or {}), **self._always}.items() if v is not None]
-        url = path + (f"?{urlencode(pairs, doseq=True)}" if pairs else "")
+        url = path + (f"?{urlencode(pairs, doseq=True, errors='surrogateescape')}" if pairs else "")
         headers: dict[str, str | bytes] = {"Connection": "close", "User-Agent": "rostra-cli"}
         if body is not None and not isinstance(body, bytes):
             headers["Content-Length"] = str(os.fstat(body.fileno()).st_size)  # or it would go in chunks

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from rostra.cli.output import block, discard_output, flush, note, open_standard_files, progress, say
+from rostra.cli.output import OutputError, block, discard_output, flush, note, open_standard_files, progress, say
 from rostra.runtime.inputs import InputError
 
 if TYPE_CHECKING:
@@ -92,6 +92,9 @@ def main(argv: list[str] | None = None) -> int:
     except BrokenPipeError:
         discard_output()
         return 141
+    except OutputError as e:
+        discard_output()
+        return _fail(f"rostra: {e}")
 
 
 def _insist_on_utf8() -> None:
@@ -187,7 +190,7 @@ def _run_noun(noun: str, words: list[str]) -> int:
         return _fail(e.message, e.status)
     except InputError as e:
         return _fail(str(e))
-    except (KeyboardInterrupt, BrokenPipeError):
+    except (KeyboardInterrupt, BrokenPipeError, OutputError):
         raise
     except Exception as e:
         if os.environ.get("ROSTRA_DEBUG"):

@@ -11,12 +11,16 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from rostra.runtime.escape import escape, escape_block, escape_json
 
 _progress = ""
+
+
+class OutputError(Exception):
+    """Stdout cannot be written, for example because its disk is full. A closed pipe raises BrokenPipeError instead."""
 
 
 class Escaped(str):
@@ -78,20 +82,20 @@ def pairs(values: Mapping[str, str], separator: str = ", ") -> str:
 def say(*lines: str) -> None:
     """Print lines of the command's result to stdout; without any, an empty line."""
     progress("")
-    sys.stdout.write(f"{joined(lines)}\n")
+    _to_stdout(sys.stdout.write, f"{joined(lines)}\n")
 
 
 def note(*lines: str) -> None:
     """Print warnings, hints or errors to stderr."""
     progress("")
-    sys.stdout.flush()
+    flush()
     sys.stderr.write(f"{joined(lines)}\n")
 
 
 def say_raw(data: bytes) -> None:
     """Write bytes to stdout unchanged. Only for a value that the user has asked for by its key."""
-    sys.stdout.flush()
-    sys.stdout.buffer.write(data)
+    flush()
+    _to_stdout(sys.stdout.buffer.write, data)
 
 
 def progress(text: str) -> None:
@@ -115,7 +119,16 @@ def is_terminal() -> bool:
 
 def flush() -> None:
     """Write out what is buffered: before a command waits, or starts a program that shares stdout."""
-    sys.stdout.flush()
+    _to_stdout(sys.stdout.flush)
+
+
+def _to_stdout(operation: Callable[..., object], *data: str | bytes) -> None:
+    try:
+        operation(*data)
+    except BrokenPipeError:
+        raise
+    except OSError as e:
+        raise OutputError(f"cannot write to stdout: {e.strerror or e}") from None
 
 
 def open_standard_files() -> None:
@@ -128,5 +141,5 @@ def open_standard_files() -> None:
 
 
 def discard_output() -> None:
-    """Point stdout at /dev/null after its reader has gone: Python flushes it once more at exit."""
+    """Point stdout at /dev/null after a write has failed: Python flushes it once more at exit."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -2,8 +2,11 @@
 
 import ast
 import json
+import subprocess
 import unicodedata
 from pathlib import Path
+
+import pytest
 
 import rostra.cli
 from rostra.cli.output import as_json, block, columns, note, say
@@ -109,3 +112,19 @@ def test_audit_entries_are_escaped(agent, rostra_cli):
     agent.on("GET", "/v1/operator/audit", json.dumps(entry).encode() + b"\n")
     assert rostra_cli("audit", "tail").out.endswith("key=a\\x9b\\nb\n")
     assert rostra_cli("audit", "tail", "-format=json").out == json.dumps(entry) + "\n"
+
+
+@pytest.mark.parametrize("size", [1, 100_000], ids=["buffered", "large"])
+@pytest.mark.parametrize("command", ["get", "export"])
+def test_a_full_disk_is_reported_in_one_line(agent, rostra_process, command, size):
+    agent.on("GET", "/v1/kv/a", [{"Key": "a", "Flags": 0, "Value": "eHh4" * size}])
+    with open("/dev/full", "wb") as full:
+        process = rostra_process("kv", command, "a", stdout=full, stderr=subprocess.PIPE)
+    assert process.communicate(timeout=60)[1] == b"rostra: cannot write to stdout: No space left on device\n"
+    assert process.returncode == 1
+
+
+@pytest.mark.parametrize("words", ["get -datacenter=\udcff a", "put -acquire -session=\udcff a b"])
+def test_kv_flag_that_is_not_utf_8_is_left_for_the_agent_to_refuse(agent, rostra_cli, words):
+    assert "internal error" not in rostra_cli("kv", *words.split()).err
+    assert "=%FF" in agent.asked[-1].target
