@@ -11,8 +11,9 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from rostra.agent.config import Config, ConfigErrors
+from rostra.agent.config import SETTINGS, Config, ConfigErrors
 from rostra.agent.config.found import stamp
+from rostra.agent.config.tls import GRPC, HTTPS
 from rostra.agent.context import InForce
 from rostra.agent.registration.local import LocalAgent
 from rostra.runtime import log as _log
@@ -42,21 +43,23 @@ class Reload:
         async with self._one_at_a_time:
             await _register_files(self._local, self._in_force.config)
 
-    async def __call__(self) -> Config:
+    async def __call__(self, *, is_automatic: bool = False) -> Config:
         """What is in force now. Raises RostraError; then nothing has changed."""
         async with self._one_at_a_time:
             before = self._in_force.config
             notify.reloading()
             try:
-                return await self._take_over(before)
+                return await self._take_over(before, is_automatic)
             finally:
                 notify.ready()
 
-    async def _take_over(self, before: Config) -> Config:
+    async def _take_over(self, before: Config, is_automatic: bool) -> Config:
         try:
             config = await asyncio.to_thread(self._read, before)
         except ConfigErrors as e:
             raise BadRequest("; ".join(map(str, e.problems))) from None
+        if is_automatic and (lifted := _lifted_restrictions(before, config)):
+            raise BadRequest(f"it would turn off {', '.join(lifted)}; if that is intended, run `rostra reload`")
         over_http = self._local.over_http()
         try:
             await _register_files(self._local, config)
@@ -106,11 +109,18 @@ class Reload:
                 quiet_polls, failure = 0, ""
             elif quiet_polls % RETRY_POLLS == 1:
                 try:
-                    await self()
+                    await self(is_automatic=True)
                 except RostraError as e:
                     if e.message != failure:
                         log.err("files changed but cannot be reloaded; nothing was applied", reason=e.message)
                     failure = e.message
+
+
+def _lifted_restrictions(before: Config, after: Config) -> list[str]:
+    """Name the access restrictions that are gone, as they are if a file is missing or empty for a moment."""
+    names = [f"{listener.prefix}_verify" for listener in (HTTPS, GRPC) if getattr(before, listener.port) >= 0]
+    names += ["http_block_endpoints", "allow_write_http_from", "check_targets"]
+    return [SETTINGS[name].name for name in names if getattr(before, name) and not getattr(after, name)]
 
 
 def _stamps(config: Config) -> list[object]:

@@ -88,7 +88,7 @@ def _tell(findings: list[Finding]) -> None:
     width = max(len(one.name) for one in findings)
     for one in findings:
         if one.status != UNKNOWN:
-            mark = "FAULT" if one.status == FAULT else "ok"
+            mark = "FAULT" if one.status == FAULT else "note" if one.found else "ok"
             say(f"{mark:<5}  {one.name:<{width}}  {one.found or one.holds}")
         if one.mend:
             say(f"{'':<5}  {'':<{width}}  To mend it: {one.mend}")

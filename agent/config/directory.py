@@ -29,13 +29,15 @@ def files_in(found: Found, directory: str, *, has_format: bool) -> list[str]:
         path, has_suffix = os.path.join(directory, name), name.endswith(SUFFIXES)
         if name.startswith(".#") or (not has_suffix and is_hidden_or_backup(name)):
             continue  # `.#a.hcl` is the lock of Emacs, a link that leads nowhere
+        if has_suffix and _is_masked(path):
+            continue
         if has_suffix or (has_format and not os.path.isdir(path)):
             if reason := _why_no_file(path):
                 cannot_read(found, "file", path, reason)
             else:
                 files.append(path)
         elif name.lower().rstrip().endswith(SUFFIXES):
-            found.concern(path, "", "skipped: the name must end in .hcl or .json, in lower case")
+            found.exposure(path, "", "skipped: the name must end in .hcl or .json, in lower case")
         else:
             skipped.append(f"{name}/" if os.path.isdir(path) else name)
     if skipped:
@@ -60,11 +62,19 @@ def why_not(path: str, error: OSError) -> str:
         return str(error.strerror)
 
 
+def _is_masked(path: str) -> bool:
+    """Whether /dev/null is linked or mounted there, the usual way to disable a packaged file."""
+    try:
+        return os.path.samefile(path, os.devnull)
+    except OSError:
+        return False
+
+
 def _why_no_file(path: str) -> str:
     try:
         mode = os.stat(path).st_mode
     except OSError as e:
         return why_not(path, e)
     if stat.S_ISDIR(mode):
-        return "it is a directory"
+        return "it is a directory; put the file in its place, or rename it"
     return "" if stat.S_ISREG(mode) else "it is not a regular file"

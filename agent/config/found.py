@@ -53,6 +53,7 @@ class Found:
         self.problems: list[Problem] = []
         self.warnings: list[str] = []
         self.concerns: list[str] = []
+        self.exposures: list[str] = []
         self.ignored: dict[str, Given] = {}  # by the name in `ignored.py`
         self.unused: dict[str, None] = {}  # for the one warning about harmless keys
         self.sources: dict[str, object] = {}
@@ -71,6 +72,12 @@ class Found:
         if text not in self.concerns:
             self.warnings.append(text)
             self.concerns.append(text)
+
+    def exposure(self, where: str, key: str, message: str) -> None:
+        """Add a concern that makes `rostra doctor` fail: the node may be less protected than its files suggest."""
+        self.concern(where, key, message)
+        if (text := str(Problem(where, key, message))) not in self.exposures:
+            self.exposures.append(text)
 
     def named(self, key: str) -> bool:
         return any(p.key == key for p in self.problems)

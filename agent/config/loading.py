@@ -17,6 +17,7 @@ from rostra.agent.config.found import BAD, ConfigErrors, Found, Given, describe
 from rostra.agent.config.ignored import IGNORED_BY_NAME, UNUSED, UNUSED_FLAGS, UNUSED_SWITCHES
 from rostra.agent.config.rules import settle, settle_definitions
 from rostra.agent.config.settings import DEFAULTS, GRPC_PORT, SETTINGS, Config, Definition
+from rostra.agent.config.tls import GRPC, HTTPS
 from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH, Form, Many, MapOf, Table, Type
 from rostra.agent.definitions.values import DEFINED, SWITCH, TEXT, Kind, update
 from rostra.runtime import inputs
@@ -309,6 +310,7 @@ class Loading(Found):
             watches=tuple(self.watches),
             warnings=tuple(self.warnings),
             concerns=tuple(self.concerns),
+            exposures=tuple(self.exposures),
             needs_restart=needs_restart,
             sources=tuple(self.sources.items()),
         )
@@ -327,6 +329,10 @@ class Loading(Found):
         changed = tuple(
             self.origin(name)[1] or SETTINGS[name].name for name, value in kept.items() if self.values[name] != value
         )
+        for listener in (HTTPS, GRPC):
+            if self.values[listener.port] < 0 <= kept[listener.port]:
+                # The port stays open until the restart, and must not lose its protection before.
+                kept |= {name: getattr(running, name) for name in listener.fields()}
         self.values |= kept
         return changed
 
@@ -388,5 +394,7 @@ def _file_of(where: str) -> str:
 def _did_you_mean(word: str, known: Mapping[str, Any], prefix: str = "") -> str:
     import difflib
 
-    close = difflib.get_close_matches(word.lower(), list(known), n=1, cutoff=0.7)
+    close = difflib.get_close_matches(word.lower(), list(known), n=1, cutoff=0.7) or sorted(
+        f"{name}.{word}" for name, block in known.items() if isinstance(block, dict) and word in block
+    )
     return f'; did you mean "{prefix}{close[0]}"?' if close else ""

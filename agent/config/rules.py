@@ -30,6 +30,8 @@ def settle(found: Found) -> None:
     _settle_addresses(found)
     _settle_acls(found)
     _settle_rest(found)
+    if found.values["node_networks"] and not found.problems:
+        _check_own_network(found)
     if found.watches or not found.values["disable_remote_exec"]:
         _settle_watches(found)
     if given := [name for name in ("ca_provider", "ca_config", "first_entries") if name in found.origins]:
@@ -162,15 +164,16 @@ def _settle_acls(found: Found) -> None:
     elif legacy is not None and not v["acl_enabled"]:
         where = found.origin("acl_enabled")[0]
         found.concern(legacy.where, legacy.key, f"ACLs stay disabled, because acl.enabled is false ({where})")
-    elif not is_explicit and (automatic := found.ignored.get("auto_config.enabled")) and automatic.value:
+    elif not is_explicit and v["acl_default_policy"] == "deny":
+        found.exposure(*found.origin("acl_default_policy"), "nothing is denied until acl.enabled is true")
+    has_acl_settings = "acl_default_policy" in found.origins if v["acl_enabled"] else is_explicit
+    if (automatic := found.ignored.get("auto_config.enabled")) and automatic.value and not has_acl_settings:
         found.problem(
             automatic.where,
             automatic.key,
             "not supported: this agent would get no ACL settings from the servers, and start without access control;"
             " set acl.enabled and acl.default_policy here",
         )
-    elif not is_explicit and v["acl_default_policy"] == "deny":
-        found.concern(*found.origin("acl_default_policy"), "nothing is denied until acl.enabled is true")
     if v["primary_datacenter"].lower() not in ("", v["datacenter"]):
         found.concern(
             *found.origin("primary_datacenter"),
@@ -242,6 +245,17 @@ def _settle_rest(found: Found) -> None:
     for name, value in v["http_response_headers"].items():
         if not _HEADER.fullmatch(f"{name}: {value}"):
             found.complain("http_response_headers", f"{name!a} and its value make no line of HTTP")
+
+
+def _check_own_network(found: Found) -> None:
+    from rostra.runtime.networks import Networks
+
+    address = found.values["advertise_addr"]
+    if address not in Networks(found.values["node_networks"]):
+        found.concern(
+            *found.origin("node_networks"),
+            f"this node's own address {address} is not in it, so nodes with this setting refuse it; add its network",
+        )
 
 
 def _settle_unix_mode(found: Found) -> None:

@@ -401,6 +401,8 @@ class Config:
     warnings: tuple[str, ...] = ()
     #: Those of the warnings that `rostra doctor` repeats.
     concerns: tuple[str, ...] = ()
+    #: Those of the concerns that are faults for `rostra doctor`, because a protection is missing.
+    exposures: tuple[str, ...] = ()
     #: Settings that differ from those of the running agent, which keeps its own until it is started anew.
     needs_restart: tuple[str, ...] = ()
     #: Each file and directory that was read, with its `stamp` from before the reading.

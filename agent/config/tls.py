@@ -11,6 +11,11 @@ from rostra.agent.config.found import Found
 if TYPE_CHECKING:
     from rostra.runtime.tls import HttpsFiles
 
+#: In the order of the fields of `HttpsFiles`.
+_OF_FILES = ("cert_file", "key_file", "ca_file", "verify", "ca_path", "ciphers")
+#: They are always offered.
+_SUITES_OF_TLS_1_3 = ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256")
+
 
 class Listener(NamedTuple):
     """A TLS port. `prefix`, `port` and `min_version` name its fields in `Config`."""
@@ -23,8 +28,11 @@ class Listener(NamedTuple):
     def files(self, value_of: Callable[[str], Any]) -> HttpsFiles:
         from rostra.runtime.tls import HttpsFiles
 
-        names = ("cert_file", "key_file", "ca_file", "verify", "ca_path", "ciphers")
-        return HttpsFiles(*(value_of(f"{self.prefix}_{name}") for name in names))
+        return HttpsFiles(*(value_of(f"{self.prefix}_{name}") for name in _OF_FILES))
+
+    def fields(self) -> list[str]:
+        """Name all of its TLS settings in `Config`."""
+        return [self.min_version, *(f"{self.prefix}_{name}" for name in _OF_FILES)]
 
 
 HTTPS = Listener("HTTPS", "https", "https_port", "tls_min_version")
@@ -36,9 +44,8 @@ def settle_tls(found: Found) -> None:
     for listener in (HTTPS, GRPC):
         if v[listener.port] >= 0:
             _check(found, listener)
-    of_grpc = [given for key, given in sorted(found.given.items()) if key.startswith("tls.grpc.") and given.value]
-    if of_grpc and v["grpc_port"] >= 0 and v["grpc_tls_port"] < 0:
-        found.concern(of_grpc[0].where, "tls.grpc", "it applies to ports.grpc_tls, which is off; ports.grpc has no TLS")
+    if v["grpc_port"] >= 0 and v["grpc_tls_port"] < 0:
+        _check_plain_grpc(found)
     general = found.given.get("verify_incoming")
     if (
         general
@@ -49,6 +56,21 @@ def settle_tls(found: Found) -> None:
         found.warnings.append(
             f"{found.origin('https_verify')[0]}: verify_incoming_https: HTTPS requires no client certificate; before"
             " Consul 1.12, verify_incoming = true required one regardless"
+        )
+
+
+def _check_plain_grpc(found: Found) -> None:
+    """Warn if the files seem to expect TLS on `ports.grpc`, where Consul served it before 1.14."""
+    of_grpc = [given for key, given in sorted(found.given.items()) if key.startswith("tls.grpc.") and given.value]
+    inherits_certificate = found.values["grpc_cert_file"] and found.origin("grpc_cert_file")[1] != "tls.https.cert_file"
+    if of_grpc:
+        found.exposure(
+            of_grpc[0].where, "tls.grpc", "it applies to ports.grpc_tls, which is off; ports.grpc has no TLS"
+        )
+    elif inherits_certificate and "grpc_port" in found.origins and "grpc_tls_port" not in found.origins:
+        found.concern(
+            *found.origin("grpc_port"),
+            "this port has no TLS, although a certificate is set: use ports.grpc_tls, or set that to -1 to confirm",
         )
 
 
@@ -103,7 +125,7 @@ def _check_certificate(found: Found, prefix: str, files: HttpsFiles) -> None:
     if expiry and expiry not in found.warnings:
         found.warnings.append(expiry)  # `rostra doctor` has its own test for this
     if is_readable:
-        found.concern(
+        found.exposure(
             *found.origin(f"{prefix}_key_file"),
             f"every user of this host can read the private key: chmod o-r {files.key}",
         )
@@ -113,7 +135,7 @@ def _check_ciphers(found: Found, prefix: str, files: HttpsFiles) -> None:
     from rostra.runtime.tls import cipher_suites
 
     suites = cipher_suites(files.ciphers)
-    if unusable := [name for name, usable in suites.items() if not usable]:
+    if unusable := [name for name, usable in suites.items() if not usable and name not in _SUITES_OF_TLS_1_3]:
         rest = "" if any(suites.values()) else "; none is left, so TLS 1.3 is required"
         found.concern(
             *found.origin(f"{prefix}_ciphers"), f"unknown or weak, and not offered: {', '.join(unusable)}{rest}"

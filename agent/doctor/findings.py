@@ -48,13 +48,13 @@ class Test(NamedTuple):
     mend: str
     judge: Callable[[Facts], Verdict]
     because: tuple[str, ...] = ()  # a fault of these explains one of this
-    remark: Callable[[Facts], str] | None = None  # what is worth knowing although it is no fault
+    notes: Callable[[Facts], Sequence[str]] | None = None  # what is worth knowing although it is no fault
 
 
 class Finding(NamedTuple):
     """One line of the report. `status`: FAULT, HEALTHY or UNKNOWN; only a fault has `mend`.
 
-    `found` describes the fault, or is the remark of a healthy test.
+    `found` describes the fault, or is a note, which has the status HEALTHY.
     """
 
     name: str
@@ -65,17 +65,17 @@ class Finding(NamedTuple):
 
 
 def examine(facts: Facts) -> list[Finding]:
-    """All tests in their order; one with several faults has several findings."""
+    """All tests in their order; one with several faults or notes has several findings."""
     verdicts = {test.name: None if (told := test.judge(facts)) is None else list(told) for test in TESTS}
     findings = []
     for test in TESTS:
         faults = verdicts[test.name]
         if faults is None or (faults and any(verdicts[cause] for cause in test.because)):
             findings.append(Finding(test.name, UNKNOWN, test.holds))
-        elif not faults:
-            findings.append(Finding(test.name, HEALTHY, test.holds, test.remark(facts) if test.remark else ""))
-        else:
-            findings += [Finding(test.name, FAULT, test.holds, f.found, f.mend or test.mend) for f in faults]
+            continue
+        lines = [Finding(test.name, FAULT, test.holds, f.found, f.mend or test.mend) for f in faults]
+        lines += [Finding(test.name, HEALTHY, test.holds, note) for note in (test.notes(facts) if test.notes else ())]
+        findings += lines or [Finding(test.name, HEALTHY, test.holds)]
     return findings
 
 
@@ -87,7 +87,12 @@ def _configuration(facts: Facts) -> Verdict:
 
 
 def _settings(facts: Facts) -> Verdict:
-    return None if facts.config is None else [Fault(concern) for concern in facts.config.concerns]
+    return None if facts.config is None else [Fault(exposure) for exposure in facts.config.exposures]
+
+
+def _settings_notes(facts: Facts) -> Sequence[str]:
+    config = facts.config
+    return () if config is None else [concern for concern in config.concerns if concern not in config.exposures]
 
 
 def _config_access(facts: Facts) -> Verdict:
@@ -252,9 +257,9 @@ def _fast_path(facts: Facts) -> Verdict:
     return [Fault(f"the HTTP fast path is off, so requests are slower: {problem}")] if problem else []
 
 
-def _fast_path_settings(facts: Facts) -> str:
+def _fast_path_settings(facts: Facts) -> Sequence[str]:
     settings = facts.api.fast_path_disabled_by if facts.api else ()
-    return f"the HTTP fast path is off because of {', '.join(settings)}" if settings else ""
+    return [f"the HTTP fast path is off because of {', '.join(settings)}"] if settings else []
 
 
 def _proxies(facts: Facts) -> Verdict:
@@ -454,9 +459,10 @@ TESTS = (
     ),
     Test(
         "settings",
-        "the agent applies every setting as it is written",
-        "correct or remove the setting; docs/configuration.md lists the unsupported ones",
+        "every protection that the configuration asks for applies",
+        "change the setting or the file as the line says, then reload or restart the agent",
         _settings,
+        notes=_settings_notes,
     ),
     Test(
         "config-access",
@@ -549,7 +555,7 @@ TESTS = (
         "the HTTP fast path works with the installed aiohttp",
         "install the version of aiohttp that Rostra's `constraints.txt` names, and restart the agent",
         _fast_path,
-        remark=_fast_path_settings,
+        notes=_fast_path_settings,
     ),
     Test(
         "proxies",

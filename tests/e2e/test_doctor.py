@@ -212,12 +212,12 @@ def fault(name: str, found: str) -> Callable[[Callable[[Hosts], Iterator[Look]]]
     return add
 
 
-def extra(hosts: Hosts, settings: dict[str, Any]) -> AbstractContextManager[Path]:
+def extra(hosts: Hosts, settings: dict[str, Any], name: str = "zz.json") -> AbstractContextManager[Path]:
     """Another file in the configuration of c1, whose agent does not read it."""
 
     @contextmanager
     def there() -> Iterator[Path]:
-        path = hosts.configure("c1", settings, "zz.json")
+        path = hosts.configure("c1", settings, name)
         try:
             yield path
         finally:
@@ -244,9 +244,9 @@ def a_typing_error_in_the_configuration(hosts: Hosts) -> Iterator[Look]:
         yield Look()
 
 
-@fault("settings", "log_file: not supported")
-def an_unsupported_setting(hosts: Hosts) -> Iterator[Look]:
-    with extra(hosts, {"log_file": "/var/log/rostra.log"}):
+@fault("settings", "ZZ.JSON: skipped")
+def a_skipped_file_beside_an_unsupported_setting(hosts: Hosts) -> Iterator[Look]:
+    with extra(hosts, {}, "ZZ.JSON"), extra(hosts, {"log_file": "/var/log/rostra.log"}):
         yield Look()
 
 

@@ -9,7 +9,7 @@ import pytest
 from rostra.agent.config import ConfigErrors, load
 from rostra.agent.config.ignored import IGNORED
 from rostra.agent.doctor.facts import Facts
-from rostra.agent.doctor.findings import FAULT, examine
+from rostra.agent.doctor.findings import FAULT, HEALTHY, examine
 
 BASE = ["-data-dir=/nonexistent/rostra", "-bind=127.0.0.1", "-node=n1"]
 UUID = "11111111-2222-3333-4444-555555555555"
@@ -55,8 +55,11 @@ def test_acl_settings_that_do_less_than_they_seem_get_a_warning(text, said):
 
 
 def test_auto_config_without_acl_settings_does_not_start():
-    assert "start without access control" in error_of("auto_config { enabled = true }")
-    assert "auto_config.enabled" in of("auto_config { enabled = true } acl { enabled = true }").concerns[0]
+    automatic = "auto_config { enabled = true }"
+    for acl in ("", "acl { enabled = true }", 'acl_datacenter = "dc1"', 'acl { default_policy = "deny" }'):
+        assert "start without access control" in error_of(f"{automatic} {acl}")
+    for acl in ('acl { enabled = true default_policy = "deny" }', "acl { enabled = false }"):
+        assert "auto_config.enabled" in of(f"{automatic} {acl}").concerns[0]
     assert of("auto_config { enabled = false }").concerns == ()
 
 
@@ -81,6 +84,14 @@ def test_misspelt_key_is_an_error_with_the_likely_key(key, meant):
     assert re.fullmatch(rf'-hcl:2:\d+: {key}: unknown configuration key; did you mean "{meant}"\?', message)
 
 
+@pytest.mark.parametrize(
+    ("key", "meant"),
+    [("tls.verify_incoming", "defaults.verify_incoming"), ("acl.initial_management", "tokens.initial_management")],
+)
+def test_key_outside_of_its_block_is_an_error_that_names_the_block(key, meant):
+    assert error_of(nested(key, "x")).endswith(f'{key}: unknown configuration key; did you mean "{meant}"?')
+
+
 @pytest.mark.parametrize("block", ["defaults", "https", "grpc", "internal_rpc"])
 def test_every_tls_block_takes_all_keys_of_consul(block):
     texts = "".join(f'{key} = "" ' for key in ("ca_file", "ca_path", "cert_file", "key_file", "tls_cipher_suites"))
@@ -98,7 +109,7 @@ def test_every_ignored_key_is_named_and_its_value_is_not(row):
         if name.startswith("-"):
             config = of("", name if name[1:] in ("syslog", "rejoin") or "disable" in name else f"{name}=s3cret")
         else:
-            config = of("acl { enabled = true } " + nested(key, "s3cret"))
+            config = of("acl { enabled = false } " + nested(key, "s3cret"))
         (warning,) = config.warnings
         assert key in warning
         assert "s3cret" not in warning
@@ -125,7 +136,7 @@ def test_unsupported_key_gets_its_own_warning_only_if_its_value_asks_for_more(ke
 def test_doctor_repeats_each_warning_of_its_own():
     config = of('log_file = "/var/log/x" primary_datacenter = "dc2" raft_protocol = 3')
     found = [one for one in examine(Facts(0.0, "", config=config)) if one.name == "settings"]
-    assert [(one.status, one.found) for one in found] == [(FAULT, concern) for concern in config.concerns]
+    assert [(one.status, one.found) for one in found] == [(HEALTHY, concern) for concern in config.concerns]
     assert len(found) == 2
 
 
@@ -179,7 +190,7 @@ def test_unusable_value_is_replaced_with_a_warning(text, name, applies):
         ("ports { grpc = -2 }", "grpc_port", -1),
         ('unix_sockets { mode = "00660" }', "unix_mode", "00660"),
         ('telemetry { statsd_address = "[::1]:8125" }', "statsd_address", "[::1]:8125"),
-        ('serf_lan_allowed_cidrs = ["10.0.0.0/8"]', "node_networks", ("10.0.0.0/8",)),
+        ('serf_lan_allowed_cidrs = ["127.0.0.0/8"]', "node_networks", ("127.0.0.0/8",)),
     ],
 )
 def test_value_of_consul_is_taken(text, name, applies):
@@ -238,3 +249,26 @@ def test_vault_option_that_decides_whom_to_trust_is_not_ignored():
     vault = 'address = "https://v" root_pki_path = "p" token = "t"'
     assert "use ca_file" in error_of(ca_config(f'{vault} ca_path = "/etc/cas"', "vault"))
     assert "tls_skip_verify" in of(ca_config(f"{vault} tls_skip_verify = true", "vault")).concerns[0]
+
+
+def test_allowed_networks_without_the_nodes_own_address_get_a_warning():
+    (concern,) = of('serf_lan_allowed_cidrs = ["10.0.0.0/8", "::/0"]').concerns
+    assert "serf_lan_allowed_cidrs: this node's own address 127.0.0.1 is not in it" in concern
+    assert of('serf_lan_allowed_cidrs = ["10.0.0.0/8", "127.0.0.0/8"]').concerns == ()
+
+
+@pytest.mark.parametrize(
+    ("text", "status"),
+    [
+        ('log_file = "/var/log/consul/"', HEALTHY),
+        ('retry_join_wan = ["10.0.0.1"]', HEALTHY),
+        ("ui = true ui_config { enabled = false }", HEALTHY),
+        ('dns_config { recursor_timeout = "60s" }', HEALTHY),
+        ('acl { default_policy = "deny" }', FAULT),
+        ("ports { grpc = 8502 } tls { grpc { verify_incoming = true } }", FAULT),
+    ],
+)
+def test_doctor_repeats_each_warning_but_fails_only_for_missing_protection(text, status):
+    config = of(text)
+    (finding,) = (one for one in examine(Facts(0, "0.2.0", config=config)) if one.name == "settings")
+    assert (finding.status, finding.found) == (status, config.concerns[0])

@@ -40,6 +40,11 @@ def test_entry_with_the_suffix_that_is_no_readable_file_is_an_error(conf, make, 
         assert str(problem).startswith(f"cannot read the configuration file conf/acl.hcl: {reason}")
 
 
+def test_file_that_is_masked_with_dev_null_sets_nothing(conf):
+    (conf / "telemetry.hcl").symlink_to(os.devnull)
+    assert load(["-config-dir=conf"]).warnings == ()
+
+
 def test_dangling_link_to_a_directory_is_an_error(conf):
     os.symlink("/nonexistent/conf", "gone")
     for argv in (["-config-dir=gone"], ["-config-file=gone"]):

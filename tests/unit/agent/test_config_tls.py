@@ -92,6 +92,28 @@ def test_tls_grpc_without_its_port_gets_a_warning():
     assert "ports.grpc has no TLS" in concern
 
 
+def test_certificate_beside_a_plain_grpc_port_gets_a_warning():
+    def concerns(text):
+        return load([*BASE[:3], "-grpc-port=8502", f"-hcl={text}"]).concerns
+
+    for text in (CERTS, f"tls {{ defaults {{ {CERTS} }} }}"):
+        (concern,) = concerns(text)
+        assert "-grpc-port: this port has no TLS, although a certificate is set" in concern
+    assert concerns(f"{CERTS} ports {{ grpc_tls = -1 }}") == concerns(f"tls {{ https {{ {CERTS} }} }}") == ()
+
+
+@pytest.mark.parametrize(("listener", "port"), [(HTTPS, "https"), (GRPC, "grpc_tls")])
+def test_port_that_stays_open_until_the_restart_keeps_its_tls_settings(listener, port):
+    tls_block = f'tls {{ defaults {{ {CERTS} ca_file = "a/{CA}" verify_incoming = true }} }}'
+    running = load([*BASE[:3], f"-hcl=ports {{ {port} = 8501 }} {tls_block}"])
+    node = SimpleNamespace(cert_path=f"a/{CERT}", key_path=f"a/{KEY}", version=1, anchors_pem="")
+    tls = ListenerTls(listener, running, node)
+    reloaded = load(BASE[:3], running)
+    tls.follow(reloaded)
+    assert accepted(tls.context) == ["a"]
+    assert f"ports.{port}" in reloaded.needs_restart
+
+
 def test_ca_path_trusts_every_file_below_it():
     os.makedirs("cas/more")
     text = f'{CERTS} ca_path = "cas" verify_incoming = true'
@@ -128,10 +150,17 @@ def test_cipher_suites_restrict_tls_1_2():
     assert concern.endswith("not offered: TLS_RSA_WITH_RC4_128_SHA; none is left, so TLS 1.3 is required")
 
 
+def test_cipher_suites_of_tls_1_3_are_not_called_weak():
+    assert (
+        of(f'{CERTS} tls_cipher_suites = "TLS_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"').concerns == ()
+    )
+
+
 def test_key_that_others_can_read_gets_a_warning_and_one_that_they_can_write_is_refused():
     os.chmod(f"a/{KEY}", 0o644)
     (concern,) = of(CERTS).concerns
     assert concern.endswith(f"key_file: every user of this host can read the private key: chmod o-r a/{KEY}")
+    assert of(CERTS).exposures == (concern,)
     assert handshake(served(CERTS))
     os.chmod(f"a/{KEY}", 0o646)
     assert error_of(CERTS).endswith(f"key_file: a/{KEY}: other users of this host can change it")
@@ -191,3 +220,34 @@ async def test_auto_reload_follows_certificates_cas_and_configuration_files(monk
         await until(lambda: in_force.config.log_level == "debug")
     finally:
         polling.cancel()
+
+
+@pytest.mark.parametrize(
+    ("key", "text"),
+    [
+        ("verify_incoming", f'verify_incoming = true ca_file = "a/{CA}"'),
+        ("tls.grpc.verify_incoming", f'tls {{ grpc {{ verify_incoming = true ca_file = "a/{CA}" }} }}'),
+        ("http_config.block_endpoints", 'http_config { block_endpoints = ["/v1/kv"] }'),
+        ("http_config.allow_write_http_from", 'http_config { allow_write_http_from = ["10.0.0.0/8"] }'),
+        ("check_targets", 'check_targets = ["10.0.0.0/8"]'),
+    ],
+)
+async def test_only_a_manual_reload_turns_a_restriction_off(monkeypatch, key, text):
+    monkeypatch.setattr(reload, "POLL_S", 0.005)
+    failures = []
+    log = SimpleNamespace(err=lambda _, reason: failures.append(reason), info=lambda *_, **__: None)
+    monkeypatch.setattr(reload, "log", log)
+    Path("restrict.hcl").write_text(text)
+    read = partial(load, [*BASE, f"-hcl={CERTS}", "-config-file=restrict.hcl", "-auto-reload-config"])
+    in_force = InForce(running := read())
+    reloading = reload.Reload(SimpleNamespace(over_http=tuple, readings=0, services={}, checks={}), in_force, read)
+    polling = asyncio.create_task(reloading.when_files_change())
+    try:
+        Path("restrict.hcl").write_text("")  # as `render > restrict.hcl` leaves it if the command fails
+        await until(lambda: failures or in_force.config is not running)
+    finally:
+        polling.cancel()
+    assert in_force.config is running
+    assert key in failures[0]
+    assert "rostra reload" in failures[0]
+    assert await reloading() != running

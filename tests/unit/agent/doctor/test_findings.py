@@ -71,7 +71,7 @@ def test_a_healthy_host_has_no_fault_and_nothing_is_said_of_what_it_does_not_hav
 
 HIDDEN = File("/etc/rostra.d/b.hcl", 0, 0, FILE | 0o640)
 CASES: list[tuple[str, str, dict[str, Any]]] = [
-    ("settings", "log_file: not supported", {"config": replace(CONFIG, concerns=("log_file: not supported",))}),
+    ("settings", "nothing is denied", {"config": replace(CONFIG, exposures=("nothing is denied",))}),
     ("config-access", "rostra, who runs the agent, cannot read /etc/rostra.d/b.hcl", {"config_files": (HIDDEN,)}),
     ("config-access", "/d", {"config_files": (File("/d", 0, 997, DIRECTORY | 0o640),)}),
     ("secret-files", "/a holds a secret", {"config_files": (File("/a", 0, 997, FILE | 0o644, is_secret=True),)}),
