@@ -41,12 +41,14 @@ class AgentRights:
         self._is_old |= hashes is None or _RIGHTS in hashes
 
     async def __call__(self, caller: Caller) -> Known:
-        """Raises Denied for a token that nobody knows, and NoLeader for a new one while no server answers."""
+        """Raises Denied for a token that does not exist, and NoLeader for a new one while no leader can confirm it."""
+        has_leader = True
         is_cached = caller.token in self._known and self._down_policy not in ("deny", "allow")
         try:
             async with asyncio.timeout(FRESH_S if is_cached else ASK_S):
                 await self._servers.barrier("default")
         except (NoLeader, TimeoutError):
+            has_leader = False
             if self._down_policy == "deny":
                 raise Denied(f'{DENIED}: no server can be asked, and acl.down_policy is "deny"') from None
             if self._down_policy == "allow":
@@ -57,7 +59,15 @@ class AgentRights:
         known = self._known.get(caller.token)
         if known is not None:
             return known
-        told = await self._servers.act("acl.rights", {}, caller=Caller(caller.token), timeout_s=ASK_S)
+        try:
+            told = await self._servers.act("acl.rights", {}, caller=Caller(caller.token), timeout_s=ASK_S)
+        except Denied:
+            if has_leader:
+                raise
+            if is_cached:  # the barrier had only FRESH_S; now that the entry is gone, it gets ASK_S
+                return await self(caller)
+            # That server may lag behind, and a proxy or native service that gets 403 closes its connections.
+            raise NoLeader from None
         if len(self._known) >= KNOWN_MAX:
             self._known.clear()
         grants = frozenset(Grant(*grant) for grant in told["grants"])

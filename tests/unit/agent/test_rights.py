@@ -54,3 +54,17 @@ async def test_the_down_policy_may_deny_or_allow_everything_instead() -> None:
     with pytest.raises(Denied, match=r"acl\.down_policy"):
         await strict(Caller("known"))
     assert (await open_(Caller("new"))).can.service_write("db")
+
+
+async def test_a_server_without_a_leader_cannot_say_that_a_token_does_not_exist() -> None:
+    class Lagging(Servers):
+        async def act(self, kind: str, args: dict[str, Any], *, caller: Caller, timeout_s: float) -> Any:
+            raise Denied("ACL not found")
+
+    servers = Lagging()
+    rights = AgentRights(servers)  # type: ignore[arg-type]
+    with pytest.raises(Denied):
+        await rights(Caller("new"))
+    servers.is_there = False
+    with pytest.raises(NoLeader):
+        await rights(Caller("new"))
