@@ -100,8 +100,10 @@ async def proxy(request: Request, agent: Agent) -> Response:
 
 async def close_proxy(request: Request, agent: Agent) -> Response | None:
     """In place of a 403, the snapshot that closes a running proxy. Only a proxy's own process asks with `?order`."""
-    asked = request.params["id"], request.token, request.query.get("hash")
-    if not request.query.has("order") or not await agent.proxies.closer.is_due(*asked):
+    query = request.query
+    # A proxy that could not resolve a host name polls without a hash. It then names its snapshot with `uses`.
+    known_hash = query.get("hash") or query.get("uses")
+    if not query.has("order") or not await agent.proxies.closer.is_due(request.params["id"], request.token, known_hash):
         return None
     return Response(200, closed_snapshot(), {"Content-Type": "application/json", "X-Consul-ContentHash": CLOSED_HASH})
 

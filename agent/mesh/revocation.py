@@ -33,6 +33,11 @@ class TokenProblem(NamedTuple):
         return f"closed because {self.reason}. To reopen it, {self.fix}"
 
 
+def _or_grant(state: TokenState, fix: str) -> str:
+    """A token that still exists need not be replaced."""
+    return f"grant the token that permission, or {fix}" if state.exists else fix
+
+
 @dataclass(eq=False, repr=False)
 class Revocations:
     """Follows the token of every registered proxy. `on_change` is called when the state of one of them changes."""
@@ -106,7 +111,7 @@ class Revocations:
         reason = state.cannot_act_as(service)
         # Anyone can present a bad token. That is no problem of a proxy whose process was served with another one.
         if reason and self._process_tokens.get(proxy_id, token) == token:
-            fix = f"restart its process with a token that has service:write on {service}"
+            fix = _or_grant(state, f"restart its process with a token that has service:write on {service}")
             problem = TokenProblem(f"the servers refuse the token of its process: {reason}", fix)
             self._process_problems.setdefault(proxy_id, problem)
         return bool(reason)
@@ -122,6 +127,7 @@ class Revocations:
         if state is None or not (reason := state.cannot_proxy(service)):
             return None
         fix = f"register the service again with a token that has service:write on {service} and may read its intentions"
+        fix = _or_grant(state, fix)
         if proxy.token:
             return TokenProblem(f"the servers refuse the token of its registration: {reason}", fix)
         reason = f"the servers refuse its token ({self.tokens.slot_of(token)}): {reason}"

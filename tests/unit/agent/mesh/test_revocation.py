@@ -132,6 +132,7 @@ async def test_a_refused_proxy_is_closed_and_reopens_with_the_intentions_written
             await waiting
         await eventually(lambda: PROXY in w.local.withheld)
         assert reason in w.closed[PROXY].reason
+        assert ("grant the token that permission" in w.closed[PROXY].fix) == (left is not None)
         assert "first-secret" not in str(w.closed[PROXY])
         w.servers.apply(SetIntention("web", "db", "deny"))
         w.servers.set("first-secret", grants())
