@@ -25,7 +25,8 @@ from rostra.acl.authorizer import DENIED
 from rostra.agent.mesh.division import service_of
 from rostra.agent.mesh.envoys import Envoys
 from rostra.agent.mesh.feed import Feed, closed_routes
-from rostra.agent.mesh.traffic import Setting, View
+from rostra.agent.mesh.traffic import Setting
+from rostra.agent.rights import Known
 from rostra.agent.token_watches import TokenState
 from rostra.connect_proxy.xds import protos
 from rostra.connect_proxy.xds.resources import dump
@@ -113,7 +114,7 @@ class Ads(Server):
             if [*envoys.feeds.values()].count(name) >= OF_PROXY_MAX:
                 raise Timeout(f"{OF_PROXY_MAX} Envoys are connected for {name}, which is the limit")
             feed = _feed_of(envoys, partial(_still, envoys, name, service), is_delta, by_hand=True)
-            feed.admit = rights.admit
+            feed.process_token = rights.known
         built = request.node.user_agent_build_version.version
         feed.version = f"{built.major_number}.{built.minor_number}.{built.patch}"
 
@@ -124,7 +125,7 @@ class Ads(Server):
             try:
                 async with asyncio.TaskGroup() as group:
                     is_trusted = self._is_own or envoys.authorize is None
-                    works = [feed.run(send)] if is_trusted else [feed.run(send), rights.watch()]
+                    works = [feed.run(send)] if is_trusted else [feed.run(send), rights.watch(feed)]
                     tasks = [group.create_task(work) for work in works]
                     while request is not None:
                         asked = protos.asked(request, is_delta)
@@ -170,13 +171,13 @@ class _Rights:
     envoys: Envoys
     proxy_id: str
     token: str = field(repr=False)
-    _view: View | None = field(default=None, repr=False)
+    known: Known = field(init=False)  # set by `ask`
 
     async def ask(self) -> str:
         """The service that it stands for. Raises Denied, also for a proxy that the token could not know of."""
         envoys, shown = self.envoys, repr(self.proxy_id[:128])
-        can = self._can = await envoys.rights_of(Caller(self._in_force))
-        row = envoys.proxy(self.proxy_id)
+        self.known = await envoys.rights_of(Caller(self._in_force))
+        can, row = self.known.can, envoys.proxy(self.proxy_id)
         if not (can.service_write(service_of(row)) if row else can.node_write(envoys.local.node)):
             raise Denied(f"{DENIED}: the token is not that of a proxy {shown} of this agent")
         if row is None:
@@ -189,37 +190,33 @@ class _Rights:
         """Whether the servers themselves refuse its token, and not `acl.down_policy` in their absence."""
         return await self.envoys.configs.revocations.must_close(self.proxy_id, self._in_force)
 
-    def admit(self, view: View) -> None:
-        """A terminating gateway gets the key of each service behind it. Raises Denied."""
-        self._view = view
-        for linked in view.traffic.linked:
-            if not self._can.service_write(name := linked.inbound.service):
-                raise Denied(f"{DENIED}: the token lacks service:write on {name}, which is behind {self.proxy_id}")
-
-    async def watch(self) -> None:
-        """Raises Denied as soon as the servers refuse its token."""
+    async def watch(self, feed: Feed) -> None:
+        """Keep `feed.process_token` current. Raises Denied as soon as the servers refuse the token."""
         configs, changed = self.envoys.configs, asyncio.Event()
+        watches = configs.leaves.watches
         configs.tokens.on_change.append(changed.set)
         try:
             while True:
                 token = self._in_force
-                with configs.leaves.watches.following(token, lambda _: changed.set(), of_proxy=True):
+                with watches.following(token, lambda _: changed.set(), of_proxy=True):
                     while token == self._in_force:
                         changed.clear()
                         # A state from before `ask` may be out of date, so the servers confirm it.
-                        if (known := configs.leaves.watches.state(token)) and known.can != self._can:
-                            self._judge(await configs.leaves.watches.ask(token) or known)
+                        if (state := watches.state(token)) and state.can != self.known.can:
+                            self._judge(token, await watches.ask(token) or state)
+                            feed.process_token = self.known
+                            feed.wake()
                         await changed.wait()
         finally:
             configs.tokens.on_change.remove(changed.set)
 
-    def _judge(self, state: TokenState) -> None:
-        self._can = state.can
+    def _judge(self, token: str, state: TokenState) -> None:
+        if token != self._in_force:
+            return  # the agent's default token was replaced while the servers were asked
+        self.known = Known(state.can, state.who)
         if reason := state.cannot_act_as(self._service):
-            self.envoys.configs.revocations.refused(self.proxy_id, self._in_force, state)
+            self.envoys.configs.revocations.refused(self.proxy_id, token, state)
             raise Denied(f"{DENIED}: {reason}")
-        if self._view is not None:
-            self.admit(self._view)
 
     @property
     def _in_force(self) -> str:

@@ -20,7 +20,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.config.settings import Config
 from rostra.agent.mesh.division import PROXIES, SIDECAR, Division, divide, service_of, settings_of, wants_supervision
 from rostra.agent.mesh.envoy_admin import ADMIN_SOCKET, ADS_SOCKET
@@ -227,8 +227,8 @@ class Envoys:
         found = self.local.services.get(proxy_id)
         return found.row if found is not None and found.row.kind in PROXIES else None
 
-    async def rights_of(self, caller: Caller) -> Authorizer:
-        return (await self.authorize(caller)).can if self.authorize else EVERYTHING
+    async def rights_of(self, caller: Caller) -> Known:
+        return await self.authorize(caller) if self.authorize else Known(EVERYTHING, "token")
 
     @cached_property
     def directory(self) -> Path:

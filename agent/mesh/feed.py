@@ -16,6 +16,7 @@ from hashlib import blake2b
 
 from rostra.agent.mesh.proxycfg import ProxyConfigs
 from rostra.agent.mesh.traffic import EnvoyProxy, Setting, View
+from rostra.agent.rights import Known
 from rostra.connect_proxy.xds import protos, routes
 from rostra.connect_proxy.xds.resources import Compiler
 from rostra.connect_proxy.xds.session import Encoded, Session, Update
@@ -74,7 +75,7 @@ class Fed:
 class Feed:
     """`proxy_ids()`: those that it is to serve, None while that is not known. Call `wake` when they may be others.
 
-    `admit` sees each view before Envoy gets anything of it, and raises where it must not.
+    `process_token` describes the token of an Envoy that was started by hand. Call `wake` after changing it.
     """
 
     configs: ProxyConfigs
@@ -84,7 +85,7 @@ class Feed:
     compiling: asyncio.Lock
     is_shared: bool = False
     version: str = ""
-    admit: Callable[[View], None] = lambda view: None
+    process_token: Known | None = None
     proxies: dict[str, Fed] = field(default_factory=dict)
     _closed_routes: set[str] = field(default_factory=set)
     _woken: asyncio.Event = field(default_factory=asyncio.Event)
@@ -170,7 +171,6 @@ class Feed:
                 fed.is_behind = is_behind
                 async with self.compiling:
                     view = fed.followed.view
-                    self.admit(view)
                     fed.made, changes = await asyncio.to_thread(fed.compile, view)
                 fed.view = view
                 self._want(changes, clock())
@@ -213,7 +213,7 @@ class Feed:
         return blake2b(proxy_id.encode(), digest_size=10).hexdigest() + "~" if self.is_shared else ""
 
     def _follow(self, proxy_ids: list[str], now: float) -> None:
-        services, setting = self.configs.services, self.setting()
+        services, setting, token = self.configs.services, self.setting(), self.process_token
         for proxy_id in self.proxies.keys() - proxy_ids:
             gone = self.proxies.pop(proxy_id)
             gone.followed.close()
@@ -221,16 +221,16 @@ class Feed:
         for proxy_id in proxy_ids:
             fed, service = self.proxies.get(proxy_id), services[proxy_id]
             if fed is None:
-                followed = EnvoyProxy(self.configs, service, setting, self.wake)
+                followed = EnvoyProxy(self.configs, service, setting, self.wake, token)
                 self.proxies[proxy_id] = Fed(self._scope_of(proxy_id), followed, now)
             elif proxy_id not in self.configs.revocations.closed and (
                 not fed.followed.is_of(service)
-                or fed.followed.has_other_permissions
+                or fed.followed.has_other_permissions(token)
                 or fed.followed.setting != setting
                 or (fed.followed.closed and now > fed.since + AGAIN_S)
             ):
                 with closing(fed.followed):  # afterwards, so that what both watch is not asked for again
-                    fed.followed, fed.since = EnvoyProxy(self.configs, service, setting, self.wake), now
+                    fed.followed, fed.since = EnvoyProxy(self.configs, service, setting, self.wake, token), now
 
     def _acknowledge(self) -> None:
         if self.session.has_all(SECRETS):

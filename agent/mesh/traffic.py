@@ -24,6 +24,7 @@ from rostra.agent.mesh.watched import Watched
 from rostra.agent.registration.bounds import ports_of
 from rostra.agent.registration.local import listener_address
 from rostra.agent.registration.registered import LocalService
+from rostra.agent.rights import Known
 from rostra.connect_proxy.snapshot import UPSTREAMS_MAX, Address, Endpoint, ProxySnapshot
 from rostra.connect_proxy.xds.clusters import targets_of
 from rostra.connect_proxy.xds.traffic import Entries, Inbound, Linked, Outbound, Tiers, Traffic
@@ -76,12 +77,22 @@ class _Instances:
 
 
 class EnvoyProxy(FollowedProxy):
-    """`changed` is called when there is another `view`, or a `failure`."""
+    """`changed` is called when there is another `view`, or a `failure`.
+
+    `process_token` describes the token of an Envoy that was started by hand. A terminating gateway gets the key of a
+    service only if both that token and the one of its registration may have it.
+    """
 
     def __init__(
-        self, owner: ProxyConfigs, service: LocalService, setting: Setting, changed: Callable[[], None]
+        self,
+        owner: ProxyConfigs,
+        service: LocalService,
+        setting: Setting,
+        changed: Callable[[], None],
+        process_token: Known | None = None,
     ) -> None:
         super().__init__(owner, service)
+        self._process_token = process_token
         self.setting, self._tell = setting, changed
         self.view: View | None = None
         self._of_own = Watched(owner.results, self._changed, token=self.token)
@@ -100,11 +111,10 @@ class EnvoyProxy(FollowedProxy):
         self._follow_leaves(())
         self._follow_instances(())
 
-    @property
-    def has_other_permissions(self) -> bool:
-        """Whether this is a terminating gateway whose token may now serve other services than when it was made."""
-        is_terminating = self.row.kind == gateways.TERMINATING
-        return is_terminating and self._token_state != self._owner.leaves.watches.state(self.token)
+    def has_other_permissions(self, process_token: Known | None) -> bool:
+        """Whether this is a terminating gateway whose tokens may now serve other services than when it was made."""
+        now = self._owner.leaves.watches.state(self.token), process_token
+        return self.row.kind == gateways.TERMINATING and now != (self._token_state, self._process_token)
 
     def why_not_yet(self) -> str:
         """While there is no view."""
@@ -318,8 +328,8 @@ class EnvoyProxy(FollowedProxy):
         named = {one["Name"]: one for one in self._own.entry(self.row.kind).get("Services", ())}
         links, leaves = self._expanded(named, outside), self._owner.leaves
         for name in list(links):
-            if self._token_state and (reason := self._token_state.cannot_proxy(name)):
-                self._problems.append(f"{name} is closed, because {reason}: grant the gateway's token that permission")
+            if reason := self._cannot_link(name):
+                self._problems.append(f"{name} is closed, because {reason}: grant the token that permission")
                 del links[name]
         self._follow_leaves(links)
         for name, link in links.items():
@@ -330,6 +340,12 @@ class EnvoyProxy(FollowedProxy):
                 self._problems.append(f"{name} is closed, for it has no leaf: {self.named(error).message}")
             elif self.view is None:  # an Envoy that has outlived the agent would lose that service meanwhile
                 self._of_entries.lacks()
+
+    def _cannot_link(self, service: str) -> str:
+        """Why this terminating gateway may not serve `service`; "" if it may."""
+        if self._process_token and not self._process_token.can.service_write(service):
+            return f"Envoy's {self._process_token.who} lacks service:write on {service}"
+        return self._token_state.cannot_proxy(service) if self._token_state else ""
 
     def _outside(self, service: Inbound) -> dict[str, Tiers]:
         if given := service.entry("service-defaults").get("Destination"):

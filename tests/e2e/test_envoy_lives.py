@@ -282,7 +282,7 @@ def test_the_keys_behind_a_terminating_gateway_need_a_right_to_each(closed: Clos
     write(agent, entry("terminating-gateway", "exit", Services=[{"Name": "billing"}]))
     token = closed.token_of("exit", "billing")["SecretID"]
     flags = [f"-token={token}", "-admin-bind={}:{}".format(*admin), "-grpc-addr={}:{}".format(*closed.grpc)]
-    envoy = started(processes, json.loads(agent.said("connect", "envoy", "-bootstrap", "-proxy-id=exit", *flags)))
+    started(processes, json.loads(agent.said("connect", "envoy", "-bootstrap", "-proxy-id=exit", *flags)))
 
     def has_key_of(service: str) -> bool:
         with suppress(OSError):
@@ -291,7 +291,8 @@ def test_the_keys_behind_a_terminating_gateway_need_a_right_to_each(closed: Clos
 
     eventually("it has billing's", lambda: has_key_of("billing"), 30, 0.1)
     write(agent, entry("terminating-gateway", "exit", Services=[{"Name": "billing"}, {"Name": "vault"}]))
-    eventually("it is refused", lambda: has_key_of("vault") or "service:write on vault" in envoy.log, 20, 0.1)
+    eventually("vault is closed", lambda: "service:write on vault" in str(status(agent, "exit")["Problems"]), 20, 0.1)
+    eventually("Envoy is up to date", lambda: status(agent, "exit")["Envoy"]["Current"])
     assert (has_key_of("billing"), has_key_of("vault")) == (True, False)
     agent.api.done("/v1/agent/service/deregister/exit")
 

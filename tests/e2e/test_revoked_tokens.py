@@ -11,7 +11,7 @@ import signal
 import socket
 import ssl
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -89,8 +89,8 @@ class Callee:
         write(agent, entry("service-defaults", name, Protocol=protocol), intentions(name, web="allow"))
         return cls(agent, name, app, free_port(agent.host), mesh_client(agent, "web"))
 
-    def register(self, secret: str = "", **config: Any) -> None:
-        proxy = {"LocalServiceAddress": self.app.host, "Config": config}
+    def register(self, secret: str = "", upstreams: Sequence[Any] = (), **config: Any) -> None:
+        proxy = {"LocalServiceAddress": self.app.host, "Upstreams": upstreams, "Config": config}
         sidecar = {"Port": self.port, "Checks": [], "Proxy": proxy}
         service = {"Name": self.name, "Port": self.app.port, "Connect": {"SidecarService": sidecar}}
         self.agent.api.done(f"/v1/agent/service/register?token={secret}", service)
@@ -204,12 +204,25 @@ def test_a_narrowed_token_closes_its_proxies_until_it_has_the_permission_again(h
         grant.delete("role")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_an_expired_token_closes_its_proxies(host: Host) -> None:
     callees, grant = both(host.agent, host.app, ExpirationTTL="1m")
     with closes(*callees):
         expired = lambda: host.agent.api.get(f"/v1/acl/token/self?token={grant.secret}").status == 403  # noqa: E731
         eventually("the token has expired", expired, 70, 0.2)
+
+
+def test_a_proxy_closes_although_it_cannot_resolve_the_address_of_an_upstream(host: Host) -> None:
+    """Such a proxy polls without the hash of its snapshot. The resolver rejects this name without a DNS query."""
+    agent, callee = host.agent, Callee.of(host.agent, host.app, "tcp")
+    sidecar = {"Kind": "connect-proxy", "Service": "far-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "far"}}
+    agent.api.done("/v1/catalog/register", {"Node": "far", "Address": "far..invalid", "Service": sidecar})
+    grant = Grant.of(agent, callee.name)
+    upstream = {"DestinationName": "far", "LocalBindAddress": agent.host, "LocalBindPort": free_port(agent.host)}
+    callee.register(grant.secret, [upstream])
+    with closes(callee):
+        eventually("it has tried", lambda: "host name cannot be resolved" in agent.process.log)
+        grant.delete()
 
 
 def test_replacing_a_token_before_it_is_deleted_ends_no_connection(host: Host) -> None:
@@ -238,10 +251,23 @@ def by_hand(host: Host, processes: Processes, kind: str, callee: Callee, secret:
         flags += [f"-listen={agent.host}:{callee.port}", f"-service-addr={host.app.host}:{host.app.port}"]
         processes.start([*ROSTRA, "connect", "proxy", *flags, f"-service={callee.name}"])
     else:
-        flags += [f"-admin-bind={agent.host}:{free_port(agent.host)}", "-grpc-addr={}:{}".format(*host.grpc)]
-        bootstrap = agent.said("connect", "envoy", "-bootstrap", *flags, f"-sidecar-for={callee.name}")
-        text = json.dumps(json.loads(bootstrap.replace("DELTA_GRPC", "GRPC") if kind == "sotw" else bootstrap))
-        processes.start([find_envoy(), "--config-yaml", text, "--disable-hot-restart", "--concurrency", "1"])
+        start_envoy(host, processes, f"-sidecar-for={callee.name}", secret, is_delta=kind == "delta")
+
+
+def start_envoy(host: Host, processes: Processes, proxy_flag: str, secret: str, *, is_delta: bool = True) -> None:
+    agent = host.agent
+    flags = [f"-admin-bind={agent.host}:{free_port(agent.host)}", "-grpc-addr={}:{}".format(*host.grpc)]
+    bootstrap = agent.said("connect", "envoy", "-bootstrap", f"-token={secret}", proxy_flag, *flags)
+    text = json.dumps(json.loads(bootstrap if is_delta else bootstrap.replace("DELTA_GRPC", "GRPC")))
+    processes.start([find_envoy(), "--config-yaml", text, "--disable-hot-restart", "--concurrency", "1"])
+
+
+def behind_gateway(callees: list[Callee], port: int) -> None:
+    """Register them without sidecars, and send their calls to the terminating gateway on that port."""
+    for one in callees:
+        domain = one.agent.api.get("/v1/connect/ca/roots").json()["TrustDomain"]
+        one.agent.api.done("/v1/agent/service/register", {"Name": one.name, "Port": one.app.port})
+        one.port, one.server_name = port, f"{one.name}.default.dc1.internal.{domain}"
 
 
 def test_proxies_that_were_started_by_hand_close_when_their_own_token_is_refused(
@@ -279,10 +305,7 @@ def test_gateways_close_what_their_token_may_no_longer_serve(host: Host) -> None
     )
     for gateway in ({"Name": "exit", "Kind": "terminating-gateway", "Port": port}, {"Name": "edge"}):
         agent.api.done(f"/v1/agent/service/register?token={grant.secret}", {"Kind": "ingress-gateway"} | gateway)
-    domain = agent.api.get("/v1/connect/ca/roots").json()["TrustDomain"]
-    for one in outside:
-        agent.api.done("/v1/agent/service/register", {"Name": one.name, "Port": host.app.port})
-        one.port, one.server_name = port, f"{one.name}.default.dc1.internal.{domain}"
+    behind_gateway(outside, port)
     outside[1].opens()
     with closes(outside[0]):
         grant.set_rules(rules("exit", "edge", names[1]))
@@ -294,6 +317,30 @@ def test_gateways_close_what_their_token_may_no_longer_serve(host: Host) -> None
         with closes(outside[1]):
             grant.delete()
         eventually("the ingress gateway has closed", lambda: not outside[1].answers(kept), 5)
+
+
+def test_a_terminating_gateway_closes_only_the_services_that_the_token_of_its_process_lacks(
+    host: Host, processes: Processes
+) -> None:
+    agent, port = host.agent, free_port(host.agent.host)
+    kept, added = outside = [Callee.of(agent, host.app, "http") for _ in range(2)]
+    gateway = {"Name": "egress", "Kind": "terminating-gateway", "Port": port, "Proxy": {"Config": {"supervise": False}}}
+    agent.api.done("/v1/agent/service/register", gateway)
+    behind_gateway(outside, port)
+    grant = Grant.of(agent, "egress", kept.name)
+    write(agent, entry("terminating-gateway", "egress", Services=[{"Name": kept.name}]))
+    start_envoy(host, processes, "-proxy-id=egress", grant.secret)
+    kept.opens()
+    with closing(kept.connect()) as connection:
+        assert kept.answers(connection)
+        write(agent, entry("terminating-gateway", "egress", Services=[{"Name": one.name} for one in outside]))
+        reason = f"'{grant.token['AccessorID']}' lacks service:write on {added.name}"
+        eventually("the status names the token", lambda: reason in "".join(status(agent, "egress")["Problems"]), 5)
+        assert (kept.answers(), added.answers()) == (True, False)
+        grant.set_rules(rules("egress", kept.name, added.name))
+        with closes(added):
+            grant.set_rules(rules("egress", kept.name))
+        assert kept.answers(connection)
 
 
 def test_a_native_service_closes_open_connections_after_a_deny_and_when_its_token_is_refused(host: Host) -> None:
@@ -356,27 +403,26 @@ def test_a_parked_query_ends_when_its_token_loses_the_permission(host: Host) -> 
             assert [connection.getresponse().status for connection in connections] == [403] * 3
 
 
-@pytest.mark.long
-def test_neither_the_leaf_nor_the_proxy_of_a_deleted_token_holds_up_a_rotation(host: Host) -> None:
-    api = host.agent.api
-    callees, grant = both(host.agent, host.app)
-    native = Grant.of(host.agent, "job")
-    for _ in range(2):
-        assert api.get(f"/v1/agent/connect/ca/leaf/job?token={native.secret}").status == 200
-    with closes(*callees):
-        grant.delete()
-        native.delete()
+@pytest.mark.slow
+def test_neither_the_leaf_nor_the_proxy_of_a_deleted_token_holds_up_a_rotation(processes: Processes) -> None:
+    """On an agent of its own: any other leaf would be renewed at a random time within 30 seconds."""
+    agent = processes.dev("n2", acl_flag(str(uuid.uuid4())), ONE_THREAD)
+    api, grant = agent.api, Grant.of(agent, "job", *PROTOCOLS)
+    for name in PROTOCOLS:
+        write(agent, entry("service-defaults", name, Protocol=name))
+        service = {"Name": name, "Port": 1, "Connect": {"SidecarService": {"Port": free_port(agent.host)}}}
+        api.done(f"/v1/agent/service/register?token={grant.secret}", service)
+    eventually("both proxies have a leaf", lambda: all(status(agent, one)["LeafValidBefore"] for one in PROTOCOLS), 20)
+    for _ in range(2):  # only a leaf that is requested again is renewed
+        assert api.get(f"/v1/agent/connect/ca/leaf/job?token={grant.secret}").status == 200
+    grant.delete()
+    agent.said("connect", "ca", "rotate", "-detach")
+    eventually("the rotation finishes", lambda: agent.rostra("connect", "ca", "rotate", "-finish").status == 0, 30, 1)
+    gauges = api.get("/v1/agent/metrics").json()["Gauges"]
+    assert [one["Value"] for one in gauges if "leaf-certs.failing" in one["Name"]] == [0]
 
-    def gauge(name: str) -> float:
-        return next(one["Value"] for one in api.get("/v1/agent/metrics").json()["Gauges"] if name in one["Name"])
 
-    host.agent.said("connect", "ca", "rotate", "-detach")
-    finish = "connect", "ca", "rotate", "-finish"
-    eventually("the rotation finishes", lambda: host.agent.rostra(*finish).status == 0, 60, 1)
-    assert gauge("leaf-certs.failing") == 0
-
-
-@pytest.mark.long
+@pytest.mark.slow
 def test_proxies_outlive_an_outage_but_not_a_token_deleted_while_the_agent_was_away(
     processes: Processes,
 ) -> None:
