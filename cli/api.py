@@ -18,7 +18,7 @@ from typing import IO, Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 from rostra.cli.errors import Failed
-from rostra.cli.output import joined
+from rostra.cli.output import joined, tabbed
 from rostra.runtime.client_settings import address_from, choose_token, tls_context
 from rostra.runtime.inputs import InputError, clean_secret
 
@@ -53,7 +53,8 @@ class ApiError(Failed):
         if code == 403 and ("Permission denied" in text or "ACL" in text):  # else a token would not help
             hint = "; give a token with -token or CONSUL_HTTP_TOKEN"
         # The agent lists several errors on several lines. Indented, none can pass for a message of its own.
-        super().__init__(joined(f"Unexpected response code: {code} ({text}){hint}".split("\n"), "\n  "))
+        lines = f"Unexpected response code: {code} ({text}){hint}".split("\n")
+        super().__init__(joined(map(tabbed, lines), "\n  "))
         self.code, self.text = code, text
 
 

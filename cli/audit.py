@@ -34,7 +34,7 @@ def _show(call: Call) -> None:
     entries = [one for one in found if "End" not in one]
     if call["format"] == "json":
         for one in entries:
-            say(as_json(one))
+            say(as_json(one, ensure_ascii=True))
         return
     rows = [[one["At"], one["Actor"], one["Source"], one["Kind"], " ".join(one["On"])] for one in entries]
     say(columns([["At", "Actor", "From", "Kind", "On"], *rows]) if rows else "Nothing fits.")

@@ -38,7 +38,7 @@ def _show(call: Call, found: Json) -> None:
             say(f"{name + ':':<14}{value}")
     for name in ("BindVars", "Config"):
         if found.get(name):
-            say(f"{name}:", as_json(found[name], 2))
+            say(f"{name}:", as_json(found[name], 2, ensure_ascii=True))
 
 
 def _list(call: Call, kind: str) -> None:

@@ -112,7 +112,7 @@ def _schema(call: Call) -> None:
         say(columns([[kind.name, kind.help] for kind in KINDS.values()]))
         return
     try:
-        say(as_json(schema(kind_named(call.args[0])), 2))
+        say(as_json(schema(kind_named(call.args[0])), 2, ensure_ascii=True))
     except BadRequest as e:
         raise Failed(e.message) from None
 

@@ -25,7 +25,7 @@ def _run(call: Call) -> None:
         return say(tabbed_json(call.client.get(of_envoy("config", proxy["ID"]))))
     try:
         if call["bootstrap"]:
-            return say(as_json(_bootstrap(call, proxy), 2))
+            return say(as_json(_bootstrap(call, proxy), 2, ensure_ascii=True))
         program = call["envoy-binary"] or find_envoy()
         start = _bootstrap(call, proxy, features_of(program))
         if why := altered(program) if program and call["ignore-envoy-compatibility"] else unusable(program):

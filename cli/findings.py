@@ -32,10 +32,10 @@ def report(findings: Sequence[Finding], form: str, tool: str, nothing: str) -> i
     """Says them, or for people `nothing`. The exit status: 0 for none, 1 with an error among them, else 2."""
     if form == "json":
         rows = [{"Rule": f.rule, "Level": f.level, "Message": f.message, "Where": f.where} | f.more for f in findings]
-        say(as_json(rows, 2))
+        say(as_json(rows, 2, ensure_ascii=True))
     elif form == "sarif":
         run = {"tool": {"driver": {"name": tool}}, "results": [_result(finding) for finding in findings]}
-        say(as_json({"version": "2.1.0", "runs": [run]}, 2))
+        say(as_json({"version": "2.1.0", "runs": [run]}, 2, ensure_ascii=True))
     elif form == "junit":
         say(_junit(findings, tool))
     else:

@@ -107,7 +107,7 @@ def _tap(call: Call) -> None:
             how = f"{row['Decision']} by {row['Rule']}" if row["Decision"] else f"tries={row['Tries']}"
             ends = f"{row['Source']} -> {'.'.join(filter(None, (row['Subset'], row['Destination'])))}"
             line = f"{row['Time'][11:19]} {row['Node']} {'in ' if row['Decision'] else 'out'} {ends} {what}"
-            say(as_json(row) if call["format"] == "json" else f"{line} x{row['Requests']} {how}")
+            say(as_json(row, ensure_ascii=True) if call["format"] == "json" else f"{line} x{row['Requests']} {how}")
         for gap in set(_gaps(answer)) - said:
             said.add(gap)
             note(f"Warning: {gap}")
@@ -223,7 +223,7 @@ def _suggest(call: Call) -> None:
 
 
 def _give(entry: Json, directory: str) -> None:
-    text = as_json(entry, 2)
+    text = as_json(entry, 2, ensure_ascii=True)
     if not directory:
         return say(text)
     name = os.path.join(directory, f"intentions-{quote(entry['Name'], '')}.json")

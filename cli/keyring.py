@@ -35,7 +35,8 @@ def _keyring(call: Call) -> None:
     try:
         call.client.put(path("operator", "keyring"), body, query, method=method)
     except Failed as e:
-        raise Failed(joined([f"error: {e}", *([_HINT] if isinstance(e, ApiError) else [])])) from e
+        error = joined(["error: ", e.message], "")
+        raise Failed(joined([error, _HINT]) if isinstance(e, ApiError) else error) from e
 
 
 COMMANDS = {

@@ -11,7 +11,7 @@ from rostra.cli.arguments import bytes_argument, json_argument, text_argument
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.kv_keys import delete_keys, list_keys, read_keys, write_key
-from rostra.cli.output import block, is_terminal, progress, say, say_raw, tabbed_json, wide_columns
+from rostra.cli.output import block, is_terminal, joined, progress, say, say_raw, tabbed, tabbed_json, wide_columns
 
 #: How much `kv put` reads at most. The agent has its own limit, `limits.kv_max_value_size`.
 VALUE_BYTES_MAX = 16 << 20
@@ -38,7 +38,7 @@ def _get(call: Call) -> int | None:
         if call["detailed"]:
             say(*([""] if i else []), _details(row, text), *end)
         elif call["recurse"]:
-            say(f"{row['Key']}:{text}", *end)
+            say(joined([row["Key"], tabbed(text)], ":"), *end)
         else:
             say_raw(value + b"\n")
     return 0
@@ -46,7 +46,7 @@ def _get(call: Call) -> int | None:
 
 def _details(row: dict[str, Any], value: str) -> str:
     head = [(name, str(row[name])) for name in ("CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex")]
-    table = wide_columns([*head, ("Session", row.get("Session") or "-"), ("Value", value)])
+    table = wide_columns([*head, ("Session", row.get("Session") or "-"), ("Value", tabbed(value))])
     return table if value else block(table.rstrip())
 
 

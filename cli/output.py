@@ -42,6 +42,11 @@ def block(text: str) -> Escaped:
     return Escaped(escape_block(text))
 
 
+def tabbed(text: str) -> Escaped:
+    """Escape text as one line, but keep its tabs. Only for the end of a line, where they cannot shift a column."""
+    return joined(text.split("\t"), "\t")
+
+
 def columns(rows: Sequence[Sequence[str]]) -> Escaped:
     """Format a table: two spaces between columns, the last one not padded."""
     cells = [[escape(cell) for cell in row] for row in rows]
@@ -52,14 +57,14 @@ def columns(rows: Sequence[Sequence[str]]) -> Escaped:
 def wide_columns(rows: Sequence[tuple[str, str]]) -> Escaped:
     """Format two columns with six spaces between them."""
     width = max(len(escape(name)) for name, _value in rows) + 6
-    return joined(escape(name).ljust(width) + value for name, value in rows)
+    return joined(joined([escape(name).ljust(width), value], "") for name, value in rows)
 
 
-def as_json(value: Any, indent: int | str | None = None) -> Escaped:
-    """Format a value as JSON, in which control characters are JSON escapes."""
+def as_json(value: Any, indent: int | str | None = None, *, ensure_ascii: bool = False) -> Escaped:
+    """Format a value as JSON, in which control characters are JSON escapes; with `ensure_ascii`, all but ASCII are."""
     import json
 
-    return json_text(json.dumps(value, indent=indent, ensure_ascii=False))
+    return json_text(json.dumps(value, indent=indent, ensure_ascii=ensure_ascii))
 
 
 def tabbed_json(value: Any) -> Escaped:

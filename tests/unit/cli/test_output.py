@@ -1,6 +1,7 @@
 """The output layer escapes control characters, and no command prints around it."""
 
 import ast
+import base64
 import json
 import subprocess
 import unicodedata
@@ -128,3 +129,25 @@ def test_a_full_disk_is_reported_in_one_line(agent, rostra_process, command, siz
 def test_kv_flag_that_is_not_utf_8_is_left_for_the_agent_to_refuse(agent, rostra_cli, words):
     assert "internal error" not in rostra_cli("kv", *words.split()).err
     assert "=%FF" in agent.asked[-1].target
+
+
+def test_json_of_audit_entries_and_auth_methods_is_ascii(agent, rostra_cli):
+    entry = {"On": ["key=é\U0001f600"]}
+    agent.on("GET", "/v1/operator/audit", json.dumps(entry, ensure_ascii=False).encode() + b"\n")
+    assert rostra_cli("audit", "tail", "-format=json").out == json.dumps(entry) + "\n"
+    agent.on("GET", "/v1/acl/auth-method/m", {"Config": entry})
+    assert rostra_cli("acl", "auth-method", "read", "-name=m").out == f"Config:\n{json.dumps(entry, indent=2)}\n"
+
+
+def test_listed_kv_values_keep_their_tabs(agent, rostra_cli):
+    row = dict.fromkeys(("CreateIndex", "Flags", "LockIndex", "ModifyIndex"), 0)
+    agent.on("GET", "/v1/kv/a", [{**row, "Key": "a\t", "Value": base64.b64encode(b"1\t2\n3\x1b\n").decode()}])
+    assert rostra_cli("kv", "get", "-recurse", "a").out == "a\\t:1\t2\\n3\\x1b\n\n"
+    assert rostra_cli("kv", "get", "-detailed", "a").out.endswith("\nValue            1\t2\\n3\\x1b\n\n")
+
+
+def test_keyring_shows_each_error_of_the_agent_on_its_own_line(agent, rostra_cli):
+    agent.on("GET", "/v1/operator/keyring", b"2 errors occurred:\n\t* one\n\t* two\x1b", 500)
+    assert rostra_cli("keyring", "-list").err.startswith(
+        "error: Unexpected response code: 500 (2 errors occurred:\n  \t* one\n  \t* two\\x1b)\n"
+    )
