@@ -24,7 +24,7 @@ from tests.unit.server.state.test_commands import sample
 PUBLIC = {Roots.kind, Trust.kind}
 OPEN_ACTS = {"ping", "status.leader", "status.peers"}
 #: Everybody may ask, and the answer has only what the caller may see.
-FILTERED_ACTS = {"connections.gather", "flows.gather", "glance.changes", "glance.services"}
+FILTERED_ACTS = {"connections.gather", "flows.gather", "glance.changes", "glance.services", "txn.read", "txn.denied"}
 #: What one act or another takes.
 ARGUMENTS: dict[str, Any] = {
     "name": "s1",
@@ -99,6 +99,11 @@ async def test_who_may_do_nothing_gets_nothing_by_any_verb(tmp_path: Path) -> No
                 await session.write(command, caller=Caller("t"))
         assert not await session.act("glance.changes", {}, caller=Caller("t"))
         assert not [piece async for piece in session.download("glance.services", {}, caller=Caller("t"))]
+        tree = {"parts": ARGUMENTS["parts"], "mode": "default"}
+        read = await session.act("txn.read", tree, caller=Caller("t"))
+        assert (any(read["outcome"]), read["filtered"]) == (False, True)
+        ((position, message),) = await session.act("txn.denied", tree, caller=Caller("t"))
+        assert (position, "Permission denied" in message, "secret" in message) == (0, True, False)
         acts = {kind: act for kind, act in core._endpoint._acts.items() if kind not in FILTERED_ACTS | ACTS_OF_NODES}
         for kind in [kind for kind, act in acts.items() if act.streams]:
             with pytest.raises(Denied, match="Permission denied: "):
