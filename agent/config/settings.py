@@ -14,9 +14,11 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from rostra.agent.config.tolerant import (
+    COMMA_SEPARATED,
     JOIN_ADDRESS,
     LISTEN_ADDRESSES,
     OPTIONAL_PORT,
+    QUOTABLE_SWITCH,
     RATE,
     duration_up_to,
     empty_as,
@@ -137,7 +139,7 @@ class Config:
     access_log_dir: str = reloadable("", TEXT, "access_log_dir", "",
         "Where access logs of the type file are written; by default access-logs in the data directory.")
     pid_file: str = setting("", TEXT, "pid_file", "pid-file", "File to write the process id to.")
-    auto_reload: bool = reloadable(False, SWITCH, "auto_reload_config", "auto-reload-config",
+    auto_reload: bool = reloadable(False, QUOTABLE_SWITCH, "auto_reload_config", "auto-reload-config",
         "Reload when a configuration file, certificate, key or CA file changes.")
 
     # Addresses and ports
@@ -191,7 +193,7 @@ class Config:
     tls_min_version: str = reloadable("TLSv1_2", _TLS_VERSION,
         "tls.https.tls_min_version tls.defaults.tls_min_version tls_min_version", "",
         "TLSv1_3 refuses clients of TLS 1.2. Older versions are always refused.")
-    https_ciphers: str = reloadable("", TEXT,
+    https_ciphers: str = reloadable("", COMMA_SEPARATED,
         "tls.https.tls_cipher_suites tls.defaults.tls_cipher_suites tls_cipher_suites", "",
         "Cipher suites allowed with TLS 1.2, by their IANA names, with commas between them.")
     https_handshake_s: float = setting(10.0, duration_up_to(3600, 10), "limits.https_handshake_timeout", "",
@@ -205,12 +207,12 @@ class Config:
         inherits="tls.defaults.ca_file ca_file")
     grpc_ca_path: str = reloadable("", TEXT, "tls.grpc.ca_path", "", "As for HTTPS.",
         inherits="tls.defaults.ca_path ca_path")
-    grpc_verify: bool = reloadable(False, SWITCH, "tls.grpc.verify_incoming", "",
+    grpc_verify: bool = reloadable(False, QUOTABLE_SWITCH, "tls.grpc.verify_incoming", "",
         "As for HTTPS. As in Consul, the top-level verify_incoming does not apply.",
         inherits="tls.defaults.verify_incoming")
     grpc_min_version: str = reloadable("TLSv1_2", _TLS_VERSION, "tls.grpc.tls_min_version", "", "As for HTTPS.",
         inherits="tls.defaults.tls_min_version tls_min_version tls.https.tls_min_version")
-    grpc_ciphers: str = reloadable("", TEXT, "tls.grpc.tls_cipher_suites", "", "As for HTTPS.",
+    grpc_ciphers: str = reloadable("", COMMA_SEPARATED, "tls.grpc.tls_cipher_suites", "", "As for HTTPS.",
         inherits="tls.defaults.tls_cipher_suites tls_cipher_suites")
 
     # Joining
@@ -229,7 +231,8 @@ class Config:
         "Scales the election timeouts.")
 
     # Autopilot. A leader writes these if the cluster has no autopilot configuration yet.
-    autopilot_cleanup: bool = setting(True, SWITCH, "autopilot.cleanup_dead_servers", "", "Remove failed servers.")
+    autopilot_cleanup: bool = setting(True, QUOTABLE_SWITCH, "autopilot.cleanup_dead_servers", "",
+        "Remove failed servers.")
     autopilot_min_quorum: int = setting(0, whole_up_to(1 << 31), "autopilot.min_quorum", "",
         "Remove no failed server if fewer voters would remain.")
     autopilot_contact_s: float = setting(0.2, duration_up_to(86_400, 0.2), "autopilot.last_contact_threshold", "",
@@ -360,7 +363,7 @@ class Config:
         "The same for a warning.")
 
     # Mesh
-    mesh_enabled: bool = setting(True, SWITCH, "connect.enabled", "",
+    mesh_enabled: bool = setting(True, QUOTABLE_SWITCH, "connect.enabled", "",
         "With false, the mesh CA's endpoints answer with an error, and a server signs no certificates for services.")
     ca_provider: str = setting("consul", one_of("consul", "vault"), "connect.ca_provider", "",
         "Of a server: the CA with which a cluster begins; `rostra connect ca set-config` chooses another later.")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from rostra.agent.definitions.values import ADDRESS, ADDRESSES, DURATION, PORT, TEXT, TEXTS, WHOLE, Kind, shaped
+from rostra.agent.definitions.values import ADDRESS, ADDRESSES, DURATION, PORT, SWITCH, TEXT, TEXTS, WHOLE, Kind, shaped
 
 
 class Unusable(Exception):
@@ -62,6 +62,21 @@ def _but_templates(kind: Kind, replacement: Any, consequence: str) -> Kind:
     return kind._replace(read=read, parse=read)
 
 
+def _maybe_quoted(kind: Kind) -> Kind:
+    """Read a quoted number or boolean as if it had no quotes."""
+
+    def read(value: Any) -> Any:
+        if not isinstance(value, str):
+            return kind.read(value)
+        raise Unusable("should be written without quotes; it applies all the same", kind.parse(value))
+
+    return kind._replace(read=read)
+
+
+def _comma_separated(value: Any) -> str:
+    return ",".join(TEXTS.read(value)) if isinstance(value, list) else str(TEXT.read(value))
+
+
 def _optional_port(value: Any) -> int:
     return int(PORT.read(max(-1, WHOLE.read(value))))
 
@@ -75,6 +90,9 @@ def _rate(value: Any) -> float:
 #: Loopback and not `client_addr`, which may be wider than what the template selects.
 LISTEN_ADDRESSES = _but_templates(ADDRESSES, ("127.0.0.1",), "this port listens on 127.0.0.1 only")
 JOIN_ADDRESS = _but_templates(ADDRESS, "", "the join port listens on bind_addr")
+QUOTABLE_SWITCH = _maybe_quoted(SWITCH)
+#: One string with commas, or a list of strings.
+COMMA_SEPARATED = TEXT._replace(read=_comma_separated)
 #: Any negative number disables it.
 OPTIONAL_PORT = PORT._replace(read=_optional_port, parse=lambda text: _optional_port(WHOLE.parse(text)))
 #: Per second. A rate that cannot be reached is no limit, -1.
@@ -94,7 +112,7 @@ def whole_up_to(most: int) -> Kind:
             raise Unusable(f"must be between 0 and {most}; {nearest} applies", nearest)
         return number
 
-    return WHOLE._replace(read=read)
+    return _maybe_quoted(WHOLE._replace(read=read, parse=lambda text: read(WHOLE.parse(text))))
 
 
 def duration_up_to(most_s: float, default_s: float, *, may_be_zero: bool = False) -> Kind:
