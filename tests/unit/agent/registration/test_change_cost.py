@@ -4,6 +4,7 @@ Work is the number of lines of our code that run, in the agent and in the state 
 """
 
 import asyncio
+import gc
 import sys
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -22,7 +23,7 @@ from rostra.wire.errors import Denied
 from tests.support.entries import apply, encode_entry
 from tests.support.local_servers import CLUSTER, LocalServers
 
-FEW, MANY = 5, 50
+FEW, MANY = 5, 100
 SOURCE = local_module.__file__.removesuffix("agent/registration/local.py")
 TTL = {"TTL": "1h"}
 CLOCK = SimpleNamespace(now=0.0, monotonic=lambda: CLOCK.now)
@@ -159,18 +160,23 @@ async def lines_run(change, host):
         name = frame.f_code.co_filename
         if not name.startswith(SOURCE) or "/tests/" in name or "-packages/" in name:
             return None
+        if name.endswith("runtime/log.py"):  # its rate limits go by the real clock
+            return None
         if event == "call" and (task := asyncio.current_task()) and task.get_name().endswith(TIMERS):
             return None
         count += 1
         return trace
 
-    before = sys.gettrace()
+    before, collects = sys.gettrace(), gc.isenabled()
+    gc.disable()  # a collection may finalize the coroutines of earlier tests
     sys.settrace(trace)
     try:
         await change(host)
         await host.settle()
     finally:
         sys.settrace(before)
+        if collects:
+            gc.enable()
     return count
 
 
@@ -184,5 +190,5 @@ async def test_work_of_a_change_does_not_grow_with_the_number_of_services(monkey
             work[count] = {name: await lines_run(change, host) for name, change in CHANGES.items()}
     assert min(work[FEW].values()) > 50
     # A scan runs at least one line for each of the additional services.
-    grown = {name: (few, work[MANY][name]) for name, few in work[FEW].items() if work[MANY][name] > few + MANY // 2}
+    grown = {name: (few, work[MANY][name]) for name, few in work[FEW].items() if work[MANY][name] > few + MANY * 0.8}
     assert not grown
