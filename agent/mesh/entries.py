@@ -1,6 +1,9 @@
 """What servers do not judge of a configuration entry, because it takes time: patterns, filters and certificates.
 
 `mesh/` judges all else, and the leader does that again. So whoever uses a pattern or a filter has to bear a faulty one.
+
+Rules that are stricter than an earlier release's belong here, too. Servers check the entries of a restored snapshot
+with `mesh/`, so a new rule there would make them refuse older snapshots.
 """
 
 from __future__ import annotations
@@ -8,12 +11,14 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 from urllib.parse import urlsplit
 
 from rostra.agent.http.shapes import INSTANCE_FIELDS
 from rostra.mesh.entries import Decoded, decode
-from rostra.mesh.fields import Fault, Findings, Json
+from rostra.mesh.fields import FAULTS_MAX, Fault, Findings, Json
+from rostra.mesh.hosts import Host
 from rostra.runtime.filter import compiled
 from rostra.wire.errors import BadRequest
 from rostra.wire.turns import turns
@@ -47,6 +52,8 @@ def _judge(entry: Json, findings: Findings) -> Iterator[None]:
         findings.faults += _of_certificate(entry)
     if entry.get("Kind") == "jwt-provider" and not findings.faults:
         findings.faults += _of_keys(entry["JSONWebKeySet"])
+    if entry.get("Kind") == "ingress-gateway" and not findings.faults:
+        findings.faults += islice(_shared_hosts(entry), FAULTS_MAX)
     yield from findings.compile_patterns()
     for name, subset in entry.get("Subsets", {}).items():
         yield
@@ -56,6 +63,19 @@ def _judge(entry: Json, findings: Findings) -> Iterator[None]:
         except BadRequest as error:
             message = f'Filter for subset "{name}" is not a valid expression: {error.message}'
             findings.faults.append(Fault(message, ("Subsets", name, "Filter")))
+
+
+def _shared_hosts(ingress: Json) -> Iterator[Fault]:
+    """Find hosts that two services of one listener spell differently, such as `a.example` and `a.example.`."""
+    for i, listener in enumerate(ingress.get("Listeners", ())):
+        rule = f"Hosts must be unique within a specific listener (listener on port {listener['Port']})"
+        first_use: dict[Host, tuple[str, str]] = {}
+        for j, service in enumerate(listener["Services"]):
+            for written in service.get("Hosts", ()):
+                owner, spelling = first_use.setdefault(host := Host.of(written), (service["Name"], written))
+                if owner != service["Name"]:
+                    both = f'{owner} (as "{spelling}") and of {service["Name"]} (as "{written}")'
+                    yield Fault(f"{rule}: {host} is a host of {both}", ("Listeners", i, "Services", j, "Hosts"))
 
 
 def _of_keys(keys: Json) -> list[Fault]:

@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator
 
 from rostra.mesh.fields import Block, Field, Json, Many, Number, Pattern, Place, Text, repeated
-from rostra.mesh.hosts import Host
 from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.intentions import JWT
 from rostra.mesh.kinds.kind import OF_GATEWAY, OF_MESH, Kind
@@ -63,12 +62,6 @@ def _ingress_listener(listener: Json) -> Iterator[str]:
         yield f"Service {name} cannot be added multiple times {on}"
     for host in repeated(host.lower() for service in services for host in service.get("Hosts", ())):
         yield f"Hosts must be unique within a specific listener {on}: {host}"
-    first_use: dict[Host, tuple[str, str]] = {}
-    for name, host in ((one.get("Name", ""), host) for one in services for host in one.get("Hosts", ())):
-        owner, spelling = first_use.setdefault(Host.of(host), (name, host))
-        if owner != name and spelling.lower() != host.lower():
-            both = f'{owner} (as "{spelling}") and of {name} (as "{host}")'
-            yield f"Hosts must be unique within a specific listener {on}: {Host.of(host)} is a host of {both}"
 
 
 def _ingress(entry: Json) -> Iterator[str]:

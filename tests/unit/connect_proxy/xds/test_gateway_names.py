@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from rostra.agent.mesh.entries import read_entry
 from rostra.connect_proxy.xds.resources import Compiler
 from rostra.connect_proxy.xds.shapes import LISTENERS, ROUTES
 from rostra.connect_proxy.xds.traffic import Inbound, Linked, Outbound, Traffic
 from rostra.mesh.chain import Options, compile_chain
-from rostra.mesh.entries import decode
 from rostra.mesh.gateways import certificate_names
 from tests.support.mesh_entries import all_http, by_key
 from tests.unit.connect_proxy.xds.test_resources import AT, LEAF, SNAPSHOT, TIERS
@@ -17,7 +17,7 @@ from tests.unit.connect_proxy.xds.test_resources import AT, LEAF, SNAPSHOT, TIER
 def ingress(*services, **more):
     """Decoded, with its errors: an earlier version may have stored what this one refuses."""
     listener = {"Port": 80, "Protocol": "http", "Services": list(services)}
-    return decode({"Kind": "ingress-gateway", "Name": "door", "Listeners": [listener], **more})
+    return read_entry({"Kind": "ingress-gateway", "Name": "door", "Listeners": [listener], **more})
 
 
 def compiled(entry, *services):

@@ -128,6 +128,17 @@ def test_a_saved_state_has_the_entries_and_one_with_a_faulty_entry_is_refused(lo
             dry_restore([chunk.replace(word, word[::-1]) for chunk in saved.chunks()], LEVEL)
 
 
+def test_snapshot_with_two_spellings_of_an_ingress_host_is_restored(log: Any) -> None:
+    """Agents refuse such an entry, but earlier releases stored it."""
+    services = [{"Name": "a", "Hosts": ["a.test"]}, {"Name": "b", "Hosts": ["a.test."]}]
+    ingress = entry("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": services}])
+    entries = (entry("proxy-defaults", "global", Config={"protocol": "http"}), ingress)
+    log.do(ChangeEntries(entries))
+    *_, saved = dump(log.store)
+    assert saved is not None
+    assert all_entries(dry_restore(saved.chunks(), LEVEL)) == by_key(*entries)
+
+
 def _naive_header(test: Any, values: Any) -> bool:
     ways = {"Present": ".*", "Exact": "{}", "Prefix": "{}.*", "Suffix": ".*{}", "Contains": ".*{}.*", "Regex": "{}"}
     (pattern,) = (form.format(test[way]) for way, form in ways.items() if way in test)
