@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from rostra.acl.identity import PART_CHARS_MAX
+from rostra.acl.identity import PART_CHARS_MAX, URI_BYTES_MAX, BadIdentity, ServiceIdentity
 from rostra.agent.mesh.division import PROXIES, SIDECAR
 from rostra.connect_proxy.snapshot import NAME, UPSTREAMS_MAX, Kind, SnapshotError, Text, Whole
 from rostra.server.state.rows import ServiceRow
@@ -19,6 +19,8 @@ from rostra.wire.errors import BadRequest
 #: Service names and datacenters are also part of a certificate's identity, whose limit is lower.
 _IN_IDENTITY = Text(PART_CHARS_MAX, is_name=True)
 _PORT = Whole(0, 65535)
+#: As long as the trust domain of every cluster.
+_TRUST_DOMAIN = "00000000-0000-0000-0000-000000000000.consul"
 
 
 def refuse_beyond_limits(row: ServiceRow, *, bind_address: str = "") -> None:
@@ -43,9 +45,9 @@ def _problems(row: ServiceRow, bind_address: str) -> Iterator[str]:
         return
     host = str(config.get("bind_address") or "")
     if row.kind == SIDECAR:
-        yield from _check("Proxy.DestinationServiceName", _IN_IDENTITY, proxy.get("destination_service_name"))
+        yield from _check_own_name("Proxy.DestinationServiceName", proxy.get("destination_service_name"))
     else:
-        yield from _check("Name", _IN_IDENTITY, row.name)
+        yield from _check_own_name("Name", row.name)
     yield from _check("ID", NAME, row.id)
     yield from _check("Address", NAME, row.address)
     yield from _check("Proxy.Config.bind_address", NAME, host)
@@ -61,6 +63,21 @@ def _problems(row: ServiceRow, bind_address: str) -> Iterator[str]:
         yield from _check(f"{where}.LocalBindPort", _PORT, upstream.get("local_bind_port"))
         if (upstream.get("local_bind_address") or "127.0.0.1", upstream.get("local_bind_port")) == public:
             yield f"{where} and the public listener both bind {host_port(*public)}: change one of the ports"
+
+
+def _check_own_name(field: str, name: str | None) -> Iterator[str]:
+    """A proxy needs a certificate, whose SPIFFE ID has this name as a path segment."""
+    yield from _check(field, _IN_IDENTITY, name)
+    if not name:
+        return
+    if "/" in name:
+        yield f"{field} must not contain '/', because it is part of the proxy's SPIFFE ID"
+    if name in (".", ".."):
+        yield f"{field} must not be '.' or '..', because it is part of the proxy's SPIFFE ID"
+    try:
+        _ = ServiceIdentity(_TRUST_DOMAIN, "dc1", name).uri
+    except BadIdentity:
+        yield f"{field} makes the proxy's percent-encoded SPIFFE ID too long; the limit is {URI_BYTES_MAX} bytes"
 
 
 def _check(field: str, kind: Kind, value: Any) -> Iterator[str]:

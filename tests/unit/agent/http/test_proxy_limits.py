@@ -100,6 +100,19 @@ async def test_limits_apply_to_ids_and_to_gateways():
             assert (status, error in text) == (400, True), text
 
 
+@pytest.mark.parametrize(
+    ("name", "error"),
+    [("a/b", "must not contain '/'"), ("..", "must not be '.' or '..'"), ("服" * 241, "the limit is 2048 bytes")],
+    ids=["slash", "dots", "long"],
+)
+async def test_proxy_is_refused_if_no_certificate_can_have_its_name(name, error):
+    async with agent_api() as a:
+        for definition in ({**as_sidecar({}), "Name": name}, {"Name": name, "Kind": "ingress-gateway"}):
+            status, text = await a.put("/v1/agent/service/register", {"ID": "x", **definition})
+            assert (status, error in text) == (400, True), text
+        assert await a.put("/v1/agent/service/register", {"ID": "x", "Name": name}) == (200, "")
+
+
 async def test_proxy_at_every_limit_is_served():
     part = upstreams(256)
     part["Proxy"]["Upstreams"][0] |= {"DestinationName": "d" * 253, "LocalBindPort": 21000}
