@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Flag
 from rostra.cli.errors import Failed, UsageError
-from rostra.cli.output import joined
+from rostra.cli.output import joined, note
 from rostra.mesh.entries import EntryKey, decode, key_of, title
-from rostra.mesh.fields import Findings, Json, Path, Place, folded
+from rostra.mesh.fields import FAULTS_MAX, Findings, Json, Path, Place, dotted, folded
 from rostra.mesh.kinds.intentions import SOURCE
 from rostra.runtime.inputs import InputError, read_text
 from rostra.wire.hcl import Document, SyntaxProblem, parse_hcl
@@ -74,8 +74,11 @@ def read_files(names: Sequence[str]) -> Files:
         except SyntaxProblem as e:
             found.faults.append((f"{e.file}:{e.line}:{e.column}", e.message))
             continue
-        entry, faults = read_entry(document.value)
+        ignored: list[Path] = []
+        entry, faults = read_entry(document.value, ignored)
         one = Written(entry, document)
+        for field in ignored[:FAULTS_MAX]:
+            note(f'Warning: {one.where(field)}: unknown field "{dotted(field)}" is empty and was ignored')
         problems = [(one.where(fault.path), str(fault)) for fault in faults]
         problems += [(document.where(block, key), f"{key} is given twice") for block, key in document.repeated]
         if not problems and (first := found.written.setdefault(key_of(entry), one)) is not one:

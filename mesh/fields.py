@@ -43,9 +43,14 @@ class Fault(NamedTuple):
 
 
 class Findings:
-    """What one decoding has met so far."""
+    """What one decoding has met so far.
 
-    def __init__(self) -> None:
+    `ignored` receives the paths of unknown fields with an empty value. Without it, these are errors like other unknown
+    fields: servers decode so, because entries in the Raft log are already in their decoded form.
+    """
+
+    def __init__(self, ignored: list[Path] | None = None) -> None:
+        self.ignored = ignored
         self.faults: list[Fault] = []
         self.patterns: dict[str, Place] = {}
 
@@ -90,6 +95,22 @@ def dotted(path: Path) -> str:
 def folded(name: str) -> str:
     """What all spellings of a field's name have in common."""
     return name.replace("_", "").lower()
+
+
+def says_nothing(name: str, value: Any) -> bool:
+    """Whether an unknown field may be ignored: it names the only partition, or its value is empty.
+
+    Empty values are null, 0, "", false, and lists and objects that hold only such values.
+    """
+    if value == "default":
+        return name.lower().endswith("partition")
+    values = [value]
+    for one in values:
+        if type(one) in (dict, list, tuple):
+            values += one.values() if type(one) is dict else one
+        elif one:
+            return False
+    return True
 
 
 def nearest(word: str, known: Iterable[str]) -> str:
@@ -331,7 +352,9 @@ class Block(Type):
         unreadable: set[str] = set()
         for name, raw in pairs:
             field = self._spelled.get(folded(name))
-            if field is None:
+            if field is None and at.findings.ignored is not None and says_nothing(name, raw):
+                at.findings.ignored.append((*at.path, name))
+            elif field is None:
                 self._unknown(name, at.below(name))
             elif field.name in seen:
                 at.note(Fault(f"{field.name} is given twice", (*at.path, field.name), is_decoding=True))

@@ -20,10 +20,10 @@ from rostra.agent.checks.check import CRITICAL, MAINTENANCE, PASSING, WARNING, a
 from rostra.agent.context import Agent
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX, ScriptsDisabled
 from rostra.agent.definitions.fields import DecodeError
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions.schema import CHECK, SERVICE, Table, Type, fields
 from rostra.agent.http import permissions
 from rostra.agent.http.config_entry import as_header
-from rostra.agent.http.declared import parameters, read_body
+from rostra.agent.http.declared import definition_in, parameters, read_body
 from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.reads import how_long, meant, not_all
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
@@ -58,7 +58,7 @@ async def register_service(request: Request, agent: Agent) -> Response:
     """
     service_id = await _changed(
         agent.local.register_service(
-            request.json_object(),
+            definition_in(request, SERVICE),
             replace_existing_checks=request.query.flag("replace-existing-checks"),
             token=request.own_token,
             can=request.can,
@@ -75,7 +75,7 @@ async def preview_service(request: Request, agent: Agent) -> Response:
     """What registering a service so would change, or why it is refused; nothing is done. Better: Consul cannot say."""
     changes = await _changed(
         agent.local.preview_service(
-            request.json_object(),
+            definition_in(request, SERVICE),
             replace_existing_checks=request.query.flag("replace-existing-checks"),
             token=request.own_token,
             can=request.can,
@@ -97,7 +97,7 @@ async def deregister_service(request: Request, agent: Agent) -> Response:
 async def register_check(request: Request, agent: Agent) -> Response:
     """Registers a check with this agent, for the node or for one of its services."""
     service_id = await _changed(
-        agent.local.register_check(request.json_object(), token=request.own_token, can=request.can)
+        agent.local.register_check(definition_in(request, CHECK), token=request.own_token, can=request.can)
     )
     return await settled(agent, service_id)
 

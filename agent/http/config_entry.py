@@ -20,7 +20,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.agent.cluster.results import RowSet
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.context import Agent
-from rostra.agent.http.declared import parameters, read_parameters
+from rostra.agent.http.declared import note_unknown, parameters, read_parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import anybody, at_servers
 from rostra.agent.http.reads import answer, read_options
@@ -30,8 +30,21 @@ from rostra.agent.mesh.entries import read_entry_in_turns
 from rostra.agent.mesh.upstreams import Subset, entries_in
 from rostra.mesh import entries
 from rostra.mesh.chain import Options, compile_chain
-from rostra.mesh.entries import INTENTIONS, KINDS, key_of, kind_named, lines, title
-from rostra.mesh.fields import FAULTS_MAX, Block, ByName, Fault, Field, Findings, Json, Many, Number, Place
+from rostra.mesh.entries import INTENTIONS, KINDS, Decoded, key_of, kind_named, lines, title
+from rostra.mesh.fields import (
+    FAULTS_MAX,
+    Block,
+    ByName,
+    Fault,
+    Field,
+    Findings,
+    Json,
+    Many,
+    Number,
+    Path,
+    Place,
+    dotted,
+)
 from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL, TEXT
 from rostra.mesh.kinds.routing import datacenters_of, subsets_named
 from rostra.mesh.lint import ONLY_TCP, remarks
@@ -91,7 +104,7 @@ async def put(request: Request, agent: Agent) -> Response:
 
     Better: a refusal has all faults, each with its path; `X-Rostra-Warnings` says what is probably not meant.
     """
-    entry, faults = await read_entry_in_turns(_body(request))
+    entry, faults = await entry_in(request, _body(request))
     _refuse(faults)
     done = await write(agent.servers, ChangeEntries((entry,), cas=_cas(request, title(entry))), request.caller)
     return json_response(done, headers=await warnings_header(request, agent, entry) if done else None)
@@ -130,9 +143,9 @@ async def changes_in(request: Request) -> ChangeEntries:
     """What a body for `apply` asks for. Raises BadRequest and HttpError."""
     body = _body(request)
     given = body.pop("Write", None) or []
-    rest, writes, faults = _read(_BESIDE_WRITES, body), [], list[Fault]()
+    rest, writes, faults = _read(request, _BESIDE_WRITES, body), [], list[Fault]()
     for i, one in enumerate(given if isinstance(given, list) else [given]):
-        entry, found = await read_entry_in_turns(one)
+        entry, found = await entry_in(request, one)
         writes.append(entry)
         faults += [fault._replace(path=("Write", i, *fault.path)) for fault in found]
     _refuse(faults[:FAULTS_MAX])
@@ -153,9 +166,19 @@ def _body(request: Request) -> Json:
         raise BadRequest(f"Bad request: Request decoding failed: {problem}") from None
 
 
-def _read(table: Block, body: Json) -> Json:
-    findings = Findings()
+async def entry_in(request: Request, given: Any) -> Decoded:
+    """Decode an entry of this request. Empty unknown fields are named in the warning header."""
+    ignored: list[Path] = []
+    decoded = await read_entry_in_turns(given, ignored)
+    note_unknown(request, map(dotted, ignored))
+    return decoded
+
+
+def _read(request: Request, table: Block, body: Json) -> Json:
+    ignored: list[Path] = []
+    findings = Findings(ignored)
     found: Json = table.read(body, Place(findings))
+    note_unknown(request, map(dotted, ignored))
     _refuse([fault._replace(is_decoding=True) for fault in findings.faults])
     return found
 
@@ -267,7 +290,7 @@ async def chain(request: Request, agent: Agent) -> Response:
     Better: `?explain` says for each node which entry made it so.
     """
     service = request.require("service", "Bad request: Missing chain name")
-    overrides = _read(_OVERRIDES, _body(request)) if request.method == "POST" else {}
+    overrides = _read(request, _OVERRIDES, _body(request)) if request.method == "POST" else {}
     is_explained = request.query.flag("explain")
     if request.query.has("explain"):
         request.query.drop("explain")  # `answer` would explain which rows there are

@@ -18,14 +18,13 @@ from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions.fields import ENTERPRISE, listed
 from rostra.agent.definitions.schema import Table, Type, api_name, fields
-from rostra.agent.http.config_entry import as_header, warnings_header
+from rostra.agent.http.config_entry import as_header, entry_in, warnings_header
 from rostra.agent.http.declared import parameters, read_body, read_parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import at_servers, check_rights
 from rostra.agent.http.reads import answer, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.http.shapes import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
-from rostra.agent.mesh.entries import read_entry_in_turns
 from rostra.mesh.entries import INTENTIONS, decode
 from rostra.mesh.kinds.intentions import drain_ms
 from rostra.mesh.lint import unnameable
@@ -359,18 +358,16 @@ async def _parse(request: Request) -> tuple[SetIntention, str]:
     if body["jwt"]:
         request.ignored.append("field JWT")  # it belongs to the whole service-intentions entry
     if body["permissions"] or body["open_connections"]:
-        command = await _of_requests(command, body)
+        command = await _of_requests(request, command, body)
     return command, body["id"]
 
 
-async def _of_requests(command: SetIntention, body: dict[str, Any]) -> SetIntention:
+async def _of_requests(request: Request, command: SetIntention, body: dict[str, Any]) -> SetIntention:
     """With what the body has of the fields of a service-intentions entry. Raises HttpError."""
     given = {"Name": command.source or ANY} | {
         name: body[name] for name in ("action", "permissions", "open_connections")
     }
-    entry, faults = await read_entry_in_turns(
-        {"Kind": INTENTIONS, "Name": command.destination or "-", "Sources": given}
-    )
+    entry, faults = await entry_in(request, {"Kind": INTENTIONS, "Name": command.destination or "-", "Sources": given})
     if faults:
         raise _refused(*(str(fault).replace("Sources[0].", "") for fault in faults))
     (source,) = entry["Sources"]

@@ -58,6 +58,39 @@ def _escaped_target(piece: bytes) -> bytes:
     return _NOT_ASCII.sub(lambda found: b"%%%02X" % found[0][0], line) + newline + rest
 
 
+class _RepeatedHeaders:
+    """Renames the repeats of headers that aiohttp accepts only once, so that the first value applies, as in Go.
+
+    Terraform's provider sends two Content-Type lines. Content-Length, Transfer-Encoding and Host are never renamed:
+    repeating those is how requests are smuggled, and the parser refuses it. Only heads pass through here, no bodies.
+    """
+
+    __slots__ = ("_seen", "_tail")
+    _NAME = re.compile(rb"\r\n(content-(?:type|location|range)|etag|max-forwards|server|user-agent):")
+    #: A name may be split across pieces. Its colon is always in the piece that completes it.
+    _TAIL_BYTES = len(b"\r\ncontent-location")
+
+    def __init__(self) -> None:
+        self._seen: set[bytes] = set()
+        self._tail = b""
+
+    def renamed(self, piece: bytes, *, is_first: bool) -> bytes:
+        """Return the next piece of a head, with a suffix after each repeated name."""
+        if is_first:
+            self._seen.clear()
+            self._tail = b""
+        text, before = self._tail + piece.lower(), len(self._tail)
+        self._tail = text[-self._TAIL_BYTES :]
+        parts, done = [], 0
+        for found in self._NAME.finditer(text):
+            colon = found.end(1) - before
+            if colon >= 0 and found[1] in self._seen:
+                parts.append(piece[done:colon])
+                done = colon
+            self._seen.add(found[1])
+        return b"-Repeated".join([*parts, piece[done:]]) if parts else piece
+
+
 def _take_cancellation(task: asyncio.Task[None]) -> None:
     """A task holds its cancellation until somebody asks; aiohttp's frame in that holds the task."""
     with suppress(asyncio.CancelledError):
@@ -165,6 +198,7 @@ class Connection(RequestHandler):
         "_plain",
         "_queued",
         "_refused",
+        "_repeats",
         "_seam",
         "_stopped",
         "_transport_paused",
@@ -202,6 +236,7 @@ class Connection(RequestHandler):
         self._head_bytes = 0  # of a head that has begun
         self._line_done = False  # its first line has been seen
         self._seam = b""  # its last bytes, or those of a chunked body: its end may lie across two pieces
+        self._repeats = _RepeatedHeaders()
         self._body_left = 0
         self._chunked = False
         self._payload: StreamReader = EMPTY_PAYLOAD  # the body that came last
@@ -412,6 +447,7 @@ class Connection(RequestHandler):
     def _feed_head(self, piece: bytes, is_end: bool) -> None:
         if not piece.isascii() and not self._line_done:
             piece = _escaped_target(piece)
+        piece = self._repeats.renamed(piece, is_first=not self._head_bytes)
         if not self._feed(piece):
             if not self._head_bytes:
                 self._attention.head_began(self)

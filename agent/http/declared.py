@@ -1,17 +1,19 @@
 """What a route reads of a request, declared beside it: the names of its parameters and of the fields of its body.
 
 A field or parameter that nobody reads is refused where Consul refuses it. Where Consul ignores it, so does Rostra, and
-the answer says so in `X-Rostra-Warning`. What a route does not declare, its handler does not see. `ns` is declared by
-the routes where Consul's own edition without namespaces refuses it. docs/api.md is made of these declarations.
+the answer says so in `X-Rostra-Warning`. An unknown field with an empty value is always ignored in that way. What a
+route does not declare, its handler does not see. `ns` is declared by the routes where Consul's own edition without
+namespaces refuses it. docs/api.md is made of these declarations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from rostra.agent.definitions.fields import ENTERPRISE, DecodeError, quoted, read
 from rostra.agent.definitions.schema import Table
+from rostra.agent.definitions.unknown import drop_empty_unknown
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request, Route
 from rostra.wire.errors import BadRequest
@@ -154,10 +156,22 @@ def read_body(
     `empty`: no body at all is {}. `by`: `given` gives what is there alone, see `agent/definitions/fields.py`.
     """
     value = {} if empty and not request.body else request.json_object()
-    unread: list[str] = []
+    unread = drop_empty_unknown(table, value)
     try:
         found = by(table, value, unread=unread)
     except DecodeError as error:
         raise BadRequest(f"Request decode failed: {error.message}") from None
-    request.ignored += [f"unknown field {quoted(name)}" for name in unread]
+    note_unknown(request, unread)
     return found
+
+
+def definition_in(request: Request, table: Table) -> dict[str, Any]:
+    """Return the definition of a service or check in the body, without empty unknown fields. Raises BadRequest."""
+    body = request.json_object()
+    note_unknown(request, drop_empty_unknown(table, body, is_json=False))
+    return body
+
+
+def note_unknown(request: Request, names: Iterable[str]) -> None:
+    """Name these ignored fields in the warning header of the response, each once."""
+    request.ignored += [f"unknown field {quoted(name)}" for name in dict.fromkeys(names)]

@@ -17,6 +17,7 @@ from rostra.agent.cluster.servers_port import Barrier, Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions.fields import given
 from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions.unknown import drop_empty_unknown
 from rostra.agent.http.declared import parameters, read_body, read_parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import at_servers, row_by_row
@@ -103,7 +104,9 @@ def _id(request: Request, during: str) -> str:
 def _given(table: Table, raw: Any, *, unread: list[str]) -> dict[str, Any]:
     """What is given of a query: null and an empty list are shown as they were, so `read` will not do."""
     body = given(table, raw, unread=unread)
+    unread += drop_empty_unknown(_SERVICE, body.get("service"))
     service = given(_SERVICE, body.get("service") or {}, "Service.", unread=unread)
+    unread += drop_empty_unknown(_FAILOVER, service.get("failover"))
     failover = given(_FAILOVER, service.get("failover") or {}, "Service.Failover.", unread=unread)
     return body | {"service": service | {"failover": failover}}
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from rostra.acl.permission import HttpRequest
 from rostra.agent.context import Agent
+from rostra.agent.http.config_entry import entry_in
 from rostra.agent.http.declared import parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.mesh.entries import read_entry_in_turns
 from rostra.agent.mesh.upstreams import entries_in
 from rostra.mesh.entries import INTENTIONS, EntryKey, key_of, lines
 from rostra.mesh.explain import explain_call
@@ -48,7 +48,7 @@ async def lint(request: Request, agent: Agent) -> Response:
 
 
 async def _draft(request: Request) -> Json:
-    entry, faults = await read_entry_in_turns(request.json_object())
+    entry, faults = await entry_in(request, request.json_object())
     if faults or entry["Kind"] != INTENTIONS:
         raise BadRequest(lines(faults) or f"the body has to be an entry of the kind {INTENTIONS}")
     return entry

@@ -13,8 +13,9 @@ from typing import Any
 from rostra.agent.context import Agent
 from rostra.agent.definitions.fields import quoted, read
 from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions.unknown import drop_empty_unknown
 from rostra.agent.http.catalog import CHECK_IN_CATALOG, SERVICE_IN_CATALOG, check_map, service_map
-from rostra.agent.http.declared import parameters
+from rostra.agent.http.declared import note_unknown, parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.kv import given_session, locking_session
 from rostra.agent.http.permissions import at_servers
@@ -132,7 +133,7 @@ def _operations(request: Request, value_bytes_max: int) -> list[tuple[str, Given
             raise BadRequest("expected an array of operations")
         if body and len(body) > PARTS_MAX:
             raise TooLarge(f"Transaction contains too many operations ({len(body)} > {PARTS_MAX})")
-        unread: list[str] = []
+        unread = drop_empty_unknown(_OPERATION, body)
         found = [read(_OPERATION, one, f"[{at}].", unread=unread) for at, one in enumerate(body or ())]
         for at, one in enumerate(found):
             if (key := one["kv"]) is not None:
@@ -144,7 +145,7 @@ def _operations(request: Request, value_bytes_max: int) -> list[tuple[str, Given
                     raise BadRequest(f"[{at}].KV: Flags and Index must not be negative")
     except BadRequest as e:
         raise BadRequest(f"Failed to parse body: {e.message.removeprefix('Request decode failed: ')}") from None
-    request.ignored += [f"unknown field {quoted(name)}" for name in unread]
+    note_unknown(request, unread)
     named = ([pair for pair in one.items() if pair[1] is not None] for one in found)
     return [pairs[0] for pairs in named if pairs]  # one that is about nothing does not count
 

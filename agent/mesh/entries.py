@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from rostra.agent.http.shapes import INSTANCE_FIELDS
 from rostra.mesh.entries import Decoded, decode
-from rostra.mesh.fields import FAULTS_MAX, Fault, Findings, Json
+from rostra.mesh.fields import FAULTS_MAX, Fault, Findings, Json, Path
 from rostra.mesh.hosts import Host
 from rostra.runtime.filter import compiled
 from rostra.wire.errors import BadRequest
@@ -28,18 +28,18 @@ _RSA_BITS_MIN = 2048
 _OF_KEY = {"RSA": "ne", "EC": "xy", "OKP": "x", "oct": "k"}
 
 
-def read_entry(given: Any) -> Decoded:
-    """As `mesh.entries.decode`, with these faults, too."""
-    findings = Findings()
+def read_entry(given: Any, ignored: list[Path] | None = None) -> Decoded:
+    """As `mesh.entries.decode`, with these faults, too. For `ignored`, see `Findings`."""
+    findings = Findings(ignored)
     decoded = decode(given, findings)
     for _ in _judge(decoded.entry, findings):
         pass
     return decoded
 
 
-async def read_entry_in_turns(given: Any) -> Decoded:
+async def read_entry_in_turns(given: Any, ignored: list[Path] | None = None) -> Decoded:
     """The same on an agent's loop."""
-    findings = Findings()
+    findings = Findings(ignored)
     decoded = decode(given, findings)
     for _ in _judge(decoded.entry, findings):
         await turns().turn()

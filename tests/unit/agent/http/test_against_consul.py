@@ -212,7 +212,7 @@ def refused_registrations(ask: Both) -> None:
         {"Service": {"Service": "s", "Weights": {"Foo": 1}}},
         {"Service": {"Service": "s", "Connect": {"Foo": 1}}},
         {"Service": {"Service": "s", "Proxy": {"Foo": 1}}},
-        {"Service": {"Service": "s", "Proxy": {"Upstreams": [{"IngressHosts": []}]}}},
+        {"Service": {"Service": "s", "Proxy": {"Upstreams": [{"IngressHosts": ["a"]}]}}},
         {"Service": {"Service": "s", "Proxy": {"Mode": "x"}}},
         {"Service": {"Service": "s", "Proxy": {"mesh_gateway": {"mode": "local"}}}},
         {"Service": {"Service": "s", "Proxy": {"Upstreams": 5}}},
@@ -480,7 +480,19 @@ def transactions(ask: Both) -> None:
             do({"Check": {"Verb": verb, "Check": {"Node": "n9", "Name": "c", "ModifyIndex": 1}}})
         ask("GET", "/v1/catalog/node/n9")
     for body in (
-        *("", "null", "{}", "[", "5", "[5]", "[[]]", "[{}]", '[{"KV": null}]', '[{"KV": 5}]', '[{"Session": {}}]'),
+        *(
+            "",
+            "null",
+            "{}",
+            "[",
+            "5",
+            "[5]",
+            "[[]]",
+            "[{}]",
+            '[{"KV": null}]',
+            '[{"KV": 5}]',
+            '[{"Session": {"Verb": "delete"}}]',
+        ),
         [operation("KV", "get", "a")] * 64,
         [operation("KV", "get", "a")] * 65,
         [{}, operation("KV", "get", "no"), {}, operation("Node", "get", "no")],

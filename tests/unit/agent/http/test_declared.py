@@ -23,7 +23,7 @@ def with_service(**fields):
     ("body", "field"),
     [
         ({**NODE, "Foo": 1}, "Foo"),
-        ({**NODE, "node_meta": {}}, "node_meta"),
+        ({**NODE, "node_meta": {"a": "b"}}, "node_meta"),
         (with_service(Foo=1), "Foo"),
         (with_service(Name="s"), "Name"),
         (with_service(Weights={"Passing": 1, "Foo": 1}), "Foo"),

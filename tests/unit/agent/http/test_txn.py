@@ -60,7 +60,7 @@ async def test_what_only_reads_is_no_entry_of_the_log(api):
         ("[", "unexpected end of data at line 1 column 2"),
         ("[null]", "[0] must be an object"),
         ('[{"KV": 5}]', "[0].KV must be an object"),
-        ([{"Intention": {}}], 'json: unknown field "Intention"'),
+        ([{"Intention": {"Op": "create"}}], 'json: unknown field "Intention"'),
         ([kv("get", Foo=1)], 'json: unknown field "Foo"'),
         ([kv("get", Namespace="team")], 'json: unknown field "[0].KV.Namespace"'),
         ([{}, kv("set", Flags="x")], "[1].KV.Flags must be a whole number"),
