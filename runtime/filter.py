@@ -1,6 +1,7 @@
 """`?filter=`: an expression that says which objects of the API are meant, in the language of Consul's filters.
 
     Service.Port == 80 and ("v2" in Service.Tags or not Node.Meta.rack is empty)
+    "/Service/Port" == 80 and all Checks as check { check.Status == passing }
 
 `compiled` makes a test of an expression. `Fields` say what the objects may be asked for. Expressions come from
 strangers: length and depth are bounded, and patterns take linear time (RE2). Language and rules are those of
@@ -95,7 +96,7 @@ class _Clock:
     def check(self) -> None:
         """Raises BadRequest."""
         if time.thread_time() > self.until:
-            raise BadRequest("the filter takes too long: write patterns with fewer repetitions")
+            raise BadRequest("the filter takes too long: write patterns with fewer repetitions, or fewer nested loops")
 
 
 def conditions(expression: str, fields: Fields, unknown: Paths = frozenset()) -> list[tuple[str, Test]]:
@@ -126,7 +127,9 @@ _GRAMMAR = r"""
     ?start: either
     ?either: both ("or" both)*
     ?both: inverted ("and" inverted)*
-    ?inverted: "not" inverted -> no | "(" either ")" -> group | match
+    ?inverted: "not" inverted -> no | "(" either ")" -> group | match | loop
+    loop: QUANTIFIER operand "as" variable ("," variable)? "{" either "}"
+    ?variable: NAME | BLANK
     match: operand "==" operand          -> equal
          | operand "!=" operand          -> not_equal
          | operand "contains" operand    -> contains
@@ -138,11 +141,15 @@ _GRAMMAR = r"""
          | operand "is" "empty"          -> is_empty
          | operand "is" "not" "empty"    -> is_not_empty
     ?operand: NAME part* -> selector | TEXT | RAW | NUMBER
-    ?part: "." NAME | "[" (TEXT | RAW) "]"
+    ?part: "." (NAME | INDEX) | "[" (TEXT | RAW) "]"
+    // No keywords: in `any in Tags`, the first word is a value.
+    QUANTIFIER.2: /(any|all)(?=\s+(?!(in|not)\s)[a-zA-Z"])/
+    BLANK: "_"
+    INDEX: /[0-9]+/
     NAME: /[a-zA-Z][a-zA-Z0-9_\/]*/
     TEXT: /"(\\.|[^"\\\n])*"/
     RAW: /`[^`]*`/
-    NUMBER: /-?(0|[1-9][0-9]*)(\.[0-9]+)?(?=[\s)]|$)/
+    NUMBER: /-?(0|[1-9][0-9]*)(\.[0-9]+)?(?=[\s)}]|$)/
     %ignore /[ \t\r\n]+/
 """
 
@@ -156,6 +163,7 @@ def _parser() -> lark.Lark:
 
 
 _SHOWN_AS = {"TEXT": "a text", "RAW": "a text", "NUMBER": "a number", "NAME": "a name", "$END": "the end"}
+_SHOWN_AS |= {"QUANTIFIER": '"any", "all"', "INDEX": "a number"}
 
 
 def _syntax_error(error: lark.UnexpectedInput, expression: str) -> str:
@@ -207,6 +215,8 @@ def _test(tree: Any, fields: Fields, depth: int, clock: _Clock, unknown: Paths, 
         if any(one[: len(path)] == path for one in unknown):
             return lambda row: is_negated  # false after the `not`s around it
         return comparison
+    if tree.data == "loop":
+        return _loop(tree, fields, depth, clock, unknown, is_negated)
     is_negated ^= tree.data == "no"
     tests = tuple(_test(child, fields, depth + 1, clock, unknown, is_negated) for child in tree.children)
     if tree.data == "either":
@@ -215,6 +225,55 @@ def _test(tree: Any, fields: Fields, depth: int, clock: _Clock, unknown: Paths, 
         return lambda row: all(test(row) for test in tests)
     (one,) = tests
     return one if tree.data == "group" else lambda row: not one(row)
+
+
+def _loop(tree: Any, fields: Fields, depth: int, clock: _Clock, unknown: Paths, is_negated: bool) -> Test:
+    """Return the test of `any` or `all`: `SELECTOR as KEY, VALUE { … }`.
+
+    A single variable is the key of a map, or the item of a list. The body also sees the fields of the whole object.
+    """
+    quantifier, selector, *variables, body = tree.children
+    path = tuple(_names(selector))
+    collection, place = _collection(path, fields)
+    is_map = isinstance(place, ByName)
+    names = [str(name) for name in variables]
+    key, value = names if len(names) == 2 else (names[0], "_") if is_map else ("_", names[0])
+    if key == value != "_":
+        raise BadRequest(f'"{key}" cannot name both the index and the value')
+    bound = {key: Kind.TEXT if is_map else Kind.WHOLE, value: place.value if is_map else _item_of(place)}
+    scope = Fields()
+    scope.of = fields.of | {name: kind for name, kind in bound.items() if name != "_"}
+    inner = _test(body, scope, depth + 1, clock, unknown, is_negated)
+    if any(one[: len(path)] == path for one in unknown):
+        return lambda row: is_negated
+
+    def results(row: Any) -> Iterator[bool]:
+        items = collection(row) or {}
+        for at, item in items.items() if is_map else enumerate(items):
+            clock.check()
+            yield inner({**row, key: at, value: item})
+
+    combine = any if quantifier == "any" else all
+    return lambda row: combine(results(row))
+
+
+def _collection(path: tuple[str, ...], fields: Fields) -> tuple[Callable[[Any], Any], Any]:
+    """Return a function that finds the list or map at `path` in an object, and the description of that field."""
+    place: Any = fields
+    for at, name in enumerate(path):
+        if isinstance(place, ByName):
+            place = place.value
+        elif isinstance(place, Fields) and name in place.of:
+            place = place.of[name]
+        else:
+            raise _invalid_selector(path, at, place)
+    if not (isinstance(place, Each | ByName) or place is Kind.TEXTS):
+        raise BadRequest(f"{'.'.join(path)} is not a list or a map")
+    return lambda row: functools.reduce(lambda holder, name: holder.get(name) if holder else None, path, row), place
+
+
+def _item_of(place: Any) -> Kind | Fields:
+    return place.fields if isinstance(place, Each) else Kind.TEXT
 
 
 def _match(match: _Match, operands: list[Any], fields: Fields, clock: _Clock) -> tuple[tuple[str, ...], Test]:
@@ -229,10 +288,13 @@ def _match(match: _Match, operands: list[Any], fields: Fields, clock: _Clock) ->
 
 
 def _names(operand: Any) -> Iterator[str]:
-    if getattr(operand, "data", "") != "selector":
+    """Yield the steps of a selector: `Service.Port`, or the JSON pointer `"/Service/Port"` (RFC 6901)."""
+    if getattr(operand, "data", "") == "selector":
+        yield from map(_text, operand.children)
+    elif operand.type == "TEXT" and (pointer := _text(operand)).startswith("/"):
+        yield from (step.replace("~1", "/").replace("~0", "~") for step in pointer[1:].split("/"))
+    else:
         raise BadRequest(f"{_text(operand)!r} is a value: a field belongs on this side")
-    for part in operand.children:
-        yield str(part) if part.type == "NAME" else _text(part)
 
 
 def _text(operand: Any) -> str:
@@ -336,19 +398,26 @@ def _reach(path: tuple[str, ...], place: Any, leaf: _Leaf, at: int = 0) -> Test:
     if at == len(path):
         return leaf.test(place)
     name = path[at]
+    # An absent entry is empty. It equals, contains and matches nothing.
+    is_absent_meant = leaf.match.is_inverted != (leaf.match.operator == "Is Empty")
+    if name.isdecimal() and (isinstance(place, Each) or place is Kind.TEXTS):
+        index, item_test = int(name), _reach(path, _item_of(place), leaf, at + 1)
+        return lambda items: item_test(items[index]) if index < len(items or ()) else is_absent_meant
     if isinstance(place, Each):
         inner = _reach(path, place.fields, leaf, at)
         return lambda items: any(inner(item) for item in items or ())
     if isinstance(place, ByName):
         value = _reach(path, place.value, leaf, at + 1)
-        # An absent entry is empty. It equals, contains and matches nothing.
-        is_absent_meant = leaf.match.is_inverted != (leaf.match.operator == "Is Empty")
         return lambda items: value(items[name]) if items and name in items else is_absent_meant
     if isinstance(place, Fields) and name in place.of:
         field = _reach(path, place.of[name], leaf, at + 1)
         return lambda row: field(row.get(name) if row else None)
-    selector = ".".join(path[: at + 1])
+    raise _invalid_selector(path, at, place)
+
+
+def _invalid_selector(path: tuple[str, ...], at: int, place: Any) -> BadRequest:
+    name, selector = path[at], ".".join(path[: at + 1])
     known = list(place.of) if isinstance(place, Fields) else []
     near = difflib.get_close_matches(name, known, 1, 0.6) or [n for n in known if n.lower() == name.lower()]
     meant = f": did you mean {'.'.join((*path[:at], near[0]))}?" if near else ""
-    raise BadRequest(f'Selector "{selector}" is not valid{meant}')
+    return BadRequest(f'Selector "{selector}" is not valid{meant}')

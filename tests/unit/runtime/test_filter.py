@@ -86,6 +86,21 @@ def meant(expression: str) -> str:
         ("not Name == web and Port == 81", "db"),
         ("((( Name == web )))", "web"),
         ("Name == and", ""),
+        ('"/Port" == 80', "web"),
+        ('"/Addresses/lan/Port" == 8 and a in "/Tags"', "web"),
+        ('Name == "/Name"', ""),
+        ("Tags.0 == b", "db"),
+        ('"/Checks/1/Status" != warning', "web bare"),
+        ('any Tags as t { t == "a" }', "web"),
+        ("all Tags as t {t == b}", "db bare"),
+        ("any Tags as i, t { t == b and i == 1}", "web"),
+        ("any Meta as k { k == e }", "web"),
+        ("any Meta as _, v { v == 2 } or Port == 0", "db bare"),
+        ("any Addresses as k, a { a.Port == 8 }", "web"),
+        ("not all Checks as c { c.Status == passing }", "db"),
+        ('any "/Checks" as c { any Tags as t { t == b and c.Status == warning and Port == 81 } }', "db"),
+        ("any in Tags or all not in Tags", "web db bare"),
+        ("Name == any or Name == all", ""),
         ("Name == not or Name == or", ""),
     ],
 )  # fmt: skip
@@ -99,6 +114,12 @@ def test_an_expression_means_these_rows(expression: str, names: str) -> None:
         ("Nme == web", 'Selector "Nme" is not valid: did you mean Name?'),
         ("name == web", 'Selector "name" is not valid: did you mean Name?'),
         ("Addresses.lan.Prt == 1", 'Selector "Addresses.lan.Prt" is not valid: did you mean Addresses.lan.Port?'),
+        ("any Name as n { n == a }", "Name is not a list or a map"),
+        ("any Tgs as t { t == a }", 'Selector "Tgs" is not valid: did you mean Tags?'),
+        ("any Tags as t { u == a }", 'Selector "u" is not valid'),
+        ("any Tags as t, t { t == a }", "cannot name both"),
+        ("any Tags as t { t == a } and t == a", 'Selector "t" is not valid'),
+        ('"/Prt" == 1', 'Selector "Prt" is not valid'),
         ("Name.x == 1", 'Selector "Name.x" is not valid'),
         ("Port == ab", 'Failed to coerce value "ab" for selector "Port": strconv.ParseInt: parsing "ab": invalid'),
         ("Native == 2", 'Failed to coerce value "2" for selector "Native": strconv.ParseBool: parsing "2": invalid'),
@@ -128,7 +149,19 @@ def test_what_is_no_filter_is_refused_by_its_place_and_reason(expression: str, w
     assert "\n" not in refused.value.message
 
 
-_WORDS = """Name Port Tags Meta Checks .v .Status == != in not is empty matches contains and or ( ) a 80
+def test_nested_loops_are_limited_in_time() -> None:
+    test = compiled("all Tags as t {" * 30 + "Port == 80" + "}" * 30, FIELDS)
+    with pytest.raises(BadRequest, match="takes too long"):
+        test(ROWS["web"])
+
+
+@pytest.mark.parametrize("expression", ["all Tags as t { t == a }", "not any Tags as t { t == x }"])
+def test_loop_over_an_unknown_field_never_matches(expression: str) -> None:
+    assert not compiled(expression, FIELDS, frozenset({("Tags",)}))(ROWS["bare"])
+
+
+_WORDS = """any all as { } , _ .0 "/Tags"
+    Name Port Tags Meta Checks .v .Status == != in not is empty matches contains and or ( ) a 80
     "b" `(` ' [ ] \\ -"""
 
 
