@@ -397,6 +397,7 @@ def make_instance(row: Any, datacenter: str) -> Instance:
         node.address,
         address=service.address,
         port=service.port,
+        ports=_named_ports(service) if service.ports else _NO_PORTS,
         tags=service.tags,
         status=worst_status(row[2]),
         weight_passing=service.weight_passing,
@@ -405,6 +406,13 @@ def make_instance(row: Any, datacenter: str) -> Instance:
     )
 
 
+def _named_ports(service: ServiceRow) -> dict[str, int]:
+    """Servers store any map that an agent sends, so only valid ports are taken."""
+    pairs = ((one.get("name"), one.get("port")) for one in service.ports)
+    return {name.lower(): port for name, port in pairs if type(name) is str and type(port) is int and 0 < port <= 65535}
+
+
+_NO_PORTS: dict[str, int] = {}
 _STATUS_AT = CheckRow._fields.index("status")
 
 

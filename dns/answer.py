@@ -144,12 +144,19 @@ def plan_service(
     lookup: Lookup, qtype: int, instances: Sequence[Instance], config: DnsConfig, soa: bytes
 ) -> AnswerPlan:
     chosen = select_instances(instances, lookup.tag, only_passing=config.only_passing)
+    tag, port = lookup.tag, lookup.port
+    if not chosen and not port and tag.endswith(".port") and not any(tag in i.tags for i in instances):
+        tag, _, port = tag.removesuffix(".port").rpartition(".")  # `[TAG.]NAME.port.SERVICE`, unless that is a tag
+        chosen = select_instances(instances, tag, only_passing=config.only_passing) if port else []
+    if port:
+        chosen = [i for i in chosen if port in i.ports]
     if not chosen:
         below = "." + lookup.tag
         healthy = select_instances(instances, "", only_passing=config.only_passing) if lookup.tag else []
         has_below = any(tag.endswith(below) for i in healthy for tag in i.tags if "." in tag)
+        has_below = has_below or (lookup.tag == "port" and any(i.ports for i in healthy))
         return plan_nothing(NOERROR if has_below else NXDOMAIN, soa)
-    return _plan_instances(chosen, lookup.zone, qtype, config.ttl_of(lookup.name), config, soa)
+    return _plan_instances(chosen, lookup.zone, qtype, config.ttl_of(lookup.name), config, soa, port)
 
 
 def plan_query(
@@ -166,11 +173,11 @@ def plan_query(
 
 
 def _plan_instances(
-    chosen: Sequence[Instance], zone: Labels, qtype: int, ttl_s: int, config: DnsConfig, soa: bytes
+    chosen: Sequence[Instance], zone: Labels, qtype: int, ttl_s: int, config: DnsConfig, soa: bytes, port: str = ""
 ) -> AnswerPlan:
     if qtype == TYPE_SRV:
         # Two instances at one address and port are one for a client: Consul names them once too.
-        found = {r.wire: r for i in chosen if (r := _srv_record(i, zone, ttl_s, config)) is not None}
+        found = {r.wire: r for i in chosen if (r := _srv_record(i, zone, ttl_s, config, port)) is not None}
         records, one_only = list(found.values()), False
     else:
         records, one_only = _address_records(chosen, qtype, ttl_s)
@@ -206,15 +213,16 @@ def _address_records(found: Sequence[Instance] | Sequence[Node], qtype: int, ttl
     return list(hosts.values()), True
 
 
-def _srv_record(instance: Instance, zone: Labels, ttl_s: int, config: DnsConfig) -> Record | None:
-    key = (ttl_s, config.node_ttl_s, zone)
+def _srv_record(instance: Instance, zone: Labels, ttl_s: int, config: DnsConfig, port: str = "") -> Record | None:
+    """`port`: the name of one of the instance's ports; "" for its default."""
+    key = (ttl_s, config.node_ttl_s, zone, port)
     made = instance.encoded.get(key)
     if isinstance(made, Record):
         return made
     target = _srv_target(instance, zone)
     if target is None:
         return None
-    wire = encode_srv_record(ttl_s, 1, instance.weight, instance.port, target)
+    wire = encode_srv_record(ttl_s, 1, instance.weight, instance.ports[port] if port else instance.port, target)
     glue = b""
     if instance.ip:
         glue_ttl_s = ttl_s if instance.has_own_address else config.node_ttl_s

@@ -34,13 +34,14 @@ class Kind(Enum):
 
 class Lookup(NamedTuple):
     """`name` is that of the service, node or prepared query, or an address packed, as hex; `zone` the domain it was
-    asked under."""
+    asked under; `port` the name of a service's port."""
 
     kind: Kind
     name: str = ""
     tag: str = ""
     datacenter: str = ""
     zone: Labels = ()
+    port: str = ""
 
 
 OUTSIDE = Lookup(Kind.OUTSIDE)
@@ -75,6 +76,8 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
     unknown = Lookup(Kind.UNKNOWN, zone=zone)
     for at in range(len(labels) - 1, -1, -1):
         label = labels[at]
+        if labels[at + 1 : at + 2] == ("port",) and datacenter != "port":
+            continue  # the name of a port may be a keyword
         if label in _KEYWORDS:
             keyword, parts, suffix = label, labels[:at], labels[at + 1 :]
             break
@@ -83,20 +86,21 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
             keyword, parts, suffix = "service", labels[: at + 1], labels[at + 1 :]
             break
     else:
-        is_datacenter = _datacenter_of(labels, datacenter) == datacenter or labels == ("dc",)
-        if labels[0] == "_tcp" and _datacenter_of(labels[1:], datacenter) == datacenter:
-            return Lookup(Kind.EMPTY, zone=zone)  # `_web._tcp.consul` lies below
-        return Lookup(Kind.EMPTY, zone=zone) if is_datacenter else unknown
+        # A suffix, or one that lacks its first label: `_web._tcp.consul` and `web.service.default.ap.consul` lie below.
+        tails = (labels, labels[1:]) if labels[0] == "_tcp" else (labels, ("default", *labels), (datacenter, *labels))
+        is_above = any(_parse_suffix(tail, datacenter)[0] == datacenter for tail in tails)
+        return Lookup(Kind.EMPTY, zone=zone) if is_above else unknown
 
-    where = _datacenter_of(suffix, datacenter)
-    if where is None:
+    where, port = _parse_suffix(suffix, datacenter)
+    if where is None or (port and keyword != "service"):
         return unknown
     if keyword == "addr":
         return _parse_address(parts, where, zone)
     if where != datacenter:
         return unknown
     if keyword == "service":
-        return _parse_service(parts, where, zone)
+        found = _parse_service(parts, where, zone)
+        return found._replace(port=port) if port and found.kind is Kind.SERVICE else found
     if keyword in ("connect", "ingress", "virtual"):  # tags say nothing here, as in Consul
         return Lookup(Kind(keyword), parts[-1], "", where, zone) if parts else Lookup(Kind.EMPTY, zone=zone)
     if keyword == "node":
@@ -108,13 +112,20 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
     return unknown
 
 
-def _datacenter_of(suffix: Labels, default: str) -> str | None:
-    """`()`, `(dc,)` and `(dc, "dc")` name a datacenter; anything else names nothing."""
-    if not suffix:
-        return default
-    if len(suffix) == 1 or (len(suffix) == 2 and suffix[1] == "dc"):
-        return suffix[0]
-    return None
+def _parse_suffix(suffix: Labels, default: str) -> tuple[str | None, str]:
+    """Return the datacenter and port name that the labels after the keyword give; (None, "") if they are invalid.
+
+    They are one datacenter, or any of the pairs `DC.dc`, `NAME.port`, `default.ns` and `default.ap`, each once.
+    """
+    if len(suffix) <= 1:
+        return suffix[0] if suffix else default, ""
+    named = dict(zip(suffix[1::2], suffix[::2], strict=False))
+    if len(named) * 2 != len(suffix):
+        return None, ""
+    where, port = named.pop("dc", default), named.pop("port", "")
+    if any(key not in ("ns", "ap") or value != "default" for key, value in named.items()):
+        return None, ""
+    return where, port
 
 
 def _parse_service(parts: Labels, datacenter: str, zone: Labels) -> Lookup:

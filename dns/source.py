@@ -28,6 +28,7 @@ class Instance:
         "ip",
         "node",
         "port",
+        "ports",
         "row",
         "status",
         "tags",
@@ -42,13 +43,14 @@ class Instance:
         *,
         address: str = "",
         port: int = 0,
+        ports: Mapping[str, int] = {},
         tags: Sequence[str] = (),
         status: Status = "passing",
         weight_passing: int = 1,
         weight_warning: int = 1,
         row: Any = None,
     ) -> None:
-        """`row`: what the source made it of, for its prepared queries."""
+        """`row`: what the source made it of, for its prepared queries. `ports`: by lower-case name."""
         self.row = row
         self.node = node
         self.datacenter = datacenter
@@ -57,11 +59,12 @@ class Instance:
         self.ip = pack_address(reached_at)
         self.host = "" if self.ip else reached_at
         self.port = min(max(port, 0), 65535)
+        self.ports = ports
         self.tags = frozenset(tag.lower() for tag in tags)
         self.status = status
         self.weight = min(max(weight_warning if status == "warning" else weight_passing, 0), 65535)
-        #: Its SRV record, by both TTLs and zone: after a change of one instance `answer.py` encodes one again.
-        self.encoded: dict[tuple[int, int, tuple[str, ...]], object] = {}
+        #: Its SRV record, by TTLs, zone and port: after a change of one instance `answer.py` encodes one again.
+        self.encoded: dict[tuple[int, int, tuple[str, ...], str], object] = {}
 
 
 class Node:

@@ -42,6 +42,11 @@ def merged(proxy: Json, find: Find) -> Json:
     )
 
 
+def has_listener(upstream: Json) -> bool:
+    """Whether the proxy listens for this upstream. One that is `centrally_configured` may only carry settings."""
+    return bool(upstream.get("local_bind_port") or upstream.get("local_bind_socket_path"))
+
+
 def _upstream(upstream: Json, proxy: Json, central_gateway: Json, own: Json, find: Find) -> Json:
     if upstream.get("destination_type", "service") != "service":
         return upstream

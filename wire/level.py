@@ -19,6 +19,7 @@ from typing import Any
 #:    configuration entries, and intentions for requests; the guard; twice as many clients are remembered.
 #: 4: transactions that only report errors; ACL rules in every spelling that Consul accepts.
 #:    The mesh CA's configuration may have `cluster_id`.
+#:    Named ports, socket paths and localities in the catalog.
 LEVEL = 4
 #: What says nothing exists since release 0.1.0, at whose level every cluster begins.
 FIRST_LEVEL = 2

@@ -2,7 +2,8 @@
 
 A small HTTP/1.1 client: a check needs no pool and no cookies. The status line decides (`wire/response.py`). The body
 changes nothing, and need not end: at the timeout a check has its answer if its target has sent a head. Redirects are
-followed as Go's client does, ten at most. Bytes of the other side get their share of the loop (`wire/turns.py`).
+followed as Go's client does, ten at most, unless the check disables them.
+Bytes of the other side get their share of the loop (`wire/turns.py`).
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
         async with asyncio.timeout(spec.timeout_s) as limit:
             for _ in range(_REDIRECTS_MAX + 1):
                 response = await _exchange(spec, method, parts, first, location, targets, limit)
-                location = _redirects_to(response)
+                location = _redirects_to(spec, response)
                 if not location:
                     break
                 url = joined(parts, location)
@@ -77,8 +78,8 @@ def _failed(method: str, url: str, reason: str) -> str:
     return f'{method.capitalize()} "{masked(url)}": {reason}'
 
 
-def _redirects_to(response: Response) -> str:
-    if response.status not in (301, 302, 303, 307, 308):
+def _redirects_to(spec: CheckSpec, response: Response) -> str:
+    if spec.disable_redirects or response.status not in (301, 302, 303, 307, 308):
         return ""
     location = response.fields.get("location", "")
     if not location and response.status < 304:
@@ -103,7 +104,7 @@ async def _exchange(
             server_hostname=(spec.tls_server_name or parts.host) if secure else None,
         )
         await exchange.decided
-        if not _redirects_to(exchange.response):
+        if not _redirects_to(spec, exchange.response):
             when = limit.when()
             limit.reschedule(None)  # the status is known: it is only the body that may be late
             left = max(0.0, when - asyncio.get_running_loop().time()) if when is not None else None

@@ -34,7 +34,9 @@ class CheckSpec:
     body: str = ""
     tls_skip_verify: bool = False
     tls_server_name: str = ""
+    disable_redirects: bool = False
     tcp: str = ""
+    tcp_use_tls: bool = False
     args: tuple[str, ...] = ()
     docker_container_id: str = ""
     alias_node: str = ""

@@ -1,4 +1,4 @@
-"""The TCP check: passing when a connection to host:port opens within the timeout."""
+"""The TCP check: passing when a connection to host:port opens within the timeout, with TLS if the check asks."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ import errno
 import os
 import re
 import socket
+import ssl
+from functools import lru_cache
 
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
 from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
+from rostra.runtime import client_tls
 from rostra.wire.address import host_port
 from rostra.wire.targets import ANYWHERE, Targets
 
@@ -26,13 +29,37 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
         return Result(CRITICAL, str(error))
     try:
         async with asyncio.timeout(spec.timeout_s):
-            connected = await dial(host, port, targets)
-    except (OSError, TimeoutError, UnicodeError) as error:
+            if spec.tcp_use_tls:
+                await _handshake(spec, host, port, targets)
+            else:
+                (await dial(host, port, targets)).close()
+    except ssl.SSLError as error:
+        return Result(CRITICAL, f"tls: {client_tls.describe(error)}")
+    except (OSError, TimeoutError, ValueError) as error:
         return Result(CRITICAL, describe(error, host, port))
     except Refused as error:
         return Result(CRITICAL, f"dial tcp {host_port(host, port)}: {error}")
-    connected.close()
-    return Result(PASSING, f"TCP connect {address}: Success")
+    return Result(PASSING, f"{'TCP+TLS' if spec.tcp_use_tls else 'TCP'} connect {address}: Success")
+
+
+async def _handshake(spec: CheckSpec, host: str, port: int, targets: Targets) -> None:
+    context = await asyncio.to_thread(_tls_context, spec.tls_skip_verify)
+    try:
+        transport, _ = await asyncio.get_running_loop().create_connection(
+            asyncio.Protocol,
+            sock=await dial(host, port, targets),
+            ssl=context,
+            server_hostname=spec.tls_server_name or host,
+        )
+    except ConnectionResetError:
+        raise ConnectionError("the connection ended during the TLS handshake") from None
+    transport.abort()
+
+
+@lru_cache(maxsize=2)
+def _tls_context(skip_verify: bool) -> ssl.SSLContext:
+    """Loading the system's roots takes tens of milliseconds: done once, and not on the loop."""
+    return client_tls.client_context(verify=not skip_verify)
 
 
 def split_address(address: str) -> tuple[str, str]:

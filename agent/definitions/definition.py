@@ -17,8 +17,10 @@ from typing import Any
 from rostra.agent.checks import kinds
 from rostra.agent.checks.spec import OUTPUT_BYTES_MAX, SIDECAR_LISTENING, CheckSpec
 from rostra.agent.definitions.fields import listed, read, stored
+from rostra.agent.definitions.location import location_fields
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE, Type
+from rostra.mesh.merge import has_listener
 from rostra.server.state.given import STATUSES
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.address import host_port
@@ -140,7 +142,8 @@ def _service(given: dict[str, Any], node: str, *, parent: ServiceRow | None = No
     if parent is not None:
         _complete_sidecar(given, parent)
     name = given["name"] or given["service"]
-    service_id, kind, port, meta = given["id"] or name, given["kind"], given["port"], given["meta"]
+    location = location_fields(given)
+    service_id, kind, port, meta = given["id"] or name, given["kind"], location.get("port", 0), given["meta"]
     weights, connect = given["weights"] or {"passing": 1, "warning": 1}, given["connect"] or {}
     proxy = stored(given["proxy"], PROXY) if given["proxy"] is not None else None
     for upstream in (proxy or {}).get("upstreams", ()):
@@ -164,7 +167,6 @@ def _service(given: dict[str, Any], node: str, *, parent: ServiceRow | None = No
         id=service_id,
         name=name,
         address=given["address"],
-        port=port,
         tags=given["tags"],
         meta=meta,
         tagged_addresses=given["tagged_addresses"],
@@ -174,6 +176,7 @@ def _service(given: dict[str, Any], node: str, *, parent: ServiceRow | None = No
         kind=kind,
         proxy=proxy,
         native=bool(connect.get("native")),
+        **location,
     )
     refuse_beyond_limits(row)
     sidecar = connect.get("sidecar_service")
@@ -197,6 +200,7 @@ def _complete_sidecar(given: dict[str, Any], parent: ServiceRow) -> None:
         "kind": given["kind"] or "connect-proxy",
         "tags": given["tags"] or parent.tags,
         "meta": given["meta"] or dict(parent.meta),
+        "locality": given["locality"] or parent.locality,
         "connect": None,
         "proxy": proxy
         | {
@@ -341,6 +345,8 @@ def _upstream_problems(
     if not name:
         yield "upstream destination name cannot be empty"
         return
+    if not has_listener(upstream) and upstream.get("centrally_configured"):
+        return  # a copy of central defaults, as a merged registration shows them
     if name == "*":
         yield "upstream destination name cannot be a wildcard"
         return

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple
 
-from rostra.agent.definitions.schema import Form, Many, MapOf, Table, Type
-from rostra.agent.definitions.values import MAP, SWITCH, TEXT, TEXT_MAP, TEXTS, WHOLE
+from rostra.agent.definitions.schema import UNSUPPORTED, Form, Many, MapOf, Table, Type
+from rostra.agent.definitions.values import DEFINED, MAP, SWITCH, TEXT, TEXT_MAP, TEXTS, WHOLE
 from rostra.wire.bounds import DEPTH_MAX
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest
@@ -201,6 +201,13 @@ def _namespace(value: Any) -> str:
     return ""
 
 
+def _unsupported(form: Type, value: Any) -> None:
+    try:
+        DEFINED[form].read(value)
+    except ValueError as error:
+        raise ValueError("", f" is {error}") from None
+
+
 def _is_deeper(value: Any, levels: int) -> bool:
     """Whether maps and lists in `value` are nested deeper: recursion could not follow them."""
     level = [value]
@@ -236,4 +243,5 @@ _READ = {
     Type.HEADER: _Reading("a map of lists of strings", _header, {}),
     Type.MAP: _Reading(MAP.expects, _free_map, {}),
     Type.UNREAD: _Reading("", lambda value: value, None),
+    **{form: _Reading("empty", partial(_unsupported, form), None) for form in UNSUPPORTED},
 }

@@ -15,14 +15,25 @@ from typing import NamedTuple
 class Type(Enum):
     """Of one value. A MAP is the user's, with all that is in it; of namespaces there is one; UNREAD is as it came.
 
-    A_FEW are TEXTS of a file, where one may stand alone. An ON_SWITCH is true where nothing is said.
+    A_FEW are TEXTS of a file, where one may stand alone. An ON_SWITCH is true where nothing is said. The types in
+    `UNSUPPORTED` accept only an empty or default value.
     """
 
     (
         TEXT, WHOLE, SWITCH, DURATION, NANOSECONDS, LOCK_DELAY, TEXTS, MAP, TEXT_MAP, HEADER, STATUS, NAMESPACE, UNREAD,
-        A_FEW, ON_SWITCH,
-    ) = range(15)  # fmt: skip
+        A_FEW, ON_SWITCH, PARTITION, PEER, ACCESS_LOGS, EXTENSIONS, MESH_PORT,
+    ) = range(20)  # fmt: skip
     __hash__ = object.__hash__  # each field that is read looks up its type; an Enum's own takes three times as long
+
+
+#: Features of Consul that Rostra does not have, each with what to use instead.
+UNSUPPORTED = {
+    Type.PARTITION: 'admin partitions are a Consul Enterprise feature; remove the field or set it to "default"',
+    Type.PEER: "there is no cluster peering; register the remote service here, behind a terminating gateway",
+    Type.ACCESS_LOGS: "set AccessLogs in the proxy-defaults configuration entry instead",
+    Type.EXTENSIONS: "there are no Envoy extensions; use configuration entries, or an escape hatch in proxy.config",
+    Type.MESH_PORT: "the mesh reaches only the default port; register a service with a sidecar for each other port",
+}
 
 
 class Known(Enum):
@@ -139,9 +150,9 @@ CHECK = Table(
     ),
     fields(Type.HEADER, header="of the request: lists of values by name"),
     fields(Type.SWITCH, tls_skip_verify="take any certificate"),
-    fields(Type.SWITCH, "disable_redirects", Known.IN_FILES),
+    fields(Type.SWITCH, disable_redirects="do not follow redirects: a 3xx response is critical"),
     fields(Type.TEXT, tcp="`host:port` that must accept a connection"),
-    fields(Type.SWITCH, "tcp_use_tls", Known.IN_FILES),
+    fields(Type.SWITCH, tcp_use_tls="the TCP check must also complete a TLS handshake"),
     fields(
         Type.TEXTS,
         args="program and arguments: exit status 0 passes, 1 warns, all else is critical",
@@ -177,11 +188,11 @@ UPSTREAM = Table(
     fields(Type.WHOLE, local_bind_port="the same; required"),
     fields(Type.MAP, config="settings of the proxy for it"),
     fields(_GATEWAY, mesh_gateway="without effect"),
-    fields(
-        Type.TEXT,
-        "destination_partition destination_peer local_bind_socket_path local_bind_socket_mode",
-        Known.IN_FILES,
-    ),
+    fields(Type.PARTITION, destination_partition="`default`, the only one"),
+    fields(Type.PEER, destination_peer="must be empty: there is no cluster peering"),
+    fields(Type.MESH_PORT, destination_port="must be empty: the mesh reaches a service's default port"),
+    fields(Type.SWITCH, "centrally_configured", Known.IN_BODIES),
+    fields(Type.TEXT, "local_bind_socket_path local_bind_socket_mode", Known.IN_FILES),
     has_snake=True,
 )
 _EXPOSED = Table(
@@ -213,10 +224,13 @@ PROXY = Table(
         expose="`paths` that Envoy serves without TLS",
     ),
     fields(Type.TEXT, "local_service_socket_path", Known.IN_FILES),
-    fields(Type.MAP, "access_logs", Known.IN_FILES),
+    fields(Type.MESH_PORT, local_service_ports="must be empty: the mesh reaches a service's default port"),
+    fields(Type.ACCESS_LOGS, access_logs="must be empty: set `AccessLogs` in `proxy-defaults`"),
+    fields(Type.EXTENSIONS, envoy_extensions="must be empty: there are no Envoy extensions"),
     has_snake=True,
 )
 _PORT = Table(fields(Type.TEXT, "name"), fields(Type.WHOLE, "port"), fields(Type.SWITCH, "default"))
+LOCALITY = Table(fields(Type.TEXT, "region zone"))
 _COMMON = (
     *fields(Type.TEXT, id="unique on the node; default: `name`", name="required"),
     *fields(Type.TEXT, "service", Known.IN_BODIES),  # as the catalog calls a name
@@ -227,16 +241,17 @@ _COMMON = (
         token="ACL token for the catalog",  # noqa: S106
         partition="without effect",
     ),
-    *fields(Type.TEXT, "socket_path", Known.IN_FILES),
+    *fields(Type.TEXT, socket_path="the Unix socket where it listens, instead of `address` and `port`"),
     *fields(Type.NAMESPACE, namespace="`default`, the only one"),
     *fields(Type.TEXTS, tags="for filters, and names in DNS"),
     *fields(Type.WHOLE, port="where it listens"),
-    *fields(Many(_PORT), "ports", Known.IN_FILES),
+    *fields(Many(_PORT), ports="up to 64 named ports, each with `name` and `port`; one has `default = true`"),
+    *fields(Type.PEER, "peer_name", Known.IN_BODIES),
     *fields(MapOf(ADDRESS), tagged_addresses="further `address` and `port` by name"),
     *fields(Type.TEXT_MAP, meta="texts by name; at most 64"),
     *fields(WEIGHTS, weights="`passing` and `warning`, for SRV answers; default 1"),
     *fields(Type.SWITCH, enable_tag_override="tags that others write into the catalog stay"),
-    *fields(Table(fields(Type.TEXT, "region zone")), locality="without effect"),
+    *fields(LOCALITY, locality="`region` and `zone` of this instance; default: those of its node"),
     *fields(CHECK, check="a check, see below"),
     *fields(Many(CHECK), checks="several"),
     *fields(PROXY, proxy="of a proxy, see below"),

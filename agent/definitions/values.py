@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
-from rostra.agent.definitions.schema import Type
+from rostra.agent.definitions.schema import UNSUPPORTED, Type
 from rostra.runtime.flags import BOOLEANS
 from rostra.wire.address import is_address
 from rostra.wire.durations import SECOND, parse_duration
@@ -310,10 +310,36 @@ def _duration_text(value: Any) -> str:
     return str(value)
 
 
+def is_empty(value: Any) -> bool:
+    """Whether `value` is null, 0, "", false, or a list or object of only such values."""
+    pending = [value]
+    while pending:
+        one = pending.pop()
+        if isinstance(one, dict | list | tuple):
+            pending += one.values() if isinstance(one, dict) else one
+        elif one:
+            return False
+    return True
+
+
+def _unsupported(form: Type) -> Kind:
+    def read(value: Any) -> None:
+        if not (is_empty(value) or (form is Type.PARTITION and value == "default")):
+            raise ValueError(f"not supported: {UNSUPPORTED[form]}")
+
+    return Kind("empty", read, read)
+
+
+def _namespace(value: Any) -> str:
+    if TEXT.read(value) not in ("", "default"):
+        raise ValueError('Namespaces are a Consul Enterprise feature; remove the field or set it to "default"')
+    return str(value)
+
+
 #: The fields of definitions. They are handed on as they are written, so that an agent that is asked reads them itself.
 DEFINED = {
     Type.TEXT: TEXT,
-    Type.NAMESPACE: TEXT,
+    Type.NAMESPACE: TEXT._replace(read=_namespace),
     Type.WHOLE: WHOLE,
     Type.SWITCH: SWITCH,
     Type.ON_SWITCH: SWITCH,
@@ -324,4 +350,5 @@ DEFINED = {
     Type.TEXT_MAP: TEXT_MAP,
     Type.HEADER: Kind("a map of lists of strings", _headers, str),
     Type.STATUS: one_of("passing", "warning", "critical"),
+    **{form: _unsupported(form) for form in UNSUPPORTED},
 }

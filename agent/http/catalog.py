@@ -13,8 +13,9 @@ from rostra.agent.cluster.results import Rendering
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions.fields import stored
+from rostra.agent.definitions.location import locality_of, location_fields
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
-from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE, Many, Table, Type, api_name, fields
+from rostra.agent.definitions.schema import CHECK, LOCALITY, PROXY, SERVICE, Many, Table, Type, api_name, fields
 from rostra.agent.http.declared import parameters, read_body, read_parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.health import named_instance, names_with
@@ -39,9 +40,9 @@ from rostra.agent.http.shapes import (
 from rostra.server.state.catalog import NAME_RESERVED, Deregister, Nodes, NodeServices, Register, ServiceNames
 from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import ConnectInstances, ServiceInstances
-from rostra.server.state.rows import ServiceRow, read_row
+from rostra.server.state.rows import BESIDE_DEFINITION, ServiceRow, read_row
 from rostra.wire.durations import format_duration
-from rostra.wire.errors import Conflict
+from rostra.wire.errors import BadRequest, Conflict
 
 #: How many nodes `services?node-meta=` looks into at once.
 _NODES_MAX = 5000
@@ -175,19 +176,28 @@ _PROXY = Table(tuple(field for name, field in PROXY.in_bodies.items() if name !=
 _DEFINITION = Table(
     CHECK.only(
         "http method body tcp grpc alias_node alias_service docker_container_id shell tls_skip_verify grpc_use_tls "
-        "output_max_size script_args header ttl interval timeout deregister_critical_service_after"
+        "output_max_size script_args header ttl interval timeout deregister_critical_service_after "
+        "tcp_use_tls udp os_service h2ping tls_server_name disable_redirects"
     ),
+    fields(Type.SWITCH, "h2ping_use_tls"),
+    fields(Type.TEXT, "session_name"),
     is_strict=False,
 )
 INDEXES = fields(Type.UNREAD, "create_index modify_index")
+#: Current clients send these with every node, service and check.
+TENANCY = (*fields(Type.PARTITION, "partition"), *fields(Type.PEER, "peer_name"))
 SERVICE_IN_CATALOG = Table(
     SERVICE.only("kind id service tags address meta port enable_tag_override tagged_addresses weights"),
+    SERVICE.only("ports socket_path locality"),
+    TENANCY,
     fields(_PROXY, "proxy"),
     fields(Table(fields(Type.SWITCH, "native"), is_strict=False), "connect"),
     INDEXES,
 )
 CHECK_IN_CATALOG = Table(
-    fields(Type.TEXT, "node check_id name status notes output service_id type"),
+    fields(Type.TEXT, "node check_id name status notes output service_id type interval timeout"),
+    fields(Type.WHOLE, "exposed_port"),
+    TENANCY,
     fields(Type.UNREAD, "service_name service_tags"),
     fields(_DEFINITION, "definition"),
     INDEXES,
@@ -196,13 +206,17 @@ _REGISTRATION = Table(
     fields(Type.TEXT, "datacenter id node address"),
     fields(Type.TEXT_MAP, "tagged_addresses node_meta"),
     fields(Type.SWITCH, "skip_node_update"),
+    fields(LOCALITY, "locality"),
+    TENANCY,
     fields(Type.UNREAD, "token"),
     fields(SERVICE_IN_CATALOG, "service"),
     fields(CHECK_IN_CATALOG, "check"),
     fields(Many(CHECK_IN_CATALOG), "checks"),
     INDEXES,
 )
-_DEREGISTRATION = Table(fields(Type.TEXT, "datacenter node service_id check_id"), fields(Type.UNREAD, "address token"))
+_DEREGISTRATION = Table(
+    fields(Type.TEXT, "datacenter node service_id check_id"), fields(Type.UNREAD, "address token"), TENANCY
+)
 
 
 async def register(request: Request, agent: Agent) -> Response:
@@ -225,6 +239,7 @@ async def register(request: Request, agent: Agent) -> Response:
         datacenter=agent.datacenter,
         tagged_addresses=body["tagged_addresses"],
         node_meta=body["node_meta"],
+        locality=locality_of(body["locality"]),
         skip_node_update=body["skip_node_update"],
         service=service_map(service) if service else None,
         checks=tuple(map(check_map, checks)),
@@ -263,8 +278,8 @@ def service_map(given: dict[str, Any]) -> dict[str, Any]:
     """
     if given["address"] in ("0.0.0.0", "::", "[::]"):
         raise HttpError(500, "Invalid service address")
-    same = ("address", "port", "tags", "meta", "tagged_addresses", "enable_tag_override", "kind")
-    row = {name: given[name] for name in same if given[name]}
+    same = ("address", "tags", "meta", "tagged_addresses", "enable_tag_override", "kind")
+    row = {name: given[name] for name in same if given[name]} | location_fields(given)
     row["id"], row["name"] = given["id"] or given["service"], given["service"]
     if (weights := given["weights"]) and weights["passing"] >= 1:
         row["weight_passing"], row["weight_warning"] = weights["passing"], weights["warning"]
@@ -288,6 +303,11 @@ def check_map(given: dict[str, Any]) -> dict[str, Any]:
             api_name(name): format_duration(value) if name in _SHOWN_AS_TEXT else value
             for name, value in definition.items()
         }
+    if not 0 <= given["exposed_port"] <= 65535:
+        raise BadRequest(f"Invalid ExposedPort: {given['exposed_port']} is not between 0 and 65535")
+    for name in ("exposed_port", "interval", "timeout"):
+        if given[name]:
+            row.setdefault("definition", {})[BESIDE_DEFINITION[api_name(name)]] = given[name]
     return row
 
 

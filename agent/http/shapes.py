@@ -23,6 +23,7 @@ from rostra.agent.http.rules import Rule, guarded, keep_by
 from rostra.mesh.kinds.intentions import open_connections
 from rostra.runtime.filter import ByName, Each, Fields, Kind, Test
 from rostra.server.state.rows import (
+    BESIDE_DEFINITION,
     FLAP_SCORE,
     GUARDED,
     CheckRow,
@@ -45,14 +46,19 @@ TEXT, WHOLE, SWITCH, TEXTS = Kind.TEXT, Kind.WHOLE, Kind.SWITCH, Kind.TEXTS
 _ADDRESSES = ByName(Fields(Address=TEXT, Port=WHOLE))
 _WEIGHTS = Fields(Passing=WHOLE, Warning=WHOLE)
 _CONNECT = Fields(Native=SWITCH)
+_PORTS = Each(Fields(Name=TEXT, Port=WHOLE, Default=SWITCH))
 _GATEWAY = Fields(Mode=TEXT)
 _UPSTREAM = Fields(
     DestinationType=TEXT,
     DestinationNamespace=TEXT,
+    DestinationPartition=TEXT,
+    DestinationPeer=TEXT,
     DestinationName=TEXT,
     Datacenter=TEXT,
     LocalBindAddress=TEXT,
     LocalBindPort=WHOLE,
+    LocalBindSocketPath=TEXT,
+    LocalBindSocketMode=TEXT,
     MeshGateway=_GATEWAY,
 )
 _EXPOSED = Fields(ListenerPort=WHOLE, Path=TEXT, LocalPathPort=WHOLE, Protocol=TEXT, ParsedFromCheck=SWITCH)
@@ -61,6 +67,7 @@ _PROXY = Fields(
     DestinationServiceID=TEXT,
     LocalServiceAddress=TEXT,
     LocalServicePort=WHOLE,
+    LocalServiceSocketPath=TEXT,
     Upstreams=Each(_UPSTREAM),
     MeshGateway=_GATEWAY,
     Expose=Fields(Checks=SWITCH, Paths=Each(_EXPOSED)),
@@ -75,6 +82,8 @@ SERVICE_FIELDS = Fields(
     TaggedAddresses=_ADDRESSES,
     Meta=ByName(TEXT),
     Port=WHOLE,
+    Ports=_PORTS,
+    SocketPath=TEXT,
     Weights=_WEIGHTS,
     EnableTagOverride=SWITCH,
     Proxy=_PROXY,
@@ -96,6 +105,8 @@ CATALOG_SERVICE_FIELDS = Fields(
     ServiceWeights=_WEIGHTS,
     ServiceMeta=ByName(TEXT),
     ServicePort=WHOLE,
+    ServicePorts=_PORTS,
+    ServiceSocketPath=TEXT,
     ServiceEnableTagOverride=SWITCH,
     ServiceProxy=_PROXY,
     ServiceConnect=_CONNECT,
@@ -128,6 +139,7 @@ INTENTION_FIELDS = Fields(
     Precedence=WHOLE,
 )
 
+_NOT_OF_DEFINITION = frozenset((FLAP_SCORE, GUARDED, *BESIDE_DEFINITION.values()))
 #: Keys of users' own data below these are never renamed.
 _OPAQUE = frozenset({"config", "Config", "meta", "Meta"})
 
@@ -143,7 +155,23 @@ def node_json(row: Row) -> Json:
         "Meta": n.meta or None,
         "CreateIndex": n.create_index,
         "ModifyIndex": n.modify_index,
-    }
+    } | ({"Locality": _locality_json(n.locality)} if n.locality else {})
+
+
+def location_json(service: ServiceRow, prefix: str = "") -> Json:
+    """The named ports, socket and locality of an instance, as far as it has them."""
+    out: Json = {}
+    if service.ports:
+        out[prefix + "Ports"] = api_names(service.ports)
+    if service.socket_path:
+        out[prefix + "SocketPath"] = service.socket_path
+    if service.locality:
+        out[prefix + "Locality"] = _locality_json(service.locality)
+    return out
+
+
+def _locality_json(locality: dict[str, str]) -> Json:
+    return {"Region": locality.get("region", ""), "Zone": locality.get("zone", "")}
 
 
 def service_json(row: Row) -> Json:
@@ -156,6 +184,7 @@ def service_json(row: Row) -> Json:
     out |= {
         "Meta": s.meta or None,
         "Port": s.port,
+        **location_json(s),
         "Weights": {"Passing": s.weight_passing, "Warning": s.weight_warning},
         "EnableTagOverride": s.enable_tag_override,
         "Proxy": proxy_json(s.proxy),
@@ -188,6 +217,7 @@ def catalog_service_json(node_row: Row, service_row: Row) -> Json:
         "ServiceWeights": {"Passing": s.weight_passing, "Warning": s.weight_warning},
         "ServiceMeta": s.meta,
         "ServicePort": s.port,
+        **location_json(s, "Service"),
         "ServiceEnableTagOverride": s.enable_tag_override,
         "ServiceProxy": proxy_json(s.proxy),
         "ServiceConnect": {"Native": True} if s.native else {},
@@ -215,7 +245,8 @@ def check_json(row: Row) -> Json:
         "ModifyIndex": c.modify_index,
     }
     if c.definition:  # Consul has no such fields, so only a check that is held has them
-        shown["Definition"] = {key: value for key, value in c.definition.items() if key not in (FLAP_SCORE, GUARDED)}
+        shown["Definition"] = {key: value for key, value in c.definition.items() if key not in _NOT_OF_DEFINITION}
+        shown |= {name: c.definition[key] for name, key in BESIDE_DEFINITION.items() if key in c.definition}
         marks = {"FlapScore": flap_score(c.definition), "GuardedStatus": guarded_status(c.definition)}
         shown |= {name: value for name, value in marks.items() if value}
     return shown

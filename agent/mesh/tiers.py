@@ -1,4 +1,6 @@
-"""Near instances first: those of the caller's zone, of its region, then all others. Both are keys of node metadata.
+"""Near instances first: those of the caller's zone, of its region, then all others.
+
+An instance's region and zone are its own `Locality`, else its node's, else those keys of the node's metadata.
 
 A tier gets all requests while at least half of its instances are healthy. With fewer it shares them with the next.
 """
@@ -12,9 +14,10 @@ from rostra.agent.cluster.servers_port import Row
 from rostra.agent.mesh.upstreams import Subset, endpoint_of
 from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, Endpoint
 from rostra.connect_proxy.xds.traffic import Tiers
-from rostra.server.state.rows import NodeRow
+from rostra.server.state.rows import NodeRow, ServiceRow
 
 _META = NodeRow._fields.index("meta")
+_OF_NODE, _OF_SERVICE = NodeRow._fields.index("locality"), ServiceRow._fields.index("locality")
 _PLACES = ("region", "zone")
 
 #: How far an instance is, and its endpoint while it is healthy.
@@ -33,8 +36,18 @@ class Located:
         return cls(subset, tuple((key, node_meta[key]) for key in _PLACES if key in node_meta))
 
     def __call__(self, row: Row) -> Placed | None:
-        differing = (len(self.here) - i for i, (key, value) in enumerate(self.here) if row[0][_META].get(key) != value)
+        there = _locality(row) if self.here else {}
+        differing = (len(self.here) - i for i, (key, value) in enumerate(self.here) if there.get(key) != value)
         return (next(differing, 0), endpoint_of(row, self.subset.only_passing)) if self.subset.selects(row) else None
+
+
+def _locality(row: Row) -> dict[str, str]:
+    """Rows from older servers end before their locality."""
+    node, service, _ = row
+    found = dict(node[_META])
+    for locality in (*node[_OF_NODE : _OF_NODE + 1], *service[_OF_SERVICE : _OF_SERVICE + 1]):
+        found |= locality
+    return found
 
 
 def in_tiers(instances: Iterable[Placed]) -> Tiers:

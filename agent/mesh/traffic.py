@@ -279,7 +279,7 @@ class EnvoyProxy(FollowedProxy):
             for target in map(chain["Targets"].get, targets_of(node)):
                 if target["Datacenter"] == self._owner.datacenter:
                     query, subset = instances_of(target, watched)
-                    located = Located.near(subset, self.setting.node_meta if is_near else {})
+                    located = Located.near(subset, self.setting.node_meta | self.row.locality if is_near else {})
                     found[target["ID"]] = in_tiers(watched.each(query, located))
         return found
 

@@ -33,7 +33,7 @@ from rostra.mesh.chain import Options, compile_chain
 from rostra.mesh.entries import GLOBAL, EntryKey, key_of
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.routing import HASHING
-from rostra.mesh.merge import merged
+from rostra.mesh.merge import has_listener, merged
 from rostra.runtime import log as _log
 from rostra.runtime.filter import compiled
 from rostra.server.state.config_entry import ChainEntries, ConfigEntries
@@ -108,7 +108,8 @@ def entries_in(rows: Mapping[Key, Row]) -> dict[EntryKey, Json]:
 
 def upstreams_of(proxy: Json) -> list[Json]:
     """The upstreams that name a service; prepared queries cannot be followed yet."""
-    return [u for u in proxy.get("upstreams") or () if u.get("destination_type", "service") == "service"]
+    given = [u for u in proxy.get("upstreams") or () if has_listener(u) or not u.get("centrally_configured")]
+    return [u for u in given if u.get("destination_type", "service") == "service"]
 
 
 def with_defaults(proxy: Json, watched: Watched) -> Json:

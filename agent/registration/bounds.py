@@ -21,6 +21,7 @@ from rostra.wire.bounds import INSTANCE_BYTES_MAX, ITEMS_MAX, check_arguments
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, TooLarge
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, pack
+from rostra.wire.level import newer_fields
 
 #: One command holds so many checks and so many characters of them, or one check alone, beside the largest service.
 CHECKS_AT_ONCE, CHECK_CHARS_AT_ONCE = 64, 32 << 10
@@ -34,8 +35,12 @@ _SERVICE_ITEMS_MAX = ITEMS_MAX - CHECKS_AT_ONCE * len(CheckRow._fields) - len(Re
 
 
 def service_fields(row: ServiceRow) -> dict[str, Any]:
-    """What a command says of a service; the rest is the servers' to know."""
-    return {n: v for n, v in row._asdict().items() if n not in ("node", "create_index", "modify_index")}
+    """What a command says of a service; the rest is the servers' to know.
+
+    Newer fields are left out while they are empty, so that older servers accept the command.
+    """
+    left_out, newer = ("node", "create_index", "modify_index"), newer_fields(ServiceRow)
+    return {n: v for n, v in row._asdict().items() if n not in left_out and (v or n not in newer)}
 
 
 def check_fields(row: CheckRow) -> dict[str, Any]:
@@ -128,8 +133,9 @@ def _bytes(command: Register, what: str, bytes_max: int) -> int:
 
 
 def ports_of(row: ServiceRow) -> list[tuple[str, int]]:
-    """Its own address and port, then those of its upstreams."""
-    return [(row.address, row.port), *upstream_listeners(row)]
+    """Its own address and ports, then those of its upstreams."""
+    named = [(row.address, one["port"]) for one in row.ports if not one["default"]]
+    return [(row.address, row.port), *named, *upstream_listeners(row)]
 
 
 def refuse_taken_ports(sidecar: LocalService, present: Inventory) -> None:

@@ -121,5 +121,5 @@ class Inventory:
 
 def upstream_listeners(row: ServiceRow) -> list[tuple[str, int]]:
     """The local address and port of each upstream of a proxy."""
-    upstreams = (row.proxy or {}).get("upstreams", ())
-    return [(one.get("local_bind_address", "127.0.0.1"), one.get("local_bind_port")) for one in upstreams]
+    upstreams = [one for one in (row.proxy or {}).get("upstreams", ()) if one.get("local_bind_port")]
+    return [(one.get("local_bind_address", "127.0.0.1"), one["local_bind_port"]) for one in upstreams]

@@ -20,7 +20,7 @@ import random as _random
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.cluster.servers_port import Key, Row, Servers
@@ -35,7 +35,7 @@ from rostra.server.state.catalog import SERF_HEALTH, Deregister, NodeServices, R
 from rostra.server.state.health import NodeChecks
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.caller import Caller
-from rostra.wire.errors import Denied, RostraError
+from rostra.wire.errors import Conflict, Denied, RostraError
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.results import Live, Results
@@ -50,7 +50,8 @@ SETTLE_WITHIN_S = 2.0
 #: For so long after a write the watches may still show what was before it. Where they do longer, the catalog is read.
 WATCH_LAG_S = 0.5
 _AT_ONCE = 16  # writes on their way at the same time
-_INDEXES = 2  # rows end with create_index and modify_index
+#: Where `create_index` and `modify_index` stand in each kind of row.
+_INDEXES_AT: dict[type, int] = {row: row._fields.index("create_index") for row in (NodeRow, ServiceRow, CheckRow)}
 
 log = _log.get("agent.sync")
 
@@ -237,7 +238,13 @@ def _same_service(ours: ServiceRow, theirs: ServiceRow | None) -> bool:
 
 
 def _same_but_for_indexes(ours: tuple[Any, ...], theirs: tuple[Any, ...]) -> bool:
-    return ours[:-_INDEXES] == theirs[:-_INDEXES] or bool(frozen(ours[:-_INDEXES]) == frozen(theirs[:-_INDEXES]))
+    ours, theirs = _without_indexes(ours), _without_indexes(theirs)
+    return ours == theirs or bool(frozen(ours) == frozen(theirs))
+
+
+def _without_indexes(row: Any) -> tuple[Any, ...]:
+    at = _INDEXES_AT[type(row)]
+    return tuple(row[:at] + row[at + 2 :])
 
 
 def _same_check(ours: CheckRow, theirs: CheckRow | None, *, ignore_output: bool) -> bool:
@@ -245,7 +252,7 @@ def _same_check(ours: CheckRow, theirs: CheckRow | None, *, ignore_output: bool)
         return False
     if ignore_output:
         theirs = theirs._replace(output=ours.output)
-    return ours[:-_INDEXES] == theirs[:-_INDEXES]
+    return _without_indexes(ours) == _without_indexes(theirs)
 
 
 class _Watches:
@@ -422,6 +429,7 @@ class Sync:
         self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change that has to be through
         self._failing_since: float | None = None
         self._failure = ""
+        self._omits_locality = False  # until the next full round, see `_send`
         self._written = _Written()
         self._rounds = Histogram()
         self._tasks = Tasks("agent.sync")
@@ -583,6 +591,9 @@ class Sync:
                 local.adopt_tags(service_id, tags)
         change = self._changes
         ours = Picture(catalog.node, _rows(services), _rows(checks))
+        self._omits_locality &= not is_full
+        if self._omits_locality:
+            ours = replace(ours, services={i: row._replace(locality={}) for i, row in ours.services.items()})
         deferred = local.deferred_outputs(checks)
         steps = plan(self.identity, ours.services, ours.checks, catalog, is_server=self.is_server, deferred=deferred)
         refusals: dict[str, list[tuple[Step, str]]] = {}
@@ -615,7 +626,7 @@ class Sync:
         service = None if step.token_of in self.local.withheld else self.local.services.get(step.token_of)
         token = self._token_for(service)
         try:
-            await self.servers.write(step.command, caller=Caller(token))
+            await self._send(step.command, Caller(token))
         except RostraError as error:
             if error.code in ("no_leader", "timeout"):
                 raise
@@ -632,6 +643,18 @@ class Sync:
         if self._refused.pop(step.what, None) is not None:
             log.info("the servers accept a registration that they refused before", what=step.what)
         return ""
+
+    async def _send(self, command: Register | Deregister, caller: Caller) -> None:
+        """Write one command. Earlier releases accepted and dropped a service's locality, so during an upgrade a
+        service is registered without it rather than refused."""
+        try:
+            await self.servers.write(command, caller=caller)
+        except Conflict:
+            if not isinstance(command, Register) or not command.service or "locality" not in command.service:
+                raise
+            service = {name: value for name, value in command.service.items() if name != "locality"}
+            await self.servers.write(replace(command, service=service), caller=caller)
+            self._omits_locality = True
 
     def _token_for(self, service: LocalService | None) -> str:
         if service is None:  # the node itself, or a service that is gone or withheld: the agent may write its node

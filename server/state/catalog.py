@@ -55,6 +55,7 @@ class Register:
     service: dict[str, Any] | None = None
     checks: tuple[dict[str, Any], ...] = ()
     cas: Annotated[int | None, Since(3)] = None
+    locality: Annotated[dict[str, str], Since(4)] = field(default_factory=dict)  # of the node
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         """A change of a node needs the right to write it, and the one whose ID it takes. A change of a service or its
@@ -97,6 +98,7 @@ class Register:
                 and self.node_id.lower() in ("", old.id)
                 and old.tagged_addresses == self.tagged_addresses
                 and old.meta == self.node_meta
+                and old.locality == self.locality
             )
         )
 
@@ -158,6 +160,7 @@ class Register:
             "datacenter": self.datacenter or (tables.cluster.rows[""].datacenter if "" in tables.cluster.rows else ""),
             "tagged_addresses": canonical(self.tagged_addresses),
             "meta": canonical(self.node_meta),
+            "locality": canonical(self.locality),
         }
         row = _row(NodeRow, tx, shared_fields(fields) if old is None else fields, old)
         if row is not None:

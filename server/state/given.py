@@ -36,7 +36,7 @@ def service_fields(node: str, given: dict[str, Any]) -> dict[str, Any]:
             raise BadRequest("Proxy.DestinationServiceName must be non-empty for Connect proxy services")
         if not port:
             raise BadRequest("Port must be set for a Connect proxy")
-    for field_name in ("meta", "tagged_addresses", "proxy"):
+    for field_name in ("meta", "tagged_addresses", "proxy", "ports", "locality"):
         if field_name in fields:
             fields[field_name] = canonical(fields[field_name])
     return shared_fields(fields)

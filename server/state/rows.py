@@ -36,6 +36,7 @@ class NodeRow(NamedTuple):
     meta: dict[str, str] = {}
     create_index: int = 0
     modify_index: int = 0
+    locality: Annotated[dict[str, str], Since(4)] = {}  # "region" and "zone"
 
 
 class ServiceRow(NamedTuple):
@@ -55,6 +56,9 @@ class ServiceRow(NamedTuple):
     native: bool = False  # Connect.Native
     create_index: int = 0
     modify_index: int = 0
+    ports: Annotated[tuple[dict[str, Any], ...], Since(4)] = ()  # "name", "port", "default"; the default one is `port`
+    socket_path: Annotated[str, Since(4)] = ""
+    locality: Annotated[dict[str, str], Since(4)] = {}  # "region" and "zone"
 
 
 class CheckRow(NamedTuple):
@@ -76,6 +80,8 @@ class CheckRow(NamedTuple):
 #: Keys of a check's `definition`, which every version stores and passes on. Its agent sets the first while the check
 #: flaps. The second is in answers only: the true status of a check that the guard shows as passing.
 FLAP_SCORE, GUARDED = "FlapScore", "Guarded"
+#: Further keys of `definition`, by the field of the check itself that each one stores.
+BESIDE_DEFINITION = {"ExposedPort": "CheckExposedPort", "Interval": "CheckInterval", "Timeout": "CheckTimeout"}
 NODE_MAINTENANCE, SERVICE_MAINTENANCE = "_node_maintenance", "_service_maintenance:"
 #: With a proxy's ID: the check in which an agent reports the problems of that proxy.
 PROXY_PROBLEM = "_envoy:"

@@ -6,6 +6,7 @@ import asyncio
 import gzip
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import time
@@ -21,6 +22,7 @@ from rostra.agent.checks import http, script, tcp, wrapper
 from rostra.agent.checks.spec import CheckSpec
 from rostra.wire.response import BODY_BYTES_MAX, Response
 from rostra.wire.targets import Targets
+from tests.support.mesh_certs import MeshCA
 from tests.support.ports import kept_port
 from tests.support.waiting import PATIENCE, POLL_S, eventually
 
@@ -483,3 +485,27 @@ async def test_no_check_asks_a_clouds_metadata_service(host: str, monkeypatch: p
         result = await http.run(spec(http=f"http://{host}:{listener.getsockname()[1]}/latest/meta-data/"))
     assert result.status == "critical"
     assert "where clouds keep credentials" in result.output
+
+
+async def test_http_check_with_disabled_redirects_reports_the_redirect() -> None:
+    async with server(b"HTTP/1.1 302 Found\r\nLocation: /next\r\nContent-Length: 0\r\n\r\n") as (port, asked):
+        result = await http.run(spec(http=f"http://127.0.0.1:{port}/", disable_redirects=True))
+    assert (result.status, len(asked)) == ("critical", 1)
+    assert "302 Found" in result.output
+
+
+async def test_tcp_check_with_tls_needs_a_handshake_and_a_trusted_certificate(tmp_path: Path) -> None:
+    leaf = MeshCA().leaf("db")
+    (tmp_path / "pem").write_text(leaf.cert_pem + leaf.key_pem)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "pem")
+    for served, skip_verify, status, output in (
+        (context, True, "passing", "TCP+TLS connect"),
+        (context, False, "critical", "tls: "),
+        (None, True, "critical", "tls handshake"),
+    ):
+        async with await asyncio.start_server(lambda _, w: w.close(), "127.0.0.1", 0, ssl=served) as listening:
+            address = f"127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+            result = await tcp.run(spec(type="tcp", tcp=address, tcp_use_tls=True, tls_skip_verify=skip_verify))
+        assert result.status == status
+        assert output in result.output

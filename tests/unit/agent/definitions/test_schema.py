@@ -5,7 +5,6 @@ import re
 import pytest
 
 from rostra.agent.checks import kinds
-from rostra.agent.definitions.definition import parse_check
 from rostra.agent.definitions.fields import DecodeError, read
 from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE, Table, api_name
 
@@ -25,11 +24,8 @@ def test_every_field_that_asks_for_a_kind_is_one_of_a_check() -> None:
         assert {*kind.asked_by, *kind.needs} <= set(CHECK.in_bodies), kind.name
 
 
-@pytest.mark.parametrize("name", sorted(set(CHECK.in_files) - set(CHECK.in_bodies)))
-def test_what_only_a_file_may_say_is_refused_by_an_agent_by_its_name(name: str) -> None:
-    with pytest.raises(DecodeError) as caught:
-        parse_check({"name": "c", "ttl": "1s", name: "x"})
-    assert caught.value.message == f'json: unknown field "{name}"'
+def test_every_check_field_of_a_file_is_accepted_over_http() -> None:
+    assert set(CHECK.in_files) <= set(CHECK.in_bodies)
 
 
 @pytest.mark.parametrize("table", [SERVICE, CHECK, PROXY])

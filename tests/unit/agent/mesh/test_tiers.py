@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from rostra.agent.mesh.tiers import in_tiers
+from rostra.agent.mesh.tiers import Located, in_tiers
+from rostra.agent.mesh.upstreams import Subset
 from rostra.connect_proxy.snapshot import Endpoint
+from rostra.server.state.rows import NodeRow, ServiceRow
 
 NEAR, FAR, SPARE = Endpoint("near", 1), Endpoint("far", 1), Endpoint("spare", 1, weight=0)
 
@@ -13,3 +15,12 @@ def test_a_tier_spills_over_when_less_than_half_of_it_is_healthy() -> None:
     assert in_tiers(half) == ((NEAR,), (FAR,), (SPARE,))
     assert in_tiers([*half, (0, None)]) == ((NEAR, FAR), (SPARE,))
     assert in_tiers([(0, None)]) == ()
+
+
+def test_locality_of_an_instance_takes_precedence_over_its_node() -> None:
+    located = Located.near(Subset(), {"region": "eu", "zone": "a"})
+    node = NodeRow("n", "", "10.0.0.1", "dc1", meta={"region": "eu", "zone": "b"})
+    service = ServiceRow("n", "s", "s", port=1)
+    assert located((node[:8], service[:16], ()))[0] == 1  # as an older server sends them
+    assert located((node._replace(locality={"zone": "a"}), service, ()))[0] == 0
+    assert located((node._replace(locality={"zone": "a"}), service._replace(locality={"region": "us"}), ()))[0] == 2

@@ -16,7 +16,7 @@ from rostra.runtime import log
 from rostra.server.state.catalog import Deregister, NodeServices, Register
 from rostra.server.state.health import NodeChecks
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
-from rostra.wire.errors import Denied, NoLeader, NotFound
+from rostra.wire.errors import Conflict, Denied, NoLeader, NotFound
 from tests.support.authorizers import Only
 from tests.support.local_servers import LocalServers
 from tests.support.waiting import eventually
@@ -229,6 +229,21 @@ async def test_what_changed_while_the_servers_were_away_is_written_when_they_are
         assert not w.services()
         w.servers.heal()
         await eventually(lambda: "web" in w.services())
+
+
+async def test_service_is_registered_without_its_locality_while_servers_are_too_old(monkeypatch) -> None:
+    async with world() as w:
+        write = w.servers.write
+
+        async def old_server(command, **options):
+            if "locality" in (getattr(command, "service", None) or {}):
+                raise Conflict("catalog.register needs level 4")
+            return await write(command, **options)
+
+        monkeypatch.setattr(w.servers, "write", old_server)
+        await w.local.register_service({"Name": "web", "Locality": {"Zone": "a"}})
+        assert not await w.sync.settled("web", within_s=5.0)
+        assert w.services()["web"].locality == {}
 
 
 async def test_a_refused_registration_does_not_hold_up_the_others_and_is_tried_again() -> None:

@@ -1,0 +1,75 @@
+"""Where a service instance is: its port or named ports, its Unix socket, and its locality.
+
+Registrations at an agent, in the catalog and in transactions all use these rules.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rostra.agent.definitions.fields import quoted
+from rostra.wire.errors import BadRequest
+
+PORTS_MAX = 64
+#: A port's name is a label in DNS.
+PORT_NAME_CHARS_MAX = 63
+LOCALITY_CHARS_MAX = 255
+#: `sun_path` of Linux, without the final NUL.
+SOCKET_PATH_BYTES_MAX = 107
+
+
+def location_fields(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of `port`, `ports`, `socket_path` and `locality` that are set, as a ServiceRow has them.
+
+    `port` is the default one of the named ports, for clients that know only one. Raises BadRequest.
+    """
+    port, ports, path = given["port"], tuple(given["ports"] or ()), given["socket_path"]
+    if ports:
+        default = _default_port(ports)
+        if port not in (0, default):
+            raise BadRequest(f"Invalid Port: {port} differs from the default of Ports, {default}; remove Port")
+        port = default
+    if path and (port or given["address"]):
+        raise BadRequest("Invalid SocketPath: a service has either a socket or an address and port; remove one")
+    if problem := socket_path_problem(path):
+        raise BadRequest(f"Invalid SocketPath: it {problem}")
+    found = {"port": port, "ports": ports, "socket_path": path, "locality": locality_of(given["locality"])}
+    return {name: value for name, value in found.items() if value}
+
+
+def locality_of(given: Mapping[str, str] | None) -> dict[str, str]:
+    """Return the region and zone that are set. Raises BadRequest."""
+    found = {name: value for name, value in (given or {}).items() if value}
+    if any(len(value) > LOCALITY_CHARS_MAX for value in found.values()):
+        raise BadRequest(f"Invalid Locality: Region and Zone have at most {LOCALITY_CHARS_MAX} characters")
+    return found
+
+
+def socket_path_problem(path: str) -> str:
+    """Why no Unix socket can have this path; "" if one can."""
+    if not path.isprintable():
+        return "must not contain unprintable characters"
+    if (size := len(os.fsencode(path))) > SOCKET_PATH_BYTES_MAX:
+        return f"has {size} bytes; the limit for a socket's path is {SOCKET_PATH_BYTES_MAX}"
+    return ""
+
+
+def _default_port(ports: Sequence[Mapping[str, Any]]) -> int:
+    if len(ports) > PORTS_MAX:
+        raise BadRequest(f"Invalid Ports: there are {len(ports)}; the limit is {PORTS_MAX}")
+    names: set[str] = set()
+    for at, one in enumerate(ports):
+        name, where = one["name"], f"Invalid Ports[{at}]"
+        if not name.strip() or len(name) > PORT_NAME_CHARS_MAX or not name.isprintable():
+            raise BadRequest(f"{where}.Name: it must have 1 to {PORT_NAME_CHARS_MAX} printable characters")
+        if name.lower() in names:
+            raise BadRequest(f"{where}.Name: {quoted(name)} is used twice; names must differ by more than case")
+        if not 0 < one["port"] <= 65535:
+            raise BadRequest(f"{where}.Port: {one['port']} is not between 1 and 65535")
+        names.add(name.lower())
+    defaults = [one["port"] for one in ports if one["default"]]
+    if len(defaults) != 1:
+        raise BadRequest(f"Invalid Ports: exactly one must have Default set, not {len(defaults)}")
+    return int(defaults[0])
