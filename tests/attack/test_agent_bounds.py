@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.processes import Agent, Processes, eventually
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 LATE = "the servers did not answer in time"
 

@@ -15,6 +15,8 @@ from rostra.agent.telemetry.outbox import Collector
 from rostra.wire.targets import ANYWHERE
 from tests.support.shares import UNITS_OF_A_TURN, before, counted_work
 
+pytestmark = pytest.mark.slow
+
 
 def answering(answer: bytes) -> Any:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

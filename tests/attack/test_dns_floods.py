@@ -16,7 +16,7 @@ from tests.support.dns_floods import KINDS, framed, query
 from tests.support.floods import MEASURED, Flood, metric, until_no_step_is_long
 from tests.support.processes import Agent, Processes, eventually
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(120)]
 
 INSTANCES = 100
 

@@ -25,7 +25,7 @@ from tests.support.dns_floods import SRV, A, encode_name, framed, query
 from tests.support.floods import metric
 from tests.support.processes import Agent, Processes, eventually
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 @pytest.fixture(scope="module")

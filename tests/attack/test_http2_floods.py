@@ -21,6 +21,8 @@ from rostra.agent.mesh.ads import Ads
 from tests.support.shares import UNITS_OF_A_TURN, Work, before, counted_work
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def frame(kind: int, flags: int = 0, stream: int = 0, payload: bytes = b"") -> bytes:
     return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload

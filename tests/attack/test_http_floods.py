@@ -15,7 +15,7 @@ from tests.support.floods import MEASURED, Flood, metric, until_no_step_is_long
 from tests.support.http_floods import KINDS
 from tests.support.processes import Agent, Processes, eventually
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 IDLE = 300
 

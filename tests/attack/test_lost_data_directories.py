@@ -18,6 +18,8 @@ import pytest
 from tests.support.clock import steady
 from tests.support.lost_data import FORMER_LIFE, SAME_LIFE, Outcome, Servers, empty, play, prepare, remove, replace
 
+pytestmark = pytest.mark.slow
+
 T = TypeVar("T")
 
 #: Relative to the data directory. Sockets and locks are made anew at each start; `servers.json` is a client's.

@@ -7,7 +7,7 @@ import pytest
 from tests.fuzz.api import fuzz
 from tests.support.processes import Processes
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
 def test_every_route_answers_whatever_it_is_sent(processes: Processes) -> None:

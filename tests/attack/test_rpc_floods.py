@@ -27,6 +27,8 @@ from tests.support.floods import worked_s
 from tests.support.processes import Agent, Ports, eventually, new_host
 from tests.support.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 FLOOD_S = 1.5
 #: What the server may work while a write and a read beside it wait.
 PATIENCE_S = 2.0

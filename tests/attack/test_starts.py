@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.processes import ROSTRA, Agent, Processes, eventually, run
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 SECRET = f"-encrypt={base64.b64encode(os.urandom(32)).decode()}"
 

@@ -21,7 +21,7 @@ import pytest
 
 from tests.support.processes import Agent, Ports, Processes, command_line, descendants, eventually, new_host, send
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 ATTEMPTS_S = 20.0  # the pauses between attempts grow to 10 s
 

@@ -20,7 +20,7 @@ from tests.cluster.test_trust import Client, leader, line
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 DAY_S = 86_400
 

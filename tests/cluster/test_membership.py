@@ -30,7 +30,7 @@ from rostra.wire.level import LEVEL
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 #: Autopilot that need not be waited for.
 PROMPT = {"server_stabilization_time_ms": 300, "last_contact_threshold_ms": 2000}

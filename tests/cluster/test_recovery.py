@@ -21,7 +21,7 @@ from rostra.server.state.operator import SetAutopilot
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 class Operator:

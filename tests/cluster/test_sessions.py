@@ -28,7 +28,7 @@ from rostra.wire.rpc import hello
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 ANSWERED, HUNG_UP = 10, 11
 #: Connects to a socket as a user, sends these bytes, and tells by its exit status what came of it.

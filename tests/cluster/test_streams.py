@@ -30,7 +30,7 @@ from tests.support.authorizers import Nothing
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 #: More than one entry of the log may hold.
 VALUE, VALUES = b"v" * 300_000, 12

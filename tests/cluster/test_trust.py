@@ -42,7 +42,7 @@ from rostra.wire.rpc import RpcClient, hello
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 class Client:

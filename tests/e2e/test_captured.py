@@ -12,7 +12,7 @@ import pytest
 
 from tests.torture.__main__ import UNSHARE
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 @pytest.mark.skipif(not all(map(shutil.which, ("unshare", "ip", "nft", "ss"))), reason="needs unshare, ip, nft and ss")

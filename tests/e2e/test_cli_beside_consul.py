@@ -17,7 +17,7 @@ import pytest
 from tests.support.processes import ROSTRA
 from tests.support.real_consul import CONSUL, needs_consul, running_consul
 
-pytestmark = [pytest.mark.e2e, needs_consul]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul]
 
 
 def rostra(*words: str, **options: Any) -> subprocess.Popen[bytes]:

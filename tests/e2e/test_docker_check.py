@@ -19,6 +19,7 @@ from tests.support.processes import eventually
 
 LACKING = [name for name in ("podman", "crun", "busybox", "unshare") if not shutil.which(name)]
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.e2e,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
     pytest.mark.skipif(bool(LACKING), reason=f"needs {', '.join(LACKING)}"),

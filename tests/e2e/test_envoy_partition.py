@@ -20,7 +20,7 @@ from tests.support.processes import ROSTRA, Api, Processes, eventually, run
 from tests.support.traffic import ONE_THREAD, calling, counted, needs_envoy, reaches
 from tests.torture.network import CLONE_NEWNET, NETWORK, Network, between, enter
 
-pytestmark = [pytest.mark.e2e, pytest.mark.netns, pytest.mark.long, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.netns, pytest.mark.long, needs_envoy]
 
 HERE, NEAR, FAR = HOSTS = [f"r{os.getpid()}{name}" for name in ("here", "near", "far")]
 

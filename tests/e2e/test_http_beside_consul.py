@@ -33,7 +33,7 @@ from tests.support.real_consul import Asked, needs_consul, running_consul
 from tests.unit.acl.test_rights_against_consul import ACLS
 from tests.unit.agent.http.test_against_consul import UUID, Both
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
 
 STORIES = Path(__file__).with_name("http_beside_consul")
 #: `closed`: to agents whose ACLs deny what no rule allows.

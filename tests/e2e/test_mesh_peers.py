@@ -20,7 +20,7 @@ from tests.support.mesh_entries import intentions
 from tests.support.processes import REPO, ROSTRA, Agent, EchoServer, Processes, eventually, free_port
 from tests.support.real_consul import CONSUL, needs_consul
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 ENVOY = Path(sys.executable).with_name("envoy")
 

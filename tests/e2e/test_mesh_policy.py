@@ -20,7 +20,7 @@ from tests.e2e.test_mesh import Mesh, register
 from tests.support.mesh_entries import entry, intentions, permission
 from tests.support.processes import Agent, Answer, EchoServer, Processes, eventually, free_port
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 SUBSETS = {"new": {"Filter": "Service.Meta.version == v2"}, "none": {"Filter": "Service.Meta.version == v9"}}
 

@@ -17,7 +17,7 @@ from tests.e2e.test_acl import CLOSED, MANAGEMENT
 from tests.support.processes import Agent, Done, HealthPage, Processes, eventually
 from tests.support.real_consul import Asked, needs_consul, running_consul
 
-pytestmark = [pytest.mark.e2e, needs_consul]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_consul]
 
 KEYS, SERVICES, INTENTIONS, POLICIES = 1000, 100, 50, 20
 FIRST = "99999999-2222-3333-4444-555555555555"  # the token that may do everything in Consul

@@ -35,6 +35,7 @@ ROLE = REPO / "deploy/ansible/roles/rostra_monitoring"
 ROOT = str(uuid.uuid4())
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.e2e,
     needs_envoy,
     pytest.mark.timeout(300),

@@ -24,7 +24,7 @@ from tests.support.browser import ApiWithToken, Visit, chromium
 from tests.support.processes import REPO, ROSTRA, Cluster, Processes, eventually, free_port, new_host, run
 from tests.support.traffic import App, At, ask, calling, needs_envoy, reaches
 
-pytestmark = [pytest.mark.e2e, needs_envoy]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 ALLOWED = {
     "api": ["web", "mobile"],

@@ -10,7 +10,7 @@ from tests.e2e.test_acl_management import api  # noqa: F401 - a fixture
 from tests.support.browser import Visit, chromium
 from tests.support.processes import ROSTRA, eventually, run
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 LINKS = {
     "Policies": [{"Name": "one"}],

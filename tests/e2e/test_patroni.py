@@ -46,6 +46,7 @@ POSTGRES = _postgres_directory()
 IS_ROOT = os.geteuid() == 0
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.e2e,
     pytest.mark.timeout(600),
     pytest.mark.skipif(PATRONI is None, reason="no patroni on the path: install Debian's patroni and python3-consul"),

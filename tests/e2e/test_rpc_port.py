@@ -21,7 +21,7 @@ from tests.support.processes import Agent, Ports, Processes, eventually, new_hos
 from tests.support.rpc_attack import Outcome, Target
 from tests.support.waiting import PATIENCE
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 #: A stranger has 3 s, and an enrolled node 15 s between two requests. Machines may be busy.
 BOUND_S, SILENT_S = 6.0 * PATIENCE, 45.0

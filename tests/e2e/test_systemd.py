@@ -17,7 +17,7 @@ from dnslib import DNSRecord
 
 from tests.support.processes import ROSTRA, Cluster, Process, Processes, eventually, free_port, new_host
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 
 class Systemd:

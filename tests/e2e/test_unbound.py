@@ -13,6 +13,7 @@ from rostra.cli.dns import Target
 from tests.support.processes import Ports, dig_short, eventually, free_port, new_host
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.e2e,
     pytest.mark.timeout(400),
     pytest.mark.skipif(not shutil.which("unbound"), reason="needs unbound"),

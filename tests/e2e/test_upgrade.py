@@ -19,7 +19,7 @@ from tests.support.load import Load
 from tests.support.processes import Cluster, EchoServer, Processes, eventually
 from tests.support.releases import VERSIONS, release
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
 
 SERVERS, CLIENTS = ["s1", "s2", "s3"], ["c1", "c2"]
 NAME, ADDRESS = "steady", "10.9.8.7"

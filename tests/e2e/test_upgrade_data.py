@@ -19,7 +19,7 @@ from tests.e2e.test_mesh import register
 from tests.support.processes import ROSTRA, Agent, Cluster, EchoServer, Ports, Processes, eventually, new_host, run
 from tests.support.releases import LEVEL_1, VERSIONS, release
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(600)]
 
 ISSUER_KEY = ec.generate_private_key(ec.SECP256R1())
 #: Reads of what every release stores, and of what only releases with ACLs store.
