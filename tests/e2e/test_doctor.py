@@ -517,14 +517,18 @@ def a_recursor_that_does_not_answer(hosts: Hosts) -> Iterator[Look]:
         yield Look()
 
 
+#: Further tests that fail because of a fault. A sidecar closes when the token that it uses is refused.
+CONSEQUENCES = {"an_agent_that_may_not_register_its_service": ("proxy-tokens",)}
+
+
 @pytest.mark.parametrize("made", FAULTS)
 def test_a_fault_is_named_and_nothing_else(hosts: Hosts, made: str) -> None:
     name, found, seed = FAULTS[made]
 
     def is_named(look: Look) -> bool:
         faults = hosts.faults(look)
-        assert [one for one, _ in faults] == [name], faults
-        assert found in faults[0][1], faults
+        assert sorted(one for one, _ in faults) == sorted([name, *CONSEQUENCES.get(made, ())]), faults
+        assert found in dict(faults)[name], faults
         return True
 
     with seed(hosts) as look:
