@@ -9,9 +9,10 @@ from typing import Any
 from rostra.cli import auth_method
 from rostra.cli.api import ApiError, HttpReply, path
 from rostra.cli.arguments import text_argument
-from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, columns, note, say, tabbed_json
+from rostra.cli.templated_policies import read_templated_policies
 from rostra.runtime.inputs import STDIN, clean_secret, read_secret, read_text
 
 Json = dict[str, Any]
@@ -39,6 +40,7 @@ def _show(call: Call, kind: str, found: Json) -> None:
         rows = [("ID", found["ID"]), ("Name", found["Name"]), ("Description", found["Description"])]
     if kind == "policy":
         rows.append(("Datacenters", ", ".join(found.get("Datacenters") or ())))
+    rows += auth_method.meta_rows(call, found)
     width = max(len(name) for name, _ in rows) + 1
     for name, value in rows:
         say(f"{name + ':':<{width + 2}}{value}")
@@ -153,6 +155,8 @@ def _links(call: Call, prefix: str = "") -> dict[str, list[Json]]:
     found["ServiceIdentities"] = [_service_identity(one) for one in values("service-identity")]
     found["NodeIdentities"] = [_node_identity(one) for one in values("node-identity")]
     found["TemplatedPolicies"] = _templated_policies(templates, call["var"]) if templates else []
+    files = values("templated-policy-file") + ([] if prefix else call.flags.get("replace-templated-policy-file", []))
+    found["TemplatedPolicies"] += [link for file in files for link in read_templated_policies(file)]
     return {name: links for name, links in found.items() if links}
 
 
@@ -235,7 +239,8 @@ def _update(call: Call, kind: str) -> None:
 def _merged_lists(call: Call, kind: str) -> set[str]:
     """Return the lists that flags add to instead of replacing. As in Consul, only a role merges by default."""
     if kind == "role" and not call["no-merge"]:
-        return set(_RIGHTS) - ({"TemplatedPolicies"} if call["replace-templated-policy"] else set())
+        replaces = call["replace-templated-policy"] or call["replace-templated-policy-file"]
+        return set(_RIGHTS) - ({"TemplatedPolicies"} if replaces else set())
     return {name for name, flag in _RIGHTS.items() if call.flags.get(f"merge-{flag}")}
 
 
@@ -278,8 +283,13 @@ def _clone(call: Call, kind: str) -> None:
 
 
 def _bootstrap(call: Call, kind: str) -> None:
+    body = {}
+    if call.args:
+        body["BootstrapSecret"] = read_secret(call.args[0])
+        if not body["BootstrapSecret"]:
+            raise Failed(f"{call.args[0]}: it holds no secret; omit the argument to have one generated")
     with failing("Failed ACL bootstrapping"):
-        _show(call, "token", _written(call, path("acl", "bootstrap"), {}))
+        _show(call, "token", _written(call, path("acl", "bootstrap"), body))
     note("Keep the SecretID: it may do everything, and is not shown again.")
 
 
@@ -365,20 +375,32 @@ def _template(call: Call, kind: str) -> None:
     """With the flag -var, which `preview` has, it is filled in."""
     from rostra.acl.templates import problem
 
-    if not call["name"]:
+    template, name = call["name"], _variable(call["var"][-1]) if call.flags.get("var") else ""
+    if file := call.flags.get("file"):
+        if template or name:
+            raise UsageError("cannot combine -file with -name or -var")
+        link, *others = read_templated_policies(file)
+        if others:
+            raise Failed(f"{file}: it has {len(others) + 1} templated policies; only one can be previewed at a time")
+        template, name = link["TemplateName"], link["TemplateVariables"]["Name"]
+    if not template:
         raise UsageError("give -name; rostra acl templated-policy list has them")
-    with failing(f"Error reading templated policy {call['name']!r}"):
-        found = call.client.get(path("acl", "templated-policy", "name", call["name"]))
+    with failing(f"Error reading templated policy {template!r}"):
+        found = call.client.get(path("acl", "templated-policy", "name", template))
     if "var" in call.flags:
-        if wrong := problem(call["name"], name := _variable(call["var"][-1] if call["var"] else "")):
-            raise UsageError(wrong if name else f"{call['name']} needs -var=name:VALUE")
+        if wrong := problem(template, name):
+            raise UsageError(wrong if name else f"{template} needs -var=name:VALUE")
         found["Template"] = found["Template"].replace("${name}", name)
     if not call.said_as_json(found):
         say(tabbed_json(json.loads(found["Template"])))
+        if call.flags.get("meta") and found.get("Schema"):
+            say("Schema:", block(found["Schema"]))
 
 
 def _command(words: str, summary: str, run: Any, *flags: Flag, takes: int = 0, text: str = "", usage: str = "") -> Any:
-    kind = words.split()[0]
+    kind, _, verb = words.partition(" ")
+    if kind in _IDS and verb in ("create", "read", "update", "list"):
+        flags += (auth_method.META,)
     return Command(
         f"acl {words} [options]{usage}",
         summary,
@@ -403,13 +425,20 @@ _LINKS = (
     Flag("service-identity", "NAME or NAME:DATACENTER,…: the rights of that service. Repeatable.", "texts"),
     Flag("node-identity", "NAME:DATACENTER: the rights of that node's agent. Repeatable.", "texts"),
     Flag("templated-policy", "NAME or NAME:DATACENTER,…: the rights of that template, see -var. Repeatable.", "texts"),
+    Flag("templated-policy-file", 'File with blocks like TemplatedPolicy "builtin/service" { Name = "web" }.', "texts"),
     _VAR,
 )
 _ROLES = (
     Flag("role-id", "ID of a role. Repeatable.", "texts"),
     Flag("role-name", "Name of a role. Repeatable.", "texts"),
 )
-_REPLACE_TEMPLATES = Flag("replace-templated-policy", "Replace the templated policies with this one.", "texts")
+_REPLACE_TEMPLATES = (
+    Flag("replace-templated-policy", "Replace the templated policies with this one.", "texts"),
+    Flag("replace-templated-policy-file", "Replace the templated policies with those in this file.", "texts"),
+)
+_NO_LEGACY = "there are no legacy tokens; create a policy with -rules and a token for it"
+#: The additional flags of each create command.
+_CREATES = {"policy": (*unsupported("from-token", _NO_LEGACY), *unsupported("token-secret", _NO_LEGACY, "switch"))}
 _APPEND = {
     flag.name: Flag(f"append-{flag.name}", f"Like -{flag.name}, but always adds to the existing list.", "texts")
     for flag in (*_LINKS, *_ROLES)
@@ -424,7 +453,8 @@ _UPDATES = {
     "role": (
         (
             _APPEND["templated-policy"],
-            _REPLACE_TEMPLATES,
+            _APPEND["templated-policy-file"],
+            *_REPLACE_TEMPLATES,
             Flag("no-merge", "Replace the description and all lists with what the flags give.", "switch"),
         ),
         "Policies and identities are added to those that the role has. To remove any, use -no-merge.",
@@ -432,7 +462,8 @@ _UPDATES = {
     "token": (
         (
             *_APPEND.values(),
-            _REPLACE_TEMPLATES,
+            *_REPLACE_TEMPLATES,
+            *unsupported("upgrade-legacy", _NO_LEGACY, "switch"),
             *(
                 Flag(f"merge-{name}", f"Add to the token's {name.replace('-', ' ')} instead of replacing.", "switch")
                 for name in _RIGHTS.values()
@@ -444,7 +475,7 @@ A list that a flag names is replaced: after -policy-name=readers, readers is the
 Lists that no flag names are kept. To add to a list, use an -append-… or -merge-… flag.""",
     ),
 }
-_NEW_TOKEN = (
+_CREATES["token"] = (
     Flag("accessor", "AccessorID, where it must be a certain one."),
     Flag("secret", "SecretID, where it must be a certain one."),
     Flag("local", "It counts in this datacenter only.", "switch"),
@@ -454,7 +485,14 @@ _NEW_TOKEN = (
 
 def _commands() -> dict[str, Command]:
     found = {
-        "bootstrap": _command("bootstrap", "Makes the first token that may do everything, once", _bootstrap),
+        "bootstrap": _command(
+            "bootstrap",
+            "Makes the first token that may do everything, once",
+            _bootstrap,
+            takes=1,
+            usage=" [FILE|-]",
+            text="FILE, or stdin with -, holds the SecretID that the token gets. Default: a random one.",
+        ),
         "set-agent-token": _command(
             "set-agent-token",
             "Gives an agent the token that it uses by itself",
@@ -489,10 +527,12 @@ def _commands() -> dict[str, Command]:
         text="Exit status 1: something is. No agent is asked.",
     )
     template = Flag("name", "Name of the templated policy, such as builtin/service.")
+    schema = Flag("meta", "Also show the schema of its variables, if it has one.", "switch")
+    file = Flag("file", "File with one templated policy, as for -templated-policy-file.")
     for verb, summary, run, *its in (
         ("list", "Lists the templated policies", _templates),
-        ("read", "Shows the rules of a templated policy", _template, template),
-        ("preview", "Shows the rules that a templated policy gives for a name", _template, template, _VAR),
+        ("read", "Shows the rules of a templated policy", _template, template, schema),
+        ("preview", "Shows the rules that a templated policy gives for a name", _template, template, _VAR, file),
     ):
         found[f"templated-policy {verb}"] = _command(f"templated-policy {verb}", summary, run, *its)
     for kind, flags in (("policy", _RULES), ("role", _LINKS), ("token", (*_LINKS, *_ROLES))):
@@ -502,7 +542,7 @@ def _commands() -> dict[str, Command]:
         )
         updating, text = _UPDATES[kind]
         name = () if kind == "token" else (Flag("name", f"Name of the {kind}."),)
-        new = _NEW_TOKEN if kind == "token" else ()
+        new = _CREATES.get(kind, ())
         own = (Flag("self", "The token that asks.", "switch"),) if kind == "token" else ()
         found |= {
             f"{kind} create": _command(f"{kind} create", f"Makes a {kind}", _create, _DESCRIPTION, *name, *flags, *new),

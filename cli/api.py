@@ -24,6 +24,7 @@ from rostra.runtime.inputs import InputError, clean_secret
 
 _DEFAULT_ADDRESS = "127.0.0.1:8500"
 _TIMEOUT_S = 70.0
+_TOKEN_HINT = "give a token with -token or CONSUL_HTTP_TOKEN"  # noqa: S105
 #: Of an answer that is held in memory.
 ANSWER_BYTES_MAX = 1 << 30
 
@@ -48,10 +49,10 @@ class HttpReply(NamedTuple):
 class ApiError(Failed):
     """The agent answered, and said no."""
 
-    def __init__(self, code: int, text: str) -> None:
+    def __init__(self, code: int, text: str, token_hint: str = _TOKEN_HINT) -> None:
         hint = ""
         if code == 403 and ("Permission denied" in text or "ACL" in text):  # else a token would not help
-            hint = "; give a token with -token or CONSUL_HTTP_TOKEN"
+            hint = f"; {token_hint}"
         # The agent lists several errors on several lines. Indented, none can pass for a message of its own.
         lines = f"Unexpected response code: {code} ({text}){hint}".split("\n")
         super().__init__(joined(map(tabbed, lines), "\n  "))
@@ -70,9 +71,12 @@ class Client:
         namespace: str = "",
         stale: bool = False,
         tls: Mapping[str, str] | None = None,
+        token_hint: str = _TOKEN_HINT,
     ) -> None:
+        """`token_hint` ends the message of a 403: how to give another token."""
         self.address = address
         self.secret = token
+        self._token_hint = token_hint
         self._always: dict[str, str] = {}
         if datacenter:
             self._always["dc"] = datacenter
@@ -148,7 +152,7 @@ class Client:
         with self._asked("GET", path, query, None) as (sock, response):
             if response.status != 200:
                 answer = _whole(response)
-                raise ApiError(answer.status, answer.text)
+                raise ApiError(answer.status, answer.text, self._token_hint)
             while (left := until - time.monotonic()) > 0:
                 wait_s = min(left, silent_s)
                 sock.settimeout(None if wait_s == math.inf else wait_s)
@@ -193,13 +197,13 @@ class Client:
 
     def _done(self, answer: HttpReply) -> HttpReply:
         if answer.status // 100 != 2:
-            raise ApiError(answer.status, answer.text)
+            raise ApiError(answer.status, answer.text, self._token_hint)
         return answer
 
     def decoded(self, answer: HttpReply) -> Any:
         """The JSON of an answer. Raises ApiError unless it is 200."""
         if answer.status != 200:
-            raise ApiError(answer.status, answer.text)
+            raise ApiError(answer.status, answer.text, self._token_hint)
         try:
             return json.loads(answer.body)
         except ValueError:
@@ -256,7 +260,7 @@ def key_path(key: str) -> str:
 def client_for(flags: Mapping[str, Any]) -> Client:
     """The client that these flags and the environment ask for."""
     try:
-        token = choose_token(os.environ, flags["token"] or "", flags["token-file"] or "").secret
+        token = choose_token(os.environ, flags["token"] or "", flags["token-file"] or "")
     except InputError as e:
         raise Failed(str(e)) from None
     tls = {
@@ -269,12 +273,24 @@ def client_for(flags: Mapping[str, Any]) -> Client:
     }
     return Client(
         parse_address(flags["http-addr"] or address_from(os.environ) or _DEFAULT_ADDRESS),
-        token=token,
+        token=token.secret,
+        token_hint=_token_hint(flags, token.file),
         datacenter=flags.get("datacenter") or "",
         namespace=flags.get("namespace") or "",
         stale=flags.get("stale", False),
         tls=tls,
     )
+
+
+def _token_hint(flags: Mapping[str, Any], file: str) -> str:
+    """Name only ways to give a token that take precedence over the source that was used."""
+    if file:
+        return f"the token file in use is {file}; give another with -token-file"
+    if flags["token"]:
+        return "give another token with -token"
+    if os.environ.get("ROSTRA_HTTP_TOKEN", "").strip():
+        return "give another token with -token or ROSTRA_HTTP_TOKEN"
+    return _TOKEN_HINT
 
 
 def parse_address(text: str) -> str:

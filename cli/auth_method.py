@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import binascii
 import json
 from typing import Any
 
 from rostra.cli.api import path
 from rostra.cli.arguments import json_argument
-from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import as_json, say
 
@@ -30,12 +31,25 @@ _OF_RULE = {
 _KEPT = ("Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality", "Config")
 
 
+META = Flag("meta", "Also show the hash and the Raft indexes.", "switch")
+
+
+def meta_rows(call: Call, found: Json) -> list[tuple[str, str]]:
+    """Return the lines that -meta adds to an ACL object. As in Consul, the hash is shown in hex."""
+    if not call.flags.get("meta"):
+        return []
+    rows = [("Hash", binascii.a2b_base64(found["Hash"]).hex())] if found.get("Hash") else []
+    return [*rows, ("Create Index", str(found["CreateIndex"])), ("Modify Index", str(found["ModifyIndex"]))]
+
+
 def _show(call: Call, found: Json) -> None:
     if call.said_as_json(found):
         return
     for name, value in found.items():
         if name not in ("Config", "BindVars", "CreateIndex", "ModifyIndex"):
             say(f"{name + ':':<14}{value}")
+    for name, value in meta_rows(call, found):
+        say(f"{name + ':':<14}{value}")
     for name in ("BindVars", "Config"):
         if found.get(name):
             say(f"{name}:", as_json(found[name], 2, ensure_ascii=True))
@@ -152,6 +166,7 @@ def _delete_rule(call: Call) -> None:
 
 
 def _command(words: str, summary: str, run: Any, *flags: Flag, text: str = "") -> tuple[str, Command]:
+    flags += () if words.endswith("delete") else (META,)
     return words, Command(f"acl {words} [options]", summary, run, (*flags, FORMAT), reach="server", takes=0, text=text)
 
 
@@ -165,6 +180,10 @@ _SETTINGS = (
     ),
     Flag("token-locality", "local or global. Default: local.", values=("", "local", "global")),
     Flag("config", "Its settings as JSON: as they are, from a file with @FILE, or from stdin with -."),
+    *unsupported(
+        "kubernetes-host kubernetes-ca-cert kubernetes-service-account-jwt",
+        "there is no kubernetes auth method; use -type=jwt with the cluster's OIDCDiscoveryURL in -config",
+    ),
 )
 _NO_MERGE = Flag("no-merge", "Replace all of it, instead of what flags say.", "switch")
 _ID = Flag("id", "ID of the binding rule, or how it begins.")

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 class Flag(NamedTuple):
     """`kind`: "switch", "choice" (a switch that may be left open: None), "text", "whole" (≥ 0), "duration" (seconds),
     "texts" (repeatable) or "pairs" (repeatable key=value). `values`: the only ones that a text may have.
+    `refusal`: why the flag is not supported; see `unsupported`.
     """
 
     name: str
@@ -28,6 +29,16 @@ class Flag(NamedTuple):
     kind: str = "text"
     default: Any = None
     values: tuple[str, ...] = ()
+    refusal: str = ""
+
+
+def unsupported(names: str, reason: str, kind: str = "text", *, accepts: str = "") -> tuple[Flag, ...]:
+    """Declare flags of Consul that Rostra cannot honour. `reason` also says what to use instead.
+
+    They are refused by name, unless their value asks for nothing: it is empty, false, zero or `accepts`.
+    """
+    text = f'Only "{accepts}" is supported' if accepts else "Not supported"
+    return tuple(Flag(name, f"{text}: {reason}.", kind, accepts or None, refusal=reason) for name in names.split())
 
 
 #: Of commands that show something: "json" is what the agent answered, for programs.
@@ -42,6 +53,7 @@ _AGENT_FLAGS = (
     Flag("client-cert", "Client certificate for https. Also CONSUL_CLIENT_CERT."),
     Flag("client-key", "Key of the client certificate. Also CONSUL_CLIENT_KEY."),
     Flag("tls-server-name", "Name to expect in the certificate. Also CONSUL_TLS_SERVER_NAME."),
+    *unsupported("partition", "there are no admin partitions; omit the flag", accepts="default"),
 )
 _SERVER_FLAGS = (
     Flag("datacenter", "Datacenter to ask; default: the agent's own."),
@@ -98,7 +110,8 @@ class Command(NamedTuple):
     @property
     def all_flags(self) -> tuple[Flag, ...]:
         http = {"": (), "agent": _AGENT_FLAGS, "server": _AGENT_FLAGS + _SERVER_FLAGS}[self.reach]
-        return (*self.flags, *http)
+        own = {flag.name for flag in self.flags}
+        return (*self.flags, *(flag for flag in http if flag.name not in own))
 
 
 def parse(argv: Sequence[str], flags: Sequence[Flag], *, mixes: bool = False) -> Call:
@@ -127,6 +140,8 @@ def parse(argv: Sequence[str], flags: Sequence[Flag], *, mixes: bool = False) ->
         if text is None:
             raise UsageError(f"flag needs an argument: -{name}")
         _take(values, flag, text)
+        if flag.refusal and values[flag.name] and values[flag.name] != flag.default:
+            raise UsageError(f"-{flag.name} is not supported: {flag.refusal}")
     return Call(values, args + rest, [_dashed(name) for name, _ in given])
 
 

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from rostra.cli import envoy, mesh_ca, redirect
+from rostra.cli import envoy, expose, mesh_ca, redirect
 from rostra.cli.agent import help_with_settings
 from rostra.cli.command import Command
-
-NOT_YET = {"expose": "write an ingress-gateway entry, and an intention for that gateway"}
 
 
 def _proxy(argv: list[str]) -> int:
@@ -32,6 +30,7 @@ _PROXIES = "Runs the proxies of this host apart from its agent, whose restart en
 COMMANDS = {
     **mesh_ca.COMMANDS,
     "envoy": envoy.COMMAND,
+    "expose": expose.COMMAND,
     "redirect-traffic": redirect.COMMAND,
     "proxies": Command(
         "connect proxies [options]",

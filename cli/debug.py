@@ -4,23 +4,34 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
+import tarfile
+import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 from pathlib import Path
 
 from rostra.cli.api import path
 from rostra.cli.command import Call, Command, Flag
-from rostra.cli.errors import Failed
+from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import note, say
 
 #: Of the log: it may be written faster than anybody reads it.
 LOG_BYTES_MAX = 64 << 20
-_PAGES = ("self", "metrics", "members", "host")
+#: The agent's pages, by their name in -capture. Consul 1.8 says "cluster" for "members".
+_PAGES = {"agent": "self", "metrics": "metrics", "members": "members", "cluster": "members", "host": "host"}
+_TARGETS = (*_PAGES, "logs")
+_DURATION_MAX_S = 24 * 3600
 
 
 def _debug(call: Call) -> int:
     directory = Path(call["output"] or time.strftime("rostra-debug-%Y%m%dT%H%M%SZ", time.gmtime()))
-    seconds, client, missing = call["seconds"], call.client, 0
+    seconds, targets, client, missing = _duration(call), _targets(call), call.client, 0
+    archive = Path(f"{directory}.tar.gz")
+    if call["archive"] and os.path.lexists(archive):
+        raise Failed(f"{archive} exists already; name another with -output")
     client.get(path("agent", "self"))  # without an agent there is no directory either
     try:
         directory.mkdir(mode=0o700)
@@ -39,17 +50,69 @@ def _debug(call: Call) -> int:
         except OSError as e:
             raise Failed(f"cannot write {directory / name}: {e.strerror}") from e
 
-    for page in _PAGES:
+    for page in dict.fromkeys(page for target, page in _PAGES.items() if target in targets):
         keep(f"{page}.json", _page(call, page))
     if call["state"]:
         keep("state.snap", client.follow(path("snapshot")))
-    say(f"Following the log for {seconds} s")
-    until = time.monotonic() + seconds
-    log = client.follow(path("agent", "monitor"), {"loglevel": "debug"}, until=until)
-    keep("agent.log", _at_most(LOG_BYTES_MAX, log))
+    until, stopped = time.monotonic() + seconds, threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        interval_s = call["interval"] if "metrics" in targets else None
+        samples = pool.submit(_sample_metrics, call, keep, interval_s, until, stopped) if interval_s else None
+        try:
+            if "logs" in targets:
+                say(f"Following the log for {seconds:g} s")
+                log = client.follow(path("agent", "monitor"), {"loglevel": "debug"}, until=until)
+                keep("agent.log", _at_most(LOG_BYTES_MAX, log))
+            if samples:
+                samples.result()
+        finally:
+            stopped.set()
+    if call["archive"]:
+        _archive(directory, archive)
     values = "every key of the store with its value" if call["state"] else "no value of the store"
-    say(f"Saved to {directory}: it holds {values}, and no secret of the cluster in plain")
+    saved = archive if call["archive"] else directory
+    say(f"Saved to {saved}: it holds {values}, and no secret of the cluster in plain")
     return 1 if missing else 0
+
+
+def _duration(call: Call) -> float:
+    seconds = next(call[name] for name in ("duration", "since", "seconds") if call[name] is not None)
+    if seconds > _DURATION_MAX_S:
+        raise UsageError("the duration must be at most 24h")
+    if call["interval"] is not None and not 1 <= call["interval"] <= seconds:
+        raise UsageError(f"-interval must be at least 1s, and at most the duration ({seconds:g}s)")
+    return float(seconds)
+
+
+def _targets(call: Call) -> set[str]:
+    for target in call["capture"]:
+        if target == "pprof":
+            raise UsageError("-capture=pprof is not supported: there is no Go profiler; capture metrics and logs")
+        if target not in _TARGETS:
+            raise UsageError(f'-capture: "{target}" must be one of {", ".join(_TARGETS)}')
+    return set(call["capture"] or _TARGETS)
+
+
+def _sample_metrics(
+    call: Call, keep: Callable[[str, Iterable[bytes]], None], interval_s: float, until: float, stopped: threading.Event
+) -> None:
+    began = time.monotonic()
+    for number in count(1):
+        due = began + number * interval_s
+        if due > until + interval_s / 10 or stopped.wait(due - time.monotonic()):  # the last one may be due at the end
+            return
+        keep(f"metrics-{number}.json", _page(call, "metrics"))
+
+
+def _archive(directory: Path, archive: Path) -> None:
+    """Replace the directory with a compressed archive that only its owner can read."""
+    try:
+        fd = os.open(archive, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with open(fd, "wb") as file, tarfile.open(fileobj=file, mode="w:gz") as tar:
+            tar.add(directory, directory.name)
+        shutil.rmtree(directory)
+    except OSError as e:
+        raise Failed(f"cannot write {archive}: {e.strerror}; the files are in {directory}") from e
 
 
 def _page(call: Call, name: str) -> Iterable[bytes]:
@@ -73,6 +136,11 @@ COMMANDS = {
             Flag("output", "Directory to make; default: rostra-debug- and the time."),
             Flag("state", "Save a snapshot of the whole state, too: it has every key with its value.", "switch"),
             Flag("seconds", "How long to follow the log.", "whole", 10),
+            Flag("duration", "The same as a duration, such as 2m. At most 24h.", "duration"),
+            Flag("since", "The same as -duration.", "duration"),
+            Flag("interval", "Also save the metrics this often, as metrics-1.json and so on.", "duration"),
+            Flag("capture", "Save only this: agent, host, members, metrics or logs. Repeatable.", "texts"),
+            Flag("archive", "Write OUTPUT.tar.gz instead of a directory.", "switch"),
         ),
         reach="agent",
         takes=0,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, failing
 
 
@@ -19,7 +19,12 @@ COMMANDS = {
         "force-leave [options] NODE",
         "Marks a failed node as left and removes it, with its services, from the catalog.",
         _force_leave,
-        (Flag("prune", "Remove the node from the list of members, too.", "switch"),),
+        (
+            Flag("prune", "Remove the node from the list of members, too.", "switch"),
+            *unsupported(
+                "wan", "there is no WAN pool; omit the flag, and name the node without its datacenter", "switch"
+            ),
+        ),
         reach="agent",
         text="A node that is alive is refused. One that comes back later is a member again.",
     )

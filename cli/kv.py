@@ -120,6 +120,8 @@ def _import(call: Call) -> None:
         entries = json_argument(call.args[0], IMPORT_CHARS_MAX)
     for i, entry in enumerate(_checked(entries)):
         key, flags, value = entry
+        if prefix := call["prefix"].strip("/"):
+            key = f"{prefix}/{key.lstrip('/')}"
         try:
             write_key(call.client, key, value, flags)
         except Failed as e:
@@ -217,9 +219,10 @@ COMMANDS = {
         "kv export [KEY_OR_PREFIX]", "Exports a tree from the KV store as JSON", _export, reach="server", takes=1
     ),
     "import": Command(
-        "kv import [DATA]",
+        "kv import [options] [DATA]",
         "Imports a tree stored as JSON to the KV store",
         _import,
+        (Flag("prefix", "Import the keys below this path.", default=""),),
         reach="server",
         takes=1,
         text="""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from rostra.cli.api import is_port, path
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import note
 from rostra.runtime.client_settings import read_token_file
@@ -95,6 +95,8 @@ def _with_browser(call: Call) -> Any:
     return json.loads(call.client.put(path("acl", "oidc", "callback"), body, method="POST").body)
 
 
+_NO_AWS = "there is no aws-iam auth method; use a jwt method and -bearer-token-file"
+
 COMMANDS = {
     "": Command(
         "login -method NAME -token-sink-file FILE [options]",
@@ -112,6 +114,9 @@ COMMANDS = {
                 default="localhost:8550",
             ),
             Flag("oidc-skip-browser", "Print the address, and open no browser.", "switch"),
+            *unsupported("aws-auto-bearer-token aws-include-entity", _NO_AWS, "switch"),
+            *unsupported("aws-access-key-id aws-secret-access-key aws-session-token aws-region", _NO_AWS),
+            *unsupported("aws-iam-endpoint aws-sts-endpoint aws-server-id-header-value", _NO_AWS),
         ),
         reach="server",
         takes=0,

@@ -65,9 +65,21 @@ NOUNS = {
     "tls": "Creates a CA and certificates for HTTPS",
     "trace": "Shows traces that a collector has written to a file",
     "traffic": "Shifts requests to a canary, and injects faults",
+    "troubleshoot": "Diagnoses proxies, upstreams and ports",
     "validate": "Validate config files/directories",
     "version": "Prints the version",
     "watch": "Runs a program whenever something changes",
+}
+#: Consul's commands that Rostra does not have, and what to use instead.
+NOT_AVAILABLE = {
+    "acl translate-rules": "there are no legacy ACL rules; translate them with Consul before you migrate",
+    "operator area": "there is one datacenter; `rostra members` lists its nodes",
+    "operator utilization": "there are no licence reports; `rostra operator usage instances` counts services",
+    "peering": "there is no cluster peering; reach another cluster through its ingress or API gateway",
+    "resource": "there is no resource API; use `rostra config` and `rostra catalog`",
+    "services export": "there are no peers to export to; publish the service with `rostra connect expose`",
+    "services exported-services": "there are no peers, so no service is exported",
+    "services imported-services": "there are no peers, so no service is imported",
 }
 
 
@@ -117,6 +129,9 @@ def _run(words: list[str]) -> int:
         noun, rest = "version", []
     if noun in ("-autocomplete-install", "-autocomplete-uninstall"):
         return _complete(noun.endswith("-install"))
+    for name in (noun, " ".join([noun, *rest[:1]])):
+        if name in NOT_AVAILABLE:
+            return _fail(f"rostra {name}: not available in this version; {NOT_AVAILABLE[name]}")
     if noun not in NOUNS:
         from rostra.cli.command import did_you_mean
 
@@ -162,9 +177,6 @@ def _run_noun(noun: str, words: list[str]) -> int:
         if not rest:
             note(*_noun_overview(noun, name, module))
             return 1
-        not_yet: dict[str, str] = getattr(module, "NOT_YET", {})
-        if rest[0] in not_yet:
-            return _fail(f"{title} {rest[0]}: not yet available in this version; {not_yet[rest[0]]}")
         known = {c.removeprefix(name).strip().split(" ")[0]: 0 for c in commands if c.startswith(name)}
         hint = did_you_mean(rest[0], known) or f"; there are {', '.join(known)}"
         return _fail(f"{title}: there is no subcommand {rest[0]!r}{hint}")

@@ -28,7 +28,7 @@ class Link(NamedTuple):
     cure: str = ""
 
 
-def _check(call: Call) -> int:
+def check_service(call: Call) -> int:
     if not call.args or not call.args[0]:
         raise UsageError("name a service of this host")
     for link in _links(call, *call.args):
@@ -187,7 +187,7 @@ COMMANDS = {
     "check": Command(
         "mesh check SERVICE [UPSTREAM] [options]",
         "Finds the first broken link",
-        _check,
+        check_service,
         _FLAGS,
         "agent",
         _TEXT,

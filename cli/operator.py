@@ -20,6 +20,23 @@ _FEATURES = path("operator", "features")
 # -- raft --------------------------------------------------------------------------------------------------------------
 
 
+def _add_commit_indexes(call: Call, rows: list[list[str]]) -> None:
+    """Add each server's last Raft index, and its distance from the leader's, to the table of peers."""
+    with failing("Error getting the servers' indexes"):
+        servers = call.client.get(_STATE)["Servers"]
+    leader = max((one["LastIndex"] for one in servers.values() if one["Status"] == "leader"), default=0)
+    rows[0] += ["Commit Index", "Trails Leader By"]
+    for row in rows[1:]:
+        if (server := servers.get(row[1])) is None:
+            row += ["-", "-"]
+            continue
+        behind = max(0, leader - server["LastIndex"])
+        row += [
+            str(server["LastIndex"]),
+            "-" if server["Status"] == "leader" else f"{behind} commit{'s' * (behind != 1)}",
+        ]
+
+
 def _list_peers(call: Call) -> None:
     try:
         found = call.client.get(_RAFT)
@@ -34,6 +51,8 @@ def _list_peers(call: Call) -> None:
         rows.append(
             [server["Node"], server["ID"], server["Address"], _state_of(server), voter, server["ProtocolVersion"]]
         )
+    if call["detailed"]:
+        _add_commit_indexes(call, rows)
     say(columns(rows))
     waiting = found.get("Waiting") or ()
     names = [server["Node"] for server in waiting]
@@ -261,7 +280,7 @@ COMMANDS = {
         "operator raft list-peers [options]",
         "Display the servers, and those that wait to be let in",
         _list_peers,
-        (FORMAT,),
+        (FORMAT, Flag("detailed", "Also show each server's Raft index, and how far it trails the leader.", "switch")),
         reach="server",
         takes=0,
         text="With -stale any server answers, also where there is no leader.",

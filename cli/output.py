@@ -9,6 +9,7 @@ Tables have Consul's layout, so that scripts which cut columns keep working.
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -137,12 +138,18 @@ def _to_stdout(operation: Callable[..., object], *data: str | bytes) -> None:
 
 
 def open_standard_files() -> None:
-    """Open /dev/null for each standard file that is closed, so that no file opened later takes its number."""
+    """Open /dev/null for each standard file that is closed, so that no file opened later takes its number.
+
+    Output is UTF-8, like paths and names, whatever PYTHONIOENCODING says.
+    """
     while (fd := os.open(os.devnull, os.O_RDWR)) < 3:
         os.set_inheritable(fd, True)
     os.close(fd)
     sys.stdout = sys.stdout or open(1, "w", closefd=False)  # noqa: SIM115
     sys.stderr = sys.stderr or open(2, "w", closefd=False)  # noqa: SIM115
+    for file in (sys.stdout, sys.stderr):
+        if isinstance(file, io.TextIOWrapper):
+            file.reconfigure(encoding="utf-8", errors="backslashreplace")
 
 
 def discard_output() -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import block, joined, note, say
 from rostra.mesh.virtual import OUTBOUND_PORT
@@ -235,6 +235,9 @@ _FLAGS = (
     Flag("undo", "Remove rules and unit.", "switch"),
     Flag("status", "Say whether it is in force, and who still connects without the mesh.", "switch"),
     Flag("dry-run", "Print the rules, and change nothing.", "switch"),
+    *unsupported("consul-dns-ip consul-dns-port", "DNS is not redirected; use `rostra dns setup`"),
+    *unsupported("node-name", "proxies belong to an agent; name that agent with -http-addr"),
+    *unsupported("namespace", "there are no namespaces; omit the flag", accepts="default"),
 )
 _TEXT = (
     f"These ports are left alone: {', '.join(LEFT_ALONE)}. So are connections that are open, and those within the host."

@@ -1,4 +1,4 @@
-"""`rostra snapshot save|restore|inspect|agent`: the servers' state in a file, and back.
+"""`rostra snapshot save|restore|inspect|decode|agent`: the servers' state in a file, and back.
 
 A thin edge over `server/saved.py`, which proves that a file can be restored from, and says what is in it.
 `snapshot_agent.py` saves by the clock.
@@ -9,14 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
+from rostra.cli import snapshot_contents
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag
-from rostra.cli.errors import Failed, failing
-from rostra.cli.output import note, progress, say, wide_columns
+from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.output import as_json, columns, note, progress, say, wide_columns
 from rostra.cli.snapshot_agent import run
 from rostra.wire.errors import RostraError
+
+if TYPE_CHECKING:
+    from rostra.server.saved import Saved
 
 #: A large state goes through the log of every server.
 RESTORE_S = 3600.0
@@ -25,7 +29,7 @@ RESTORE_S = 3600.0
 def _save(call: Call) -> None:
     from rostra.server.saved import save
 
-    where = Path(_file(call))
+    where = _with_appended(call, Path(_file(call)))
     if where.exists() and not where.is_file():
         raise Failed(f"{where}: is there and no file; nothing was saved")
     with failing("Error saving snapshot"), _told(where):
@@ -35,6 +39,22 @@ def _save(call: Call) -> None:
     if not saved.tables.roots.rows:
         note("It has nothing of the mesh's CA, as the servers have no `encrypt`; a restore leaves the CA that is there")
         note("If they have one, they cannot open the CA's key: rostra connect ca status")
+
+
+def _with_appended(call: Call, file: Path) -> Path:
+    """Insert what -append-filename names before the file's extension, in Consul's order."""
+    wanted = set(filter(None, call["append-filename"].split(",")))
+    if not wanted or not file.name:
+        return file
+    if unknown := wanted - {"version", "dc", "node", "status"}:
+        raise UsageError(f'-append-filename takes version, dc, node and status, not "{min(unknown)}"')
+    with failing("Error querying the agent"):
+        about = call.client.get(path("agent", "self"))
+    config, is_leader = about["Config"], about["Stats"].get("consul", {}).get("leader") == "true"
+    parts = {"version": config["Version"], "dc": config["Datacenter"], "node": config["NodeName"]}
+    parts["status"] = "leader" if is_leader else "follower"
+    appended = "".join(f"-{text}" for name, text in parts.items() if name in wanted).replace("/", "_")
+    return file.with_name(f"{file.stem}{appended}{file.suffix}")
 
 
 def _restore(call: Call) -> None:
@@ -67,12 +87,33 @@ def _preview(call: Call, file: IO[bytes]) -> None:
     note("This is a preview: nothing was restored")
 
 
-def _inspect(call: Call) -> None:
+def _verified(call: Call) -> Saved:
     from rostra.server.saved import look
 
     with _opened(call) as file, failing("Error verifying snapshot"), _told(Path(call.args[0])):
-        saved = look(file)
+        return look(file)
+
+
+def _decode(call: Call) -> None:
+    for record in snapshot_contents.records(_verified(call)):
+        say(as_json(record, ensure_ascii=True))
+
+
+def _inspect(call: Call) -> None:
+    if not call["kvdetails"] and {"kvdepth", "kvfilter"} & set(call.given):
+        raise UsageError("-kvdepth and -kvfilter need -kvdetails")
+    saved = _verified(call)
+    keys = snapshot_contents.key_stats(saved, call["kvdepth"], call["kvfilter"]) if call["kvdetails"] else None
+    if call["format"] == "json":
+        stats = snapshot_contents.type_stats(saved)
+        sizes = {"TotalSize": sum(one["Sum"] for one in stats), "TotalSizeKV": sum(one["Sum"] for one in keys or ())}
+        call.said_as_json({"Meta": snapshot_contents.header(saved), "Stats": stats, "StatsKV": keys, **sizes})
+        return
     say(wide_columns(saved.describe()))
+    if keys is not None:
+        rows = [[one["Name"], str(one["Count"]), f"{one['Sum']}B"] for one in keys]
+        total = ["Total", str(sum(one["Count"] for one in keys)), f"{sum(one['Sum'] for one in keys)}B"]
+        say("", columns([["Key Name", "Count", "Size"], *rows, total]))
     note("Verified: it was restored into an empty store as a trial")
 
 
@@ -118,6 +159,13 @@ COMMANDS = {
         "snapshot save [options] FILE",
         "Saves snapshot of Consul server state",
         _save,
+        (
+            Flag(
+                "append-filename",
+                "Add to FILE's name the agent's version, dc, node or status; separate them with commas.",
+                default="",
+            ),
+        ),
         reach="server",
         takes=1,
         text="""
@@ -140,11 +188,26 @@ All that users have in the state now is replaced, at one index, on all servers. 
 refused, and nothing changes. docs/operations.md says how a lost cluster is built anew from it.""",
     ),
     "inspect": Command(
-        "snapshot inspect FILE",
+        "snapshot inspect [options] FILE",
         "Displays information about a Consul snapshot file",
         _inspect,
+        (
+            FORMAT,
+            Flag("kvdetails", "Also show the number and size of keys, by prefix.", "switch"),
+            Flag("kvdepth", "Path segments in those prefixes. Default: 2.", "whole", 2),
+            Flag("kvfilter", "Count only the keys with this prefix.", default=""),
+        ),
         takes=1,
         text="The snapshot is restored into an empty store as a trial. No agent is asked.",
+    ),
+    "decode": Command(
+        "snapshot decode FILE",
+        "Prints the contents of a snapshot file, one JSON object a line",
+        _decode,
+        takes=1,
+        text="""
+Each line is {"Type": …, "Data": …}; the first is the SnapshotHeader. No agent is asked. The output includes every
+value and stored credential: protect it like the file.""",
     ),
     "agent": Command(
         "snapshot agent [options]",

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import re
 from typing import TYPE_CHECKING, Any
 
 from rostra.cli.command import Call, Command, Flag
@@ -31,11 +32,18 @@ def _create_ca(call: Call) -> None:
     for file in files:
         if os.path.exists(file):
             raise Failed(f"{file} already exists.")
+    if len(call["common-name"].encode()) > 64:
+        raise UsageError("-common-name must have at most 64 bytes")
     serial = x509.random_serial_number()
-    name = _name(f"Agent CA {serial}")
+    name = _name(call["common-name"] or f"Agent CA {serial}")
     key, builder = _begun(call["days"], name, serial)
     builder = builder.issuer_name(name).add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
     builder = builder.add_extension(_usage(key_cert_sign=True, crl_sign=True), critical=True)
+    if call["cluster-id"]:
+        if not re.fullmatch(r"[A-Za-z0-9_.-]{1,255}", trust_domain := f"{call['cluster-id']}.{domain}"):
+            raise UsageError("-cluster-id and -domain may have 255 letters, digits, dots, - and _ together")
+        uri = x509.UniformResourceIdentifier(f"spiffe://{trust_domain}")
+        builder = builder.add_extension(x509.SubjectAlternativeName([uri]), critical=False)
     if call["name-constraint"]:
         allowed = [x509.DNSName(one) for one in ("localhost", domain, *call["additional-name-constraint"])]
         builder = builder.add_extension(x509.NameConstraints(allowed, None), critical=True)
@@ -197,6 +205,8 @@ COMMANDS = {
         (
             _DOMAIN,
             Flag("days", "For how many days it is valid. Default: 1825.", "whole", 1825),
+            Flag("common-name", "Common name of the CA. Default: Agent CA and its serial number.", default=""),
+            Flag("cluster-id", "Add the URI spiffe://ID.DOMAIN to the certificate."),
             Flag("name-constraint", "Let it sign for localhost and -domain only.", "switch"),
             Flag("additional-name-constraint", "And for this domain. Repeatable.", "texts"),
         ),

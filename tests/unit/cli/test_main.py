@@ -97,8 +97,8 @@ def test_a_command_that_is_none_is_one_line_and_exit_127(rostra_cli: Any) -> Non
          "status, rotate, csr, import"),
         (["connect", "ca", "set-config"], "rostra connect ca set-config: The -config-file flag is required "
          "(rostra connect ca set-config -h)"),
-        (["connect", "expose"], "rostra connect expose: not yet available in this version; write an "
-         "ingress-gateway entry, and an intention for that gateway"),
+        (["services", "exported-services"], "rostra services exported-services: not available in this version; "
+         "there are no peers, so no service is exported"),
         (["kv", "get", "-bogus", "a"], "rostra kv get: flag provided but not defined: -bogus (rostra kv get -h)"),
         (["kv", "get", "-recurs", "a"],
          'rostra kv get: flag provided but not defined: -recurs; did you mean "-recurse"? (rostra kv get -h)'),

@@ -1,0 +1,85 @@
+"""`rostra connect expose`: add a service to a listener of an ingress gateway, and allow the gateway to reach it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rostra.cli.api import path
+from rostra.cli.command import Call, Command, Flag
+from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.output import note, say
+
+Json = dict[str, Any]
+
+
+def _expose(call: Call) -> None:
+    gateway, service = _name(call, "ingress-gateway"), _name(call, "service")
+    if not 1 <= call["port"] <= 65535:
+        raise UsageError("-port is required, and must be from 1 to 65535")
+    pair, exact = {"source": gateway, "destination": service}, path("connect", "intentions", "exact")
+    with failing("Error looking up existing intention"):
+        intention = call.client.find(exact, pair) or {}
+    with failing("Error fetching existing ingress gateway configuration"):
+        entry = call.client.find(path("config", "ingress-gateway", gateway))
+    entry = entry or {"Kind": "ingress-gateway", "Name": gateway}
+    _add_service(call, entry, service)
+    with failing("Error writing ingress config entry"):
+        answer = call.client.put(path("config"), entry, {"cas": entry.get("ModifyIndex", 0)})
+    if answer.text != "true":
+        raise Failed("The ingress config entry was changed by someone else meanwhile; run the command again")
+    say(f'Successfully updated config entry for ingress service "{gateway}"')
+    for warning in answer.warnings:
+        note(f"Warning: {warning}")
+    # An intention with permissions is kept: replacing it would allow the requests that it denies.
+    if intention.get("Action") == "allow" or intention.get("Permissions"):
+        say(f'Intention already exists for "{gateway}" -> "{service}"')
+        return
+    with failing("The gateway's entry was written, but not the intention; fix this and run the command again"):
+        call.client.put(exact, {"SourceName": gateway, "DestinationName": service, "Action": "allow"}, pair)
+    say(f'Successfully set up intention for "{gateway}" -> "{service}"')
+
+
+def _name(call: Call, flag: str) -> str:
+    """Return the service that a flag names as NAME, NAMESPACE/NAME or PARTITION/NAMESPACE/NAME."""
+    *tenancy, name = call[flag].split("/")
+    if not name:
+        raise UsageError(f"-{flag} is required")
+    if len(tenancy) > 2 or set(tenancy) - {"default"}:
+        raise UsageError(f"-{flag}: there are no namespaces or partitions; give the name alone")
+    return str(name)
+
+
+def _add_service(call: Call, entry: Json, name: str) -> None:
+    """Add the service to the listener on -port. A service that is there keeps all its settings except its hosts."""
+    listeners = entry["Listeners"] = entry.get("Listeners") or []
+    listener = next((one for one in listeners if one["Port"] == call["port"]), None)
+    if listener is None:
+        listeners.append(listener := {"Port": call["port"], "Protocol": call["protocol"]})
+    if (protocol := listener.get("Protocol") or "tcp") != call["protocol"]:
+        raise Failed(f'Listener on port {call["port"]} already configured with conflicting protocol "{protocol}"')
+    services = listener["Services"] = listener.get("Services") or []
+    service = next((one for one in services if one["Name"] == name), None)
+    if service is None:
+        services.append(service := {"Name": name})
+    else:
+        say(f'Updating service definition for "{name}" on listener with port {call["port"]}')
+    service["Hosts"] = call["host"] or None
+
+
+COMMAND = Command(
+    "connect expose -ingress-gateway=NAME -service=NAME -port=PORT [options]",
+    "Exposes a service of the mesh through an ingress gateway",
+    _expose,
+    (
+        Flag("ingress-gateway", "Name of the gateway. Required.", default=""),
+        Flag("service", "Name of the service. Required.", default=""),
+        Flag("port", "Port of the gateway's listener. Required.", "whole", 0),
+        Flag("protocol", "Protocol of the listener: tcp, http, http2 or grpc. Default: tcp.", default="tcp"),
+        Flag("host", "Host name that is routed to the service. Repeatable.", "texts"),
+    ),
+    reach="server",
+    takes=0,
+    text="""
+It writes the gateway's ingress-gateway entry, and an intention that allows the gateway to reach the service. An
+intention that denies this is replaced; one with permissions is kept.""",
+)
