@@ -1,4 +1,4 @@
-"""`rostra migrate cluster|agent`: from a running Consul to this cluster, as often as wanted, and what differs then."""
+"""`rostra migrate`: `cluster` and `agent` copy from a running Consul, and `check` reviews its configuration files."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from rostra.cli.api import ApiError, Client, parse_address, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.consul_agent import defined_besides, definitions, write
-from rostra.cli.errors import Failed, failing
+from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.migration_record import Record, digest
-from rostra.cli.output import as_json, columns, note, progress, say
+from rostra.cli.output import as_json, columns, joined, note, progress, say
 from rostra.cli.resources import RESOURCES, Keys, Resource, check_sides, each, left_behind, may_miss
 from rostra.runtime.client_settings import read_token_file
 
@@ -35,7 +35,7 @@ def _cluster(call: Call) -> int:
     resources = [of(source, call.client) for of in RESOURCES]
     record = Record(call["record"], [source.address, call.client.get(path("connect", "ca", "roots"))["TrustDomain"]])
     found: dict[Resource, Pass] = {}
-    # A renamed policy or role goes last: its tokens have the new one by then.
+    # What others depend on is deleted last: the tokens of a renamed policy have the new one by then.
     for resource in [*resources, *(one for one in reversed(resources) if one.is_linked)]:
         with failing(f"Error migrating {resource.name}"):
             try:
@@ -181,13 +181,36 @@ def _agent(call: Call) -> None:
     say(f"{done}: {call['out']} ({len(taken.definitions['services'])} services of {of})")
 
 
+def _check(call: Call) -> int:
+    from rostra.agent.config.review import REFUSED, UNSUPPORTED, VERDICTS, Unreadable, review
+
+    if not call.args:
+        raise UsageError("name Consul's configuration files or directories, such as /etc/consul.d")
+    try:
+        findings = review(call.args, call["config-format"] or "")
+    except Unreadable as e:
+        raise Failed(joined(map(str, e.problems))) from None
+    verdicts = [one.verdict for one in findings]
+    shown = [{"Key": one.key, "Where": one.where, "Result": one.verdict, "Detail": one.detail} for one in findings]
+    if not call.said_as_json(shown):
+        rows = [[one.where or "-", one.key or "-", one.verdict, one.detail] for one in findings]
+        counts = ", ".join(f"{verdicts.count(verdict)} {verdict}" for verdict in VERDICTS if verdict in verdicts)
+        outcome = "Rostra does not start with these files" if REFUSED in verdicts else "Rostra accepts these files"
+        say(columns([["Where", "Key", "Result", "Detail"], *rows]), "", f"{outcome}: {counts}")
+        if REFUSED in verdicts:
+            note("Run this again after fixing the refused keys: some checks only run when nothing else is refused")
+    return DIFFERS if {REFUSED, UNSUPPORTED} & set(verdicts) else 0
+
+
 def _source(call: Call) -> Client:
     """Of the environment nothing counts for it: that is about this cluster, and so are its secrets."""
     if not call["from"]:
         raise Failed("-from is missing: the address of an agent of Consul, such as http://127.0.0.1:8500")
     tls = {name: call[f"from-{flag}"] or "" for name, flag in _TLS.items()}
     token = read_token_file(call["from-token-file"]) if call["from-token-file"] else ""
-    return Client(parse_address(call["from"]), token=token, tls={"ca_path": "", "server_name": "", "verify": "", **tls})
+    tls |= {"ca_path": "", "server_name": "", "verify": ""}
+    hint = "give Consul's token with -from-token-file"
+    return Client(parse_address(call["from"]), token=token, tls=tls, token_hint=hint)
 
 
 _TLS = {"ca_file": "ca-file", "cert": "client-cert", "key": "client-key"}
@@ -200,14 +223,23 @@ _FROM = (
 )
 
 COMMANDS = {
+    "check": Command(
+        "migrate check [options] FILE_OR_DIRECTORY...",
+        "Says, key by key, what Rostra does with a Consul agent's configuration",
+        _check,
+        (Flag("config-format", "Format of all files, whatever their names end in.", values=("hcl", "json")), FORMAT),
+        text="""
+Give all files of one agent, on its own host: addresses and certificate files are checked too. No agent is asked.
+Exit status: 0 nothing needs a change, 2 a key is refused or unsupported, 1 a file cannot be read.""",
+    ),
     "cluster": Command(
         "migrate cluster -from=ADDRESS [options]",
-        "Copies policies, roles, tokens, keys, external nodes, intentions, entries and queries from Consul",
+        "Copies ACLs, auth methods, keys, external nodes, entries, intentions and queries from Consul",
         _cluster,
         (
             *_FROM,
             Flag("preview", "Change nothing, and say what differs.", "switch"),
-            Flag("prune", "Delete what Consul does not have, but for policies, roles and tokens.", "switch"),
+            Flag("prune", "Delete what Consul does not have, except ACL objects and JWT requirements.", "switch"),
             Flag("record", "File that remembers what was copied: deletions follow, and changes made here stay."),
             Flag("within", "End after this time, in good order. Default: 1h.", "duration", 3600.0),
             FORMAT,

@@ -9,8 +9,10 @@ from __future__ import annotations
 import binascii
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import zip_longest
 from typing import Any
 
+from rostra.acl.auth_method import SECRETS, TYPES
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.errors import Failed
 from rostra.cli.kv_keys import delete_keys, read_keys, write_key
@@ -30,7 +32,7 @@ class Resource:
     """What one cluster has of a kind, and how another gets it."""
 
     name = ""
-    is_linked = False  # tokens lose their link when one is deleted
+    is_linked = False  # later resources depend on it, so it is deleted after them
     can_prune = False
     is_copied = True
     batch = BATCH
@@ -107,6 +109,9 @@ def _links(row: Json) -> Json:
     found = {name: row.get(name) for name in ("Description", "ServiceIdentities", "NodeIdentities")}
     for name in ("Policies", "Roles"):
         found[name] = sorted(({"Name": link["Name"]} for link in row.get(name) or ()), key=str)
+    templates = row.get("TemplatedPolicies") or ()
+    fields = ("TemplateName", "TemplateVariables", "Datacenters")
+    found["TemplatedPolicies"] = sorted((bare({name: one.get(name) for name in fields}) for one in templates), key=str)
     return dict(bare(found))
 
 
@@ -153,6 +158,64 @@ class Tokens(Resource):
 
     def delete(self, name: str, there: Any) -> None:
         self.target.put(path("acl", "token", name), method="DELETE")
+
+
+class AuthMethods(Resource):
+    """By name, those of the types that Rostra has. Rostra hides a client secret, so only its presence is compared."""
+
+    name = "auth methods"
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        return {row["Name"]: row for row in client.get(path("acl", "auth-methods")) or () if row["Type"] in TYPES}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        found = {}
+        for name in some:
+            if row := client.find(path("acl", "auth-method", name)):
+                config = (row.get("Config") or {}).items()
+                hidden = {key: HIDDEN if one and key.lower() in SECRETS else one for key, one in config}
+                found[name] = bare(row) | {"Config": hidden}  # here, false and 0 are not the same as absent
+        return found
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        config = self.source.get(path("acl", "auth-method", name)).get("Config") or {}
+        if any(one == HIDDEN for key, one in config.items() if key.lower() in SECRETS):
+            raise ApiError(403, "Consul does not show its client secret: the token given for it needs acl:write there")
+        self.target.put(path("acl", "auth-method", *([name] if there else [])), {**wanted, "Config": config})
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("acl", "auth-method", name), method="DELETE")
+
+
+class BindingRules(Resource):
+    """Grouped by method and by what they grant, because each cluster chooses the IDs of rules itself.
+
+    So a selector that was narrowed in Consul replaces the wider one here, and is not added beside it.
+    """
+
+    name = "binding rules"
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        methods = AuthMethods(self.source, self.target).listed(client)
+        found: dict[str, list[Json]] = {}
+        for row in client.get(path("acl", "binding-rules")) or ():
+            if row["AuthMethod"] in methods:
+                variables = "".join(f" {key}={one}" for key, one in sorted(bare(row.get("BindVars") or {}).items()))
+                found.setdefault(f"{row['AuthMethod']}: {row['BindType']} {row['BindName']}{variables}", []).append(row)
+        return found
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        rules = {name: [bare({**row, "ID": ""}) for row in rows] for name, rows in some.items()}
+        return {name: sorted(rows, key=lambda row: json.dumps(row, sort_keys=True)) for name, rows in rules.items()}
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        self.delete(name, (there or [])[len(wanted) :])
+        for rule, old in zip_longest(wanted, (there or [])[: len(wanted)]):
+            self.target.put(path("acl", "binding-rule", *([old["ID"]] if old else [])), rule)
+
+    def delete(self, name: str, there: Any) -> None:
+        for row in there:
+            self.target.put(path("acl", "binding-rule", row["ID"]), method="DELETE")
 
 
 def _seconds_until(text: str) -> int:
@@ -278,12 +341,55 @@ def _check(row: Json) -> Json:
 # -- intentions and queries --------------------------------------------------------------------------------------------
 
 
+class JwtRequirements(Resource):
+    """The `JWT` of each service-intentions entry, by destination. It arrives before the intentions that it limits."""
+
+    name = "JWT requirements"
+    is_linked = True
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        return {one["Name"]: one for one in _entries(client, INTENTIONS) or () if one.get("JWT") and _sources(one)}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: {"JWT": bare(entry["JWT"])} for name, entry in some.items()}
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        entry = self.target.find(path("config", INTENTIONS, name))
+        if entry is None:  # an entry cannot exist without sources
+            sources = _sources(self.source.get(path("config", INTENTIONS, name)))
+            entry = {"Kind": INTENTIONS, "Name": name, "Sources": sources}
+        self._replace(entry | wanted)
+
+    def delete(self, name: str, there: Any) -> None:
+        self._replace({key: one for key, one in there.items() if key != "JWT"})
+
+    def _replace(self, entry: Json) -> None:
+        if self.target.put(path("config"), entry, {"cas": entry.get("ModifyIndex", 0)}).text != "true":
+            raise ApiError(409, "its intentions were changed here meanwhile; run the command again")
+
+
+def _sources(entry: Json) -> list[Json]:
+    """Return the sources of a service-intentions entry that are services of this cluster."""
+    local = [one for one in entry.get("Sources") or () if not one.get("Peer") and not one.get("SamenessGroup")]
+    return [bare({key: one.get(key) for key in ("Name", "Action", "Permissions", "Description")}) for one in local]
+
+
+def _is_foreign(intention: Json) -> bool:
+    """Whether its source is in another cluster. A copy would apply to the local service of that name."""
+    return bool(intention.get("SourcePeer") or intention.get("SourceSamenessGroup"))
+
+
 class Intentions(Resource):
     name = "intentions"
     can_prune = True
 
+    def __init__(self, source: Client, target: Client) -> None:
+        super().__init__(source, target)
+        self._require_jwt: dict[Client, set[str]] = {}  # destinations
+
     def listed(self, client: Client) -> dict[str, Any]:
-        rows = client.get(path("connect", "intentions")) or ()
+        self._require_jwt[client] = set(JwtRequirements(self.source, self.target).listed(client))
+        rows = [row for row in client.get(path("connect", "intentions")) or () if not _is_foreign(row)]
         return {f"{row['SourceName']} => {row['DestinationName']}": row for row in rows}
 
     def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
@@ -291,6 +397,9 @@ class Intentions(Resource):
         return {key: bare({name: row.get(name) for name in names}) for key, row in some.items()}
 
     def write(self, name: str, wanted: Any, there: Any) -> None:
+        is_unprotected = wanted["DestinationName"] in self._require_jwt[self.source] - self._require_jwt[self.target]
+        if is_unprotected and wanted.get("Action") != "deny":
+            raise ApiError(409, "its destination requires a JWT in Consul but not here; copy that requirement first")
         self.target.put(path("connect", "intentions", "exact"), wanted, _pair(wanted))
 
     def delete(self, name: str, there: Any) -> None:
@@ -302,14 +411,21 @@ def _pair(row: Json) -> dict[str, str]:
 
 
 class ConfigEntries(Resource):
-    """Of the kinds that Consul 1.8 has. They need each other, so they go in one transaction where they can."""
+    """Of all kinds that the source has, except intentions. They need each other, so they go in one transaction."""
 
     name = "configuration entries"
-    can_prune = True
+    can_prune = is_linked = True
     batch = 100_000
 
+    def __init__(self, source: Client, target: Client) -> None:
+        super().__init__(source, target)
+        self._kinds = _ENTRY_KINDS
+
     def listed(self, client: Client) -> dict[str, Any]:
-        return {title(one): one for kind in _ENTRY_KINDS for one in client.get(path("config", kind)) or ()}
+        """List the source first. Kinds that its version lacks are not listed here either, so -prune spares them."""
+        by_kind = {kind: _entries(client, kind) for kind in self._kinds}
+        self._kinds = [kind for kind, entries in by_kind.items() if entries is not None]
+        return {title(one): one for entries in by_kind.values() for one in entries or ()}
 
     def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
         """One with faults stays as Consul has it: the write is refused then, and names them."""
@@ -329,6 +445,18 @@ class ConfigEntries(Resource):
 
     def delete(self, name: str, there: Any) -> None:
         self.target.put(path("config", there["Kind"], there["Name"]), method="DELETE")
+
+
+def _entries(client: Client, kind: str) -> list[Json] | None:
+    """Return the entries of a kind without what a cluster adds to them, or None if this version lacks the kind."""
+    try:
+        rows = client.get(path("config", kind)) or ()
+    except ApiError as e:
+        if "invalid config entry kind" in e.text:
+            return None
+        raise
+    unnamed = {"Name": KINDS[kind].only_name}  # Consul's mesh entry has no name
+    return [unnamed | {key: one for key, one in row.items() if key not in ("Hash", "Status")} for row in rows]
 
 
 class Queries(Resource):
@@ -391,12 +519,14 @@ class AgentServices(ExternalNodes):
         return found
 
 
-#: A token needs its policies, so this is also the order of writing.
-RESOURCES = (Policies, Roles, Tokens, Keys, ExternalNodes, Intentions, ConfigEntries, Queries, AgentServices)
-_ENTRY_KINDS = [kind.name for kind in KINDS.values() if kind.since in ("1.5", "1.6", "1.8")]
-_LATER_KINDS = [
-    kind.name for kind in KINDS.values() if kind.since != "Rostra" and kind.name not in (*_ENTRY_KINDS, INTENTIONS)
-]
+#: In the order of writing: a token needs its policies, and an intention with permissions its service's protocol.
+RESOURCES = (
+    *(Policies, Roles, AuthMethods, BindingRules, Tokens, Keys, ExternalNodes),
+    *(ConfigEntries, JwtRequirements, Intentions, Queries, AgentServices),
+)
+_ENTRY_KINDS = [kind.name for kind in KINDS.values() if kind.since != "Rostra" and kind.name != INTENTIONS]
+#: Consul's kinds that Rostra lacks, or has with another meaning.
+_OTHER_KINDS = ("sameness-group", "control-plane-request-limit", "rate-limit")
 
 
 def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[str]:
@@ -413,13 +543,14 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
     idle = [title(one) for kind in _ENTRY_KINDS if not KINDS[kind].is_obeyed for one in _list(source, "config", kind)]
     if idle:
         yield f"the effect of {len(idle)} configuration entries, which no proxy obeys: {some_of(idle)}"
-    later = [title(one) for kind in _LATER_KINDS for one in _list(source, "config", kind)]
-    if later:
-        yield f"{len(later)} configuration entries of kinds that Consul 1.8 lacks; write them here: {some_of(later)}"
-    if asking := [one["Name"] for one in _list(source, "config", INTENTIONS) if "JWT" in one]:
-        yield f"the tokens that intentions ask for, so that callers pass without them: {some_of(asking)}"
-    if methods := _list(source, "acl", "auth-methods"):
-        yield f"{len(methods)} auth methods with their binding rules: {some_of(one['Name'] for one in methods)}"
+    if others := [title(one) for kind in _OTHER_KINDS for one in _list(source, "config", kind)]:
+        yield f"{len(others)} configuration entries of kinds that Rostra cannot apply: {some_of(others)}"
+    foreign = [row for row in _list(source, "connect", "intentions") if _is_foreign(row)]
+    if pairs := [f"{row['SourceName']} => {row['DestinationName']}" for row in foreign]:
+        yield f"{len(pairs)} intentions whose source is in a peer or a sameness group: {some_of(pairs)}"
+    methods = [one for one in _list(source, "acl", "auth-methods") if one["Type"] not in TYPES]
+    if names := [f"{one['Name']} ({one['Type']})" for one in methods]:
+        yield f"{len(names)} auth methods with their binding rules; replace them with jwt methods: {some_of(names)}"
     rows = _list(source, "acl", "tokens")
     if logins := sum(bool(row.get("AuthMethod")) for row in rows):
         yield f"{logins} tokens of logins: their owners log in anew"

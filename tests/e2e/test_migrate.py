@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from tests.e2e.test_acl import CLOSED, MANAGEMENT
 from tests.support.processes import Agent, Done, HealthPage, Processes, eventually
@@ -105,6 +107,16 @@ def seed(ask: Ask) -> None:
         given = {"Policies": [{"Name": f"p{n}"}], "ServiceIdentities": [{"ServiceName": f"s{n}"}]}
         ask("PUT", "/v1/acl/role", {"Name": f"r{n}", **given})
         ask("PUT", "/v1/acl/token", {"SecretID": secret(n), "Description": f"for {n}", "Roles": [{"Name": f"r{n}"}]})
+    key = (
+        ec.generate_private_key(ec.SECP256R1())
+        .public_key()
+        .public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    )
+    config = {"JWTValidationPubKeys": [key.decode()], "JWTSupportedAlgs": ["ES256"], "ClaimMappings": {"sub": "name"}}
+    ask("PUT", "/v1/acl/auth-method", {"Name": "ci", "Type": "jwt", "MaxTokenTTL": "1h", "Config": config})
+    for selector in ("value.name==a", "value.name==b"):
+        rule = {"AuthMethod": "ci", "BindType": "service", "BindName": "${value.name}", "Selector": selector}
+        ask("PUT", "/v1/acl/binding-rule", rule)
     ask("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "z", "Subsets": {"v1": {}}, "ConnectTimeout": "3s"})
     redirect = {"Service": "z", "ServiceSubset": "v1"}
     ask("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "a", "Redirect": redirect})
@@ -149,6 +161,8 @@ LISTS = (
     "/v1/kv/?recurse",
     "/v1/connect/intentions",
     "/v1/acl/roles",
+    "/v1/acl/auth-method/ci",
+    "/v1/acl/binding-rules",
     "/v1/config/service-resolver",
     *(f"/v1/catalog/node/ext{n}" for n in range(30)),
     *(f"/v1/health/node/ext{n}" for n in range(30)),
@@ -173,6 +187,9 @@ def test_nothing_is_missing_and_both_answer_all_the_time(sides: Sides) -> None:
         assert {name: (one["Consul"], len(one["Differ"])) for name, one in told.items()} == {
             "policies": (POLICIES, 0),
             "roles": (POLICIES, 0),
+            "auth methods": (1, 0),
+            "binding rules": (1, 0),
+            "JWT requirements": (0, 0),
             "tokens": (POLICIES + 2, 0),
             "keys": (KEYS + 1, 0),
             "external nodes": (30, 0),

@@ -6,9 +6,6 @@ from typing import Any
 
 import pytest
 
-from rostra.cli.api import Client
-from rostra.cli.resources import left_behind
-
 NOTHING = {"Interval": "0s", "TTL": "0s", "AliasService": "", "AliasNode": "", "HTTP": "", "Header": {}, "CheckID": ""}
 
 
@@ -74,16 +71,6 @@ def test_a_mesh_gateway_stays_behind_and_a_sidecar_comes_with_its_service(rostra
     upstreams = [{"destination_name": "db", "local_bind_port": 9191}]
     assert web["connect"] == {"sidecar_service": {"proxy": {"upstreams": upstreams}}}
     assert done.err == "service in is of kind mesh-gateway, which there is not here\n"
-
-
-def test_what_only_later_consuls_have_is_named_as_left_behind(agent: Any) -> None:
-    for empty in ("catalog/nodes", "session/list"):
-        agent.on("GET", f"/v1/{empty}", [])
-    agent.on("GET", "/v1/config/api-gateway", [{"Kind": "api-gateway", "Name": "edge"}])
-    agent.on("GET", "/v1/config/service-intentions", [{"Name": "api", "JWT": {}}, {"Name": "db"}])
-    client = Client(f"http://{agent.address}")
-    *_, entries, tokens = left_behind(client, client, set())
-    assert (entries.endswith(": api-gateway/edge"), tokens.endswith("without them: api")) == (True, True)
 
 
 def test_a_file_that_the_agent_would_refuse_is_not_written(rostra_cli: Any, consul: Any, tmp_path: Path) -> None:

@@ -1,0 +1,147 @@
+"""`rostra migrate cluster` into a real server, from a stub that answers in the shapes of current Consul."""
+
+import asyncio
+import json
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from rostra.cli import migrate
+from rostra.cli.main import main
+from rostra.mesh.entries import KINDS
+from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
+from tests.unit.cli.conftest import agent  # noqa: F401
+
+ID = "11111111-2222-3333-4444-555555555555"
+ADDED = {"Hash": 123, "CreateIndex": 5, "ModifyIndex": 6}
+TEMPLATES = [
+    {"TemplateName": "builtin/service", "TemplateID": ID, "TemplateVariables": {"Name": "web"}},
+    {"TemplateName": "builtin/dns", "Datacenters": ["dc1"]},
+]
+JWT = {"Providers": [{"Name": "idp"}]}
+PERMISSIONS = [{"Action": "allow", "HTTP": {"PathPrefix": "/v1"}}]
+PROVIDER = {"Kind": "jwt-provider", "Name": "idp", "JSONWebKeySet": {"Remote": {"URI": "http://127.0.0.1:1/keys"}}}
+STATUS = {"Conditions": [{"Type": "Accepted", "Status": "True"}]}
+ENTRIES = [
+    {"Kind": "service-defaults", "Name": "api", "Protocol": "http", "TransparentProxy": {}, "MeshGateway": {}},
+    {"Kind": "mesh", "TransparentProxy": {"MeshDestinationsOnly": True}},
+    {
+        "Kind": "api-gateway",
+        "Name": "edge",
+        "Listeners": [{"Name": "l", "Port": 80, "Protocol": "http"}],
+        "Status": STATUS,
+    },
+    {
+        "Kind": "http-route",
+        "Name": "r",
+        "Parents": [{"Kind": "api-gateway", "Name": "edge"}],
+        "Rules": [{"Services": [{"Name": "api"}]}],
+        "Status": STATUS,
+    },
+    {"Kind": "file-system-certificate", "Name": "c", "Certificate": "/c.pem", "PrivateKey": "/k.pem"},
+    {"Kind": "sameness-group", "Name": "g"},
+    PROVIDER,
+    {
+        "Kind": "service-intentions",
+        "Name": "api",
+        "JWT": JWT,
+        "Sources": [
+            {"Name": "web", "Permissions": PERMISSIONS, "Precedence": 9, "Type": "consul"},
+            {"Name": "admin", "Peer": "other", "Action": "allow", "Precedence": 9, "Type": "consul"},
+        ],
+    },
+]
+RULE = {"ID": ID, "AuthMethod": "ci", "BindType": "templated-policy", "BindName": "builtin/service", "Description": ""}
+RULE |= {"BindVars": {"Name": "${value.name}"}, "Selector": ""}
+
+
+def list_entries(consul, entries):
+    for kind in (*KINDS, "sameness-group"):
+        consul.on("GET", f"/v1/config/{kind}", [one | ADDED for one in entries if one["Kind"] == kind])
+
+
+@pytest.fixture
+def consul(agent, monkeypatch):  # noqa: F811
+    key = ec.generate_private_key(ec.SECP256R1()).public_key()
+    pem = key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    config = {"JWTValidationPubKeys": [pem], "ClaimMappings": {"sub": "name"}}
+    token = {"AccessorID": ID, "TemplatedPolicies": TEMPLATES}
+    answers = {
+        "acl/token/self": {"Policies": [{"Name": "global-management"}]},
+        "acl/roles": [{"ID": ID, "Name": "r", "TemplatedPolicies": TEMPLATES}],
+        "acl/tokens": [token],
+        f"acl/token/{ID}": {**token, "SecretID": ID.replace("1", "a")},
+        "acl/auth-methods": [{"Name": "ci", "Type": "jwt"}, {"Name": "k8s", "Type": "kubernetes"}],
+        "acl/auth-method/ci": {"Name": "ci", "Type": "jwt", "MaxTokenTTL": "1h0m0s", "Config": config, **ADDED},
+        "acl/binding-rules": [RULE, {**RULE, "AuthMethod": "k8s"}],
+        "config/service-intentions/api": ENTRIES[-1],
+        "connect/intentions": [
+            {"SourceName": "web", "DestinationName": "api", "Permissions": PERMISSIONS},
+            {"SourceName": "admin", "SourcePeer": "other", "DestinationName": "api", "Action": "allow"},
+        ],
+        "catalog/services": {},
+        **dict.fromkeys(("acl/policies", "catalog/nodes", "health/state/any", "query", "session/list"), ()),
+    }
+    for path, answer in answers.items():
+        agent.on("GET", f"/v1/{path}", answer)
+    list_entries(agent, ENTRIES)
+    monkeypatch.setattr(migrate, "check_sides", lambda *_: None)  # the in-process agent has no /v1/agent/version
+    return agent
+
+
+@pytest.fixture
+def copy(consul, tmp_path, capsys):
+    async def run(api, *flags):
+        words = [f"-http-addr={api.host}:{api.port}", f"-token={MANAGEMENT_TOKEN}", f"-from={consul.address}", *flags]
+        capsys.readouterr()
+        await asyncio.to_thread(main, ["migrate", "cluster", *words, f"-record={tmp_path / 'record'}", "-format=json"])
+        out, err = capsys.readouterr()
+        assert out, err
+        return json.loads(out)
+
+    return run
+
+
+def having(told, what):
+    return {name: one[what] for name, one in told["Resources"].items() if one[what]}
+
+
+async def test_current_objects_arrive_and_follow_changes(tmp_path, consul, copy):
+    async with acl_cluster(tmp_path) as (_, (api,)):
+        told = await copy(api)
+        assert having(told, "Differ") == {}
+        assert having(told, "Written") == {
+            **dict.fromkeys(("roles", "auth methods", "binding rules", "tokens", "JWT requirements"), 1),
+            "configuration entries": 6,
+        }
+        for text in ("sameness-group/g", "admin => api", "k8s (kubernetes)"):
+            assert any(line.endswith(text) for line in told["LeftBehind"]), text
+        assert len((await manage(api, "GET", f"acl/token/{ID}"))["TemplatedPolicies"]) == 2
+        entry = await manage(api, "GET", "config/service-intentions/api")
+        assert (entry["JWT"], [one["Name"] for one in entry["Sources"]]) == (JWT, ["web"])
+        assert having(await copy(api), "Written") == {}
+
+        consul.on("GET", "/v1/acl/binding-rules", [{**RULE, "Selector": "value.name==web"}])
+        unprotected = {key: one for key, one in ENTRIES[-1].items() if key != "JWT"}
+        list_entries(consul, [*ENTRIES[:-2], unprotected])
+        assert having(await copy(api), "Differ") == {}
+        assert [one["Selector"] for one in await manage(api, "GET", "acl/binding-rules")] == ["value.name==web"]
+        assert "JWT" not in await manage(api, "GET", "config/service-intentions/api")
+        assert await manage(api, "GET", "config/jwt-provider") == []
+
+
+async def test_an_intention_is_not_copied_without_its_jwt_requirement(tmp_path, consul, copy):
+    consul.on("GET", "/v1/config/jwt-provider", [{**PROVIDER, "Unknown": 1}])
+    async with acl_cluster(tmp_path) as (_, (api,)):
+        differ = having(await copy(api), "Differ")
+        assert "requires a JWT in Consul but not here" in differ["intentions"]["web => api"]
+        assert await manage(api, "GET", "connect/intentions") == []
+
+
+async def test_prune_spares_kinds_that_this_consul_does_not_have(tmp_path, consul, copy):
+    consul.on("GET", "/v1/config/mesh", b"invalid config entry kind: mesh", 500)
+    async with acl_cluster(tmp_path) as (_, (api,)):
+        await manage(api, "PUT", "config", ENTRIES[1])
+        await copy(api, "-prune")
+        assert len(await manage(api, "GET", "config/mesh")) == 1
