@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
+from rostra.agent.api_differences import ApiDifferences
 from rostra.agent.config.settings import Config
 from rostra.agent.fast_path import FastPath
 from rostra.agent.rights import Known
@@ -83,6 +84,7 @@ class Agent:
     #: What a caller may do with what this agent answers by itself; None while ACLs are off. Servers ask for the rest.
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
     fast_path: FastPath = field(default_factory=FastPath)
+    api_differences: ApiDifferences = field(default_factory=ApiDifferences)
     core_numbers: CoreNumbers = field(default_factory=CoreNumbers)
     #: Anybody may have the services summed up, and a session has few streams: snapshots need theirs.
     summing: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))

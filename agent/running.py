@@ -67,6 +67,7 @@ from rostra.agent.tokens import Tokens
 from rostra.dns.serve import DnsServer
 from rostra.runtime import log as logging
 from rostra.runtime import notify
+from rostra.runtime.consul_version import node_meta
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.service import Tasks
@@ -207,7 +208,7 @@ class RunningAgent:
             address=address,
             datacenter=config.datacenter,
             tagged_addresses={k: address for k in ("lan", "lan_ipv4", "wan", "wan_ipv4")},
-            meta=_node_meta(config),
+            meta=node_meta(config.consul_api, config.node_meta),
         )
         tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
         tokens.follow(config)
@@ -382,7 +383,7 @@ class RunningAgent:
         local.limit(Targets(config.check_targets))
         local.output_bytes_max, local.discard_output = config.check_output_bytes_max, config.discard_check_output
         assert sync is not None
-        sync.identity = replace(sync.identity, meta=_node_meta(config))
+        sync.identity = replace(sync.identity, meta=node_meta(config.consul_api, config.node_meta))
         sync.trigger()
         if (before.log_level, before.log_json) != (config.log_level, config.log_json):
             logging.configure(config.log_level, as_json=config.log_json)
@@ -659,10 +660,6 @@ class RunningAgent:
         """Raises where there is none: then nobody is shown a number."""
         assert self._identity is not None
         return self._identity.ends_at - self._wall.now()
-
-
-def _node_meta(config: Config) -> dict[str, str]:
-    return {"consul-network-segment": "", **config.node_meta}
 
 
 def _in_the_way(error: OSError, port_flag: str, address_flag: str) -> str:

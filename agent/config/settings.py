@@ -48,6 +48,7 @@ from rostra.agent.definitions.values import (
     one_of,
     shaped,
 )
+from rostra.runtime.consul_version import default_consul_api
 
 #: Where Envoy looks for its agent.
 GRPC_PORT = 8502
@@ -396,6 +397,7 @@ class Config:
     # fmt: on
 
     # Collected, not set
+    consul_api: str = default_consul_api()
     services: tuple[Definition, ...] = ()
     checks: tuple[Definition, ...] = ()
     watches: tuple[Definition, ...] = ()

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from rostra import CONSUL_API_VERSION, __version__
+from rostra import __version__
 from rostra.agent.cluster.servers_port import Row
 from rostra.agent.config import Config
 from rostra.agent.context import Agent
@@ -24,6 +24,7 @@ from rostra.agent.http.permissions import agent_read, anybody, operator_read
 from rostra.agent.http.routing import Request, Response, Route, from_elsewhere, json_response
 from rostra.agent.measured import ASK_SERVERS_S, ask_servers, core_numbers
 from rostra.connect_proxy.xds.program import VERSIONS
+from rostra.runtime.consul_version import ANNOUNCED, node_meta
 from rostra.server.state.cluster import Members
 from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.rows import MemberRow, read_row
@@ -35,6 +36,8 @@ Json = dict[str, Any]
 
 #: What a node has before it has measured anything.
 _NOWHERE = {"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1e-05}
+#: Go's zero time.
+_NO_DATE = "0001-01-01T00:00:00Z"
 
 
 async def self_(request: Request, agent: Agent) -> Response:
@@ -55,18 +58,20 @@ async def self_(request: Request, agent: Agent) -> Response:
         {
             "Config": {
                 "Datacenter": agent.datacenter,
+                "PrimaryDatacenter": agent.datacenter,
                 "NodeName": agent.node_name,
                 "NodeID": agent.node_id,
                 "Revision": "",
                 "Server": is_server,
-                "Version": CONSUL_API_VERSION,
+                "Version": _announced(agent),
+                "BuildDate": _NO_DATE,
                 "SessionTTLMin": int(config.session_ttl_min_s * SECOND),
             },
             "DebugConfig": _debug_config(agent, is_server),
             "Coord": coordinate_json(place)["Coord"] if place is not None else _NOWHERE,
-            "Member": member_json(row, agent.datacenter),
+            "Member": member_json(row, agent),
             "Stats": _stats(agent, is_server, members.values(), leader, core.get("raft") or {}),
-            "Meta": {"consul-network-segment": "", **config.node_meta},
+            "Meta": node_meta(config.consul_api, config.node_meta),
             **_xds(config),
         }
     )
@@ -74,10 +79,11 @@ async def self_(request: Request, agent: Agent) -> Response:
 
 async def version(request: Request, agent: Agent) -> Response:
     """The version of Consul whose API this is, and that of Rostra."""
-    shown: dict[str, Any] = {"SHA": "", "BuildDate": "0001-01-01T00:00:00Z", "HumanVersion": CONSUL_API_VERSION}
+    shown: dict[str, Any] = {"SHA": "", "BuildDate": _NO_DATE, "HumanVersion": _announced(agent)}
     shown["Rostra"] = __version__
     if not from_elsewhere(request.remote):  # for `rostra doctor`, which may have no token
         shown["HTTPFastPath"] = {"Problem": agent.fast_path.problem, "DisabledBy": agent.fast_path.disabled_by}
+        shown["ConsulAPI"] = {"Setting": agent.config.consul_api, "Differences": agent.api_differences.as_json()}
     return json_response(shown)
 
 
@@ -93,6 +99,10 @@ async def _rows(agent: Agent, query: Any) -> Mapping[Any, Row]:
         if await live.ready(ASK_SERVERS_S):
             return live.rows
     return {}
+
+
+def _announced(agent: Agent) -> str:
+    return ANNOUNCED[agent.config.consul_api]
 
 
 def _xds(config: Config) -> Json:
@@ -121,7 +131,7 @@ def _stats(agent: Agent, is_server: bool, members: Iterable[MemberRow], leader: 
             "checks": str(len(types)),
             "services": str(len(local.services)) if local is not None else "0",
         },
-        "build": {"prerelease": "", "revision": "", "version": CONSUL_API_VERSION, "rostra": __version__},
+        "build": {"prerelease": "", "revision": "", "version": _announced(agent), "rostra": __version__},
         "consul": {
             "acl": "enabled" if agent.config.acl_enabled else "disabled",
             "bootstrap": _text(agent.config.bootstrap and not agent.config.dev),
@@ -184,7 +194,7 @@ def _debug_config(agent: Agent, is_server: bool) -> Json:
         "PrimaryDatacenter": agent.datacenter,
         "ServerMode": is_server,
         "TaggedAddresses": dict.fromkeys(("lan", "lan_ipv4", "wan", "wan_ipv4"), own),
-        "Version": CONSUL_API_VERSION,
+        "Version": _announced(agent),
         "VersionPrerelease": "",
         "RostraVersion": __version__,
     }

@@ -10,7 +10,7 @@ import base64
 import re
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import wraps
 from hashlib import blake2b
@@ -335,13 +335,15 @@ async def delete_policy(request: Request, agent: Agent) -> Response:
     roles = await rows_of(request, agent, Roles(linked_to=policy_id, limit=_REMARKS_MAX + 1))
     users = [f"role {row[1]}" for row in roles.values() if policy_id in read_row(RoleRow, row).policies]
     users += [f"token {row[0]}" for row in tokens.values() if policy_id in read_row(TokenRow, row).policies]
-    await write(agent.servers, DeletePolicy(policy_id, cas=_cas(request)), request.caller)
-    return _deleted(users)
+    return deleted(await write(agent.servers, DeletePolicy(policy_id, cas=_cas(request)), request.caller), users)
 
 
-def _deleted(users: list[str]) -> Response:
+def deleted(existed: bool, users: Sequence[str] = ()) -> Response:
+    """The response to a deletion. `users` are the tokens and roles that linked to the object."""
+    response = json_response(True)
+    response.found_nothing = not existed
     more = " and others" if len(users) > _REMARKS_MAX else ""
-    return _warning(json_response(True), f"{', '.join(users[:_REMARKS_MAX])}{more} had it" if users else "")
+    return _warning(response, f"{', '.join(users[:_REMARKS_MAX])}{more} had it" if users else "")
 
 
 def _warning(response: Response, text: str) -> Response:
@@ -403,8 +405,7 @@ async def delete_role(request: Request, agent: Agent) -> Response:
     role_id = uuid_in(request, "role")
     tokens = await rows_of(request, agent, Tokens(linked_to=role_id, limit=_REMARKS_MAX + 1))
     users = [f"token {row[0]}" for row in tokens.values() if role_id in read_row(TokenRow, row).roles]
-    await write(agent.servers, DeleteRole(role_id, cas=_cas(request)), request.caller)
-    return _deleted(users)
+    return deleted(await write(agent.servers, DeleteRole(role_id, cas=_cas(request)), request.caller), users)
 
 
 # -- tokens ------------------------------------------------------------------------------------------------------------
@@ -602,8 +603,7 @@ async def delete_token(request: Request, agent: Agent) -> Response:
     # Earlier versions accepted any text as an AccessorID, and such tokens must stay revocable.
     if len(accessor) != 36 and await row_of(request, agent, Tokens, accessor.lower()) is None:
         raise HttpError(500, "Accessor ID is missing or an invalid UUID")
-    await write(agent.servers, DeleteToken(accessor.lower(), cas=_cas(request)), request.caller)
-    return json_response(True)
+    return deleted(await write(agent.servers, DeleteToken(accessor.lower(), cas=_cas(request)), request.caller))
 
 
 async def bootstrap(request: Request, agent: Agent) -> Response:

@@ -31,10 +31,12 @@ from rostra.agent.context import Agent
 from rostra.agent.http.compression import BYTES_MIN as COMPRESSED_BYTES_MIN
 from rostra.agent.http.compression import Compression
 from rostra.agent.http.connection import Attention, Connection, Connections, PayloadBroken, insides_fit
+from rostra.agent.http.consul_api import respond
 from rostra.agent.http.declared import WARNING_HEADER, check_parameters, warning
 from rostra.agent.http.errors import (
     OUTCOME_HEADER,
     HttpError,
+    UnknownSecret,
     error_response,
     of_default_token,
     of_write,
@@ -293,11 +295,12 @@ class HttpServer:
                 keep_alive = False
             elif isinstance(e, TooMany):
                 self._agent.metrics.count("http.requests.refused")
-            elif response.status == 403:
+            elif response.status == 403 or isinstance(e, UnknownSecret):
                 path = base.raw_path.partition("?")[0]
                 self._note_refusal(from_elsewhere(base.remote or ""), f"{base.method} {path}", response)
                 if base.remote:
                     is_guess = isinstance(e, Denied) and e.message.startswith("ACL not found")
+                    is_guess |= isinstance(e, UnknownSecret)
                     await asyncio.sleep((self._guesses if is_guess else self._rightless).wait_s(base.remote))
         finally:
             self._deadlines.end()
@@ -359,9 +362,9 @@ class HttpServer:
         try:
             if may_block and remote and (request.query.get("index") not in ("", "0") or request.query.get("hash")):
                 with self._parked.place(request.token, base.protocol):
-                    response = await self._allowed_answer(request, route)
+                    response = await respond(request, route, self._agent, self._allowed_answer)
             else:
-                response = await self._allowed_answer(request, route)
+                response = await respond(request, route, self._agent, self._allowed_answer)
         except (HttpError, Denied) as e:
             is_refusal = isinstance(e, Denied) or e.status == 403
             if is_refusal and route.if_refused and (instead := await route.if_refused(request, self._agent)):

@@ -8,7 +8,7 @@ from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions.schema import Table, Type, fields
-from rostra.agent.http.acl import Json, as_declared, routes, row_of, rows_of, token_shown, uuid_in
+from rostra.agent.http.acl import Json, as_declared, deleted, routes, row_of, rows_of, token_shown, uuid_in
 from rostra.agent.http.declared import read_body
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import anybody, at_servers
@@ -117,8 +117,7 @@ async def set_method(request: Request, agent: Agent) -> Response:
 
 async def delete_method(request: Request, agent: Agent) -> Response:
     """Removes an auth method, its binding rules, and all tokens of its logins."""
-    await write(agent.servers, DeleteMethod(request.params["name"]), request.caller)
-    return json_response(True)
+    return deleted(await write(agent.servers, DeleteMethod(request.params["name"]), request.caller))
 
 
 # -- binding rules -----------------------------------------------------------------------------------------------------
@@ -182,8 +181,7 @@ async def set_binding(request: Request, agent: Agent) -> Response:
 
 async def delete_binding(request: Request, agent: Agent) -> Response:
     """Removes a binding rule. Tokens that it has given stay until they end."""
-    await write(agent.servers, DeleteBinding(uuid_in(request, "binding rule")), request.caller)
-    return json_response(True)
+    return deleted(await write(agent.servers, DeleteBinding(uuid_in(request, "binding rule")), request.caller))
 
 
 # -- logins ------------------------------------------------------------------------------------------------------------

@@ -46,6 +46,10 @@ class HttpError(Exception):
         self.headers: dict[str, str] = {}
 
 
+class UnknownSecret(HttpError):
+    """The refusal of a token that does not exist. Whatever its status, it is logged and throttled as a guess."""
+
+
 def error_response(error: BaseException) -> Response:
     """What the client is told. Anything unexpected is logged here, once, and never shown."""
     if isinstance(error, HttpError):

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from rostra import CONSUL_API_VERSION
 from rostra.agent.context import Agent
 from rostra.agent.http.declared import parameters
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.permissions import agent_write, operator_write, row_by_row
 from rostra.agent.http.reads import not_all
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.runtime.consul_version import ANNOUNCED
 from rostra.server.state.cluster import Members
 from rostra.server.state.rows import MemberRow, read_row
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound
@@ -41,9 +41,9 @@ async def members(request: Request, agent: Agent) -> Response:
     rows = [read_row(MemberRow, live.rows[key]) for key in live.keys if request.can.node_read(str(key))]
     hides = live.hides or len(rows) < len(live.keys)
     if request.query.get("wan"):
-        found = [_wan_member_json(row, agent.datacenter) for row in rows if row.role == "server"]
+        found = [_wan_member_json(row, agent) for row in rows if row.role == "server"]
     else:
-        found = [member_json(row, agent.datacenter) for row in rows]
+        found = [member_json(row, agent) for row in rows]
     return json_response(found, headers=await _how_old(agent) | not_all(request, hides))
 
 
@@ -58,19 +58,19 @@ async def _how_old(agent: Agent) -> dict[str, str]:
     return {"X-Consul-KnownLeader": known, "X-Consul-LastContact": str(barrier.last_contact_ms)}
 
 
-def _wan_member_json(row: MemberRow, datacenter: str) -> Json:
+def _wan_member_json(row: MemberRow, agent: Agent) -> Json:
     """A server as those of other datacenters would know it."""
-    member = member_json(row, datacenter)
+    member = member_json(row, agent)
     tags = {name: value for name, value in member["Tags"].items() if name != "wan_join_port"}
-    return member | {"Name": f"{row.name}.{datacenter}", "Port": WAN_PORT, "Tags": tags}
+    return member | {"Name": f"{row.name}.{agent.datacenter}", "Port": WAN_PORT, "Tags": tags}
 
 
-def member_json(row: MemberRow, datacenter: str) -> Json:
+def member_json(row: MemberRow, agent: Agent) -> Json:
     is_server = row.role == "server"
     tags = {
         "acls": "0",
-        "build": f"{CONSUL_API_VERSION}:",
-        "dc": datacenter,
+        "build": f"{ANNOUNCED[agent.config.consul_api]}:",
+        "dc": agent.datacenter,
         "id": row.node_id,
         "role": "consul" if is_server else "node",
         "segment": "",

@@ -76,6 +76,7 @@ class Response:
     headers: dict[str, str] = field(default_factory=dict)
     hot: Any = None
     pieces: AsyncGenerator[bytes, None] | None = None
+    found_nothing: bool = False  # what was to be deleted did not exist, see consul_api.py
 
 
 def json_response(obj: Any, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:

@@ -1,0 +1,34 @@
+"""Counts the responses that depend on `consul_api`, so that `rostra doctor` can show who would notice a change."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+#: Limits on the combinations of route and User-Agent that are counted separately, and on a User-Agent's length.
+CLIENTS_MAX, USER_AGENT_CHARS_MAX = 200, 100
+OTHERS = "(others)"
+#: The `rostra` command works with both values.
+_OWN_CLIENT = "rostra-cli"
+
+
+class ApiDifferences:
+    """The counts since the agent started. `/v1/agent/version` shows them to clients on this host."""
+
+    def __init__(self) -> None:
+        self._counts = Counter[tuple[str, str, str]]()
+
+    def count(self, difference: str, route: str, user_agent: str) -> None:
+        if user_agent == _OWN_CLIENT:
+            return
+        key = difference, route, "".join(c if " " <= c <= "~" else "?" for c in user_agent[:USER_AGENT_CHARS_MAX])
+        if key not in self._counts and len(self._counts) >= CLIENTS_MAX:
+            key = difference, route, OTHERS
+        self._counts[key] += 1
+
+    def as_json(self) -> list[dict[str, Any]]:
+        """The most frequent first."""
+        return [
+            {"Difference": difference, "Route": route, "UserAgent": user_agent, "Count": count}
+            for (difference, route, user_agent), count in self._counts.most_common()
+        ]

@@ -1,0 +1,234 @@
+"""The responses that changed between Consul 1.8 and 1.22, and the choice between them by the setting `consul_api`.
+
+Handlers and servers always answer as 1.8 does. `respond` runs a handler, looks its outcome up in `DIFFERENCES`, counts
+a match, and with "1.22" replaces the response. The table in docs/consul-api.md is generated from `DIFFERENCES`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import orjson
+
+from rostra.acl.authorizer import DENIED
+from rostra.agent.context import Agent
+from rostra.agent.http.errors import HttpError, UnknownSecret
+from rostra.agent.http.routing import Query, Request, Response, Route, dump_json
+from rostra.runtime.consul_version import ANNOUNCED, CURRENT, LEGACY
+from rostra.wire.errors import Denied, NotFound, RostraError
+
+Json = dict[str, Any]
+#: What a handler returned or raised.
+Outcome = Response | HttpError | RostraError
+
+_NOT_FOUND = "ACL not found"
+_PARTITION_HEADER = "X-Consul-Partition"
+#: How long a health query waits to learn the caller's permissions. The servers have filtered its result in any case.
+_PERMISSIONS_S = 0.5
+
+
+class Difference(NamedTuple):
+    """One row of the table. `request` and `legacy` describe it for the docs.
+
+    `status` and `text` are the response with "1.22". In `text`, {id} is the ID in the path, {kind} the kind of ACL
+    object, and {where} the place of the partition. `precondition` is checked before the handler of one of `routes`
+    runs, and `applies` after it.
+    """
+
+    name: str
+    request: str
+    legacy: str
+    status: int
+    text: str
+    routes: tuple[str, ...] = ()
+    applies: Callable[[Request, Outcome], bool] | None = None
+    precondition: Callable[[Request, Agent], bool] | None = None
+
+
+def _unknown_service(request: Request, agent: Agent) -> bool:
+    return request.params["id"] != "" and request.params["id"] not in agent.local.services
+
+
+def _unknown_check(request: Request, agent: Agent) -> bool:
+    return request.params["id"] != "" and request.params["id"] not in agent.local.checks
+
+
+def _is_valid_request(request: Request, outcome: Outcome) -> bool:
+    """Consul reports an unknown ID to every token that exists, before it checks permissions."""
+    return outcome.status in (403, 500) if isinstance(outcome, HttpError) else isinstance(outcome, Response | NotFound)
+
+
+def _unknown_object(request: Request, outcome: Outcome) -> bool:
+    """An unknown token of the caller is `Denied` instead, and stays a 403."""
+    return isinstance(outcome, HttpError) and (outcome.status, outcome.message) in ((403, _NOT_FOUND), (404, ""))
+
+
+def _unknown_secret(request: Request, outcome: Outcome) -> bool:
+    return isinstance(outcome, Denied) and outcome.message.startswith(_NOT_FOUND)
+
+
+def _no_known_secret(request: Request, outcome: Outcome) -> bool:
+    is_missing = isinstance(outcome, HttpError) and outcome.status == 403 and not request.own_token
+    return is_missing or _unknown_secret(request, outcome)
+
+
+def _nothing_deleted(request: Request, outcome: Outcome) -> bool:
+    return isinstance(outcome, Response) and outcome.found_nothing
+
+
+_NO_SERVICE = 'Unknown service ID "{id}". Ensure that the service ID is passed, not the service name.'
+_NO_CHECK = 'Unknown check ID "{id}". Ensure that the check ID is passed, not the check name.'
+_NO_TOKEN = f"token does not exist: {_NOT_FOUND}"
+
+# fmt: off
+_MESH_HEALTH = Difference(
+    "mesh-health-denied", "`health/connect/NAME` or `health/ingress/NAME` without `service:read` on it", "200 `[]`",
+    403, DENIED, ("GET /v1/health/connect/{service}", "GET /v1/health/ingress/{service}"))
+_PARTITION = Difference(
+    "partition", "any request with `?partition=` or `X-Consul-Partition`, other than `default`", "it is ignored",
+    400, "Invalid {where} - Partitions are a Consul Enterprise feature")
+_CHAIN = Difference(
+    "chain-ids", "the IDs in a discovery chain", "`web.default.dc1`",
+    200, "web.default.default.dc1", ("GET /v1/discovery-chain/{service}", "POST /v1/discovery-chain/{service}"))
+
+DIFFERENCES = (
+    Difference("deregister-service", "deregistering an unknown service", "200",
+        404, _NO_SERVICE, ("PUT /v1/agent/service/deregister/{id}",), _is_valid_request, _unknown_service),
+    Difference("service-maintenance", "maintenance of an unknown service", "404 `No service registered with ID \"ID\"`",
+        404, _NO_SERVICE, ("PUT /v1/agent/service/maintenance/{id}",), _is_valid_request, _unknown_service),
+    Difference("update-check", "`pass`, `warn`, `fail` or `update` of an unknown check",
+        "500 `CheckID \"ID\" does not have associated TTL`",
+        404, _NO_CHECK, tuple(f"PUT /v1/agent/check/{verb}/{{id}}" for verb in ("pass", "warn", "fail", "update")),
+        _is_valid_request, _unknown_check),
+    Difference("deregister-check", "deregistering an unknown check", "200",
+        404, _NO_CHECK, ("PUT /v1/agent/check/deregister/{id}",), _is_valid_request, _unknown_check),
+    Difference("read-policy", "reading an unknown policy", f"403 `{_NOT_FOUND}`",
+        404, f"Requested policy does not exist: {_NOT_FOUND}",
+        ("GET /v1/acl/policy/{id}", "GET /v1/acl/policy/name/{name}"), _unknown_object),
+    Difference("read-role", "reading an unknown role", "404 without a body",
+        404, f"Requested role does not exist: {_NOT_FOUND}",
+        ("GET /v1/acl/role/{id}", "GET /v1/acl/role/name/{name}"), _unknown_object),
+    Difference("read-token", "reading an unknown token", f"403 `{_NOT_FOUND}`",
+        403, _NO_TOKEN, ("GET /v1/acl/token/{id}",), _unknown_object),
+    Difference("read-own-token", "`acl/token/self` with an unknown secret", f"403 `{_NOT_FOUND}`",
+        403, _NO_TOKEN, ("GET /v1/acl/token/self",), _unknown_secret),
+    Difference("delete-acl-object", "deleting an unknown token, policy, role, auth method or binding rule",
+        "200 `true`", 404, "Cannot find {kind} to delete",
+        (*(f"DELETE /v1/acl/{kind}/{{id}}" for kind in ("token", "policy", "role", "binding-rule")),
+         "DELETE /v1/acl/auth-method/{name}"), _nothing_deleted),
+    Difference("logout", "`acl/logout` without a known token", "403",
+        401, "Supplied token does not exist", ("POST /v1/acl/logout",), _no_known_secret),
+    _MESH_HEALTH,
+    _PARTITION,
+    _CHAIN,
+)
+# fmt: on
+
+_BY_ROUTE = {route: difference for difference in DIFFERENCES for route in difference.routes}
+#: The routes that can show the service `consul`, and the end of its metadata as the leader writes it.
+_SHOW_SERVERS = ("/v1/catalog/service/", "/v1/catalog/node/", "/v1/catalog/node-services/", "/v1/health/service/")
+_SERVER_META = {api: b'"serf_protocol_min":"1","version":"%s"' % ANNOUNCED[api].encode() for api in ANNOUNCED}
+
+
+async def respond(
+    request: Request, route: Route, agent: Agent, handle: Callable[[Request, Route], Awaitable[Response]]
+) -> Response:
+    """Return what `handle` returns, or raise what it raises, unless `consul_api` calls for another response."""
+    name = f"{route.method} {route.path}"
+
+    def is_replaced(difference: Difference) -> bool:
+        agent.api_differences.count(difference.name, name, request.headers.get("User-Agent", ""))
+        return agent.config.consul_api == CURRENT
+
+    partition = _partition_source(request)
+    if partition and is_replaced(_PARTITION):
+        raise HttpError(_PARTITION.status, _PARTITION.text.format(where=partition))
+    difference = _BY_ROUTE.get(name)
+    if difference and difference.precondition and not difference.precondition(request, agent):
+        difference = None
+    is_blocking = difference is _MESH_HEALTH and agent.config.consul_api == CURRENT and request.query.has("index")
+    if is_blocking and await _lacks_service_read(request, agent) and is_replaced(_MESH_HEALTH):
+        raise _error(_MESH_HEALTH, request, route, None)  # without waiting for a change first
+    try:
+        response = await handle(request, route)
+    except (HttpError, RostraError) as error:
+        if difference and difference.applies and difference.applies(request, error) and is_replaced(difference):
+            raise _error(difference, request, route, error) from None
+        raise
+    if partition:
+        response.hot = None  # the fast path would not count it
+    if difference is None:
+        if agent.config.consul_api == CURRENT and route.path.startswith(_SHOW_SERVERS):
+            response.body = response.body.replace(_SERVER_META[LEGACY], _SERVER_META[CURRENT])
+    elif difference is _CHAIN:
+        if response.status == 200 and is_replaced(_CHAIN):
+            response.body = dump_json(_with_partitions(orjson.loads(response.body)))
+    elif await _applies(difference, request, agent, response):
+        response.hot = None
+        if is_replaced(difference):
+            raise _error(difference, request, route, response)
+    return response
+
+
+async def _applies(difference: Difference, request: Request, agent: Agent, response: Response) -> bool:
+    if difference is _MESH_HEALTH:
+        return response.body == b"[]" and await _lacks_service_read(request, agent)
+    return difference.applies is not None and difference.applies(request, response)
+
+
+def _error(difference: Difference, request: Request, route: Route, outcome: Outcome | None) -> HttpError:
+    text = difference.text.format(id=request.params.get("id", ""), kind=route.path.split("/")[3].replace("-", " "))
+    return (UnknownSecret if isinstance(outcome, Denied) else HttpError)(difference.status, text)
+
+
+def _partition_source(request: Request) -> str:
+    """Say where the request names a partition other than the default one, or return ""."""
+    if request.headers.get(_PARTITION_HEADER, "").lower() not in ("", "default"):
+        return f'header: "{_PARTITION_HEADER}"'
+    if "partition" in request.target:  # `request.query` has lost the parameters that the route does not declare
+        given = Query(request.target.partition("?")[2]).all("partition")
+        if any(value.lower() not in ("", "default") for value in given):
+            return 'query parameter: "partition"'
+    return ""
+
+
+async def _lacks_service_read(request: Request, agent: Agent) -> bool:
+    """False also if the servers cannot tell in time."""
+    if agent.authorize is not None:
+        with suppress(RostraError, TimeoutError):
+            async with asyncio.timeout(_PERMISSIONS_S):
+                return not (await agent.authorize(request.caller)).can.service_read(request.params["service"])
+    return False
+
+
+def _with_partitions(answer: Json) -> Json:
+    """Add the default partition to a discovery chain, to its targets, and to every ID in it."""
+    chain = answer["Chain"]
+    targets = {}
+    for old, target in chain["Targets"].items():
+        datacenter = target["Datacenter"]
+        targets[old] = f"{old.removesuffix(datacenter)}default.{datacenter}"
+        target |= {"ID": targets[old], "Partition": "default"}
+
+    nodes = {old: f"{old}.default" for old in chain["Nodes"]}
+    nodes |= {f"resolver:{old}": f"resolver:{new}" for old, new in targets.items()}
+    for old, node in chain["Nodes"].items():
+        node["Name"] = nodes[old].partition(":")[2]
+        for step in (*node.get("Routes", ()), *node.get("Splits", ())):
+            step |= {key: nodes[step[key]] for key in ("NextNode", "MirrorNode") if key in step}
+        if resolver := node.get("Resolver"):
+            resolver["Target"] = targets[resolver["Target"]]
+            if failover := resolver.get("Failover", {}).get("Targets"):
+                resolver["Failover"]["Targets"] = [targets[one] for one in failover]
+    chain |= {
+        "Partition": "default",
+        "StartNode": nodes[chain["StartNode"]],
+        "Nodes": {nodes[old]: node for old, node in chain["Nodes"].items()},
+        "Targets": {target["ID"]: target for target in chain["Targets"].values()},
+    }
+    if "Explanation" in answer:
+        answer["Explanation"] = {nodes.get(old, old): reasons for old, reasons in answer["Explanation"].items()}
+    return answer
