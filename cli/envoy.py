@@ -112,14 +112,17 @@ def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> Any:
     start = Start(proxy["ID"], service, datacenter, agent, call["admin-bind"], config, call.client.secret)
     if roots := _roots(call, is_needed=agent.startswith("https://")):
         name = call["tls-server-name"] or os.environ.get("CONSUL_TLS_SERVER_NAME")
-        start = start._replace(
-            agent_roots=roots, agent_name=name or urlsplit("//" + agent.split("//")[-1]).hostname or ""
-        )
+        start = start._replace(agent_roots=roots, agent_name=name or _host_of(agent))
     if call["envoy-ready-bind-port"]:
         start = start._replace(ready=f"{call['envoy-ready-bind-address']}:{call['envoy-ready-bind-port']}")
     elif call["gateway"] in ("ingress", "api") and (call["register"] or call["address"]):
         start = start._replace(ready=_checked_address(call))
     return bootstrap(start._replace(scrape_path=call["prometheus-scrape-path"], features=features))
+
+
+def _host_of(address: str) -> str:
+    """Return the name that the agent's certificate must have. A Unix socket has none: only the CA is verified."""
+    return "" if address.startswith("unix://") else urlsplit("//" + address.split("//")[-1]).hostname or ""
 
 
 def _grpc_address(call: Call) -> str:
@@ -131,6 +134,8 @@ def _grpc_address(call: Call) -> str:
     about = call.client.decoded(answer)["DebugConfig"]
     for key, scheme in (("GRPCAddrs", "http"), ("GRPCTLSAddrs", "https")):
         for address in about.get(key) or ():
+            if address.startswith("unix://"):
+                return str(address)
             return str(address).replace("tcp", scheme, 1).replace("//0.0.0.0", "//127.0.0.1").replace("[::]", "[::1]")
     raise Failed("the agent has no port for an Envoy that is started by hand: set ports { grpc = 8502 } there")
 
