@@ -8,7 +8,7 @@ from typing import Any
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.output import block, columns, say, tabbed_json
+from rostra.cli.output import block, columns, note, say, tabbed_json
 from rostra.runtime.inputs import read_json, read_pem
 
 _STATUS = path("connect", "ca", "status")
@@ -101,6 +101,8 @@ def _say_status(found: dict[str, Any]) -> None:
     say(f"Provider: {found['Provider']}", f"Health:   {found['Health']}")
     for alarm in found["Alarms"]:
         say(f"  {alarm}")
+    for warning in found.get("Warnings", ()):
+        say(f"Warning:  {warning}")
     roots = [
         (one["ID"][:11], one["Role"], one["Key"], one["TrustedUntil"], one["IntermediateEnds"])
         for one in found["Roots"]
@@ -143,6 +145,8 @@ def _look(call: Call) -> Any:
 def _change(call: Call, what: str, body: Any = None, **query: str) -> bool:
     """Whether a rotation has begun."""
     answer = call.client.put(path("connect", "ca", what), body, {**query, "force": call["force"]})
+    for warning in answer.warnings:
+        note(f"Warning: {warning}")
     return "x-rostra-rotation" in map(str.lower, answer.headers)
 
 

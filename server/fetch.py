@@ -11,13 +11,14 @@ import ipaddress
 import os
 from collections.abc import Mapping
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from rostra import __version__
 
 if TYPE_CHECKING:
     from http.client import HTTPConnection
+    from ssl import SSLContext
 
 ANSWER_BYTES_MAX = 1 << 20
 FETCH_S = 2.5
@@ -27,10 +28,20 @@ class Unreachable(Exception):
     """Why a provider gave no usable response."""
 
 
+class Tls(NamedTuple):
+    """TLS settings beyond a CA. `server_name` replaces the URL's host in SNI and in verifying the certificate."""
+
+    context: SSLContext
+    server_name: str = ""
+
+
 def fetch(
-    url: str, ca_pem: str, headers: Mapping[str, str], posted: str | None = None, timeout_s: float = FETCH_S
+    url: str, trust: str | Tls, headers: Mapping[str, str], posted: str | None = None, timeout_s: float = FETCH_S
 ) -> tuple[int, bytes]:
-    """Return the status and the body. Blocks, for at most `timeout_s` at a time. Raises Unreachable."""
+    """Return the status and the body. Blocks, for at most `timeout_s` at a time. Raises Unreachable.
+
+    `trust` as a text is the PEM of the trusted CAs, or "" for those of the system.
+    """
     from http.client import HTTPException
 
     where = url[:200]
@@ -40,7 +51,7 @@ def fetch(
             raise Unreachable(f"{where!r} is no http:// or https:// address")
         if proxy := proxy_for(parts, os.environ):
             where += f" (through the proxy {proxy.hostname})"
-        with closing(_connection(parts, proxy, ca_pem, timeout_s)) as connection:
+        with closing(_connection(parts, proxy, trust, timeout_s)) as connection:
             target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
             sent = {"User-Agent": f"Rostra/{__version__}", **headers}
             connection.request("GET" if posted is None else "POST", target, posted, sent)
@@ -79,7 +90,7 @@ def _matches(url: SplitResult, entry: str) -> bool:
     return name in ("*", host) or (bool(name) and host.endswith("." + name.lstrip("*.")))
 
 
-def _connection(url: SplitResult, proxy: SplitResult | None, ca_pem: str, timeout_s: float) -> HTTPConnection:
+def _connection(url: SplitResult, proxy: SplitResult | None, trust: str | Tls, timeout_s: float) -> HTTPConnection:
     from http.client import HTTPConnection, HTTPSConnection
 
     from rostra.runtime.client_tls import client_context
@@ -87,13 +98,19 @@ def _connection(url: SplitResult, proxy: SplitResult | None, ca_pem: str, timeou
     host = url.hostname or ""
     if url.scheme == "http":
         return HTTPConnection(host, url.port or 80, timeout=timeout_s)
-    context = client_context(ca_pem=ca_pem)
+    context, server_name = trust if isinstance(trust, Tls) else Tls(client_context(ca_pem=trust))
+
+    class Connection(HTTPSConnection):
+        def connect(self) -> None:
+            HTTPConnection.connect(self)  # through the proxy's tunnel, if there is one
+            self.sock = context.wrap_socket(self.sock, server_hostname=server_name or host)
+
     if proxy is None:
-        return HTTPSConnection(host, url.port or 443, timeout=timeout_s, context=context)
+        return Connection(host, url.port or 443, timeout=timeout_s, context=context)
     headers = {"Host": f"[{host}]:{url.port or 443}" if ":" in host else f"{host}:{url.port or 443}"}
     if proxy.username is not None:
         credentials = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
         headers["Proxy-Authorization"] = f"Basic {base64.b64encode(credentials.encode()).decode()}"
-    connection = HTTPSConnection(proxy.hostname or "", proxy.port or 80, timeout=timeout_s, context=context)
+    connection = Connection(proxy.hostname or "", proxy.port or 80, timeout=timeout_s, context=context)
     connection.set_tunnel(host, url.port or 443, headers)
     return connection

@@ -225,7 +225,7 @@ class Core:
             holds=lambda *node: self._endpoint.agents.holds(*node),
             metrics=self.metrics,
         )
-        self._mesh_ca = MeshCa(node, self._seal_keys, self._acts.bound, s.ca_config, s.trust_domain)
+        self._mesh_ca = MeshCa(node, self._seal_keys, self._acts.bound, s.ca_config, s.trust_domain, s.token_dirs)
         node.on_effects = self._note_names
         node.on_outdated = lambda: self._exit(EXIT_DAMAGED)
         self._own_certificate = OwnCertificate(self._identity, node, self._acts, s.node_name)

@@ -35,6 +35,7 @@ class CoreSettings:
     acl_lists_keys: bool = False
     acl_management: str = ""  # the secret of a token that may do everything; made where there is none
     ca_config: str = ""  # of the mesh's first root, as JSON; it may hold a key or a token
+    token_dirs: tuple[str, ...] = ()  # if any, the only directories from which credentials for Vault are read
     trust_domain: str = ""  # of that root; "" derives it from the cluster's ID
     mesh_enabled: bool = True
     node_networks: tuple[str, ...] = ()  # CIDRs from which nodes may connect; empty allows all

@@ -17,9 +17,6 @@ from rostra.mesh.entries import key_of, title
 from rostra.mesh.fields import folded, nearest
 from rostra.wire.errors import BadRequest
 
-#: Options of Consul's Vault provider without which Rostra would trust another server or another root.
-_VAULT_TRUST = {"capath": "ca_file", "rootpkinamespace": "namespace"}
-
 
 def settle_founding(found: Found) -> None:
     v = found.values
@@ -39,7 +36,7 @@ def settle_founding(found: Found) -> None:
 
 def _settle_ca(found: Found) -> None:
     """Turn `ca_config` into a body of `set-config`, and its `cluster_id` into the trust domain."""
-    from rostra.server.ca.settings import read_config
+    from rostra.server.ca.settings import read_config, vault_credential
 
     v = found.values
     # By folded name, so that a later block replaces a key in any spelling.
@@ -51,8 +48,11 @@ def _settle_ca(found: Found) -> None:
     config = {"Provider": v["ca_provider"], "Config": _usable_fields(found, given)}
     v["ca_config"] = Secret(json.dumps(config))
     try:
-        if "Token" not in read_config(config)[1] and v["ca_provider"] == "vault":
-            found.complain("ca_config", "must provide a Vault token")
+        stored, handed = read_config(config)
+        if v["ca_provider"] == "vault":
+            vault_credential(stored, handed)
+        if stored.get("Config", {}).get("TLSSkipVerify"):
+            found.concern(*found.origin("ca_config"), "tls_skip_verify is set: Vault's certificate is not verified")
     except BadRequest as error:
         for line in error.message.splitlines():
             found.complain("ca_config", line)
@@ -75,8 +75,6 @@ def _usable_fields(found: Found, given: dict[str, tuple[str, Any]]) -> dict[str,
             continue  # no limit, as in Consul, and the default here
         elif key in map(folded, names):
             fields[name] = value
-        elif provider == "vault" and value and key in _VAULT_TRUST:
-            found.complain("ca_config", f"{name} is not supported: use {_VAULT_TRUST[key]} in its place")
         else:
             found.concern(*origin, f"{name[:64]} is not supported, and is ignored{nearest(name, names)}")
     return fields

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.http.config_entry import WARNINGS_HEADER
 from rostra.agent.http.declared import parameters, read_body
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
@@ -58,9 +60,14 @@ async def take_chain(request: Request, agent: Agent) -> Response:
 
 
 async def _change(request: Request, agent: Agent, kind: str, **args: Any) -> Response:
-    args["force"] = request.query.all("force")
-    is_rotating = await agent.servers.act(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
-    return Response(200, b"", {"X-Rostra-Rotation": "begun"} if is_rotating else {})
+    args |= {"force": request.query.all("force"), "with_warnings": True}
+    outcome = await agent.servers.act(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
+    if type(outcome) is not dict:  # from an older server
+        outcome = {"is_rotating": outcome, "warnings": ()}
+    headers = {"X-Rostra-Rotation": "begun"} if outcome["is_rotating"] else {}
+    if outcome["warnings"]:
+        headers[WARNINGS_HEADER] = json.dumps(outcome["warnings"])
+    return Response(200, b"", headers)
 
 
 ROUTES = (

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.wall import show_time
@@ -19,8 +19,17 @@ from rostra.server.ca import issue, rotation
 from rostra.server.ca.leaves import present_ca
 from rostra.server.ca.providers import External, Provider, beside, new_provider, provider_of
 from rostra.server.ca.seal_keys import SealKeys
-from rostra.server.ca.settings import CLUSTER_ID_SINCE, OF_A_VAULT, read_config, settings_of, with_cluster_id
-from rostra.server.ca.status import health_of, status_of
+from rostra.server.ca.settings import (
+    CLUSTER_ID_SINCE,
+    NEWER_FIELDS,
+    NEWER_FIELDS_SINCE,
+    OF_A_VAULT,
+    read_config,
+    reads_credential_files,
+    settings_of,
+    with_cluster_id,
+)
+from rostra.server.ca.status import health_of, status_of, warnings_of
 from rostra.server.ca.trial import CHAIN_CHARS_MAX, tried_cross, tried_root
 from rostra.server.endpoint import Act
 from rostra.server.node import ServerNode
@@ -40,7 +49,7 @@ from rostra.server.state.authority import (
 )
 from rostra.server.state.rows import MemberRow, RootRow
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Conflict, RostraError
+from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 
 log = get("mesh-ca")
 
@@ -51,11 +60,22 @@ ALARM_AGAIN_S = 3600.0
 _T = TypeVar("_T")
 
 
+class _Outcome(NamedTuple):
+    """What an operator is told of a change."""
+
+    is_rotating: bool = False
+    warnings: tuple[str, ...] = ()
+
+    def response(self, args: dict[str, Any]) -> Any:
+        """Agents that do not ask `with_warnings` expect only whether a rotation has begun."""
+        return self._asdict() if args.get("with_warnings") else self.is_rotating
+
+
 class MeshCa:
     """`table` is as that of `Acts`. `bound` gives the member whose key a peer has proved.
 
     `first_config`: for the first root, in JSON; "" is the usual one. `trust_domain`: of that root; "" derives it from
-    the cluster's ID.
+    the cluster's ID. `token_dirs`: if not empty, the only directories from which credentials for Vault are read.
     """
 
     def __init__(
@@ -65,9 +85,10 @@ class MeshCa:
         bound: Callable[[Peer], MemberRow],
         first_config: str,
         trust_domain: str = "",
+        token_dirs: Sequence[str] = (),
     ) -> None:
         self._node, self._keys, self._bound, self.first_config = node, keys, bound, first_config
-        self._trust_domain = trust_domain
+        self._trust_domain, self._token_dirs = trust_domain, token_dirs
         self._alarms = RateLimited(log, ALARM_AGAIN_S)
         self._renewal_at = 0.0
         self._have_reported: set[str] = set()  # a moment ago
@@ -99,10 +120,12 @@ class MeshCa:
         config, handed = read_config(json.loads(self.first_config)) if self.first_config else (ca.config, {})
         if self._trust_domain and self._node.level.in_force >= CLUSTER_ID_SINCE:
             config = with_cluster_id(config, trust_domain.removesuffix(".consul"))
-        provider = await beside(new_provider, config, handed, trust_domain, self._node.wall_ms())
+        self._check_level(config)
+        provider = await beside(new_provider, config, handed, trust_domain, self._node.wall_ms(), self._token_dirs)
         root, key_pem = await beside(self._intermediate, provider, config, trust_domain, "")
         first = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
         await self._write("made the mesh CA's first root", replace(first, config=config))
+        _logged(warnings_of(config, root))
 
     async def _found_as_configured(self) -> None:
         node = self._node
@@ -181,18 +204,24 @@ class MeshCa:
     async def configure(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{config, force: [node]} -> whether it waits for a new root."""
         (config, handed), forced = read_config(args["config"]), self._forced(args)
+        if reads_credential_files(config, handed) and not self._node.can(caller).acl_write():
+            raise Denied(
+                "Permission denied: an AuthMethod that reads files on the servers also needs acl:write, because such a"
+                " file could hold an ACL token. Give the credentials in Params instead"
+            )
+        self._check_level(config)
         async with self._changing:
             ca = await self._to_change()
             config = with_cluster_id(config, ca.config.get("Config", {}).get("cluster_id", ""))
             if ca.rotation.next_id and config == ca.rotation.config and not handed:
-                return True
+                return _Outcome(True).response(args)
             rotation.refuse_during_rotation(ca)
             if "Provider" not in config and (present := settings_of(ca.config).provider) != "consul":
                 raise BadRequest(f'Provider is missing: the whole configuration is replaced, and it is "{present}" now')
             if not handed and _keeps_root(ca.config, config):
                 await self._write("has another configuration", rotation.configure(ca, config, self._node.wall_ms()))
-                return False
-            return await self._adopt(ca, config, await self._new_provider(ca, config, handed), forced)
+                return _Outcome().response(args)
+            return (await self._adopt(ca, config, await self._new_provider(ca, config, handed), forced)).response(args)
 
     async def rotate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{step, force: [node]} -> whether a rotation has begun. The root of a provider may be the same as before."""
@@ -201,7 +230,8 @@ class MeshCa:
             ca = await self._to_change()
             if step == "begin":
                 rotation.refuse_during_rotation(ca)
-                return await self._adopt(ca, ca.config, await self._new_provider(ca, ca.config, {}), forced)
+                provider = await self._new_provider(ca, ca.config, {})
+                return (await self._adopt(ca, ca.config, provider, forced)).response(args)
             if step in ("pause", "resume"):
                 await self._write(f"the rotation is {step}d", rotation.hold(ca, step == "pause", forced))
             elif step == "rollback":
@@ -210,7 +240,7 @@ class MeshCa:
                 await self._write("former roots are trusted no more", await self._walk(rotation.finish, ca, forced))
             else:
                 raise BadRequest("the step of a rotation is begin, pause, resume, rollback or finish")
-        return False
+        return _Outcome().response(args)
 
     async def request(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{} -> a certificate request in PEM. It is for the same key until a certificate of that is imported."""
@@ -233,7 +263,8 @@ class MeshCa:
                 raise Conflict("no request waits for its certificate: make one by `rostra connect ca csr`")
             ca = rotation.without_request(ca)
             kept = {name: value for name, value in ca.config.get("Config", {}).items() if name not in OF_A_VAULT}
-            return await self._adopt(ca, {"Config": kept, "Provider": "external"}, provider, forced, key_pem)
+            config = {"Config": kept, "Provider": "external"}
+            return (await self._adopt(ca, config, provider, forced, key_pem)).response(args)
 
     # -- how a root comes ---------------------------------------------------------------------------------------------
 
@@ -246,26 +277,31 @@ class MeshCa:
         key_pem: str = "",
         *,
         may_rotate: bool = True,
-    ) -> bool:
-        """Gets an intermediate. One of the active root signs at once. Else a rotation begins, and this is True."""
+    ) -> _Outcome:
+        """Get an intermediate. Under the active root it signs at once; under another root a rotation begins."""
         root, key_pem = await beside(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
-        now_ms = self._node.wall_ms()
+        now_ms, warnings = self._node.wall_ms(), warnings_of(config, root)
         if root.id == ca.active.id:
             renewed = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
             await self._write("has a new intermediate", rotation.configure(renewed, config, now_ms))
-            return False
+            return _Outcome(False, _logged(warnings))
         if not may_rotate:
             raise Conflict("the provider has another root now: if that is meant, run `rostra connect ca rotate`")
+        uncrossed: tuple[str, ...] = ()
         try:
-            signed = await beside((await self._provider(ca)).cross_sign, root.cert_pem)
+            signed = await beside((await self._provider(ca)).cross_sign, root.cert_pem, ca.active)
             cross_pem = await beside(tried_cross, signed, root, key_pem, ca.active, now_ms)
         except BadRequest as error:
             cross_pem = ""
             log.warn("the present root cannot sign the new one", why=error.message)
+            uncrossed = (
+                f"the new root is not cross-signed by the present one ({error.message}). The rotation waits for"
+                " native applications and third-party proxies until their nodes are named with -force",
+            )
         planned = RotationRow(root.id, config, cross_pem, forced=forced)
         secrets = await self._sealed(root, provider, key_pem)
         await self._write("hands out a new root", await self._walk(rotation.begin, ca, root, secrets, planned))
-        return True
+        return _Outcome(True, _logged(warnings) + uncrossed)
 
     def _intermediate(
         self, provider: Provider, config: dict[str, Any], trust_domain: str, key_pem: str
@@ -286,12 +322,13 @@ class MeshCa:
             ca.active
         ):
             raise Conflict("the root is one of your own: give the next one by set-config, as PrivateKey and RootCert")
-        if _is_same_vault(ca.config, config) and (token := (await self._of_active(ca)).get(PROVIDER_TOKEN)):
-            handed = {"Token": token} | handed
-        return await beside(new_provider, config, handed, ca.active.trust_domain, self._node.wall_ms())
+        if _is_same_vault(ca.config, config) and (credential := (await self._of_active(ca)).get(PROVIDER_TOKEN)):
+            handed = {"Params" if "AuthMethod" in config["Config"] else "Token": credential} | handed
+        now_ms = self._node.wall_ms()
+        return await beside(new_provider, config, handed, ca.active.trust_domain, now_ms, self._token_dirs)
 
     async def _provider(self, ca: Authority) -> Provider:
-        return provider_of(ca.config, ca.active.cert_pem, await self._of_active(ca))
+        return provider_of(ca.config, ca.active.cert_pem, await self._of_active(ca), self._token_dirs)
 
     async def _of_active(self, ca: Authority) -> dict[str, str]:
         """The secrets of the active root, by their kinds."""
@@ -315,6 +352,12 @@ class MeshCa:
             raise self._node.level.too_early("a change of the CA", SetAuthority.since)
         return ca
 
+    def _check_level(self, config: dict[str, Any]) -> None:
+        """Refuse a field that an older server would ignore once it leads."""
+        for name in NEWER_FIELDS:
+            if name in config.get("Config", {}) and self._node.level.in_force < NEWER_FIELDS_SINCE:
+                raise self._node.level.too_early(f"{name} in the CA's configuration", NEWER_FIELDS_SINCE)
+
     def _forced(self, args: dict[str, Any]) -> tuple[str, ...]:
         for name in args["force"]:
             if name not in self._node.tables.members.rows:
@@ -327,6 +370,12 @@ class MeshCa:
             raise Conflict(f"root {ca.active.id[:11]} cannot sign: no server that can be reached opens its key")
         await self._node.own_write(ca.command(why))
         log.info(why, root=ca.rotation.next_id or ca.active.id)
+
+
+def _logged(warnings: list[str]) -> tuple[str, ...]:
+    for warning in warnings:
+        log.warn("check the CA's configuration", warning=warning)
+    return tuple(warnings)
 
 
 def _keeps_root(config: dict[str, Any], other: dict[str, Any]) -> bool:

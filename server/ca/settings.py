@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from rostra.mesh.entries import lines
-from rostra.mesh.fields import Block, Duration, Field, Findings, Json, Number, Place, Text, Unread
+from rostra.mesh.fields import Block, Duration, Field, Findings, Json, Number, Opaque, Place, Switch, Text, Unread
 from rostra.runtime.secret import is_loopback
+from rostra.server.ca.vault_login import METHODS, credential_files, params_problems
 from rostra.wire.durations import parse_duration
 from rostra.wire.errors import BadRequest
 
 #: The first size of each is its default. TLS 1.3 has no P-224, which Consul takes.
 KEY_BITS = {"ec": (256, 384, 521), "rsa": (4096, 2048, 3072)}
-#: What says which Vault is meant. A token is kept for a new configuration only while these stay.
-OF_A_VAULT = ("Address", "Namespace", "RootPKIPath", "CAFile")
+#: The fields that servers know only from feature level `NEWER_FIELDS_SINCE`.
+NEWER_FIELDS = ("RootPKINamespace", "CAPath", "CertFile", "KeyFile", "TLSServerName", "TLSSkipVerify", "AuthMethod")
+NEWER_FIELDS_SINCE = 4
+#: Which Vault is meant, and how it is reached. A new configuration keeps the credential only if these are unchanged.
+OF_A_VAULT = ("Address", "Namespace", "RootPKIPath", "CAFile", *NEWER_FIELDS)
 #: These are used, and never stored with the configuration or shown.
 _HANDED = ("Token", "PrivateKey", "RootCert")
 #: The feature level from which a stored configuration may have `cluster_id`.
@@ -54,13 +59,40 @@ def settings_of(config: Json) -> Settings:
 
 
 def read_config(given: Any) -> tuple[Json, dict[str, str]]:
-    """(what is stored, what is handed over with it). Raises BadRequest with all faults."""
+    """Return what is stored, and the secrets that came with it. Raises BadRequest with all errors.
+
+    Among the secrets, `Params` is that of the `AuthMethod`, as JSON.
+    """
     findings = Findings()
     config = _TABLE.read(given, Place(findings))
     if findings.faults:
         raise BadRequest(lines(findings.faults))
     fields = config.get("Config", {})
-    return config, {name: fields.pop(name) for name in _HANDED if name in fields}
+    handed = {name: fields.pop(name) for name in _HANDED if name in fields}
+    if params := fields.get("AuthMethod", {}).pop("Params", None):
+        handed["Params"] = json.dumps(params)
+    if fields.get("AuthMethod") == {}:
+        del fields["AuthMethod"]
+    return config, handed
+
+
+def vault_credential(config: Json, handed: dict[str, str]) -> str:
+    """Return the token, or the auth method's `Params` as JSON. Raises BadRequest if neither was handed over."""
+    method = config["Config"].get("AuthMethod")
+    if method is None:
+        if "Token" not in handed:
+            raise BadRequest("must provide a Vault token or configure a Vault auth method")
+        return handed["Token"]
+    params = handed.get("Params", "{}")
+    if problems := list(params_problems(method["Type"], json.loads(params))):
+        raise BadRequest("\n".join(problems))
+    return params
+
+
+def reads_credential_files(config: Json, handed: dict[str, str]) -> bool:
+    """Whether these credentials make servers read a file and send its content to Vault."""
+    method = config.get("Config", {}).get("AuthMethod")
+    return bool(method and credential_files(method["Type"], json.loads(handed.get("Params", "{}"))))
 
 
 def with_cluster_id(config: Json, cluster_id: str) -> Json:
@@ -99,8 +131,14 @@ def _together(config: Json) -> Iterator[str]:
         yield "must provide a private key when providing a root cert; without one: rostra connect ca csr"
     if settings.provider == "vault":
         yield from (f"the provider vault needs {name}" for name in ("Address", "RootPKIPath") if name not in given)
+    if "Token" in given and given.get("AuthMethod"):
+        yield "only one of Vault token or Vault auth method can be provided, but not both"
+    if ("CertFile" in given) != ("KeyFile" in given):
+        yield "CertFile and KeyFile must be given together"
+    if given.get("AuthMethod", {}).get("Type") == "cert" and "CertFile" not in given:
+        yield "the auth method cert needs CertFile and KeyFile"
     for name, provider in (("PrivateKey", "consul"), *((name, "vault") for name in ("Token", *OF_A_VAULT))):
-        if name in given and settings.provider != provider:
+        if given.get(name) and settings.provider != provider:
             yield f"{name} is for the provider {provider}"
 
 
@@ -119,6 +157,28 @@ def _header(text: str) -> Iterator[str]:
         yield "it has a line break, or another character that HTTP cannot send"
 
 
+def _has_type(auth_method: Json) -> Iterator[str]:
+    if auth_method and "Type" not in auth_method:
+        yield f"AuthMethod needs a Type: {', '.join(METHODS)}"
+
+
+class _Ignored(Text):
+    """A text that is checked and not stored."""
+
+    def read(self, given: Any, at: Place) -> Any:
+        return None if super().read(given, at) is None else ""
+
+
+_AUTH_METHOD = Block(
+    Field(
+        "Type",
+        Text(" ".join(METHODS), 'the auth method "{}" is not supported (use Token, or another type)'),
+        "The type of Vault's auth method.",
+    ),
+    Field("MountPath", Text(), "Where it is mounted below auth/; by default its type."),
+    Field("Params", Opaque(), "The credentials, or the files that hold them."),
+    rule=_has_type,
+)
 _PEM = Text(chars_max=16 << 10)
 CONFIG = Block(
     Field("LeafCertTTL", _Lifetime(), "Life of a service's certificate."),
@@ -135,6 +195,14 @@ CONFIG = Block(
     Field("Namespace", Text(), "In Vault.", rule=_header),
     Field("RootPKIPath", Text(), "Where Vault has the root."),
     Field("CAFile", Text(), "On each server: the CA of Vault's HTTPS."),
+    Field("CAPath", Text(), "On each server: a directory of such CAs."),
+    Field("CertFile", Text(), "On each server: a client certificate for Vault."),
+    Field("KeyFile", Text(), "Its key."),
+    Field("TLSServerName", Text(), "The name in Vault's certificate, if it is not that of Address."),
+    Field("TLSSkipVerify", Switch(), "Do not verify Vault's certificate."),
+    Field("AuthMethod", _AUTH_METHOD, "How servers log in to Vault, in place of Token."),
+    Field("RootPKINamespace", Text(), "The namespace of RootPKIPath, if it is not Namespace.", rule=_header),
+    Field("IntermediatePKINamespace", _Ignored(), "Without effect: servers keep the intermediate."),
     Field("IntermediatePKIPath", Text(), "Without effect: servers keep the intermediate."),
     Field("RotationPeriod", _Lifetime(), "Without effect, as in Consul."),
     Field("cluster_id", Text(), "Shown if a server's files chose the trust domain. It cannot be changed."),

@@ -43,6 +43,7 @@ def status_of(ca: Authority, nodes: Nodes, opened: Container[str], now_ms: int) 
         **health_of(ca, opened, now_ms),
         "Roots": [_root(ca, root) for root in sorted(ca.roots.values(), key=lambda root: root.create_index)],
         "CrossSigned": bool(ca.rotation.cross_pem),
+        "Warnings": warnings_of(ca.config, ca.active),
         "Forced": ca.rotation.forced if step else (),
         "Bundles": _bundles(ca, nodes),
         "Stragglers": [{"Node": one.node, "Holder": one.holder, "Why": one.why} for one in shown],
@@ -54,6 +55,27 @@ def health_of(ca: Authority, opened: Container[str], now_ms: int) -> dict[str, A
     """The part that needs no look at the nodes."""
     alarms = sorted(_alarms(ca, opened, now_ms))
     return {"Health": alarms[0][0] if alarms else "passing", "Alarms": [text for _, text in alarms]}
+
+
+def warnings_of(config: dict[str, Any], root: RootRow) -> list[str]:
+    """Say what is probably not meant in a Vault configuration that works. This does not affect the CA's health."""
+    settings, given, found = settings_of(config), config.get("Config", {}), []
+    if settings.provider != "vault":
+        return found
+    life = lives(root)[-1]
+    if (hours := (life.ends_ms - life.begins_ms) // 3_600_000) < settings.intermediate_ttl_s / 3600 / 2:
+        found.append(
+            f"the intermediate is valid for only {hours}h, but IntermediateCertTTL is"
+            f" {settings.intermediate_ttl_s // 3600}h; the root expires at {show_time(root.not_after_ms / 1000)}."
+            " Vault limits certificates to the lifetime of their issuer and to the mount's maximum (768h by default):"
+            f" vault secrets tune -max-lease-ttl={settings.root_ttl_s // 3600}h {given['RootPKIPath']}"
+        )
+    if given.get("TLSSkipVerify"):
+        found.append(
+            "TLSSkipVerify is set: anyone who can intercept the connection to Vault gets the credential and can give"
+            " the mesh a root of their own. Use CAFile and TLSServerName instead"
+        )
+    return found
 
 
 def _alarms(ca: Authority, opened: Container[str], now_ms: int) -> Iterator[tuple[str, str]]:

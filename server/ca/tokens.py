@@ -1,6 +1,7 @@
 """Keeps the tokens for Vault alive. An intermediate is asked for only every few months, and few tokens last so long.
 
 The leader renews each at half of its time: that of the active root, and those that a rotation or a rollback would use.
+With an `AuthMethod` there is nothing to renew, because servers log in for each use.
 """
 
 from __future__ import annotations
@@ -8,8 +9,9 @@ from __future__ import annotations
 import asyncio
 
 from rostra.runtime.log import RateLimited, get
-from rostra.server.ca.providers import Vault, beside
+from rostra.server.ca.providers import beside
 from rostra.server.ca.seal_keys import SealKeys
+from rostra.server.ca.vault import Vault
 from rostra.server.node import ServerNode
 from rostra.server.state.authority import PROVIDER_TOKEN, authority_of
 from rostra.wire.errors import RostraError
@@ -35,6 +37,8 @@ async def keep_tokens(node: ServerNode, keys: SealKeys) -> None:
         for root_id, config in configs.items():
             sealed = ca.secrets.get(PROVIDER_TOKEN + root_id)
             if sealed is None or node.clock() < due[sealed] or config.get("Provider") != "vault":
+                continue
+            if "AuthMethod" in config["Config"]:
                 continue
             due[sealed] = node.clock() + AFTER_FAILURE_S
             try:

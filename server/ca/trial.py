@@ -45,7 +45,7 @@ def tried_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, lea
 
 def tried_cross(cross_pem: str, root: RootRow, key_pem: str, present: RootRow, now_ms: int) -> str:
     """It, where leaves of `root` are good with it under either root and under both. Raises BadRequest."""
-    cross_pem = pem(_read(cross_pem)[0])
+    cross_pem = "".join(map(pem, _read(cross_pem)))
     for trusted in (present.cert_pem, root.cert_pem, present.cert_pem + root.cert_pem):
         _shake_hands(root, key_pem, cross_pem, trusted, now_ms)
     return cross_pem

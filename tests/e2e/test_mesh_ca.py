@@ -20,7 +20,7 @@ import pytest
 from rostra.runtime.secret import generate_secret
 from rostra.server.ca.issue import create_root
 from tests.e2e.test_mesh import Mesh, register
-from tests.support.outside_ca import A_CA, TOKEN, OutsideCa
+from tests.support.outside_ca import A_CA, OutsideCa
 from tests.support.processes import (
     Agent,
     Cluster,
@@ -32,6 +32,7 @@ from tests.support.processes import (
     free_port,
     send,
 )
+from tests.support.real_vault import real_vault
 from tests.unit.server.ca.test_rotation import is_good
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(400)]
@@ -147,37 +148,37 @@ def test_an_external_root_is_tried_before_the_mesh_gets_it(agent: Agent, tmp_pat
 
 
 def test_vault_signs_the_intermediate_and_its_token_goes_nowhere_else(agent: Agent, tmp_path: Path) -> None:
-    outside = OutsideCa(tmp_path / "ca")
-    with outside.as_vault() as address:
-        vault = {"Address": address, "RootPKIPath": "pki/"}
-        assert (
-            "Vault answers 403 to pki/root/sign-intermediate: permission"
-            in configure(agent, "vault", **vault, Token="x").err
-        )
-        assert configure(agent, "vault", **vault, Token=TOKEN).status == 0
-        assert active(agent)["RootCert"] == outside.root_pem
+    with real_vault(tmp_path) as vault:
+        path, root_pem = vault.mount_with_root("768h")
+        token, where = vault.token(vault.documented_policy(path)), {"Address": vault.address, "RootPKIPath": path + "/"}
+        refused = configure(agent, "vault", **where, Token="x").err
+        assert f"Vault answers 403 to {path}/root/sign-intermediate" in refused
+        done = configure(agent, "vault", **where, Token=token)
+        assert (done.status, "Warning: the intermediate is valid for only 76" in done.err) == (0, True)
+        assert active(agent)["RootCert"] == root_pem
         assert "the same as before" in ca(agent, "rotate").out
-        assert "must provide a Vault token" in configure(agent, "vault", Address=address + "/x", RootPKIPath="pki/").err
+        assert (
+            "must provide a Vault token" in configure(agent, "vault", **where | {"Address": vault.address + "/x"}).err
+        )
         assert "Provider is missing" in configure(agent, "", LeafCertTTL="24h").err
-        assert TOKEN not in ca(agent, "get-config").out + agent.process.log
+        assert token not in ca(agent, "get-config").out + agent.process.log
         assert configure(agent).status == 0
-        assert active(agent)["RootCert"] != outside.root_pem
-        assert new_leaf_is_good_under(agent, outside.root_pem)  # Vault has cross-signed
+        assert active(agent)["RootCert"] != root_pem
+        assert new_leaf_is_good_under(agent, root_pem)  # Vault has cross-signed
         assert ca(agent, "rotate", "-rollback").status == 0
-    assert (status(agent)["Provider"], new_leaf_is_good_under(agent, outside.root_pem)) == ("vault", True)
+    assert (status(agent)["Provider"], new_leaf_is_good_under(agent, root_pem)) == ("vault", True)
     assert "Vault cannot be asked" in ca(agent, "rotate").err
 
 
 def test_a_cluster_begins_with_the_ca_and_the_entries_of_its_files_and_keeps_vaults_token_alive(
     processes: Processes, tmp_path: Path
 ) -> None:
-    outside = OutsideCa(tmp_path / "ca")
-    outside.is_sealed = True
-    with outside.as_vault() as address:
+    with real_vault(tmp_path) as vault:
+        token = vault.token("late")  # its policy does not exist yet
         hcl = f"""
         connect {{
           ca_provider = "vault"
-          ca_config {{ address = "{address}", token = "{TOKEN}", root_pki_path = "pki", leaf_cert_ttl = "2h" }}
+          ca_config {{ address = "{vault.address}", token = "{token}", root_pki_path = "pki", leaf_cert_ttl = "2h" }}
         }}
         config_entries {{
           bootstrap {{ kind = "service-splitter", name = "api", splits = [{{ weight = 100 }}] }}
@@ -186,12 +187,16 @@ def test_a_cluster_begins_with_the_ca_and_the_entries_of_its_files_and_keeps_vau
         agent = processes.server("s1", f"-encrypt={generate_secret()}", f"-hcl={hcl}")
         both = "proxy-defaults/global\nservice-splitter/api\n"
         eventually("the entries", lambda: agent.said("config", "list") == both)
-        eventually("it says why there is no CA", lambda: "Vault is sealed" in agent.process.log)
-        outside.is_sealed = False
-        eventually("its CA", lambda: active(agent)["RootCert"] == outside.root_pem, 20)
+        eventually("it says why there is no CA", lambda: "Vault answers 403" in agent.process.log)
+        rules = [f'path "{path}" {{ capabilities = ["read", "update"] }}' for path in ("sys/mounts/pki", "pki/*")]
+        vault.write("sys/policies/acl/late", policy="\n".join(rules))
+        eventually("its CA", lambda: agent.api.get("/v1/connect/ca/health").text == "passing", 20)
+        assert active(agent)["RootCert"].strip() == vault.call("GET", "pki/ca/pem").strip()
         assert json.loads(ca(agent, "get-config").out)["Config"]["LeafCertTTL"] == "2h"
-        eventually("the token is renewed again and again", lambda: outside.renewals >= 2)
-        assert TOKEN not in agent.process.log + agent.api.get("/v1/agent/self").text
+        eventually(
+            "a renewal", lambda: vault.call("GET", "auth/token/lookup-self", token=token)["data"]["last_renewal"]
+        )
+        assert token not in agent.process.log + agent.api.get("/v1/agent/self").text
 
         agent.api.done("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "grpc"}})
         agent.said("config", "delete", "-kind=service-splitter", "-name=api")

@@ -245,10 +245,14 @@ def test_ca_key_that_consul_takes_gets_a_warning(text, said):
     assert json.loads(config.ca_config.reveal())["Config"] == {}
 
 
-def test_vault_option_that_decides_whom_to_trust_is_not_ignored():
-    vault = 'address = "https://v" root_pki_path = "p" token = "t"'
-    assert "use ca_file" in error_of(ca_config(f'{vault} ca_path = "/etc/cas"', "vault"))
-    assert "tls_skip_verify" in of(ca_config(f"{vault} tls_skip_verify = true", "vault")).concerns[0]
+def test_vault_tls_options_and_auth_method_are_passed_on():
+    vault = 'address = "https://v" root_pki_path = "p" ca_path = "/etc/cas" tls_server_name = "v"'
+    config = of(ca_config(f'{vault} auth_method {{ type = "approle" params {{ role_id = "r" }} }}', "vault"))
+    assert (config.concerns, "/etc/cas" in config.ca_config.reveal()) == ((), True)
+    assert "needs role_id or role_id_file_path" in error_of(
+        ca_config(f'{vault} auth_method {{ type = "approle" }}', "vault")
+    )
+    assert "tls_skip_verify" in of(ca_config(f'{vault} token = "t" tls_skip_verify = true', "vault")).concerns[0]
 
 
 def test_allowed_networks_without_the_nodes_own_address_get_a_warning():

@@ -1,0 +1,125 @@
+"""Requests to Vault's HTTP API, with the TLS settings of the CA's configuration. They block, and raise BadRequest."""
+
+from __future__ import annotations
+
+import json
+import re
+import ssl
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from rostra.runtime.client_tls import client_context
+from rostra.runtime.inputs import InputError, pem_path, read_pem
+from rostra.server.fetch import FETCH_S, Tls, Unreachable, fetch
+from rostra.wire.errors import BadRequest
+
+CA_PATH_ENTRIES_MAX = 1024
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+
+
+class Refused(BadRequest):
+    """Vault has responded with an error."""
+
+    status = 0
+
+
+@dataclass(frozen=True, repr=False)
+class VaultClient:
+    address: str
+    tls: Tls | None
+    namespace: str
+    token: str
+    #: The credentials of a login. Like the token, they are removed from error messages.
+    hidden: tuple[str, ...] = ()
+
+    @classmethod
+    def configured(cls, config: dict[str, Any], token: str) -> VaultClient:
+        address = config["Address"].rstrip("/")
+        tls = _tls(config) if address.lower().startswith("https:") else None
+        return cls(address, tls, config.get("Namespace", ""), token)
+
+    def within(self, namespace: str) -> VaultClient:
+        """Return a client for another namespace; "" keeps the present one."""
+        return replace(self, namespace=namespace or self.namespace)
+
+    def logged_in(self, path: str, body: dict[str, Any]) -> VaultClient:
+        """Return a client with the token that this login gives."""
+        hidden = tuple(str(value) for name, value in body.items() if name not in ("role", "name"))
+        token = replace(self, hidden=hidden).data(path, body, part="auth").get("client_token")
+        if type(token) is not str or not token or not (token.isascii() and token.isprintable()):
+            raise BadRequest(f"Vault's response to {path} has no token")
+        return replace(self, token=token)
+
+    def data(self, path: str, body: dict[str, Any] | None = None, *, part: str = "data") -> dict[str, Any]:
+        """Like `request`, but return one object of the JSON response."""
+        response = self.request(path, body)
+        with suppress(ValueError, LookupError, TypeError, RecursionError):
+            if type(found := json.loads(response)[part]) is dict:
+                return found
+        raise BadRequest(f"Vault's response to {path} has no {part}: is that the address of Vault?")
+
+    def request(self, path: str, body: dict[str, Any] | None = None, timeout_s: float = FETCH_S) -> bytes:
+        """GET a path below `/v1/`, or POST `body` to it. Raises Refused if the status is not one of success."""
+        headers = {"X-Vault-Token": self.token, "X-Vault-Namespace": self.namespace, "X-Vault-Request": "true"}
+        headers = {name: value for name, value in headers.items() if value} | {"Content-Type": "application/json"}
+        posted = None if body is None else json.dumps(body)
+        try:
+            status, response = fetch(f"{self.address}/v1/{path}", self.tls or "", headers, posted, timeout_s)
+        except Unreachable as error:
+            raise BadRequest(f"Vault cannot be asked: {error}") from None
+        if status not in (200, 204):
+            refused = Refused(f"Vault answers {status} to {path}: {self._errors(response)}")
+            refused.status = status
+            raise refused
+        return response
+
+    def _errors(self, response: bytes) -> str:
+        """Pass on only what has Vault's form, because `Address` may name anything that a server can reach."""
+        try:
+            text = "; ".join(json.loads(response)["errors"])
+        except (ValueError, LookupError, TypeError, RecursionError):
+            return "is that the address of the active Vault?"
+        for secret in (self.token, *self.hidden):
+            if len(secret) >= 4:  # a shorter one would match parts of words
+                text = text.replace(secret, "***")
+        return re.sub(r"^1 error occurred: \* ", "", " ".join(text.split()))[:300]
+
+
+def _tls(config: dict[str, Any]) -> Tls:
+    name = "CAFile" if "CAFile" in config else "CAPath"  # the file wins, as in Vault's own client
+    try:
+        context = client_context(ca_pem=_trusted(config, name), verify=not config.get("TLSSkipVerify"))
+    except (OSError, InputError):
+        raise BadRequest(f"{name}: this server cannot read certificates from {config.get(name)}") from None
+    if "CertFile" in config:
+        try:
+            with pem_path(_regular(config["CertFile"])) as cert, pem_path(_regular(config["KeyFile"])) as key:
+                context.load_cert_chain(cert, key, password="")
+        except (OSError, InputError):
+            raise BadRequest(
+                f"CertFile, KeyFile: this server cannot read a certificate from {config['CertFile']}"
+                f" and its key, without a password, from {config['KeyFile']}"
+            ) from None
+    return Tls(context, config.get("TLSServerName", ""))
+
+
+def _trusted(config: dict[str, Any], name: str) -> str:
+    """Return the certificates of `CAFile` or of all files below `CAPath`; "" if neither is set."""
+    if name not in config:
+        return ""
+    path = Path(config[name])
+    files = [path] if name == "CAFile" else filter(Path.is_file, islice(path.rglob("*"), CA_PATH_ENTRIES_MAX))
+    found = [one for file in files for one in _CERTIFICATE.findall(read_pem(_regular(file)))]
+    if not found:
+        raise ssl.SSLError("no certificate")  # and not the system's CAs in their place
+    return "\n".join(found)
+
+
+def _regular(name: str | Path) -> str:
+    """Return the absolute path of a regular file. Reading a pipe or a device could block for ever."""
+    if not Path(name).is_file():
+        raise FileNotFoundError(name)
+    return str(Path(name).absolute())

@@ -1,0 +1,98 @@
+"""Vault's auth methods: turns the `AuthMethod` of the CA's configuration into a login request.
+
+`Params` has the fields of the method's login call, or the paths of files on each server that hold them, under the
+names that Consul uses. A file is read at each login, so another program can replace it. Its content is sent to
+`Address`, so only a file that looks like the expected credential is read: see also `token_dirs`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from rostra.runtime.inputs import InputError, read_text
+from rostra.wire.errors import BadRequest
+
+CREDENTIAL_CHARS_MAX = 16 << 10
+_ID = re.compile(r"[\w.-]{1,256}", re.ASCII)
+_JWT = re.compile(r"ey[\w-]+\.[\w-]+\.[\w-]+", re.ASCII)
+
+
+class _File(NamedTuple):
+    """A field of the login call that can come from a file. `param` names the file."""
+
+    field: str
+    param: str
+    form: re.Pattern[str]
+    default: str = ""
+
+
+class _Method(NamedTuple):
+    required: tuple[str, ...] = ()
+    files: tuple[_File, ...] = ()
+
+
+_BY_PASSWORD = _Method(("username", "password"))
+METHODS = {
+    "approle": _Method(
+        ("role_id",), (_File("role_id", "role_id_file_path", _ID), _File("secret_id", "secret_id_file_path", _ID))
+    ),
+    "jwt": _Method(("jwt",), (_File("jwt", "path", _JWT),)),
+    "kubernetes": _Method(
+        ("role", "jwt"), (_File("jwt", "token_path", _JWT, "/var/run/secrets/kubernetes.io/serviceaccount/token"),)
+    ),
+    "cert": _Method(),
+    "github": _Method(("token",)),
+    **dict.fromkeys(("userpass", "ldap", "okta", "radius"), _BY_PASSWORD),
+}
+
+
+def params_problems(kind: str, params: dict[str, Any]) -> Iterator[str]:
+    """Say what is missing or malformed in the `Params` of a method. No message contains a value."""
+    method, files = METHODS[kind], credential_files(kind, params)
+    for name, value in params.items():
+        if type(value) not in (str, int, bool) or len(str(value)) > CREDENTIAL_CHARS_MAX:
+            yield f"AuthMethod.Params.{name[:64]} must be a text of at most {CREDENTIAL_CHARS_MAX} characters"
+    for field in method.required:
+        if not params.get(field) and field not in (one.field for one in files):
+            names = [field, *(one.param for one in method.files if one.field == field)]
+            yield f"the auth method {kind} needs {' or '.join(names)} in AuthMethod.Params"
+
+
+def credential_files(kind: str, params: dict[str, Any]) -> dict[_File, str]:
+    """Return the paths of the files that a login reads. A value that is given directly wins over its file."""
+    paths = {one: params.get(one.param) or one.default for one in METHODS[kind].files if not params.get(one.field)}
+    return {one: str(path) for one, path in paths.items() if path}
+
+
+def login_request(
+    auth_method: dict[str, Any], params: dict[str, Any], token_dirs: Sequence[str]
+) -> tuple[str, dict[str, Any]]:
+    """Return the path and the body of the login. Blocks, and raises BadRequest."""
+    kind = auth_method["Type"]
+    path = f"auth/{quote(auth_method.get('MountPath', kind).strip('/').removeprefix('auth/'))}/login"
+    body = {name: value for name, value in params.items() if name not in (one.param for one in METHODS[kind].files)}
+    for file, name in credential_files(kind, params).items():
+        if credential := _read(file, name, token_dirs):
+            body[file.field] = credential
+    if METHODS[kind] is _BY_PASSWORD:
+        path += "/" + quote(str(body.pop("username")), safe="")
+    return path, body
+
+
+def _read(file: _File, name: str, token_dirs: Sequence[str]) -> str:
+    where = f"AuthMethod.Params.{file.param}"
+    try:
+        path = Path(os.path.realpath(name))
+        if token_dirs and not any(path.is_relative_to(os.path.realpath(one)) for one in token_dirs):
+            raise BadRequest(f"{where}: {name} is outside this server's token_dirs ({', '.join(token_dirs)})")
+        text = read_text(str(path), CREDENTIAL_CHARS_MAX).strip() if path.is_file() else None
+    except (OSError, ValueError, InputError):
+        text = None
+    if text is None or (text and not file.form.fullmatch(text)):
+        raise BadRequest(f"{where}: this server cannot read {name}, or the file has more than a {file.field}")
+    return text
