@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, note, pairs, say, wide_columns
 
@@ -103,7 +103,6 @@ COMMANDS = {
             Flag("node", "Only services of this node (name or ID)."),
             _NODE_META,
             Flag("tags", "Show the tags of each service beside it.", "switch"),
-            *unsupported("peer", "there is no cluster peering; ask the other cluster's agent with -http-addr"),
         ),
         reach="server",
         takes=0,

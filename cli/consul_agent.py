@@ -22,6 +22,8 @@ from rostra.runtime.inputs import read_json, read_text
 Json = dict[str, Any]
 
 _SIDECAR = "-sidecar-proxy"
+#: Settings of a sidecar's proxy that are copied as they are.
+_OF_SIDECAR = ("upstreams", "config", "mode", "transparent_proxy", "expose", "local_service_socket_path")
 #: Only Consul's agent hears of these, or can run them.
 _OF_CONSUL = ("ttl", "docker_container_id", "shell")
 
@@ -49,7 +51,14 @@ def definitions(source: Client, besides: Container[str] = (), *, takes_over: boo
             notes.append(f"service {service_id} is of kind {row['Kind']}, which there is not here")
         if row.get("Kind") == "mesh-gateway" or _parent(row, services):
             continue
-        one = _service(row, services.get(service_id + _SIDECAR), schema)
+        sidecar = services.get(service_id + _SIDECAR)
+        for upstream in ((sidecar or row).get("Proxy") or {}).get("Upstreams") or ():
+            if upstream.get("DestinationPeer"):  # without its peer, it would reach the local service of that name
+                raise Failed(
+                    f"the upstream {upstream['DestinationName']} of {service_id} is in a peer, and there is no "
+                    "peering. Define the service in another file of Rostra's agent: then it is left out here"
+                )
+        one = _service(row, sidecar, schema)
         own = {key: state for key, state in states.items() if state["ServiceID"] == service_id}
         runs = {key: known[key] for key in own if key in known and not any(known[key].get(how) for how in _OF_CONSUL)}
         if takes_over:
@@ -85,7 +94,9 @@ def _service(row: Json, sidecar: Json | None, schema: Any) -> Json:
         del one["weights"]
     if sidecar:
         proxy = in_file(sidecar["Proxy"], schema.PROXY)
-        given: Json = {key: proxy[key] for key in ("upstreams", "config") if key in proxy}
+        given: Json = {key: proxy[key] for key in _OF_SIDECAR if key in proxy}
+        if proxy.get("local_service_address", "127.0.0.1") != "127.0.0.1":
+            given["local_service_address"] = proxy["local_service_address"]
         if proxy.get("local_service_port") != row["Port"]:
             given["local_service_port"] = proxy.get("local_service_port")
         one["connect"] = one.get("connect", {}) | {"sidecar_service": {"proxy": given} if given else {}}

@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import as_json, say, tabbed_json
 from rostra.cli.proxy import Json, of_envoy
@@ -174,6 +174,13 @@ _FLAGS = (
     Flag("envoy-ready-bind-port", "Its port.", "whole"),
     Flag("prometheus-scrape-path", "At envoy_prometheus_bind_addr. Default: /metrics.", default="/metrics"),
     Flag("mesh-gateway", "Not yet available.", "switch"),
+    *unsupported("expose-servers", "there is no federation through mesh gateways; omit the flag", "switch"),
+    *unsupported("node-name", "proxies belong to an agent; name that agent with -http-addr"),
+    *unsupported("prometheus-backend-port", "metrics are not merged; scrape Envoy and the application separately"),
+    *unsupported(
+        "prometheus-ca-file prometheus-ca-path prometheus-cert-file prometheus-key-file",
+        "envoy_prometheus_bind_addr has no TLS; bind it to loopback, behind a proxy that has",
+    ),
     *(Flag(name, _IDLE) for name in ("admin-access-log-path", "envoy-version", "partition", "wan-address")),
     *(Flag(name, _IDLE, "switch") for name in ("enable-config-gen-logging", "omit-deprecated-tags")),
 )

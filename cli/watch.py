@@ -15,7 +15,7 @@ from rostra.cli.program import by_shell
 from rostra.runtime.flags import BOOLEANS
 
 #: Flags that are parameters of a watch, under the same names.
-_PARAMETERS = ("type", "key", "prefix", "service", "state", "name", "tag")
+_PARAMETERS = ("type", "key", "prefix", "service", "state", "name", "tag", "filter")
 
 
 def _watch(call: Call) -> int:
@@ -76,6 +76,7 @@ COMMANDS = {
             Flag("passingonly", "true: only instances whose checks all pass, for service.", default="false"),
             Flag("state", "Only checks with this status, for checks."),
             Flag("name", "Only events of this name, for event."),
+            Flag("filter", "Filter expression, for services, nodes, service and checks."),
             Flag("shell", "Run CHILD by $SHELL, or /bin/sh. Default: true.", "choice", True),
         ),
         reach="server",

@@ -101,6 +101,8 @@ class Options:
     register_id: str = ""
     log_json: bool = False
     pprof_addr: str = ""  # Go's profiler, in units that were written for Consul: without effect
+    stale: bool = False  # Consul's flag only permits stale reads, and the proxy reads from its agent anyway
+    datacenter: str = ""  # Consul's flag: refused by name
     shared: str = ""  # for the agent: the file that names the proxies of this process, see shared.py
     snapshot: str = ""  # for tests and benchmarks: a file instead of an agent
     help: bool = False
@@ -114,7 +116,7 @@ def parse_options(argv: Sequence[str], env: dict[str, str]) -> Options:
     if env.get("CONSUL_HTTP_SSL", "").lower() in ("1", "true") and "://" not in options.http_addr:
         options.http_addr = "https://" + options.http_addr
     words = list(argv)
-    for name, value in take_flags(words, lambda name: name in ("h", "help", "register", "log-json")):
+    for name, value in take_flags(words, lambda name: name in ("h", "help", "register", "log-json", "stale")):
         attribute = "help" if name == "h" else name.replace("-", "_")
         if attribute not in Options.__slots__ or "_" in name:
             raise UsageError(f"flag provided but not defined: -{name}")
@@ -149,6 +151,8 @@ def _ways(options: Options) -> tuple[str, ...]:
 def _check(options: Options) -> None:
     if options.help:
         return
+    if options.datacenter:
+        raise UsageError("-datacenter is not supported: a proxy is always in its agent's datacenter; omit the flag")
     if options.log_level.lower() not in LEVELS:
         raise UsageError(f"-log-level={options.log_level!r} is none of {', '.join(LEVELS)}")
     if sum(map(bool, _ways(options))) != 1:

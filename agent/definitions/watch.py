@@ -40,10 +40,10 @@ class _Type(NamedTuple):
 TYPES = {
     "key": _Type("kv", "key"),
     "keyprefix": _Type("kv", "prefix"),
-    "services": _Type("catalog services"),
-    "nodes": _Type("catalog nodes"),
-    "service": _Type("health service", "service", ("tag", "passingonly")),
-    "checks": _Type("health state any", takes=("service", "state")),
+    "services": _Type("catalog services", takes=("filter",)),
+    "nodes": _Type("catalog nodes", takes=("filter",)),
+    "service": _Type("health service", "service", ("tag", "passingonly", "filter")),
+    "checks": _Type("health state any", takes=("service", "state", "filter")),
     "event": _Type("event list", takes=("name",)),
     "connect_roots": _Type("agent connect ca roots"),
     "connect_leaf": _Type("agent connect ca leaf", "service"),
@@ -81,6 +81,8 @@ def read_watch(given: Mapping[str, Any]) -> Watch:
         query = {"tag": list(given.get("tag") or ()), "passing": "1" if "passingonly" in said else None}
     elif name == "event":
         query["name"] = given.get("name") or None
+    if "filter" in said:
+        query["filter"] = given["filter"]
     datacenter, token = given.get("datacenter") or "", given.get("token") or ""
     title = f"{name} {given[needs]}" if needs else name
     return Watch(name, title, tuple(parts), query, datacenter, token, bool(given.get("stale")))

@@ -44,7 +44,10 @@ def test_every_type_is_asked_and_documented() -> None:
         ({"type": "keys"}, "Unsupported watch type: keys; there are key, keyprefix"),
         ({"type": "key"}, "Must specify a single key to watch"),
         ({"type": "service", "service": ""}, "Must specify a single service to watch"),
-        ({"type": "nodes", "service": "a", "key": "b"}, r"Invalid parameters: \[key service\]; type nodes takes none"),
+        (
+            {"type": "nodes", "service": "a", "key": "b"},
+            r"Invalid parameters: \[key service\]; type nodes takes filter",
+        ),
         ({"type": "checks", "service": "a", "state": "passing"}, "Cannot specify service and state"),
     ],
 )
