@@ -116,6 +116,10 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tu
     if isinstance(fast_path := about.get("HTTPFastPath"), dict):
         problem, settings = str(fast_path.get("Problem", "")), tuple(map(str, fast_path.get("DisabledBy") or ()))
         api = api._replace(fast_path_problem=problem, fast_path_disabled_by=settings)
+    if isinstance(consul_api := about.get("ConsulAPI"), dict):
+        counts = consul_api["Differences"]
+        differences = tuple((one["Count"], one["Route"], one["UserAgent"], one["Difference"]) for one in counts)
+        api = api._replace(consul_api=consul_api["Setting"], api_differences=differences)
     leader = ""
     peers: tuple[str, ...] = ()
     try:

@@ -106,6 +106,9 @@ class Api(NamedTuple):
     #: Why the HTTP fast path cannot work, or ""; and the settings that turn it off.
     fast_path_problem: str | None = None
     fast_path_disabled_by: tuple[str, ...] = ()
+    #: The agent's `consul_api`, and the responses that depended on it: (count, route, User-Agent, row of the table).
+    consul_api: str = ""
+    api_differences: tuple[tuple[int, str, str, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

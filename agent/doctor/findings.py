@@ -15,6 +15,7 @@ from typing import NamedTuple
 from rostra.agent.definitions.values import ANY_ADDRESS
 from rostra.agent.doctor.facts import Answer, Certificate, Facts, File, Listener, Port, User
 from rostra.agent.run import FDS_NEEDED
+from rostra.runtime.consul_version import CURRENT, LEGACY
 from rostra.wire.address import host_port
 
 SPACE_MIN_BYTES = 200 << 20
@@ -27,6 +28,8 @@ CLOCK_OFF_MAX_S = 5.0
 RENEWED_BY = 0.92
 #: Of one test, so that ten thousand files with a wrong owner are one line.
 NAMED_MAX = 3
+#: So many clients that depend on `consul_api` get a note.
+CLIENTS_SHOWN_MAX = 10
 
 FAULT, HEALTHY, UNKNOWN = "fault", "healthy", "unknown"
 
@@ -260,6 +263,24 @@ def _fast_path(facts: Facts) -> Verdict:
 def _fast_path_settings(facts: Facts) -> Sequence[str]:
     settings = facts.api.fast_path_disabled_by if facts.api else ()
     return [f"the HTTP fast path is off because of {', '.join(settings)}"] if settings else []
+
+
+def _consul_api(facts: Facts) -> Verdict:
+    """Either value is valid, so this check only has notes."""
+    return None if facts.api is None or facts.api.error else []
+
+
+def _consul_api_clients(facts: Facts) -> Sequence[str]:
+    if facts.api is None:
+        return []
+    other, counts = LEGACY if facts.api.consul_api == CURRENT else CURRENT, facts.api.api_differences
+    notes = [
+        f'consul_api = "{other}" would have changed {count} response{"s" * (count != 1)} to {route}'
+        f" for {client or 'a client without User-Agent'} ({name})"
+        for count, route, client, name in counts[:CLIENTS_SHOWN_MAX]
+    ]
+    more = len(counts) - len(notes)
+    return notes + [f"{more} more routes or clients depend on consul_api: see /v1/agent/version"] * bool(more)
 
 
 def _proxies(facts: Facts) -> Verdict:
@@ -556,6 +577,13 @@ TESTS = (
         "install the version of aiohttp that Rostra's `constraints.txt` names, and restart the agent",
         _fast_path,
         notes=_fast_path_settings,
+    ),
+    Test(
+        "consul-api",
+        "the agent answers as the version of Consul that `consul_api` names",
+        "before you change `consul_api`, check the clients that the notes name",
+        _consul_api,
+        notes=_consul_api_clients,
     ),
     Test(
         "proxies",

@@ -132,7 +132,7 @@ def test_setting_that_turns_the_fast_path_off_is_named_but_is_no_fault() -> None
 
 
 def test_each_test_has_a_fault_that_it_finds() -> None:
-    assert {name for name, _, _ in CASES} | {"configuration"} == {test.name for test in TESTS}
+    assert {name for name, _, _ in CASES} | {"configuration", "consul-api"} == {test.name for test in TESTS}
 
 
 def test_of_a_configuration_that_cannot_be_read_nothing_else_is_told() -> None:

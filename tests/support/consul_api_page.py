@@ -1,0 +1,23 @@
+"""The table in docs/consul-api.md. Run `python -m tests.support.consul_api_page` to write it."""
+
+import re
+from pathlib import Path
+
+from rostra.agent.http.consul_api import DIFFERENCES
+
+PAGE = Path(__file__).parents[2] / "docs/consul-api.md"
+HEAD = '| name | request | `"1.8"` | `"1.22"` |\n| --- | --- | --- | --- |\n'
+
+
+def generated():
+    """The page, with the table as the code has it."""
+    rows = ""
+    for row in DIFFERENCES:
+        text = row.text.format(id="ID", kind="KIND", where='query parameter: "partition"')
+        status = "" if row.status == 200 else f"{row.status} "
+        rows += f"| `{row.name}` | {row.request} | {row.legacy} | {status}`{text}` |\n"
+    return re.sub(re.escape(HEAD) + r"(\|.*\n)*", lambda _: HEAD + rows, PAGE.read_text())
+
+
+if __name__ == "__main__":
+    PAGE.write_text(generated())
