@@ -106,7 +106,12 @@ class AdHocSource(Source):
         )
 
     def _upstream(self, name: str, bind: Address, uri_prefix: str) -> Upstream:
-        instances = self._get(f"/v1/health/connect/{quote(name, safe='')}?passing=1")
+        try:
+            instances = self._get(f"/v1/health/connect/{quote(name, safe='')}?passing=1")
+        except Forbidden as error:
+            if "Permission denied" not in str(error):
+                raise
+            instances = []  # no service:read on this upstream; the proxy's other listeners must stay open
         endpoints = tuple(
             Endpoint(
                 entry["Service"]["Address"] or entry["Node"]["Address"],

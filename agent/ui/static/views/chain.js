@@ -18,7 +18,7 @@ function matched({ PathExact, PathPrefix, PathRegex, Methods = [], Header = [], 
 function drawn({ Nodes, Targets }) {
   const steps = Object.entries(Nodes).filter(([, node]) => !node.Resolver);
   const nodes = [
-    ...steps.map(([id, node]) => ({ id, title: node.Name.replace(/\.default$/, ""), note: node.Type })),
+    ...steps.map(([id, node]) => ({ id, title: node.Name.replace(/(\.default){1,2}$/, ""), note: node.Type })),
     ...Object.values(Targets).map(({ ID, Service, ServiceSubset }) => ({
       id: `resolver:${ID}`,
       title: Service,
