@@ -5,14 +5,22 @@ from __future__ import annotations
 import rostra
 from rostra.cli.command import FORMAT, Call, Command
 from rostra.cli.output import as_json, say
+from rostra.runtime.consul_version import ANNOUNCED, default_consul_api, is_called_consul
 
 
 def _version(call: Call) -> None:
+    """Called as `consul`, Consul's version is where installers and scripts look for it."""
+    announced = ANNOUNCED[default_consul_api()]
     if call["format"] == "json":
-        say(as_json({"Version": rostra.__version__, "ConsulAPI": rostra.CONSUL_API_VERSION}, 3))
+        shown = {"Version": rostra.__version__, "ConsulAPI": announced}
+        if is_called_consul():
+            shown |= {"Version": announced, "Revision": "", "Prerelease": "", "Rostra": rostra.__version__}
+        say(as_json(shown, 3))
         return
+    if is_called_consul():
+        say(f"Consul v{announced}")
     say(f"Rostra v{rostra.__version__}")
-    say(f"Speaks the HTTP API of Consul {rostra.CONSUL_API_VERSION}")
+    say(f"Speaks the HTTP API of Consul {announced}")
 
 
 COMMANDS = {

@@ -2,6 +2,7 @@
 
 A wheel is a tree for site-packages, so they are only unpacked: the host needs no installer, no compiler and no network.
 The package is for the architecture and the version of Python that its wheels are for. Its units are those of the role.
+The optional package rostra-consul, with the command `consul`, is written beside it.
 Where WHEELS has that of Envoy, it is the package rostra-envoy, with nothing but that program, whose SHA-256 must be the
 one in connect_proxy/xds/pinned.py. Equal wheels and an equal SOURCE_DATE_EPOCH give equal bytes.
 """
@@ -89,7 +90,20 @@ def build(wheels: Path, directory: Path) -> Path:
         (root / "usr/lib/rostra/bin/python").symlink_to(f"../../../bin/{PYTHON}")
         (root / "usr/bin").mkdir()
         (root / "usr/bin/rostra").symlink_to("../lib/rostra/bin/rostra")
+        build_consul_command(version, directory)
         return _packed(root, directory / f"rostra_{version}_{architecture}.deb")
+
+
+def build_consul_command(version: str, directory: Path) -> Path:
+    """Build rostra-consul. It is a separate package so that Rostra can run beside Consul during a migration."""
+    with tempfile.TemporaryDirectory() as scratch:
+        root = Path(scratch)
+        root.chmod(0o755)
+        control, licence = _filled("consul-control.j2", {"version": version}), (HERE / "copyright").read_text()
+        _write(root, {"DEBIAN/control": control, "usr/share/doc/rostra-consul/copyright": licence})
+        (root / "usr/bin").mkdir()
+        (root / "usr/bin/consul").symlink_to("rostra")
+        return _packed(root, directory / f"rostra-consul_{version}_all.deb")
 
 
 def build_envoy(wheel: Path, directory: Path) -> Path:

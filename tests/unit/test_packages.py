@@ -46,6 +46,14 @@ def test_equal_wheels_give_equal_bytes(wheels: Path, package: Path, tmp_path: Pa
     assert (again.name, again.read_bytes()) == (package.name, package.read_bytes())
 
 
+def test_consul_command_is_a_package_of_its_own(package: Path, tmp_path: Path) -> None:
+    (optional,) = package.parent.glob("rostra-consul_*_all.deb")
+    subprocess.run(["dpkg-deb", "--raw-extract", optional, tmp_path / "root"], check=True)
+    assert "\nConflicts: consul," in (tmp_path / "root/DEBIAN/control").read_text()
+    subprocess.run(["dpkg-deb", "--extract", package, tmp_path / "root"], check=True)
+    assert (tmp_path / "root/usr/bin/consul").resolve() == tmp_path / "root/usr/lib/rostra/bin/rostra"
+
+
 def test_a_package_says_which_python_it_is_for(package: Path) -> None:
     control = subprocess.run(["dpkg-deb", "-f", package], capture_output=True, text=True, check=True).stdout
     python = "{}.{}".format(*sys.version_info)
