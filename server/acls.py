@@ -23,6 +23,7 @@ from rostra.server.requests import Peer
 from rostra.server.rights import TokenRights, granted, secret_hash
 from rostra.server.state.acl import MANAGEMENT, BeginAcls, BootstrapAcls, DeleteTokens, RoleRow, SetToken, TokenRow
 from rostra.server.state.tables import Tables
+from rostra.server.token_secrets import TokenSecrets
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NotFound
 
@@ -60,8 +61,11 @@ def _of_that_token(can: Authorizer, tables: Tables, args: dict[str, Any]) -> boo
 class Acls:
     """`management` is the secret of a token that may do everything, from the configuration; "": none is made."""
 
-    def __init__(self, node: ServerNode, rights: TokenRights, management: str = "") -> None:
+    def __init__(
+        self, node: ServerNode, rights: TokenRights, token_secrets: TokenSecrets, management: str = ""
+    ) -> None:
         self._node, self._rights, self._management = node, rights, management
+        self._token_secrets = token_secrets
         self.table: dict[str, Act] = {
             "acl.rights": Act(self.own_rights, _anybody),
             "acl.token": Act(self.own_token, _anybody),
@@ -80,6 +84,7 @@ class Acls:
             log.info("access control begins", next="rostra acl bootstrap" if not self._management else "")
             state = tables.acl.rows[""]
         if self._management and secret_hash(state.key, self._management) not in tables.accessors:
+            await self._token_secrets.settle()  # the key comes first, so that this secret is sealed, too
             accessor = str(uuid.uuid4())
             token = {"description": "Initial Management Token", "policies": (MANAGEMENT,)}
             is_first = not state.bootstrapped  # then nobody else makes one

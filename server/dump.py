@@ -15,6 +15,7 @@ import msgpack
 from rostra.mesh.entries import INTENTIONS
 from rostra.runtime.secret import Secret
 from rostra.server.ca.settings import read_config
+from rostra.server.state.acl import TOKEN_KEY
 from rostra.server.state.authority import SECRETS, signing_key_name
 from rostra.server.state.capture import CHUNK_ROWS, FORMAT, Dump, Loader
 from rostra.server.state.config_entry import checked, source_of
@@ -40,17 +41,23 @@ _TAIL = (tuple, str, int)
 _EMPTY = Tables().all
 
 
-def sealed(dump: Dump, secrets: Sequence[Secret]) -> Dump:
-    """As it may leave the cluster. Without a cluster secret it has nothing of the mesh's CA."""
+def sealed(dump: Dump, secrets: Sequence[Secret], *, with_ca: bool = True) -> Dump:
+    """Return a dump, whose keys are open, as it may leave the cluster.
+
+    Without a cluster secret it has nothing of the mesh's CA, and only the hashes of tokens' secrets.
+    """
     rows = dict(dump.rows)
-    if not secrets:
+    if not (secrets and with_ca):
         for table in _EMPTY:
             if table.part == "ca":
                 rows.pop(table.name, None)
-    elif keys := rows["secrets"]:
-        from rostra.server.ca.sealing import seal
+    if not (secrets and rows["token-keys"]):
+        rows["token-keys"], rows["token-secrets"] = [], []
+    for name, prefix in (("secrets", ""), ("token-keys", TOKEN_KEY)):
+        if keys := rows.get(name):
+            from rostra.server.ca.sealing import seal
 
-        rows["secrets"] = [(name, seal(secrets[0], name, key)) for name, key in keys]
+            rows[name] = [(key_name, seal(secrets[0], prefix + key_name, key)) for key_name, key in keys]
     return Dump(dump.index, dump.history, rows)
 
 
@@ -69,6 +76,7 @@ class DumpReader:
         )
         self._keep, self._open_with = keep, secrets
         self.for_the_log: Callable[[str, str], str] = lambda name, key: key  # a server seals it anew
+        self.has_lost_token_key = False  # the tokens are restored, but their secrets cannot be shown
         self._inactive: set[str] = set()  # the next root and former ones
         self.index = 0  # of the dump, once it has begun
         self._tables = {table.name: table for table in _EMPTY if table.stays is not True}  # that may follow
@@ -123,6 +131,9 @@ class DumpReader:
                 return pack((name, [self._opened(*row) for row in rows]))
             for row in rows:
                 self._check(name, row)
+            if name == "token-keys" and self._open_with is not None:
+                rows = [row for one in rows for row in self._token_key(*one)]
+                return pack((name, rows)) if rows else b""
         return pack(chunk)
 
     def _check(self, table: str, row: Any) -> None:
@@ -185,6 +196,17 @@ class DumpReader:
             key = unseal(self._open_with, name, key)
         self._keys[name] = key
         return name, self.for_the_log(name, key)
+
+    def _token_key(self, key_id: str, sealed: str) -> list[tuple[str, str]]:
+        """Return the row for the log, or none if the key was sealed with the secret of another cluster."""
+        from rostra.server.ca.sealing import unseal
+
+        try:
+            key = unseal(self._open_with or (), TOKEN_KEY + key_id, sealed)
+        except BadRequest:
+            self.has_lost_token_key = True
+            return []
+        return [(key_id, self.for_the_log(TOKEN_KEY + key_id, key))]
 
     def _check_ca(self) -> None:
         """Where the root cannot sign, the mesh ends with its leaves."""

@@ -74,14 +74,15 @@ class ServerNode:
         who: Callable[[Caller], str] = lambda caller: "provided token",
         accessor: Callable[[Caller], str] = lambda caller: "",
         acl_reset: Callable[[], int] = lambda: 0,
+        seal_secret: Callable[[str, str], str] = lambda accessor, secret: "",
     ) -> None:
         """`clock` gives monotonic seconds, `wall` what an entry shows as its time; `client_id` names this process.
 
         `authorize(caller)` is what that caller may do, `who(caller)` what refusals call it, and `accessor(caller)` what
-        the log does. `acl_reset`: see `Leader`.
+        the log does. `acl_reset`, `seal_secret`: see `Leader`.
         """
         self._authorize, self._who, self._accessor, self._spawn = authorize, who, accessor, spawn
-        self.acl_reset = acl_reset
+        self.acl_reset, self.seal_secret = acl_reset, seal_secret
         self.node_id, self.name, self.datacenter = node_id, name, datacenter
         self.clock, self._wall = clock, wall
         self.store = Store()

@@ -72,6 +72,7 @@ from rostra.server.rights import AclSettings, TokenRights
 from rostra.server.settings import CoreSettings
 from rostra.server.state.granules import hide_granules
 from rostra.server.streams import Streams
+from rostra.server.token_secrets import TokenSecrets
 from rostra.wire.errors import Conflict, NoLeader, RostraError
 from rostra.wire.rpc import RpcClient, hello
 
@@ -151,6 +152,8 @@ class Core:
         self._tasks.keep("own certificate", self._own_certificate.keep)
         self._tasks.keep("mesh CA", self._mesh_ca.keep)
         self._tasks.keep("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys))
+        if s.acl_enabled:
+            self._tasks.keep("token secrets", self._token_secrets.keep)
         self._tasks.keep("tell systemd", notify.live)
         if self._temporary is not None:
             self._tasks.start("remove stale directories", asyncio.to_thread(remove_stale, self._temporary.parent))
@@ -169,9 +172,11 @@ class Core:
             who=rights.who,
             accessor=rights.accessor,
             acl_reset=lambda: reset_index(self._directory),
+            seal_secret=lambda accessor, secret: self._token_secrets.seal(accessor, secret),
         )
         cluster_ca, self._seal_keys = ClusterCa(node), SealKeys(node, self._directory)
-        acls, logins = Acls(node, rights, s.acl_management), Logins(node, rights, self._spawn)
+        self._token_secrets = TokenSecrets(node, self._seal_keys, s.acl_seals_secrets)
+        acls, logins = Acls(node, rights, self._token_secrets, s.acl_management), Logins(node, rights, self._spawn)
         self._peers = Peers(
             me=self._identity.node_id,
             context=self._identity.client_context,
@@ -229,7 +234,7 @@ class Core:
         node.on_effects = self._note_names
         node.on_outdated = lambda: self._exit(EXIT_DAMAGED)
         self._own_certificate = OwnCertificate(self._identity, node, self._acts, s.node_name)
-        of_acls = {**acls.table, **logins.table} if s.acl_enabled else {}
+        of_acls = {**acls.table, **logins.table, **self._token_secrets.table} if s.acl_enabled else {}
         self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})
 
     def _make_endpoint(self, more_acts: dict[str, Act]) -> Endpoint:

@@ -33,6 +33,7 @@ class CoreSettings:
     acl_enabled: bool = False
     acl_default_allow: bool = True
     acl_lists_keys: bool = False
+    acl_seals_secrets: bool = False  # `acl.token_secrets` is "sealed"
     acl_management: str = ""  # the secret of a token that may do everything; made where there is none
     ca_config: str = ""  # of the mesh's first root, as JSON; it may hold a key or a token
     token_dirs: tuple[str, ...] = ()  # if any, the only directories from which credentials for Vault are read

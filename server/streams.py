@@ -15,6 +15,7 @@ from typing import Any
 from rostra import __version__
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.kinds.telemetry import OF_ALL
+from rostra.runtime.log import get
 from rostra.runtime.log_lines import LogLines, follow_log
 from rostra.runtime.secret import Secret
 from rostra.server.ca.seal_keys import SealKeys
@@ -22,6 +23,7 @@ from rostra.server.dump import DumpReader, sealed
 from rostra.server.endpoint import Act
 from rostra.server.node import ServerNode
 from rostra.server.requests import Peer
+from rostra.server.state.acl import TOKEN_KEY
 from rostra.server.state.authority import SetAuthority, signing_key_name
 from rostra.server.state.capture import Dump
 from rostra.server.state.config_entry import find_entry
@@ -34,6 +36,8 @@ from rostra.wire.errors import BadRequest, Denied, RostraError, TooLarge
 from rostra.wire.frames import pack
 from rostra.wire.rpc import ServedBytes
 from rostra.wire.turns import turns
+
+log = get("server")
 
 #: Nothing is applied while the tables are copied: whoever saves in a loop waits for so many times as long in between.
 COPIES_APART = 20
@@ -129,8 +133,10 @@ class Streams:
         """Secrets that cannot be opened stay behind. Where the active root's is one of them, the whole CA does."""
         opened = await self._keys.opened(dump.rows["secrets"]) if self._secrets else {}
         is_whole = all(signing_key_name(RootRow(*row)) in opened for row in dump.rows["roots"] if RootRow(*row).active)
-        dump = Dump(dump.index, dump.history, {**dump.rows, "secrets": list(opened.items())})
-        return sealed(dump, self._secrets if is_whole else ())
+        keys = await self._keys.opened((TOKEN_KEY + key_id, key) for key_id, key in dump.rows["token-keys"])
+        token_keys = [(name.removeprefix(TOKEN_KEY), key) for name, key in keys.items()]
+        dump = Dump(dump.index, dump.history, {**dump.rows, "secrets": list(opened.items()), "token-keys": token_keys})
+        return sealed(dump, self._secrets, with_ca=is_whole)
 
     async def restore(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
         """{level, cluster_id, keep} and what `save` gave behind its map -> the index at which it is the state.
@@ -141,7 +147,7 @@ class Streams:
         if args["level"] > node.level.in_force:
             raise node.level.too_early("this snapshot", args["level"])
         reader = DumpReader(node.level.in_force, args["keep"], self._secrets)
-        if self._secrets and "ca" not in args["keep"] and node.level.in_force >= SetAuthority.since:
+        if self._secrets and not {"ca", "acl"} <= set(args["keep"]) and node.level.in_force >= SetAuthority.since:
             reader.for_the_log = await self._keys.sealer()
         try:
             while (data := await stream.take_bytes()) is not None:
@@ -153,6 +159,8 @@ class Streams:
                     if not await node.own_write(StageState(upload, chunks - 1, chunk)):
                         raise BadRequest("the state cannot be read: nothing was replaced")
             reader.finish()
+            if reader.has_lost_token_key:
+                log.warn("the snapshot's token secrets open only with its cluster's `encrypt`; they cannot be shown")
             is_ours = args["cluster_id"] == node.store.cluster_id
             return await node.own_write(ReplaceState(upload, chunks, 0 if is_ours else reader.index + LOST_WRITES_MAX))
         except BaseException:

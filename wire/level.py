@@ -20,6 +20,7 @@ from typing import Any
 #: 4: transactions that only report errors; ACL rules in every spelling that Consul accepts.
 #:    The mesh CA's configuration may have `cluster_id`.
 #:    Named ports, socket paths and localities in the catalog.
+#:    Vault's auth methods and TLS settings in the mesh CA's configuration. Sealed secrets of tokens.
 LEVEL = 4
 #: What says nothing exists since release 0.1.0, at whose level every cluster begins.
 FIRST_LEVEL = 2

@@ -1,7 +1,7 @@
 """`/v1/acl/`: policies, roles and tokens, and what a caller may do. While ACLs are off each route says so, as Consul's.
 
-The secret of a token is in the answer that makes it, and nowhere later: the servers keep a hash. Whoever asks with a
-token is shown its own.
+The secret of a token is in the response that creates it. Later it is shown only if the servers keep it sealed
+(`acl.token_secrets`), and only to `acl:write`. Whoever asks with a token is shown its own.
 """
 
 from __future__ import annotations
@@ -25,10 +25,12 @@ from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import May, anybody, at_servers, once_read
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response, load_json
 from rostra.server.state.acl import (
+    ANONYMOUS,
     ANONYMOUS_SECRET,
     HIDDEN,
     LINKS_MAX,
     MANAGEMENT,
+    SECRETS_AT_ONCE_MAX,
     BootstrapAcls,
     DeletePolicy,
     DeleteRole,
@@ -60,6 +62,9 @@ _NOT_FOUND = "ACL not found"
 _OLD_PARSER = (
     "Older servers would misread these rules. Until all are upgraded, write keywords and levels in lower case, and"
     " avoid repeated keys, empty levels, byte escapes and trailing commas"
+)
+_ONLY_HASHED = (
+    "Only the hash of this token's secret is available. Replace the token, or update it once with its own SecretID"
 )
 _QUESTIONS_MAX, _REMARKS_MAX = 64, 8
 
@@ -419,15 +424,34 @@ async def tokens(request: Request, agent: Agent) -> Response:
     known = await _for_list(request, agent, Policies, {one for row in rows for one in row.policies})
     groups = await _for_list(request, agent, Roles, {one for row in rows for one in row.roles})
     method = request.query.get("authmethod")
+    rows = [
+        row
+        for row in rows
+        if (not policy_id or policy_id in row.policies)
+        and (not role_id or role_id in row.roles)
+        and (not method or method == row.method)
+    ]
+    secrets = await _secrets(request, agent, [row.accessor for row in rows])
     return json_response(
-        [
-            _token_json(row, known, groups)
-            for row in rows
-            if (not policy_id or policy_id in row.policies)
-            and (not role_id or role_id in row.roles)
-            and (not method or method == row.method)
-        ]
+        [_token_json(row, known, groups, "" if secrets is None else secrets.get(row.accessor, HIDDEN)) for row in rows]
     )
+
+
+async def _secrets(request: Request, agent: Agent, accessors: list[str]) -> dict[str, str] | None:
+    """Return the sealed secrets of these tokens; None if the cluster keeps only hashes, or without acl:write."""
+    if agent.authorize is not None and not (await agent.authorize(request.caller)).can.acl_write():
+        return None
+    secrets = {ANONYMOUS: ANONYMOUS_SECRET}
+    for at in range(0, len(accessors), SECRETS_AT_ONCE_MAX):
+        asked = {"accessors": accessors[at : at + SECRETS_AT_ONCE_MAX]}
+        try:
+            found = await agent.servers.act("acl.secrets", asked, caller=request.caller)
+        except (BadRequest, Conflict, Denied):
+            return None  # an older server; or the caller has just lost acl:write
+        if found is None:
+            return None
+        secrets |= found
+    return secrets
 
 
 async def token(request: Request, agent: Agent) -> Response:
@@ -470,7 +494,11 @@ async def token_shown(request: Request, agent: Agent, row: Any, secret: str) -> 
             named = {i: (i, name) for i, name in found["names"].items()}
     except RostraError:
         named = {i: (i, "global-management" if i == MANAGEMENT else i) for i in (*token.policies, *token.roles)}
-    return json_response(_token_json(token, named, named, secret))
+    headers = {}
+    if secret == HIDDEN and (secrets := await _secrets(request, agent, [token.accessor])) is not None:
+        secret = secrets.get(token.accessor, HIDDEN)
+        headers = {WARNING_HEADER: _ONLY_HASHED} if secret == HIDDEN else {}
+    return json_response(_token_json(token, named, named, secret), headers=headers)
 
 
 async def set_token(request: Request, agent: Agent) -> Response:
@@ -493,11 +521,12 @@ async def set_token(request: Request, agent: Agent) -> Response:
         **({"expires_ms": expires_ms} if expires_ms else {}),
     }
     secret = "" if accessor else body["secret_id"] or str(uuid.uuid4())
+    repeated = body["secret_id"] if accessor and body["secret_id"] != HIDDEN else ""  # the servers may seal it
     command = SetToken(
         accessor or body["accessor_id"].lower() or str(uuid.uuid4()),
         given,
         exists=bool(accessor),
-        secret=secret,
+        secret=secret or repeated,
         ttl_ms=ttl_ms,
         cas=_cas(request),
     )

@@ -1,4 +1,4 @@
-"""Keeps the mesh CA's secrets out of journals and Raft's snapshots: these have them sealed, and the key lies elsewhere.
+"""Keeps the mesh CA's secrets and the token keys out of journals and Raft's snapshots, which have them only sealed.
 
 Whoever seals makes a new key, and has a quorum write it to disk before the log gets anything of it. So a key survives
 what an entry survives. A server that lacks one asks the others. Keys travel only between members of Raft.
@@ -52,7 +52,7 @@ class SealKeys:
         """With a new key. Raises NoLeader where no quorum has taken it."""
         key, raft = os.urandom(_KEY_BYTES), self._node.raft
         voting = voters(raft.members) if raft is not None else frozenset()
-        has_it = {self._node.node_id, *await self._ask_others("seal-key.take", {"key": key})}
+        has_it = {self._node.node_id, *await self.ask_others("seal-key.take", {"key": key})}
         if 2 * len(has_it & voting) <= len(voting):
             raise NoLeader("too few servers have taken the key that seals the CA: rostra operator autopilot state")
         await self._keep(key)
@@ -73,7 +73,7 @@ class SealKeys:
     async def _fetch(self, name: str) -> bytes | None:
         async with self._fetching:
             if await self._own(name) is None:
-                given = (await self._ask_others("seal-key.give", {"name": name})).values()
+                given = (await self.ask_others("seal-key.give", {"name": name})).values()
                 if key := next((one for one in given if type(one) is bytes and _name_of(one) == name), None):
                     await self._keep(key)
         return self._keys.get(name)
@@ -98,7 +98,7 @@ class SealKeys:
             raise Internal(f"server {self._node.name} cannot write {self._directory}: {error.strerror}") from None
         self._keys[_name_of(key)] = key
 
-    async def _ask_others(self, kind: str, args: dict[str, Any]) -> dict[str, Any]:
+    async def ask_others(self, kind: str, args: dict[str, Any]) -> dict[str, Any]:
         """The answers that come in time, by the id of the server."""
         node, answers = self._node, {}
 

@@ -1,6 +1,7 @@
 """Who may do what: policies, roles and tokens. What they allow, `acl/` decides; each server asks it for its callers.
 
-Of a token's secret there is a keyed hash. The leader makes it before the log, so that the secret is in none. A policy
+Of a token's secret there is a keyed hash. The leader makes it before the log, so that the secret is in none. If the
+cluster seals secrets (`server/token_secrets.py`), the leader adds an encrypted copy, which no query reads. A policy
 keeps its text; `Rights` of it are made when somebody is asked for, and are no part of the state. All that changes what
 a token may do touches RIGHTS: what was answered with it is not valid any more.
 """
@@ -32,6 +33,10 @@ ANONYMOUS = "00000000-0000-0000-0000-000000000002"
 ANONYMOUS_SECRET = "anonymous"  # noqa: S105
 #: What stands for a secret that is not shown.
 HIDDEN = "<hidden>"
+#: A token key is sealed under this name, followed by its ID.
+TOKEN_KEY = "token-key:"  # noqa: S105
+#: How many sealed secrets an agent may ask for in one request.
+SECRETS_AT_ONCE_MAX = 1000
 RULES_CHARS_MAX, TEXT_CHARS_MAX, LINKS_MAX = 65_536, 1024, 256
 _NAME = re.compile(r"[A-Za-z0-9_/-]{1,128}")
 #: Not those of `acl/rules.py`: what an entry of the log makes is the same in every version.
@@ -77,6 +82,18 @@ class TokenRow(NamedTuple):
 
 
 _NO_TOKEN = TokenRow("")
+
+
+class TokenKeyRow(NamedTuple):
+    """A key that encrypts the secrets of tokens. It is itself sealed, as the keys of the mesh CA are."""
+
+    id: str
+    sealed: str
+
+
+class TokenSecretRow(NamedTuple):
+    accessor: str
+    sealed: str  # the ID of a token key, a colon, and the encrypted secret
 
 
 class AclRow(NamedTuple):
@@ -136,12 +153,14 @@ class BootstrapAcls:
     secret: str
     hash: str = ""
     reset: int = 0
+    sealed: Annotated[str, Since(4)] = ""
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return True
 
     def before_log(self, leader: Leader) -> BootstrapAcls:
-        return replace(self, secret="", hash=leader.hash_of(self.secret), reset=leader.acl_reset())
+        hashed, sealed = leader.hash_of(self.secret), leader.seal_secret(self.accessor, self.secret)
+        return replace(self, secret="", hash=hashed, reset=leader.acl_reset(), sealed=sealed)
 
     def apply(self, tx: Tx) -> TokenRow:
         """The new token, without the hash."""
@@ -160,6 +179,7 @@ class BootstrapAcls:
         )
         _check_secret(tables, row)
         tx.put(tables.tokens, row.accessor, row)
+        _keep_secret(tx, row.accessor, self.sealed)
         tx.put(tables.acl, "", state._replace(bootstrapped=tx.index))
         rights_changed(tx)
         return row._replace(hash="")
@@ -289,6 +309,7 @@ class SetToken:
     """As SetPolicy, of a token. `secret` is that of a new one; `ttl_ms`: 0 for one that does not expire.
 
     With `ttl_ms`, `token` may also give the exact `expires_ms`, which leaders of earlier versions ignore.
+    An update may repeat the token's `secret`: that seals a secret that was only hashed. The leader sets `sealed`.
     """
 
     kind: ClassVar[str] = "acl.set-token"
@@ -300,6 +321,7 @@ class SetToken:
     secret: str = ""
     ttl_ms: int = 0
     cas: int | None = None
+    sealed: Annotated[str, Since(4)] = ""
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_write()
@@ -309,6 +331,8 @@ class SetToken:
 
         The leader calls this for clients' writes only, so that a secret from the configuration always works.
         """
+        if self.exists:
+            return
         if self.secret and self.secret.lower() in leader.tables.tokens.rows:
             raise BadRequest("Invalid Token: SecretID is already in use")
         if self.secret and leader.hash_of(self.accessor) in leader.tables.accessors:
@@ -317,11 +341,14 @@ class SetToken:
     def before_log(self, leader: Leader) -> SetToken:
         _check_identities(self.token)
         token = {name: value for name, value in self.token.items() if name not in ("hash", "expires_ms")}
+        sealed = ""
         if self.secret:
             token["hash"] = leader.hash_of(self.secret)
+            if not self.exists or leader.tables.accessors.get(token["hash"]) == self.accessor:
+                sealed = leader.seal_secret(self.accessor, self.secret)
         if self.ttl_ms:
             token["expires_ms"] = self.token.get("expires_ms") or leader.wall_ms() + self.ttl_ms
-        return SetToken(self.accessor, token, self.exists, cas=self.cas)
+        return SetToken(self.accessor, token, self.exists, cas=self.cas, sealed=sealed)
 
     def apply(self, tx: Tx) -> TokenRow:
         """The token as it is now, without the hash."""
@@ -339,6 +366,8 @@ class SetToken:
                 raise BadRequest("its auth method is gone")
         _check_links(tables, row)
         tx.put(tables.tokens, row.accessor, row)
+        if old is None or old.hash == self.token.get("hash"):  # another token may have taken its place meanwhile
+            _keep_secret(tx, row.accessor, self.sealed)
         rights_changed(tx, rights=old is not None)
         made: TokenRow = row._replace(hash="")
         return made
@@ -361,7 +390,7 @@ class DeleteToken:
         _check_index(tx.tables.tokens.get(self.accessor), self.cas)
         if self.accessor == ANONYMOUS:
             raise BadRequest("Delete operation not permitted on the anonymous token")
-        was_there = tx.delete(tx.tables.tokens, self.accessor) is not None
+        was_there = delete_token(tx, self.accessor)
         rights_changed(tx, rights=was_there)
         return was_there
 
@@ -376,8 +405,35 @@ class DeleteTokens(OfServers):
 
     def apply(self, tx: Tx) -> None:
         for accessor in self.accessors:
-            tx.delete(tx.tables.tokens, accessor)
+            delete_token(tx, accessor)
         rights_changed(tx)
+
+
+@dataclass(frozen=True, slots=True)
+class AddTokenKey(OfServers):
+    """Add a key for the secrets of tokens. While there is one, the leader seals the secret of each new token."""
+
+    kind: ClassVar[str] = "acl.add-token-key"
+    since: ClassVar[int] = 4
+    id: str
+    sealed: str
+
+    def apply(self, tx: Tx) -> None:
+        tx.put(tx.tables.token_keys, self.id, TokenKeyRow(self.id, self.sealed))
+
+
+@dataclass(frozen=True, slots=True)
+class EraseTokenSecrets(OfServers):
+    """Remove all sealed secrets and their keys. The tokens keep working, by their hashes."""
+
+    kind: ClassVar[str] = "acl.erase-token-secrets"
+    since: ClassVar[int] = 4
+
+    def apply(self, tx: Tx) -> None:
+        for accessor in sorted(tx.tables.token_secrets.rows):
+            tx.delete(tx.tables.token_secrets, accessor)
+        for key_id in sorted(tx.tables.token_keys.rows):
+            tx.delete(tx.tables.token_keys, key_id)
 
 
 class AclQuery(Undivided):
@@ -475,6 +531,8 @@ class AclResource(
         SetToken,
         DeleteToken,
         DeleteTokens,
+        AddTokenKey,
+        EraseTokenSecrets,
     ),
     queries=(Policies, Roles, Tokens),
 ):
@@ -498,6 +556,10 @@ class AclResource(
         )
         self.tokens: Table[str, TokenRow] = Table(
             "tokens", TokenRow, self._token_changed, key=lambda row: row.accessor, ordered=True, part="acl"
+        )
+        self.token_keys: Table[str, TokenKeyRow] = Table("token-keys", TokenKeyRow, key=lambda row: row.id, part="acl")
+        self.token_secrets: Table[str, TokenSecretRow] = Table(
+            "token-secrets", TokenSecretRow, key=lambda row: row.accessor, part="acl"
         )
 
     def _acl_changed(self, key: str, old: AclRow | None, new: AclRow | None) -> None:
@@ -542,6 +604,18 @@ def rights_changed(tx: Tx, *, rights: bool = True) -> None:
     if rights:
         tx.touch(RIGHTS)
         tx.effect("rights-changed")
+
+
+def delete_token(tx: Tx, accessor: str) -> bool:
+    """Remove a token and its sealed secret. Return whether there was one."""
+    tx.delete(tx.tables.token_secrets, accessor)
+    return tx.delete(tx.tables.tokens, accessor) is not None
+
+
+def _keep_secret(tx: Tx, accessor: str, sealed: str) -> None:
+    """Store a sealed secret, unless its key was erased while the command was on its way."""
+    if sealed and sealed.partition(":")[0] in tx.tables.token_keys.rows:
+        tx.put(tx.tables.token_secrets, accessor, TokenSecretRow(accessor, sealed))
 
 
 def last_expiry_ms(tables: Tables, now_ms: int) -> int:

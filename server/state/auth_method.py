@@ -7,7 +7,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from rostra.acl.auth_method import SECRETS, TYPES, BadMethod, check_binding, read_settings
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.acl import HIDDEN, TEXT_CHARS_MAX, AclQuery, begun, keys_among, rights_changed
+from rostra.server.state.acl import HIDDEN, TEXT_CHARS_MAX, AclQuery, begun, delete_token, keys_among, rights_changed
 from rostra.server.state.resource import Resource, Table, regroup
 from rostra.server.state.transaction import Leader, Tables, Tx, View
 from rostra.wire.codec import decode_row
@@ -129,7 +129,7 @@ class DeleteMethod:
         for binding in list(tables.bindings_of_method.get(self.name, ())):
             tx.delete(tables.bindings, binding)
         for accessor in list(tables.tokens_of_method.get(self.name, ())):
-            tx.delete(tables.tokens, accessor)
+            delete_token(tx, accessor)
         rights_changed(tx)
         return True
 

@@ -44,6 +44,9 @@ class Leader(Protocol):
     def hash_of(self, secret: str) -> str:
         """What the state knows a token's secret by."""
 
+    def seal_secret(self, accessor: str, secret: str) -> str:
+        """The encrypted secret of that token, or "" if the cluster keeps only hashes. Raises NoLeader."""
+
     def acl_reset(self) -> int:
         """The index that an operator has written into `acl-bootstrap-reset` on this host, or 0."""
 

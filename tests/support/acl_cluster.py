@@ -22,15 +22,20 @@ MANAGEMENT_TOKEN = "3c1d5e0a-7b52-4c1e-9d0f-6a8b2e4f7c91"
 
 
 class AclCluster(Cluster):
+    def __init__(self, directory: Path, size: int = 3, **settings: Any) -> None:
+        """`settings`: those of every server, unless `start` changes them."""
+        super().__init__(directory, size)
+        self._settings = settings
+
     async def start(self, name: str, **changed: Any) -> Core:
         acls = {"acl_enabled": True, "acl_default_allow": False, "acl_management": MANAGEMENT_TOKEN}
-        return await super().start(name, **acls, **changed)
+        return await super().start(name, **acls | self._settings | changed)
 
 
 @asynccontextmanager
-async def acl_cluster(directory: Path, agents: int = 1) -> AsyncIterator[tuple[Core, list[Api]]]:
+async def acl_cluster(directory: Path, agents: int = 1, **settings: Any) -> AsyncIterator[tuple[Core, list[Api]]]:
     """The server, and an API for each agent. Every agent has its own connection and its own caches."""
-    async with AclCluster(directory, size=1) as cluster, AsyncExitStack() as stack:
+    async with AclCluster(directory, size=1, **settings) as cluster, AsyncExitStack() as stack:
         core = await cluster.leading()
         await eventually(lambda: core.node.tables.accessors, what="the management token exists")
         apis = []

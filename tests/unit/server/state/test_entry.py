@@ -146,6 +146,8 @@ SAMPLES = {
         cluster_ca.GoOnWithClusterCa(False),
         cluster_ca.TrustSecret(True),
         authority.ReportBundles("n1", 7, ({"name": "web-sidecar-proxy", "trusts": ("1f:6e",), "shows": "1f:6e"},)),
+        acl.AddTokenKey("0a1b2c3d", "sealed:key"),
+        acl.EraseTokenSecrets(),
         acl.DeleteToken(CLUSTER),
         acl.DeleteTokens((CLUSTER,)),
         acl.DeleteRole(NODE_ID),
