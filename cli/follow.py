@@ -56,7 +56,8 @@ def news(client: Client, watch: Watch, failed: Callable[[Failed, float], None]) 
             continue
         pause_s = AGAIN_FIRST_S
         index, content = int(answer.headers.get("X-Consul-Index") or 0), answer.headers.get("X-Consul-ContentHash")
-        is_back = index < int(since.get("index", 0))  # another state: what was known of this one says nothing
+        # A lower index means another state, such as a restored one. The index of events is a hash, and has no order.
+        is_back = watch.parts[0] != "event" and index < int(since.get("index", 0))
         since = {} if is_back else {"hash": content, **_WAIT} if content else {"index": str(index), **_WAIT}
         if last is None or value != last.value:
             last = News(index, value)

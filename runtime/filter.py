@@ -53,7 +53,7 @@ class Fields:
         self.of = fields
 
     def __or__(self, other: Fields) -> Fields:
-        return Fields(**self.of, **other.of)
+        return Fields(**(self.of | other.of))
 
 
 @dataclass(frozen=True, eq=False)

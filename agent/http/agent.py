@@ -27,7 +27,7 @@ from rostra.agent.http.declared import definition_in, parameters, read_body
 from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.reads import how_long, meant, not_all
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
-from rostra.agent.http.shapes import CHECK_FIELDS, SERVICE_FIELDS, check_json, proxy_json, tagged_json
+from rostra.agent.http.shapes import CHECK_FIELDS, SERVICE_FIELDS, check_json, location_json, proxy_json, tagged_json
 from rostra.agent.mesh.division import PROXIES, SIDECAR, settings_of
 from rostra.agent.mesh.upstreams import with_defaults
 from rostra.agent.mesh.watched import Watched
@@ -58,7 +58,7 @@ async def register_service(request: Request, agent: Agent) -> Response:
     """
     service_id = await _changed(
         agent.local.register_service(
-            definition_in(request, SERVICE),
+            _service_in(request, agent),
             replace_existing_checks=request.query.flag("replace-existing-checks"),
             token=request.own_token,
             can=request.can,
@@ -75,13 +75,21 @@ async def preview_service(request: Request, agent: Agent) -> Response:
     """What registering a service so would change, or why it is refused; nothing is done. Better: Consul cannot say."""
     changes = await _changed(
         agent.local.preview_service(
-            definition_in(request, SERVICE),
+            _service_in(request, agent),
             replace_existing_checks=request.query.flag("replace-existing-checks"),
             token=request.own_token,
             can=request.can,
         )
     )
     return json_response({"Changes": changes})
+
+
+def _service_in(request: Request, agent: Agent) -> Json:
+    """Return the definition in the body. A client may send back the `Datacenter` that it has read."""
+    body = definition_in(request, SERVICE)
+    if body.get("Datacenter") == agent.datacenter:
+        del body["Datacenter"]
+    return body
 
 
 async def deregister_service(request: Request, agent: Agent) -> Response:
@@ -192,7 +200,7 @@ async def services(request: Request, agent: Agent) -> Response:
     """The services of this agent, by id."""
     local, is_meant = agent.local, meant(request, SERVICE_FIELDS)
     rows = (local.services[i].row for i in sorted(local.services))
-    shown = {row.id: service_json(row) for row in rows if request.can.service_read(row.name)}
+    shown = {row.id: service_json(row, agent.datacenter) for row in rows if request.can.service_read(row.name)}
     headers = not_all(request, len(shown) < len(local.services))
     return json_response({name: one for name, one in shown.items() if is_meant(one)}, headers=headers)
 
@@ -216,7 +224,7 @@ async def service(request: Request, agent: Agent) -> Response:
                 if proxy is not None and row.kind != SIDECAR:
                     proxy = (row.proxy or {}) | ({"config": proxy["config"]} if proxy["config"] else {})
                 row, is_whole = row._replace(proxy=proxy or row.proxy), proxy is not None
-        shown = service_json(row)
+        shown = service_json(row, agent.datacenter)
         return {**shown, "ContentHash": hashlib.blake2b(dump_json(shown), digest_size=8).hexdigest()}, is_whole
 
     known, loop = request.query.get("hash"), asyncio.get_running_loop()
@@ -318,7 +326,7 @@ def _wants_text(request: Request) -> bool:
     return request.query.get("format") == "text"
 
 
-def service_json(row: ServiceRow) -> Json:
+def service_json(row: ServiceRow, datacenter: str = "") -> Json:
     """A service as the agent shows its own: no indexes, and the proxy part of proxies only."""
     out: Json = {"Kind": row.kind} if row.kind else {}
     out |= {
@@ -327,6 +335,7 @@ def service_json(row: ServiceRow) -> Json:
         "Tags": row.tags,
         "Meta": row.meta,
         "Port": row.port,
+        **location_json(row),
         "Address": row.address,
     }
     if row.tagged_addresses:
@@ -343,7 +352,7 @@ def service_json(row: ServiceRow) -> Json:
                     upstream.pop(name, None)
     if row.native:
         out["Connect"] = {"Native": True}
-    return out
+    return out | ({"Datacenter": datacenter} if datacenter else {})
 
 
 #: path → method, handler, the parameters that it reads besides those of every route, and what it asks of the caller.

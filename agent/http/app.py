@@ -131,9 +131,8 @@ class HttpServer:
 
     def follow(self, config: Config) -> None:
         """Take over what this configuration says of requests, answers and connections."""
-        self._gate = Gate(
-            config.http_block_endpoints, config.allow_write_http_from, config.http_response_headers, config.mesh_enabled
-        )
+        headers = {"X-Consul-Default-ACL-Policy": config.acl_default_policy, **config.http_response_headers}
+        self._gate = Gate(config.http_block_endpoints, config.allow_write_http_from, headers, config.mesh_enabled)
         self._per_client = config.http_max_conns_per_client
         is_limited = config.request_limits == "enforcing"
         self._rates = Rates(config.read_rate, config.write_rate) if is_limited else Rates(0, 0)

@@ -16,13 +16,14 @@ from rostra.agent.definitions.fields import stored
 from rostra.agent.definitions.location import locality_of, location_fields
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.schema import CHECK, LOCALITY, PROXY, SERVICE, Many, Table, Type, api_name, fields
+from rostra.agent.http.central_config import answer_services
 from rostra.agent.http.declared import parameters, read_body, read_parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.health import named_instance, names_with
 from rostra.agent.http.permissions import anybody, at_servers
-from rostra.agent.http.reads import answer, read_options
+from rostra.agent.http.reads import answer, meant, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
-from rostra.agent.http.rules import Among, NodeWith, pairs, rules_for
+from rostra.agent.http.rules import Among, Matching, NodeWith, pairs, rules_for
 from rostra.agent.http.shapes import (
     CATALOG_SERVICE_FIELDS,
     NODE_FIELDS,
@@ -37,7 +38,8 @@ from rostra.agent.http.shapes import (
     node_json,
     service_json,
 )
-from rostra.server.state.catalog import NAME_RESERVED, Deregister, Nodes, NodeServices, Register, ServiceNames
+from rostra.agent.http.ui import in_turns, read_lists
+from rostra.server.state.catalog import NAME_RESERVED, Deregister, Nodes, NodeServices, Register, ServiceNames, Services
 from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import ConnectInstances, ServiceInstances
 from rostra.server.state.rows import BESIDE_DEFINITION, ServiceRow, read_row
@@ -100,10 +102,15 @@ async def nodes(request: Request, agent: Agent) -> Response:
 
 
 async def services(request: Request, agent: Agent) -> Response:
-    """The names of all services, each with the tags that its instances have."""
+    """The names of all services, each with the tags that its instances have.
+
+    `filter` selects instances by the fields of `/v1/catalog/service`.
+    """
     metas = request.query.all("node-meta")
+    if request.query.get("filter"):
+        return await _filtered_services(request, agent, metas)
     response = await answer(request, agent, ServiceNames(), _NAME.all, cacheable=True)
-    if metas:
+    if metas and not request.query.get("peer"):
         options = read_options(request, agent)
         all_nodes = await agent.results.fetch(Nodes(), mode=options.mode, token=request.token)
         found: dict[str, set[str]] = {}
@@ -122,6 +129,27 @@ async def services(request: Request, agent: Agent) -> Response:
     return response
 
 
+async def _filtered_services(request: Request, agent: Agent, metas: list[str]) -> Response:
+    """Return the names and tags of the instances that `?filter` and `?node-meta` select."""
+    is_meant = meant(request, CATALOG_SERVICE_FIELDS)
+    lists = await read_lists(request, agent, Services(), Nodes())
+    instances, all_nodes = (entry.rows for entry in lists.entries)
+    allowed = names_with(metas, all_nodes) if metas else all_nodes
+    found: dict[str, set[str]] = {}
+    async for _, row in in_turns(instances):
+        instance = read_row(ServiceRow, row)
+        if instance.node in allowed and is_meant(catalog_service_json(all_nodes[instance.node], row)):
+            found.setdefault(instance.name, set()).update(instance.tags)
+    if not request.query.flag("explain"):
+        return Response(200, orjson.dumps({name: sorted(tags) for name, tags in sorted(found.items())}), lists.headers)
+    rule = Matching(frozenset(found), request.query.get("filter"))
+    request.query.drop("filter")  # `answer` would apply it to the names
+    options = replace(read_options(request, agent), index=0)
+    response = await answer(request, agent, ServiceNames(), _NAME.view(rule, rules=(rule,)), options=options)
+    response.headers |= lists.headers
+    return response
+
+
 async def service(request: Request, agent: Agent) -> Response:
     """The instances of a service, each with its node, whatever their health."""
     return await _answer_instances(ServiceInstances, request, agent)
@@ -137,7 +165,7 @@ async def _answer_instances(
 ) -> Response:
     name, query = request.require("service", "Missing service name"), request.query
     view = _instances(tuple(query.all("tag")), tuple(query.all("node-meta")))
-    return await answer(request, agent, of(name), view, cacheable=True)
+    return await answer_services(request, agent, of(name), view, cacheable=True)
 
 
 @lru_cache(maxsize=256)
@@ -155,7 +183,8 @@ async def node_services(request: Request, agent: Agent) -> Response:
     view = _ON_NODE_LIST.all
     if request.query.get("filter"):  # which may leave none, and that is an empty list
         view = _ON_NODE_LIST.view("filter", join=partial(_join_node_list, nothing=b"[]"))
-    return await answer(request, agent, NodeServices(request.require("node", "Missing node name")), view)
+    query = NodeServices(request.require("node", "Missing node name"))
+    return await answer_services(request, agent, query, view, cacheable=False)
 
 
 async def gateway_services(request: Request, agent: Agent) -> Response:
@@ -189,6 +218,7 @@ TENANCY = (*fields(Type.PARTITION, "partition"), *fields(Type.PEER, "peer_name")
 SERVICE_IN_CATALOG = Table(
     SERVICE.only("kind id service tags address meta port enable_tag_override tagged_addresses weights"),
     SERVICE.only("ports socket_path locality"),
+    fields(Type.UNREAD, "datacenter"),  # an agent shows its services with it
     TENANCY,
     fields(_PROXY, "proxy"),
     fields(Table(fields(Type.SWITCH, "native"), is_strict=False), "connect"),
@@ -314,15 +344,17 @@ def check_map(given: dict[str, Any]) -> dict[str, Any]:
 _SHOWN_AS_TEXT = frozenset(("interval", "timeout", "deregister_critical_service_after"))
 
 
-_OF_INSTANCES = read_parameters("cached explain filter near tag node-meta ns")
+_OF_INSTANCES = read_parameters("cached explain filter near tag node-meta ns peer merge-central-config")
+_OF_NAMES = read_parameters("cached explain filter node-meta ns peer")
+_OF_NODE = read_parameters("explain filter ns peer")
 ROUTES = (
-    Route("GET", "/v1/catalog/nodes", nodes, at_servers, query=read_parameters("explain filter near node-meta")),
-    Route("GET", "/v1/catalog/services", services, at_servers, query=read_parameters("cached explain node-meta ns")),
+    Route("GET", "/v1/catalog/nodes", nodes, at_servers, query=read_parameters("explain filter near node-meta peer")),
+    Route("GET", "/v1/catalog/services", services, at_servers, query=_OF_NAMES),
     Route("GET", "/v1/catalog/service/{service}", service, at_servers, query=_OF_INSTANCES),
     Route("GET", "/v1/catalog/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}),
-    Route("GET", "/v1/catalog/node/{node}", node, at_servers, query=read_parameters("explain filter ns")),
+    Route("GET", "/v1/catalog/node/{node}", node, at_servers, query=_OF_NODE),
     Route(
-        "GET", "/v1/catalog/node-services/{node}", node_services, at_servers, query=read_parameters("explain filter ns")
+        "GET", "/v1/catalog/node-services/{node}", node_services, at_servers, query=_OF_NODE | {"merge-central-config"}
     ),
     Route("GET", "/v1/catalog/gateway-services/{gateway}", gateway_services, at_servers, query=read_parameters("ns")),
     Route("GET", "/v1/catalog/datacenters", datacenters, anybody, query=parameters(), datacenter=False),

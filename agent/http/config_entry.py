@@ -12,6 +12,7 @@ import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import cache
 from typing import Any
 
 import orjson
@@ -29,12 +30,13 @@ from rostra.agent.http.shapes import Shape
 from rostra.agent.mesh.entries import read_entry_in_turns
 from rostra.agent.mesh.upstreams import Subset, entries_in
 from rostra.mesh import entries
-from rostra.mesh.chain import Options, compile_chain
+from rostra.mesh.chain import CONNECT_TIMEOUT_NS, Options, compile_chain
 from rostra.mesh.entries import INTENTIONS, KINDS, Decoded, key_of, kind_named, lines, title
 from rostra.mesh.fields import (
     FAULTS_MAX,
     Block,
     ByName,
+    Duration,
     Fault,
     Field,
     Findings,
@@ -43,17 +45,23 @@ from rostra.mesh.fields import (
     Number,
     Path,
     Place,
+    Switch,
+    Text,
+    Type,
     dotted,
 )
 from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL, TEXT
 from rostra.mesh.kinds.routing import datacenters_of, subsets_named
 from rostra.mesh.lint import ONLY_TCP, remarks
+from rostra.runtime import filter as filters
+from rostra.runtime.filter import Fields, Kind
 from rostra.server.state.ca import Roots
 from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries
 from rostra.server.state.health import ConnectInstances
 from rostra.server.state.rows import ConfigEntryRow, read_row
 from rostra.wire.bounds import check_arguments
 from rostra.wire.codec import encode_value
+from rostra.wire.durations import format_duration
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.turns import turns
 
@@ -78,8 +86,24 @@ def _show(key: Key, row: Row) -> Json:
     return entries.show(entry) | {"CreateIndex": created, "ModifyIndex": modified}
 
 
-_ENTRY = Shape(_show)
-_ONE = _ENTRY.view("one", join=b"".join)
+def _filter_field(of: Type) -> Any:
+    """Describe a field of an entry for `?filter`; None if it has no fixed structure, as `Config`."""
+    if isinstance(of, Block):
+        return Fields(**{field.name: found for field in of.fields if (found := _filter_field(field.type))})
+    if isinstance(of, Many):
+        item = _filter_field(of.item)
+        if isinstance(of, ByName):
+            return item and filters.ByName(item)
+        return filters.Each(item) if isinstance(item, Fields) else Kind.TEXTS if item is Kind.TEXT else None
+    if isinstance(of, Duration):
+        return Kind.WHOLE if of.as_number else Kind.TEXT
+    kinds = ((Text, Kind.TEXT), (Number, Kind.WHOLE), (Switch, Kind.SWITCH))
+    return next((kind for cls, kind in kinds if isinstance(of, cls)), None)
+
+
+@cache
+def _entries_of(kind: str) -> Shape:
+    return Shape(_show, fields=_filter_field(KINDS[kind].table) | Fields(Kind=Kind.TEXT, Name=Kind.TEXT))
 
 
 async def read(request: Request, agent: Agent) -> Response:
@@ -91,7 +115,11 @@ async def read(request: Request, agent: Agent) -> Response:
         raise HttpError(500, error.message) from None
     default = "allow" if agent.config.intentions_default_allow else "deny"
     headers = {DEFAULT_HEADER: default} if kind == INTENTIONS else None
-    view = _ONE if name else _ENTRY.all
+    shape = _entries_of(kind_named(kind).name)
+    view = shape.view("one", join=b"".join) if name else shape.all
+    if name and request.query.get("filter"):  # as in Consul, only lists are filtered
+        request.ignored.append('parameter "filter"')
+        request.query.drop("filter")
     response = await answer(request, agent, query, view, missing_is_404=bool(name), headers=headers)
     if response.status == 404:
         response.body, response.hot = f'Config entry not found for "{kind}" / "{name}"'.encode(), None
@@ -284,6 +312,21 @@ def _reads_service(can: Authorizer, request: Request, agent: Agent) -> bool:
     return can.service_read(request.params["service"])
 
 
+def _chain_json(service: str, chain: Json, find: entries.Find, options: Options) -> Json:
+    """Add the fields that current Consul shows and proxies do not need: Default, and each target's timeout."""
+
+    def with_timeout(target: Json) -> Json:
+        resolver = find(("service-resolver", target["Service"].lower())) or {}
+        timeout_ns = options.connect_timeout_ns or resolver.get("ConnectTimeout", CONNECT_TIMEOUT_NS)
+        return target | {"ConnectTimeout": format_duration(timeout_ns)}
+
+    shown = chain | {"Targets": {name: with_timeout(target) for name, target in chain["Targets"].items()}}
+    start = chain["Nodes"][chain["StartNode"]].get("Resolver", {})
+    if start.get("Default") and chain["Targets"][start["Target"]]["Service"].lower() == service.lower():
+        shown["Default"] = True
+    return shown
+
+
 async def chain(request: Request, agent: Agent) -> Response:
     """What routers, splitters and resolvers make of a service. A body may override protocol, timeout and gateway.
 
@@ -310,8 +353,10 @@ async def chain(request: Request, agent: Agent) -> Response:
     )
 
     def join(parts: list[bytes]) -> bytes:
-        compiled = compile_chain(service, {key_of(entry): entry for entry in map(orjson.loads, parts)}.get, options)
-        return dump_json({"Chain": compiled.chain} | ({"Explanation": compiled.reasons} if is_explained else {}))
+        find = {key_of(entry): entry for entry in map(orjson.loads, parts)}.get
+        compiled = compile_chain(service, find, options)
+        shown = _chain_json(service, compiled.chain, find, options)
+        return dump_json({"Chain": shown} | ({"Explanation": compiled.reasons} if is_explained else {}))
 
     view = _PART.view(options, is_explained, join=join)
     response = await answer(request, agent, ChainEntries(service), view, options=how, cacheable=True)
@@ -324,7 +369,7 @@ ROUTES = (
     Route("PUT", "/v1/config", put, at_servers, query=parameters("cas ns")),
     Route("PUT", "/v1/config/apply", apply, at_servers, query=parameters()),
     Route("GET", "/v1/config/schema/{kind}", schema, anybody, query=parameters()),
-    Route("GET", "/v1/config/{entry}", read, at_servers, query=read_parameters("ns")),
+    Route("GET", "/v1/config/{entry}", read, at_servers, query=read_parameters("filter ns")),
     Route("DELETE", "/v1/config/{entry}", delete, at_servers, query=parameters("cas ns")),
     Route("GET", "/v1/discovery-chain/{service}", chain, _reads_service, query=_OF_CHAINS),
     Route("POST", "/v1/discovery-chain/{service}", chain, _reads_service, query=_OF_CHAINS),

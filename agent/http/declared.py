@@ -65,6 +65,7 @@ MEANINGS = {
     "logjson": "one JSON object a line",
     "loglevel": "`trace`, `debug`, `info`, `warn` or `error`; by default `info`",
     "name": "only what has this name; repeatable for intentions",
+    "merge-central-config": "show proxies with what proxy-defaults and service-defaults add to them",
     "method": "of the request that is meant; default: `GET`",
     "path": "of the request that is meant; default: `/`",
     "near": "begin with what is nearest to this node; `_agent` is the agent's own",
@@ -77,6 +78,7 @@ MEANINGS = {
     "step": "of a rotation: begin, pause, resume, rollback or finish",
     "order": "ID of the last order that the proxy has obeyed",
     "passing": "only instances of which all checks pass, those of the node included",
+    "peer": "the peered cluster that is asked about: there are none, so the result is empty",
     "pem": "as PEM",
     "policy": "only what has the policy of this ID",
     "pretty": "JSON with line breaks",
@@ -131,6 +133,11 @@ def check_parameters(request: Request, route: Route, datacenter: str) -> None:
     if query:
         if "ns" in declared and query.get("ns"):
             raise BadRequest(f'Bad request: Invalid query parameter: "ns" - {ENTERPRISE}')
+        if query.get("sameness-group"):  # ignoring it would give the local instances in place of the group's
+            raise BadRequest(
+                'Bad request: Invalid query parameter: "sameness-group" - Sameness groups are a Consul Enterprise'
+                " feature"
+            )
         for name in [name for name in query.names() if name not in declared]:
             if name not in _OF_READS or request.method != "GET":
                 request.ignored.append(f"parameter {quoted(name)}")

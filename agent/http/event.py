@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import functools
+import re
 import uuid
+import zlib
 from base64 import b64encode
+from dataclasses import replace
 
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.declared import parameters, read_parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import at_servers
-from rostra.agent.http.reads import answer
+from rostra.agent.http.reads import answer, read_options
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.http.shapes import Shape
 from rostra.server.state.event import EventRow, Events, FireEvent
@@ -21,6 +24,9 @@ from rostra.wire.pattern import pattern
 
 #: What `rostra exec` fires: only agents ask for it, and by its name.
 _OF_EXEC = "_rexec"
+#: An `?index` below this is an index of the state, which earlier releases sent. An event's almost never is.
+_STATE_INDEX_MAX = 1 << 40
+_ID = re.compile(rb'\{"ID":"([^"]*)"')
 #: (id, tags) of each service of this agent.
 Services = tuple[tuple[str, tuple[str, ...]], ...]
 
@@ -39,6 +45,8 @@ async def fire(request: Request, agent: Agent) -> Response:
 async def every(request: Request, agent: Agent) -> Response:
     """The last 256 events that are meant for this node.
 
+    As in Consul, `X-Consul-Index` is computed from the newest event's ID, so it may also decrease.
+
     Better: those from before the agent's start, too.
     """
     name, node = request.query.get("name"), agent.node_name
@@ -49,9 +57,29 @@ async def every(request: Request, agent: Agent) -> Response:
         is_asked = event.name == name if name else event.name != _OF_EXEC
         return is_asked and _is_meant(event, node, services)
 
-    response = await answer(request, agent, Events(), _EVENTS.view(name, services, keep=keep))
+    view, options = _EVENTS.view(name, services, keep=keep), read_options(request, agent)
+    response = await answer(request, agent, Events(), view, options=replace(options, index=0))
+    if options.index == _index_of(response.body):
+        now = int(response.headers["X-Consul-Index"])
+        response = await answer(request, agent, Events(), view, options=replace(options, index=now))
+    elif 1 < options.index < _STATE_INDEX_MAX:
+        response = await answer(request, agent, Events(), view, options=options)
+    response.headers["X-Consul-Index"] = str(_index_of(response.body))
     response.hot = None  # it depends on the services of this node, too
     return response
+
+
+def _index_of(events: bytes) -> int:
+    """Return the index of a rendered list: the two halves of the last event's UUID, XORed; 1 for an empty list.
+
+    The Go client computes the same of each event, to find which ones are new.
+    """
+    ids = _ID.findall(events)
+    try:
+        number = uuid.UUID(ids[-1].decode()).int if ids else 0
+    except ValueError:  # an event that was written with an ID of another form
+        number = zlib.crc32(ids[-1]) << 32
+    return (number >> 64) ^ (number & (2**64 - 1)) or 1
 
 
 def _json(event: EventRow) -> dict[str, object]:

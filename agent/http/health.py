@@ -12,6 +12,7 @@ from rostra.agent.checks.check import aggregate
 from rostra.agent.cluster.results import Rendering
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.context import Agent
+from rostra.agent.http.central_config import answer_services
 from rostra.agent.http.declared import read_parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import ReadOptions, answer, read_options
@@ -65,7 +66,7 @@ async def connect(request: Request, agent: Agent) -> Response:
 async def _answer_instances(of: Callable[[str], Any], request: Request, agent: Agent) -> Response:
     name, query = request.require("service", "Missing service name"), request.query
     view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")))
-    response = await answer(request, agent, of(name), view, cacheable=True)
+    response = await answer_services(request, agent, of(name), view, cacheable=True)
     response.headers |= guard_header(response.body)
     return response
 
@@ -143,13 +144,13 @@ def _instances(passing: bool, tags: tuple[str, ...], metas: tuple[str, ...]) -> 
     return _INSTANCE.view(passing, tags, metas, rules=rules_for(passing=passing, tags=tags, metas=metas))
 
 
-_OF_INSTANCES = read_parameters("cached explain filter near passing tag node-meta ns")
-_OF_CHECKS = read_parameters("explain filter near node-meta ns")
+_OF_INSTANCES = read_parameters("cached explain filter near passing tag node-meta ns peer merge-central-config")
+_OF_CHECKS = read_parameters("explain filter near node-meta ns peer")
 ROUTES = (
     Route("GET", "/v1/health/service/{service}", service, at_servers, query=_OF_INSTANCES),
     Route("GET", "/v1/health/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}),
     Route("GET", "/v1/health/ingress/{service}", ingress, at_servers, query=_OF_INSTANCES - {"explain"}),
-    Route("GET", "/v1/health/node/{node}", node, at_servers, query=read_parameters("explain filter ns")),
+    Route("GET", "/v1/health/node/{node}", node, at_servers, query=read_parameters("explain filter ns peer")),
     Route("GET", "/v1/health/checks/{service}", checks, at_servers, query=_OF_CHECKS),
     Route("GET", "/v1/health/state/{state}", state, at_servers, query=_OF_CHECKS),
 )

@@ -9,9 +9,10 @@ from rostra.agent.context import Agent
 from rostra.agent.http.declared import parameters
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.permissions import agent_write, operator_write, row_by_row
-from rostra.agent.http.reads import not_all
+from rostra.agent.http.reads import meant, not_all
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.runtime.consul_version import ANNOUNCED
+from rostra.runtime.filter import ByName, Fields, Kind
 from rostra.server.state.cluster import Members
 from rostra.server.state.rows import MemberRow, read_row
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound
@@ -23,6 +24,8 @@ HOW_OLD_S = 1.0
 #: There is one datacenter and no listener there: what Consul's clients expect to see.
 WAN_PORT = 8302
 _MEMBER_STATUS = {"alive": 1, "leaving": 2, "left": 3, "failed": 4}
+_NUMBERS = "Port Status ProtocolMin ProtocolMax ProtocolCur DelegateMin DelegateMax DelegateCur"
+_FIELDS = Fields(Name=Kind.TEXT, Addr=Kind.TEXT, Tags=ByName(Kind.TEXT), **dict.fromkeys(_NUMBERS.split(), Kind.WHOLE))
 
 
 async def members(request: Request, agent: Agent) -> Response:
@@ -30,7 +33,7 @@ async def members(request: Request, agent: Agent) -> Response:
 
     Better: says how old the list is, where there is no leader to ask.
     """
-    segment = request.query.get("segment")
+    segment, is_meant = request.query.get("segment"), meant(request, _FIELDS)
     if segment and request.query.get("wan"):
         raise BadRequest("Cannot provide a segment with wan=true")
     if segment not in ("", "_all"):
@@ -44,7 +47,7 @@ async def members(request: Request, agent: Agent) -> Response:
         found = [_wan_member_json(row, agent) for row in rows if row.role == "server"]
     else:
         found = [member_json(row, agent) for row in rows]
-    return json_response(found, headers=await _how_old(agent) | not_all(request, hides))
+    return json_response(list(filter(is_meant, found)), headers=await _how_old(agent) | not_all(request, hides))
 
 
 async def _how_old(agent: Agent) -> dict[str, str]:
@@ -132,7 +135,7 @@ async def force_leave(request: Request, agent: Agent) -> Response:
 
 
 ROUTES = (
-    Route("GET", "/v1/agent/members", members, row_by_row, query=parameters("wan segment"), datacenter=False),
+    Route("GET", "/v1/agent/members", members, row_by_row, query=parameters("filter wan segment"), datacenter=False),
     Route("PUT", "/v1/agent/join/{address}", join, agent_write, query=parameters("wan"), datacenter=False),
     Route("PUT", "/v1/agent/leave", leave, agent_write, query=parameters(), datacenter=False),
     Route(

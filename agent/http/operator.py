@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from rostra.agent.context import Agent
@@ -64,11 +65,16 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
             raise NoLeader("No cluster leader: ask with ?stale for what is known here")  # not after seconds of waiting
     answer = await agent.servers.act("raft.configuration", {"stale": stale}, caller=request.caller)
     waiting = () if stale else await agent.servers.act("raft.waiting", {}, caller=request.caller)
+    last_index: dict[str, int] = {}  # only the leader knows them
+    if not stale:
+        with suppress(RostraError):
+            last_index = {row["id"]: row["last_index"] for row in (await _health(request, agent))["servers"]}
     servers = [
         {
             **_server(row),
             "Leader": row["leader"],
             "ProtocolVersion": RAFT_PROTOCOL,
+            "LastIndex": last_index.get(row["id"], 0),
             "Voter": row["suffrage"] == VOTER,
             "Suffrage": row["suffrage"],
         }
@@ -353,7 +359,7 @@ def _cas(request: Request) -> int | None:
 async def features(request: Request, agent: Agent) -> Response:
     """What is newer than the first release, and which server it waits for.
 
-    Better: Consul has no such list.
+    Better: Consul has no such list. Use the path below `/v1/rostra/`: Consul may give the other one a meaning.
     """
     read_options(request, agent)
     try:
@@ -390,4 +396,5 @@ ROUTES = (
     Route("GET", "/v1/operator/autopilot/health", health, at_servers, query=parameters()),
     Route("GET", "/v1/operator/autopilot/state", state, at_servers, query=parameters()),
     Route("GET", "/v1/operator/features", features, at_servers, query=parameters()),
+    Route("GET", "/v1/rostra/features", features, at_servers, query=parameters()),
 )

@@ -11,7 +11,8 @@ import asyncio
 import math
 import random
 import re
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from rostra.agent.cluster.results import Entry, Live, Moment, Rendered, Rendering, RowSet
@@ -114,17 +115,22 @@ async def answer(
     missing_is_404: bool = False,
     content_type: str = JSON_TYPE,
     headers: dict[str, str] | None = None,
+    adapt: Callable[[Rendering], Rendering] | None = None,
 ) -> Response:
     """The view of `query`'s rows as the request asks for it.
 
     `cacheable`: `?cached` is honoured; `always_cached`: as if it were given, for public data, so permissions are not
-    checked again. `missing_is_404`: no rows is an empty 404.
+    checked again. `missing_is_404`: no rows is an empty 404. `adapt` changes the view after `?filter` is in it.
     """
     options = options or read_options(request, agent)
     is_explained, near = False, ""
     if options is not _PLAIN:
         view, is_explained = _as_asked(request, view)
         near = request.query.get("near") if type(query) in OF_NODES else ""
+        if request.query.get("peer"):  # no row is a peer's
+            view = replace(view, key=(view.key, "peer"), shape=None, encode=lambda key, row: b"", keep=None)
+    if adapt is not None:
+        view = adapt(view)
     join, view = view.join, apart(view) if near else view
     cached = always_cached or (cacheable and options.cached)
     hit: bool | None = None
@@ -175,6 +181,7 @@ def consistency_headers(mode: Mode, index: int, barrier: Barrier) -> dict[str, s
     return {
         "X-Consul-Effective-Consistency": CONSISTENCY[mode],
         "X-Consul-Index": str(index or 1),
+        "X-Consul-Query-Backend": "blocking-query",
         "X-Consul-KnownLeader": "true" if barrier.known_leader else "false",
         "X-Consul-LastContact": str(barrier.last_contact_ms),
     }

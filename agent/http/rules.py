@@ -187,6 +187,22 @@ class InState(NamedTuple):
         return Reason("state", f"the check is {self.status}")
 
 
+class Matching(NamedTuple):
+    """A service with an instance that the filter `expression` matches. `names` are those services."""
+
+    names: frozenset[str]
+    expression: str
+
+    def against(self, key: Key, row: Row) -> Collection[str]:
+        return () if key in self.names else (self.expression,)
+
+    def objection(self, found: str) -> Reason:
+        return Reason("filter", f"{found} is true of none of its instances")
+
+    def consent(self, row: Row) -> Reason:
+        return Reason("filter", f"{self.expression} is true of one of its instances")
+
+
 class Among(NamedTuple):
     """A check or service on a node with this in its Meta. Rows do not say that: `names` are the nodes or services."""
 

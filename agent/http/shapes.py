@@ -47,6 +47,9 @@ _ADDRESSES = ByName(Fields(Address=TEXT, Port=WHOLE))
 _WEIGHTS = Fields(Passing=WHOLE, Warning=WHOLE)
 _CONNECT = Fields(Native=SWITCH)
 _PORTS = Each(Fields(Name=TEXT, Port=WHOLE, Default=SWITCH))
+#: Current Consul has these on nodes, services and checks. They are always empty here, as in its community edition.
+_TENANCY = Fields(Namespace=TEXT, Partition=TEXT, PeerName=TEXT)
+_LOCALITY = Fields(Region=TEXT, Zone=TEXT)
 _GATEWAY = Fields(Mode=TEXT)
 _UPSTREAM = Fields(
     DestinationType=TEXT,
@@ -67,13 +70,24 @@ _PROXY = Fields(
     DestinationServiceID=TEXT,
     LocalServiceAddress=TEXT,
     LocalServicePort=WHOLE,
+    Mode=TEXT,
+    TransparentProxy=Fields(OutboundListenerPort=WHOLE, DialedDirectly=SWITCH),
     LocalServiceSocketPath=TEXT,
     Upstreams=Each(_UPSTREAM),
     MeshGateway=_GATEWAY,
     Expose=Fields(Checks=SWITCH, Paths=Each(_EXPOSED)),
 )
-NODE_FIELDS = Fields(ID=TEXT, Node=TEXT, Address=TEXT, Datacenter=TEXT, TaggedAddresses=ByName(TEXT), Meta=ByName(TEXT))
-SERVICE_FIELDS = Fields(
+NODE_FIELDS = _TENANCY | Fields(
+    Locality=_LOCALITY,
+    ID=TEXT,
+    Node=TEXT,
+    Address=TEXT,
+    Datacenter=TEXT,
+    TaggedAddresses=ByName(TEXT),
+    Meta=ByName(TEXT),
+)
+SERVICE_FIELDS = _TENANCY | Fields(
+    Locality=_LOCALITY,
     Kind=TEXT,
     ID=TEXT,
     Service=TEXT,
@@ -89,7 +103,8 @@ SERVICE_FIELDS = Fields(
     Proxy=_PROXY,
     Connect=_CONNECT,
 )
-CATALOG_SERVICE_FIELDS = Fields(
+CATALOG_SERVICE_FIELDS = _TENANCY | Fields(
+    ServiceLocality=_LOCALITY,
     ID=TEXT,
     Node=TEXT,
     Address=TEXT,
@@ -111,7 +126,10 @@ CATALOG_SERVICE_FIELDS = Fields(
     ServiceProxy=_PROXY,
     ServiceConnect=_CONNECT,
 )
-CHECK_FIELDS = Fields(
+CHECK_FIELDS = _TENANCY | Fields(
+    Interval=TEXT,
+    Timeout=TEXT,
+    ExposedPort=WHOLE,
     Node=TEXT,
     CheckID=TEXT,
     Name=TEXT,
@@ -127,6 +145,9 @@ INSTANCE_FIELDS = Fields(Node=NODE_FIELDS, Service=SERVICE_FIELDS, Checks=Each(C
 INTENTION_FIELDS = Fields(
     ID=TEXT,
     Description=TEXT,
+    SourcePeer=TEXT,
+    SourcePartition=TEXT,
+    DestinationPartition=TEXT,
     SourceNS=TEXT,
     SourceName=TEXT,
     DestinationNS=TEXT,
@@ -240,6 +261,7 @@ def check_json(row: Row) -> Json:
         "ServiceName": c.service_name,
         "ServiceTags": c.service_tags,
         "Type": c.type,
+        "ExposedPort": 0,
         "Definition": c.definition,
         "CreateIndex": c.create_index,
         "ModifyIndex": c.modify_index,

@@ -1,4 +1,4 @@
-"""`/v1/txn`: up to 64 operations on keys, nodes, services and checks, all of them or none.
+"""`/v1/txn`: up to 128 operations on keys, nodes, services and checks, all of them or none.
 
 Each verb is one part of a transaction of `server/state/txn.py`. What is wrong whatever the state is, is told here, by
 the same texts. Operations that only read are no command of the log: a server answers them, as new as the request asks.
@@ -12,9 +12,10 @@ from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions.fields import quoted, read
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions.location import locality_of
+from rostra.agent.definitions.schema import LOCALITY, Table, Type, fields
 from rostra.agent.definitions.unknown import drop_empty_unknown
-from rostra.agent.http.catalog import CHECK_IN_CATALOG, SERVICE_IN_CATALOG, check_map, service_map
+from rostra.agent.http.catalog import CHECK_IN_CATALOG, SERVICE_IN_CATALOG, TENANCY, check_map, service_map
 from rostra.agent.http.declared import note_unknown, parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.kv import given_session, locking_session
@@ -34,7 +35,11 @@ _VERSIONED = (*fields(Type.WHOLE, "modify_index"), *fields(Type.UNREAD, "create_
 _ONE_NAMESPACE = fields(Type.NAMESPACE, "namespace")
 _KEY = Table(fields(Type.TEXT, "verb key value session"), fields(Type.WHOLE, "flags index"), _ONE_NAMESPACE)
 _NODE = Table(
-    fields(Type.TEXT, "id node address datacenter"), fields(Type.TEXT_MAP, "tagged_addresses meta"), _VERSIONED
+    fields(Type.TEXT, "id node address datacenter"),
+    fields(Type.TEXT_MAP, "tagged_addresses meta"),
+    fields(LOCALITY, "locality"),
+    TENANCY,
+    _VERSIONED,
 )
 _SERVICE = Table(
     tuple(SERVICE_IN_CATALOG.in_bodies.values()), fields(Type.UNREAD, "content_hash"), _ONE_NAMESPACE, _VERSIONED
@@ -49,7 +54,7 @@ _OPERATION = Table(
 
 
 async def transaction(request: Request, agent: Agent) -> Response:
-    """Does up to 64 operations on keys, nodes, services and checks: all of them, or none.
+    """Does up to 128 operations on keys, nodes, services and checks: all of them, or none.
 
     Each needs the permission of its own route; see [acl.md](acl.md#transactions).
 
@@ -179,6 +184,7 @@ _KEY_VERBS: dict[str, Callable[[str, Given], Any]] = {
     "lock": lambda key, given: _set(key, given, acquire=locking_session(given["session"])),
     "unlock": lambda key, given: _set(key, given, release=given_session(given["session"])),
     "get": lambda key, given: LookAtKey(key),
+    "get-or-empty": lambda key, given: LookAtKey(key, or_empty=True),
     "get-tree": lambda key, given: LookAtTree(key),
     "check-index": lambda key, given: LookAtKey(key, index=given["index"]),
     "check-session": lambda key, given: LookAtKey(key, session=given["session"].lower()),
@@ -247,6 +253,7 @@ def _registration(node: Given) -> dict[str, Any]:
         "node_id": node["id"],
         "tagged_addresses": node["tagged_addresses"],
         "node_meta": node["meta"],
+        "locality": locality_of(node["locality"]),
     }
 
 

@@ -11,14 +11,26 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
-from rostra.agent.cluster.results import Entry
+from rostra.agent.cluster.results import RowSet
 from rostra.agent.cluster.servers_port import Row
 from rostra.agent.context import Agent
-from rostra.agent.http.declared import read_parameters
-from rostra.agent.http.permissions import at_servers
-from rostra.agent.http.reads import read_options
+from rostra.agent.http.declared import parameters, read_parameters
+from rostra.agent.http.errors import HttpError
+from rostra.agent.http.permissions import anybody, at_servers
+from rostra.agent.http.reads import consistency_headers, meant, not_all, read_options
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json
-from rostra.agent.http.shapes import as_array, check_json, node_json, service_json
+from rostra.agent.http.shapes import (
+    CHECK_FIELDS,
+    INSTANCE_FIELDS,
+    NODE_FIELDS,
+    SERVICE_FIELDS,
+    as_array,
+    check_json,
+    instance_json,
+    node_json,
+    service_json,
+)
+from rostra.runtime.filter import Each, Fields
 from rostra.server.state.catalog import Nodes, NodeServices, Services, mesh_destination
 from rostra.server.state.health import Checks, NodeChecks
 from rostra.server.state.rows import CheckRow, ServiceRow, read_row
@@ -29,6 +41,7 @@ LOOK_EVERY_S = 1.0
 _AT_ONCE = 50
 _SOURCE = "external-source"  # in a service's Meta: who registered it
 _PARTS = frozenset(("ID", "Node", "Address", "TaggedAddresses", "Meta"))
+_NODE_FIELDS = NODE_FIELDS | Fields(Services=Each(SERVICE_FIELDS), Checks=Each(CHECK_FIELDS))
 
 Json = dict[str, Any]
 V = TypeVar("V")
@@ -37,16 +50,18 @@ V = TypeVar("V")
 class Lists(NamedTuple):
     """What was read, and the headers that say how new it is."""
 
-    entries: list[Entry]
+    entries: list[RowSet]
     headers: dict[str, str]
 
 
 async def nodes(request: Request, agent: Agent) -> Response:
     """Every node with its services and checks, for a page in the browser."""
+    is_meant = meant(request, _NODE_FIELDS)
     found = await read_lists(request, agent, Nodes(), Services(), Checks())
     of_nodes, of_services, of_checks = (entry.rows for entry in found.entries)
     services, checks = await _on_nodes(of_services, _service), await _on_nodes(of_checks, _check)
-    shown = [dump_json(_node(row, services[name], checks[name])) async for name, row in in_turns(of_nodes)]
+    every = (_node(row, services[name], checks[name]) async for name, row in in_turns(of_nodes))
+    shown = [dump_json(one) async for one in every if is_meant(one)]
     return Response(200, as_array(shown), found.headers)
 
 
@@ -64,17 +79,22 @@ async def node(request: Request, agent: Agent) -> Response:
 
 async def services(request: Request, agent: Agent) -> Response:
     """Every service at a glance: where it runs, and how many checks pass."""
-    found = await read_lists(request, agent, Services(), Checks())
-    of_services, of_checks = (entry.rows for entry in found.entries)
-    statuses: defaultdict[tuple[str, str], list[str]] = defaultdict(list)  # by node, and service id or ""
+    is_meant, is_filtered = meant(request, INSTANCE_FIELDS), bool(request.query.get("filter"))
+    found = await read_lists(request, agent, Services(), Checks(), Nodes())
+    of_services, of_checks, of_nodes = (entry.rows for entry in found.entries)
+    checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)  # by node, and service id or ""
     async for _, row in in_turns(of_checks):
         check = read_row(CheckRow, row)
-        statuses[check.node, check.service_id].append(check.status)
+        checks[check.node, check.service_id].append(check)
     named: defaultdict[str, _Summary] = defaultdict(_Summary)
     async for _, row in in_turns(of_services):
         service = read_row(ServiceRow, row)
         # What is wrong with a node counts for each instance on it.
-        named[service.name].add(service, [*statuses[service.node, ""], *statuses[service.node, service.id]])
+        own = [*checks[service.node, ""], *checks[service.node, service.id]]
+        if not is_filtered or (
+            service.node in of_nodes and is_meant(instance_json((of_nodes[service.node], row, own)))
+        ):
+            named[service.name].add(service, [check.status for check in own])
     shown = [dump_json(summary.shown(name)) async for name, summary in in_turns(dict(sorted(named.items())))]
     return Response(200, as_array(shown), found.headers)
 
@@ -83,6 +103,11 @@ async def gateway_services(request: Request, agent: Agent) -> Response:
     """Always empty; `/v1/catalog/gateway-services` has the services of a gateway."""
     request.require("gateway", "Missing gateway name")
     return Response(200, b"[]", (await read_lists(request, agent, Services())).headers)
+
+
+async def metrics_proxy(request: Request, agent: Agent) -> Response:
+    """Always 404, as in Consul without `ui_config.metrics_proxy`: Rostra's web UI needs no metrics server."""
+    raise HttpError(404, "Metrics proxy is not enabled")
 
 
 async def read_lists(request: Request, agent: Agent, *queries: Any) -> Lists:
@@ -99,14 +124,10 @@ async def read_lists(request: Request, agent: Agent, *queries: Any) -> Lists:
         if index > options.index or left_s <= 0:
             break
         await asyncio.sleep(min(LOOK_EVERY_S, left_s))
-    barrier = found[0][1]
-    headers = {
-        "Content-Type": JSON_TYPE,
-        "X-Consul-Index": str(max(1, index)),
-        "X-Consul-KnownLeader": "true" if barrier.known_leader else "false",
-        "X-Consul-LastContact": str(barrier.last_contact_ms),
-    }
-    return Lists([entry for entry, _ in found], headers)
+    headers = {"Content-Type": JSON_TYPE} | consistency_headers(options.mode, index, found[0][1])
+    if request.query.get("peer"):  # no row is a peer's
+        return Lists([RowSet() for _ in found], headers)
+    return Lists([entry for entry, _ in found], headers | not_all(request, any(entry.hides for entry, _ in found)))
 
 
 async def in_turns(found: Mapping[Any, V]) -> AsyncGenerator[tuple[Any, V], None]:
@@ -185,9 +206,10 @@ def _sorted(names: set[str]) -> list[str] | None:
 
 
 ROUTES = (
-    Route("GET", "/v1/internal/ui/nodes", nodes, at_servers, query=read_parameters("ns")),
-    Route("GET", "/v1/internal/ui/node/{node}", node, at_servers, query=read_parameters("ns")),
-    Route("GET", "/v1/internal/ui/services", services, at_servers, query=read_parameters("ns")),
+    Route("GET", "/v1/internal/ui/nodes", nodes, at_servers, query=read_parameters("filter ns peer")),
+    Route("GET", "/v1/internal/ui/node/{node}", node, at_servers, query=read_parameters("ns peer")),
+    Route("GET", "/v1/internal/ui/services", services, at_servers, query=read_parameters("filter ns peer")),
+    Route("GET", "/v1/internal/ui/metrics-proxy/{name}", metrics_proxy, anybody, query=parameters()),
     Route(
         "GET",
         "/v1/internal/ui/gateway-services-nodes/{gateway}",

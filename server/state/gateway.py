@@ -73,10 +73,12 @@ class GatewayServices:
         gateway, entry = gateway_named(view.tables, self.gateway), find_entry(view.tables, key)
         if gateway is None or entry is None or (entry is not gateway and gateway["Kind"] != API):
             return None
+        stored = view.tables.entries.rows[key_of(gateway)]
         return tuple(
             {"Gateway": {"Name": gateway["Name"]}, "Service": {"Name": service["Name"]}, "GatewayKind": gateway["Kind"]}
             | ({"Port": listener["Port"], "Protocol": listener.get("Protocol", "tcp")} if listener else {})
             | {name: service[name] for name in _SHOWN if name in service}
+            | {"CreateIndex": stored.create_index, "ModifyIndex": stored.modify_index}
             for listener, service in islice(behind(gateway, [entry]), _OF_ENTRY_MAX)
         )
 

@@ -25,7 +25,9 @@ from rostra.wire.codec import Unknown, Vocabulary, encode_value
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError, TooLarge
 from rostra.wire.level import Since
 
-PARTS_MAX = 64
+PARTS_MAX = 128
+#: The limit at feature level 3, and so of every command without `is_large`.
+SMALL_PARTS_MAX = 64
 #: What a transaction shows. Every server remembers the result of a command until its sender has it.
 SHOWN_ROWS_MAX, SHOWN_BYTES_MAX = 2048, 1 << 20
 #: Keys that one read-only transaction may skip because the caller may not read them. It runs without yielding.
@@ -48,13 +50,14 @@ _pack = msgpack.Packer(use_bin_type=True).pack
 @dataclass(frozen=True, slots=True)
 class LookAtKey:
     """The row of a key. `index`: only if its modify_index is this; `session`: only if that one holds it, "" = nobody.
-    `is_absent`: only if there is no such key."""
+    `is_absent`: only if there is no such key. `or_empty`: a missing key is shown as one without a value."""
 
     kind: ClassVar[str] = "look.key"
     key: str
     index: int | None = None
     session: str | None = None
     is_absent: bool = False
+    or_empty: Annotated[bool, Since(4)] = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.key_read(self.key)
@@ -66,6 +69,8 @@ class LookAtKey:
                 raise Conflict(f"{name} exists")
             return ()
         checked = "index" if self.index is not None else "session" if self.session is not None else ""
+        if row is None and self.or_empty:
+            return (KVRow(self.key, b""),)
         if row is None:
             raise NotFound(f"{f'failed to check {checked}, ' if checked else ''}{name} doesn't exist")
         if not checked:
@@ -132,6 +137,7 @@ class Transact:
 
     `is_aborted`: the agent has already refused another operation of the request. The parts run only to report their own
     errors and are always rolled back. The outcome then has an additional error, at the position after the last part.
+    `is_large`: it has more than SMALL_PARTS_MAX parts, which older servers refuse.
     """
 
     kind: ClassVar[str] = "txn.apply"
@@ -139,28 +145,33 @@ class Transact:
     made_of: ClassVar[str] = "parts"
     parts: tuple[tuple[str, dict[str, Any]], ...]
     is_aborted: Annotated[bool, Since(4)] = False
+    is_large: Annotated[bool, Since(4)] = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        return all(part.allowed(can, tables) for part in _read(_PARTS, self.parts))
+        return all(part.allowed(can, tables) for part in self._decoded())
 
     def before_log(self, leader: Leader) -> Transact:
         """What the leader decides about its parts. Raises BadRequest for what no server could apply."""
-        parts = _read(_PARTS, self.parts)
+        parts = self._decoded()
         logged = [part.before_log(leader) if hasattr(part, "before_log") else part for part in parts]
         return self if logged == parts else transact(logged, is_aborted=self.is_aborted)
 
     def apply(self, tx: Tx) -> Outcome:
-        outcome = _run(_read(_PARTS, self.parts), tx, _do)
+        outcome = _run(self._decoded(), tx, _do)
         if self.is_aborted:
             outcome = (*outcome[0], (len(self.parts), "another operation of the transaction is invalid")), ()
         if outcome[0]:
             tx.rollback()
         return outcome
 
+    def _decoded(self) -> list[Any]:
+        return _read(_PARTS, self.parts, PARTS_MAX if self.is_large else SMALL_PARTS_MAX)
+
 
 def transact(parts: Iterable[Any], *, is_aborted: bool = False) -> Transact:
     """The command that is made of these."""
-    return Transact(tuple(map(encode_value, parts)), is_aborted)
+    encoded = tuple(map(encode_value, parts))
+    return Transact(encoded, is_aborted, is_large=len(encoded) > SMALL_PARTS_MAX)
 
 
 def denied_parts(parts: Any, can: Authorizer, who: str, tables: Tables) -> tuple[tuple[int, str], ...]:
@@ -212,16 +223,16 @@ class Looks:
 
 
 def _is_check(part: Any) -> bool:
-    return isinstance(part, LookAtKey) and part != LookAtKey(part.key)
+    return isinstance(part, LookAtKey) and part != LookAtKey(part.key, or_empty=part.or_empty)
 
 
 class TransactionResource(Resource, commands=(Transact,)):
     """It has nothing of its own."""
 
 
-def _read(known: Vocabulary, parts: Any) -> list[Any]:
-    if len(parts) > PARTS_MAX:
-        raise BadRequest(f"Transaction contains too many operations ({len(parts)} > {PARTS_MAX})")
+def _read(known: Vocabulary, parts: Any, limit: int = PARTS_MAX) -> list[Any]:
+    if len(parts) > limit:
+        raise BadRequest(f"Transaction contains too many operations ({len(parts)} > {limit})")
     return [known.decode(kind, fields) for kind, fields in parts]
 
 

@@ -60,7 +60,10 @@ class Closed:
 
     def state(self) -> list[Any]:
         """All that an attack could have changed, as the management token sees it."""
-        return [self.ask("GET", path, token=MANAGEMENT).json() for path in _STATE]
+        state = {path: self.ask("GET", path, token=MANAGEMENT).json() for path in _STATE}
+        for server in state["/v1/operator/raft/configuration"]["Servers"]:
+            del server["LastIndex"]  # the servers' own writes move it
+        return list(state.values())
 
 
 _STATE = (

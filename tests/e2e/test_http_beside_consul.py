@@ -31,7 +31,7 @@ from rostra.agent.http.routing import Route, Router
 from tests.support.processes import REPO, Agent, NotYet, Processes, eventually, new_host
 from tests.support.real_consul import Asked, needs_consul, running_consul
 from tests.unit.acl.test_rights_against_consul import ACLS
-from tests.unit.agent.http.test_against_consul import UUID, Both
+from tests.unit.agent.http.test_against_consul import UUID, Both, as_in_1_8
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -124,8 +124,8 @@ _PARSED = re.compile(
     r"(decode failed|decoding failed|parse body|decode request body|evaluator: \d+:|parsing|Bad node ID).*", re.DOTALL
 )
 _FRAMING = ("connection", "content-length", "date", "transfer-encoding")
-#: Consul has it since 1.11.
-_NEWER = "x-consul-results-filtered-by-acls"
+#: Later versions of Consul have these.
+_NEWER = ("x-consul-results-filtered-by-acls", "x-consul-default-acl-policy", "x-consul-query-backend")
 
 
 @dataclass
@@ -139,7 +139,7 @@ class Answer:
 
 def plain(value: Any, name: str = "") -> Any:
     if isinstance(value, dict):
-        shown = {key: plain(v, key) for key, v in value.items()}
+        shown = {key: plain(v, key) for key, v in as_in_1_8(value).items()}
         if "ModifyIndex" in value and value.get("Node") != "o":  # how often a node of its own is written, each decides
             shown["ModifyIndex"] = "as created" if value["ModifyIndex"] == value["CreateIndex"] else "later"
         return shown
@@ -256,7 +256,7 @@ class Beside:
 
 def _told(headers: dict[str, str], *, has_text: bool) -> dict[str, str]:
     """Without framing, what this project adds, and numbers that each side counts for itself."""
-    told = {n: v for n, v in headers.items() if n not in (*_FRAMING, _NEWER) and not n.startswith("x-rostra-")}
+    told = {n: v for n, v in headers.items() if n not in (*_FRAMING, *_NEWER) and not n.startswith("x-rostra-")}
     if told.get("x-consul-knownleader") == "false":
         del told["x-consul-knownleader"]
     if not has_text:
@@ -342,9 +342,14 @@ ONLY_OURS = re.compile(
     "|agent/(connect/(prox|envoy|flows)|dns|leave|metrics/(certificates|proxies|stream)|version)"
     "|connect/ca/(chain|csr|health|rotation|status)|connect/(connections|flows|traffic)"
     "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|guard|join|node|raft/transfer-leader|revoked|usage)).*"
+    "|/v1/(peering|(ex|im)ported-services|rostra/|internal/(federation-state|ui/(exported-services|metrics-proxy)))"
     "|/v1/internal/page/|/v1/connect/intentions/(explain|lint)"
     "|POST /v1/operator/raft/peer|PUT /v1/agent/service/register/preview|/v1/config/(apply|schema)"
 )
+
+
+#: Consul 1.8.7 ignores `?filter` on these.
+_FILTERED_LATER = {"/v1/catalog/services", "/v1/agent/members", "/v1/config/{entry}"}
 
 
 def test_every_route_is_asked_with_all_its_parameters() -> None:
@@ -358,5 +363,6 @@ def test_every_route_is_asked_with_all_its_parameters() -> None:
         if not ONLY_OURS.search(f"{route.method} {route.path}"):
             wanted = {"", *(route.query or ())} - EVERYWHERE - {"explain", "why", "keep", "force"}
             wanted -= {"cas"} if "/acl/" in route.path else set()
+            wanted -= {"peer", "merge-central-config"} | ({"filter"} if route.path in _FILTERED_LATER else set())
             missing[f"{route.method} {route.path}"] = wanted - asked[route]
     assert not {route: names for route, names in missing.items() if names}

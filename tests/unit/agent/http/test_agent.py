@@ -94,6 +94,7 @@ SHOWN = {
     "Address": "",
     "Weights": {"Passing": 1, "Warning": 1},
     "EnableTagOverride": False,
+    "Datacenter": "dc1",
 }
 
 
@@ -102,6 +103,7 @@ async def test_a_registered_service_is_shown_as_consul_shows_it() -> None:
         assert await a.put("/v1/agent/service/register", Y1) == (200, "")
         assert await a.get("/v1/agent/services") == {"y1": SHOWN}
         shown = await a.get("/v1/agent/service/y1")
+        assert await a.put("/v1/agent/service/register", {**Y1, "Datacenter": "dc1", "Later": 0}) == (200, "")
         assert {**SHOWN, "ContentHash": shown["ContentHash"]} == shown
         assert (await a.get("/v1/agent/checks"))["mine"] == {
             "Node": "o",
@@ -114,6 +116,7 @@ async def test_a_registered_service_is_shown_as_consul_shows_it() -> None:
             "ServiceName": "y",
             "ServiceTags": [],
             "Type": "ttl",
+            "ExposedPort": 0,
             "Definition": {},
             "CreateIndex": 0,
             "ModifyIndex": 0,
@@ -138,6 +141,7 @@ async def test_a_sidecar_is_shown_as_consul_shows_it() -> None:
             "Address": "",
             "Weights": {"Passing": 1, "Warning": 1},
             "EnableTagOverride": False,
+            "Datacenter": "dc1",
             "Proxy": {
                 "DestinationServiceName": "x",
                 "DestinationServiceID": "x1",

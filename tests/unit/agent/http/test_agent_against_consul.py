@@ -17,7 +17,7 @@ from rostra.wire.errors import NotFound
 from tests.support.real_consul import Asked, needs_consul
 from tests.support.store_servers import StoreServers
 from tests.unit.agent.http.conftest import Api, make_api
-from tests.unit.agent.http.test_against_consul import Both
+from tests.unit.agent.http.test_against_consul import Both, as_in_1_8
 
 pytestmark = needs_consul
 
@@ -27,7 +27,9 @@ HEADERS = ("X-Consul-Reason", "Allow", "Content-Type")
 def shown(value: Any) -> Any:
     """Without what each chooses by itself, such as the order of checks."""
     if isinstance(value, dict):
-        return {k: shown(v) for k, v in value.items() if k not in ("ContentHash", "CreateIndex", "ModifyIndex")}
+        return {
+            k: shown(v) for k, v in as_in_1_8(value).items() if k not in ("ContentHash", "CreateIndex", "ModifyIndex")
+        }
     return sorted((shown(v) for v in value), key=repr) if isinstance(value, list) else value
 
 

@@ -11,6 +11,8 @@ from rostra.agent.definitions.schema import SERVICE
 from rostra.agent.definitions.unknown import drop_empty_unknown
 from rostra.cli.entry_files import read_files
 from rostra.mesh.entries import decode
+from rostra.server.state.ca import SetRoot
+from tests.unit.agent.http.test_connect import ROOT
 
 PUT = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n%s\r\n%s"
 CLOSE = b"Connection: close\r\n"
@@ -92,3 +94,18 @@ def test_entry_file_with_an_empty_unknown_field_is_read_with_a_warning(tmp_path,
 
 def test_servers_still_refuse_every_unknown_field_of_an_entry():
     assert decode({"Kind": "service-defaults", "Name": "s", "Later": False}).faults
+
+
+async def test_responses_have_the_headers_of_current_consul(api):
+    for _ in range(3):  # the last one is a stored response
+        headers = (await api.get("/v1/health/service/web")).headers
+        assert headers["X-Consul-Default-ACL-Policy"] == "allow"
+        assert headers["X-Consul-Query-Backend"] == "blocking-query"
+
+
+async def test_discovery_chain_has_the_fields_of_current_consul(api):
+    api.servers.apply(SetRoot(ROOT, "key"))
+    await api.put("/v1/config", {"Kind": "service-resolver", "Name": "b", "ConnectTimeout": "7s"})
+    a, b = [(await api.get(f"/v1/discovery-chain/{name}")).json["Chain"] for name in "ab"]
+    assert (a["Default"], "Default" in b) == (True, False)
+    assert [target["ConnectTimeout"] for chain in (a, b) for target in chain["Targets"].values()] == ["5s", "7s"]

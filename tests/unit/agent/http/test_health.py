@@ -61,6 +61,7 @@ async def test_an_instance_has_its_node_and_the_node_s_checks_before_its_own(fil
             "ServiceName": "",
             "ServiceTags": [],
             "Type": "",
+            "ExposedPort": 0,
             "Definition": {},
         },
         {
@@ -74,6 +75,7 @@ async def test_an_instance_has_its_node_and_the_node_s_checks_before_its_own(fil
             "ServiceName": "web",
             "ServiceTags": ["a", "b"],
             "Type": "",
+            "ExposedPort": 0,
             "Definition": {},
         },
     ]

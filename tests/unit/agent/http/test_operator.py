@@ -46,7 +46,10 @@ async def test_the_configuration_has_consuls_fields_and_ours(api):
     api.servers.acts |= {
         "raft.configuration": {"index": 12, "members": servers},
         "raft.waiting": [waiting],
+        "autopilot.health": {"servers": [condition(servers[0])]},
+        "feature.list": {"level": 4, "wanted": 4, "features": [], "servers": []},
     }
+    assert (await api.get("/v1/rostra/features")).json == (await api.get("/v1/operator/features")).json
     body = (await api.get("/v1/operator/raft/configuration")).json
     assert body["Index"] == 12
     assert body["Servers"][0] == {
@@ -55,6 +58,7 @@ async def test_the_configuration_has_consuls_fields_and_ours(api):
         "Address": "127.0.0.1:8300",
         "Leader": True,
         "ProtocolVersion": "3",
+        "LastIndex": 7,
         "Voter": True,
         "Suffrage": "voter",
     }

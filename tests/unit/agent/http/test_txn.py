@@ -75,9 +75,9 @@ async def test_a_body_that_is_no_transaction_gets_one_line(api, body, text):
 
 
 async def test_a_transaction_has_sixty_four_operations_at_most(api):
-    assert (await api.put("/v1/txn", [kv("set")] * 64)).status == 200
-    reply = await api.put("/v1/txn", [kv("get")] * 65)
-    assert (reply.status, reply.text) == (413, "Transaction contains too many operations (65 > 64)")
+    assert (await api.put("/v1/txn", [kv("set")] * 128)).status == 200
+    reply = await api.put("/v1/txn", [kv("get")] * 129)
+    assert (reply.status, reply.text) == (413, "Transaction contains too many operations (129 > 128)")
 
 
 async def test_a_transaction_may_be_larger_than_a_value_in_it():
@@ -167,3 +167,11 @@ async def test_invalid_operation_is_reported_while_servers_are_too_old_to_try_th
     api.servers.write_errors.append(Conflict("txn.apply needs level 4"))
     reply = await api.put("/v1/txn", [kv("cas", "b", Index=0), kv("lock")])
     assert reply.json["Errors"] == [{"OpIndex": 1, "What": "missing session"}]
+
+
+async def test_get_or_empty_shows_a_missing_key_without_a_value(api):
+    empty = {"LockIndex": 0, "Key": "b", "Flags": 0, "Value": None, "CreateIndex": 0, "ModifyIndex": 0}
+    written = await api.put("/v1/txn", [kv("set", value="1"), kv("get-or-empty"), kv("get-or-empty", "b")])
+    read = await api.put("/v1/txn", [kv("get-or-empty"), kv("get-or-empty", "b")])
+    assert written.json["Results"][1:] == read.json["Results"]
+    assert (read.json["Results"][0]["KV"]["Value"], read.json["Results"][1]["KV"]) == ("MQ==", empty)

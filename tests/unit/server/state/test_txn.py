@@ -11,6 +11,7 @@ from rostra.acl.rights import Rights
 from rostra.server.state import txn
 from rostra.server.state.catalog import Deregister, NodeServices, Register
 from rostra.server.state.kv import NEVER, DeleteKey, DeleteTree, GetKey, KeyNames, SetKey
+from rostra.server.state.needs import NEEDS
 from rostra.server.state.session import CreateSession, Sessions
 from rostra.server.state.txn import (
     PARTS_MAX,
@@ -245,3 +246,16 @@ def test_read_only_transaction_skips_a_limited_number_of_unreadable_keys(log, mo
     assert Looks([encode_value(LookAtTree("a"))] * 2).outcome(log.store.tables, nobody) == ((), ())
     ((_, error),), _ = Looks([encode_value(LookAtTree(""))]).outcome(log.store.tables, nobody)
     assert "keys that the token may not read" in error
+
+
+@pytest.mark.parametrize(
+    ("parts", "level"),
+    [([LookAtKey("a")] * 64, 3), ([LookAtKey("a")] * 65, 4), ([LookAtKey("a", or_empty=True)], 4)],
+)
+def test_large_transactions_and_get_or_empty_need_feature_level_4(parts, level):
+    assert NEEDS.level(*encode_value(transact(parts))) == level
+
+
+def test_unmarked_transaction_keeps_the_limit_of_older_servers():
+    with pytest.raises(BadRequest, match="65 > 64"):
+        Transact((("kv.delete", {"key": "a"}),) * 65).before_log(closing())

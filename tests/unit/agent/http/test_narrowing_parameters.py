@@ -1,0 +1,117 @@
+"""Parameters that narrow a result are applied or refused, never dropped; and the routes of peering, which are empty."""
+
+from __future__ import annotations
+
+import asyncio
+from urllib.parse import quote
+
+import pytest
+
+from rostra.mesh.entries import KINDS
+
+PROXY = {"DestinationServiceName": "web", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 1}]}
+SERVICES = {
+    "n1": [{"Service": "web", "Tags": ["v1"]}, {"Service": "p", "Kind": "connect-proxy", "Port": 2, "Proxy": PROXY}],
+    "n2": [{"Service": "web", "Tags": ["v2"], "Port": 80}, {"Service": "db"}],
+}
+
+
+@pytest.fixture
+async def api(api):
+    for node, services in SERVICES.items():
+        for service in services:
+            body = {"Node": node, "Address": "10.0.0.1", "NodeMeta": {"rack": node}, "Service": service}
+            check = {"Name": service["Service"], "ServiceID": service["Service"]}
+            assert (await api.put("/v1/catalog/register", {**body, "Check": check})).status == 200
+    return api
+
+
+async def defaults(api, name, protocol):
+    assert (await api.put("/v1/config", {"Kind": "service-defaults", "Name": name, "Protocol": protocol})).json
+
+
+@pytest.mark.parametrize(
+    "path",
+    """catalog/nodes? catalog/services? catalog/services?node-meta=rack:n1 catalog/services?filter=ServicePort==80
+    catalog/service/web?near=n1 catalog/connect/web?merge-central-config catalog/node/n1? health/service/web?cached
+    health/connect/web? health/node/n1? health/checks/web? health/state/any? health/state/any?node-meta=rack:n1
+    internal/ui/nodes? internal/ui/services?""".split(),  # noqa: SIM905
+)
+async def test_peer_never_gives_local_rows(api, path):
+    assert (await api.get(f"/v1/{path}&peer=")).json
+    reply = await api.get(f"/v1/{path}&peer=other")
+    assert (reply.status, bool(reply.json), reply.headers["X-Rostra-Warning"]) == (200, False, None)
+    assert (await api.get(f"/v1/{path}")).json
+
+
+async def test_sameness_group_is_refused(api):
+    reply = await api.get("/v1/health/service/web?sameness-group=g")
+    assert (reply.status, '"sameness-group"' in reply.text) == (400, True)
+
+
+async def test_service_names_are_filtered_by_their_instances(api):
+    async def names(expression, more=""):
+        return (await api.get(f"/v1/catalog/services?filter={quote(expression)}{more}")).json
+
+    assert await names("v2 in ServiceTags") == {"web": ["v2"]}
+    assert await names("NodeMeta.rack == n2") == {"db": [], "web": ["v2"]}
+    assert await names("ServiceName == web", "&node-meta=rack:n1") == {"web": ["v1"]}
+    explained = await names("ServicePort == 80", "&explain")
+    assert {one["Service"]: one["In"] for one in explained["Candidates"]} == {"db": False, "p": False, "web": True}
+
+
+async def test_lists_of_the_web_ui_are_filtered(api):
+    assert [one["Node"] for one in (await api.get("/v1/internal/ui/nodes?filter=Services.Port==80")).json] == ["n2"]
+    (web,) = (await api.get("/v1/internal/ui/services?filter=Service.Port==80")).json
+    assert (web["Name"], web["Nodes"]) == ("web", ["n2"])
+
+
+async def test_newer_selectors_are_empty(api):
+    expression = 'Service.PeerName == "" and Node.Partition == "" and "/Service/Port" == 80'
+    assert len((await api.get(f"/v1/health/service/web?filter={quote(expression)}")).json) == 1
+
+
+async def test_entries_are_filtered(api):
+    await defaults(api, "web", "http")
+    await defaults(api, "db", "tcp")
+    assert [one["Name"] for one in (await api.get("/v1/config/service-defaults?filter=Protocol==http")).json] == ["web"]
+    assert (await api.get("/v1/config/service-defaults?filter=Protocl==http")).status == 500
+    for kind in KINDS:
+        assert (await api.get(f"/v1/config/{kind}?filter=Name==x")).json == []
+
+
+async def test_proxies_are_shown_with_central_defaults_and_a_change_of_these_ends_a_blocking_query(api, monkeypatch):
+    monkeypatch.setattr("rostra.agent.http.ui.LOOK_EVERY_S", 0.01)
+    await defaults(api, "web", "http")
+    path = "/v1/health/connect/web?merge-central-config"
+    first = await api.get(path)
+    proxy = first.json[0]["Service"]["Proxy"]
+    assert proxy["Config"] == {"protocol": "http"}
+    assert (await api.get("/v1/catalog/connect/web?merge-central-config")).json[0]["ServiceProxy"] == proxy
+    assert (await api.get("/v1/catalog/node-services/n1?merge-central-config")).json["Services"][0]["Proxy"] == proxy
+    assert "Config" not in (await api.get("/v1/health/connect/web")).json[0]["Service"]["Proxy"]
+    waiting = asyncio.ensure_future(api.get(f"{path}&index={first.index}&wait=15s"))
+    assert not (await asyncio.wait([waiting], timeout=0.05))[0]
+    await defaults(api, "db", "grpc")
+    second = await waiting
+    assert second.json[0]["Service"]["Proxy"]["Upstreams"][0]["Config"] == {"protocol": "grpc"}
+    assert second.index > first.index
+
+
+async def test_there_are_no_peerings(api):
+    for path in ("peerings", "exported-services", "imported-services", "internal/federation-states"):
+        reply = await api.get(f"/v1/{path}")
+        assert (reply.json, reply.index > 0) == ([], True)
+    assert (await api.get("/v1/peering/a")).status == 404
+    assert (await api.call("POST", "/v1/peering/token", {"PeerName": "a"})).status == 400
+
+
+async def test_services_of_a_gateway_have_the_indexes_of_its_entry(api):
+    await api.put("/v1/config", {"Kind": "terminating-gateway", "Name": "g", "Services": [{"Name": "db"}]})
+    (row,) = (await api.get("/v1/catalog/gateway-services/g")).json
+    assert (row["CreateIndex"], row["ModifyIndex"]) == (api.servers.store.index,) * 2
+
+
+async def test_members_are_filtered(api):
+    assert [one["Name"] for one in (await api.get("/v1/agent/members?filter=Tags.role==consul")).json] == ["s1"]
+    assert (await api.get("/v1/agent/members?filter=Status==4")).json == []
