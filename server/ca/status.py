@@ -59,10 +59,10 @@ def health_of(ca: Authority, opened: Container[str], now_ms: int) -> dict[str, A
 
 def warnings_of(config: dict[str, Any], root: RootRow) -> list[str]:
     """Say what is probably not meant in a Vault configuration that works. This does not affect the CA's health."""
-    settings, given, found = settings_of(config), config.get("Config", {}), []
+    settings, given = settings_of(config), config.get("Config", {})
     if settings.provider != "vault":
-        return found
-    life = lives(root)[-1]
+        return []
+    found, life = [], lives(root)[-1]
     if (hours := (life.ends_ms - life.begins_ms) // 3_600_000) < settings.intermediate_ttl_s / 3600 / 2:
         found.append(
             f"the intermediate is valid for only {hours}h, but IntermediateCertTTL is"
