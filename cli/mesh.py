@@ -106,8 +106,23 @@ def _upstreams(call: Call, proxy: Json, settings: Json, only: str) -> list[Json]
     return found or [{"DestinationName": only}] * bool(only and settings.get("Mode") == "transparent")
 
 
+def _of_query(call: Call, source: str, name: str) -> Iterator[Link]:
+    try:
+        found = call.client.get(path("query", name, "execute"), {"connect": "true"})
+    except Failed as error:
+        yield Link(f"query {name}", str(error), "create that prepared query, or correct the upstream's name")
+        return
+    yield _intention(call, source, found["Service"], "tcp")
+    count = len(found["Nodes"] or ())
+    fix = "" if count else "check the query's tags and metadata against those of the sidecars"
+    yield Link(f"query {name}", f"{count} healthy of {found['Service']}", fix)
+
+
 def _of_upstream(call: Call, source: str, upstream: Json) -> Iterator[Link]:
     client, name = call.client, upstream["DestinationName"]
+    if upstream.get("DestinationType") == "prepared_query":
+        yield from _of_query(call, source, name)
+        return
     try:
         chain = client.get(path("discovery-chain", name))["Chain"]
     except Failed as error:

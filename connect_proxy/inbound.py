@@ -105,10 +105,15 @@ class Inbound:
     def has_room(self, admitted: int) -> bool:
         return not 0 < self._snapshot.inbound_connections_max <= admitted
 
-    def local(self) -> Dial | None:
-        """Where the application listens; None when it does not."""
+    def local(self, port_name: str = "") -> Dial | None:
+        """Where the application listens; None when it does not. `port_name`: the server name of a named port."""
         local, timeout_s = self._snapshot.local, self._snapshot.local_connect_timeout_ms / 1000
-        return Dial(local.host, local.port, timeout_s) if local and local.port else None
+        if local is None:
+            return None
+        if port_name:
+            named = (one.port for one in self._snapshot.ports if one.server_name == port_name)
+            return next((Dial(local.host, port, timeout_s) for port in named), None)
+        return Dial(local.host, local.port, timeout_s, path=local.path) if local.port or local.path else None
 
 
 #: `refused(certificate, reason, decision)`: the shell logs and counts it.
@@ -140,12 +145,13 @@ class Guests:
 class InboundPolicy:
     """`session.Policy` of one connection to the public listener."""
 
-    __slots__ = ("_dialled", "_guests", "edge", "peer_service")
+    __slots__ = ("_dialled", "_guests", "_port_name", "edge", "peer_service")
     dials_first, tries = False, 1
 
     def __init__(self, guests: Guests) -> None:
         self._guests = guests
         self._dialled = False
+        self._port_name = ""
         self.peer_service = ""  # the admitted peer's service
         self.edge = _STRANGER
         guests.unidentified[self] = None
@@ -166,7 +172,7 @@ class InboundPolicy:
             guests.refused(certificate, "over_limit", None)
             return Refusal("over_limit")
         guests.admitted += 1
-        self.peer_service = identity.service
+        self.peer_service, self._port_name = identity.service, certificate.port_name
         guests.by_source.setdefault(self.peer_service, {})[self] = None
         return None
 
@@ -174,7 +180,7 @@ class InboundPolicy:
         if self._dialled:
             return None
         self._dialled = True
-        return self._guests.rules.local()
+        return self._guests.rules.local(self._port_name)
 
     def failed(self, reason: str) -> None:
         self._guests.local_failed(reason)

@@ -15,7 +15,7 @@ from urllib.parse import unquote
 
 from rostra.connect_proxy.balance import Balancer, Target
 from rostra.connect_proxy.session import Dial, Edge, Refusal, Tally
-from rostra.connect_proxy.snapshot import Endpoint, Upstream
+from rostra.connect_proxy.snapshot import PORT_SUFFIX, Endpoint, Upstream
 from rostra.connect_proxy.tls import PeerCertificate
 
 ATTEMPTS_MAX: Final = 4
@@ -26,7 +26,17 @@ _UNNAMED: Final = "unnamed.consul"
 class Outbound:
     """One upstream with its balancer; it outlives snapshots as long as name, datacenter and listener stay."""
 
-    __slots__ = ("balancer", "connections", "edge", "identity", "server_name", "service", "tally", "upstream")
+    __slots__ = (
+        "balancer",
+        "connections",
+        "edge",
+        "identity",
+        "server_name",
+        "service",
+        "session_key",
+        "tally",
+        "upstream",
+    )
 
     def __init__(self, upstream: Upstream, trust_domain: str, random: Callable[[], float]) -> None:
         self.balancer = Balancer((), random)
@@ -40,6 +50,8 @@ class Outbound:
         self.identity = _comparable(upstream.identity)
         self.service = unquote(upstream.identity.rpartition("/")[2])  # a resolver may have chosen another one
         self.server_name = _server_name(upstream, trust_domain)
+        # A resumed session of TLS 1.2 keeps its first server name, so named ports must not share sessions.
+        self.session_key = self.identity + (self.server_name if self.server_name.endswith(PORT_SUFFIX) else "")
         subset, found, _ = self.server_name.partition(f".{self.service.lower()}.default.")
         self.edge = Edge(self.service or upstream.name, subset=subset if found else "")
         self.balancer.update(upstream.endpoints, upstream.balancing, upstream.ejection)
@@ -87,7 +99,7 @@ class OutboundPolicy:
         self._outbound.connections += 1
         endpoint, outbound = target.endpoint, self._outbound
         timeout_s = outbound.upstream.connect_timeout_ms / 1000
-        return Dial(endpoint.address, endpoint.port, timeout_s, outbound.server_name, outbound.identity)
+        return Dial(endpoint.address, endpoint.port, timeout_s, outbound.server_name, outbound.session_key)
 
     def failed(self, reason: str) -> None:
         target = self._in_use

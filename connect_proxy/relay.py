@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
+from rostra.connect_proxy import unix
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.session import (
     Action,
@@ -49,6 +50,10 @@ _KEEPALIVE: Final = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
 )
+
+
+def family_of(host: str, path: str) -> socket.AddressFamily:
+    return socket.AF_UNIX if path else socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
 def tune(sock: socket.socket) -> None:
@@ -166,7 +171,7 @@ class Link:
     @property
     def dialled(self) -> str:
         """Host and port of its last attempt."""
-        return host_port(*self._dialled_at[:2]) if self._dialled_at else ""
+        return self._dialled_at.path or host_port(*self._dialled_at[:2]) if self._dialled_at else ""
 
     def expired(self) -> None:
         """The loop: the deadline has passed."""
@@ -465,7 +470,7 @@ class Link:
             self._drop_secure()
         self._dialled_at = target
         try:
-            sock = socket.socket(socket.AF_INET6 if ":" in target.host else socket.AF_INET, socket.SOCK_STREAM)
+            sock = socket.socket(family_of(target.host, target.path), socket.SOCK_STREAM)
         except OSError as error:
             self._perform(self.session.dial_failed(_errno_name(error.errno)))
             return
@@ -475,8 +480,11 @@ class Link:
             self._secure = sock
         try:
             sock.setblocking(False)
-            tune(sock)
-            code = sock.connect_ex((target.host, target.port))
+            if target.path:
+                code = unix.connect(sock, target.path)
+            else:
+                tune(sock)
+                code = sock.connect_ex((target.host, target.port))
         except (OSError, ValueError, OverflowError):  # a host name that is no address, as far as it got
             code = errno.EADDRNOTAVAIL
         if code not in (0, errno.EINPROGRESS):

@@ -22,12 +22,13 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final
 
+from rostra.connect_proxy import unix
 from rostra.connect_proxy.flows import Flows
 from rostra.connect_proxy.inbound import Decision, Guests, Inbound, InboundPolicy
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import LEVEL, Loop
 from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
-from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, tune
+from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, family_of, tune
 from rostra.connect_proxy.session import Policy, Tally
 from rostra.connect_proxy.snapshot import Address, Endpoint, ProxySnapshot
 from rostra.connect_proxy.succession import HANDSHAKES_S, RETIRED_S_MAX, share, take_all
@@ -40,6 +41,7 @@ ACCEPTS_PER_TURN: Final = 16
 HANDSHAKES_MAX: Final = 1024
 #: All links together may grow their chunks by this much: OpenSSL's buffers grow with them and do not shrink.
 GROWN_BYTES_MAX: Final = 16 << 20
+_BACKLOG: Final = 4096
 _FDS_RESERVED: Final = 64
 #: What a listener does with a new connection and the host that it comes from.
 Accept = Callable[[socket.socket, str], None]
@@ -258,7 +260,7 @@ class Proxy:
                 self.log.info("certificates replaced", leaf_serial=snapshot.leaf.serial_number or "-")
         self.snapshot, self.flows.is_on = snapshot, snapshot.counts_flows
         self.flows.records.ppm = snapshot.records_ppm
-        self.contexts.require_sni(snapshot.requires_sni)
+        self.contexts.require_sni(snapshot.requires_sni, has_ports=bool(snapshot.ports))
         self._guests.rules = Inbound(snapshot)
         if snapshot.is_closed:
             self._close_for_token()
@@ -301,7 +303,7 @@ class Proxy:
             wanted[("public", snapshot.public)] = (self._accept_inbound, "the sidecar's port (Connect.SidecarService)")
         for upstream in snapshot.upstreams:
             label = f"upstream:{upstream.name}" + (f"@{upstream.datacenter}" if upstream.datacenter else "")
-            fix = f"LocalBindPort of upstream {upstream.name}"
+            fix = f"{'LocalBindSocketPath' if upstream.bind_path else 'LocalBindPort'} of upstream {upstream.name}"
             wanted[label, upstream.bind] = (partial(self._accept_outbound, self._outbounds[upstream.key]), fix)
         for key in [key for key in self._listeners if key not in wanted]:
             self._listeners.pop(key).close()
@@ -493,17 +495,20 @@ class Listener:
         self._socket: socket.socket | None = None
         self._is_closed = False
         self._attempts = 0
+        self._inode = 0  # of its Unix socket
         self._open()
 
     def close(self) -> None:
         self._is_closed = True
         if self._socket is not None:
             self._proxy.loop.remove(self._socket.fileno())
+            if self._inode:
+                unix.remove(self.key[1].path, self._inode)
             self._socket.close()
             self._socket = None
 
     def share(self, is_shared: bool) -> None:
-        if self._socket is not None:
+        if self._socket is not None and not self._inode:
             share(self._socket, is_shared)
 
     def _open(self) -> None:
@@ -513,15 +518,8 @@ class Listener:
         log, loop = self._proxy.log, self._proxy.loop
         sock: socket.socket | None = None
         try:
-            sock = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET, socket.SOCK_STREAM)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            tune(sock)
-            if self._proxy.is_succeeding:
-                share(sock)
-            sock.bind((address.host, address.port))
-            sock.listen(4096)
-            if self._proxy.is_succeeding:
-                take_all(sock)
+            sock = socket.socket(family_of(address.host, address.path), socket.SOCK_STREAM)
+            self._listen(sock, address)
         except OSError as error:
             if sock is not None:
                 sock.close()
@@ -540,11 +538,25 @@ class Listener:
             return
         sock.setblocking(False)
         self._socket = sock
-        self.bound = str(Address(*sock.getsockname()[:2]))
+        self.bound = address.path or str(Address(*sock.getsockname()[:2]))
         loop.add(sock.fileno(), self._on_event, LEVEL)
         log.info("listening", listener=name, address=self.bound)
         if self._attempts:
             self._proxy.listening()
+
+    def _listen(self, sock: socket.socket, address: Address) -> None:
+        is_succeeding = self._proxy.is_succeeding
+        if address.path:
+            self._inode = unix.listen(sock, address.path, address.mode, _BACKLOG, takes_over=is_succeeding)
+            return
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        tune(sock)
+        if is_succeeding:
+            share(sock)
+        sock.bind((address.host, address.port))
+        sock.listen(_BACKLOG)
+        if is_succeeding:
+            take_all(sock)
 
     def _on_event(self, _mask: int) -> None:
         for _ in range(ACCEPTS_PER_TURN):
@@ -564,7 +576,7 @@ class Listener:
                 sock.close()
                 continue
             sock.setblocking(False)
-            self._accept(sock, peer[0])
+            self._accept(sock, "127.0.0.1" if self._inode else peer[0])
 
     def _pause(self) -> None:
         """Out of descriptors or memory: let the backlog wait a moment instead of spinning."""

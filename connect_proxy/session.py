@@ -44,6 +44,7 @@ class Dial(NamedTuple):
     timeout_s: float
     server_name: str = ""
     identity: str = ""
+    path: str = ""  # a Unix socket, instead of host and port
 
 
 class Identify(NamedTuple):

@@ -9,6 +9,7 @@ default. A snapshot that exists is consistent and bounded: whoever holds one nee
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -27,7 +28,13 @@ INTENTIONS_MAX: Final = 16384
 UPSTREAMS_MAX: Final = 256
 TARGETS_MAX: Final = 256
 ENDPOINTS_MAX: Final = 4096
+PORTS_MAX: Final = 64
 WEIGHT_MAX: Final = 65535
+SOCKET_MODE: Final = 0o600
+#: The host of a listener that is a Unix socket. No TCP socket can bind it, so an older proxy opens no port instead.
+NO_HOST: Final = "ff00::"
+#: Ends the TLS server name by which a caller asks for a named port.
+PORT_SUFFIX: Final = ".port.consul"
 CONNECT_TIMEOUT_MS: Final = 5000
 #: Of one report of flows or records, which a proxy sends back to its agent.
 REPORT_ROWS_MAX: Final = 200
@@ -171,6 +178,7 @@ PEM: Final = Text(PEM_CHARS_MAX)
 TIME_MS: Final = Whole(0, 1 << 53)
 TIMEOUT_MS: Final = Whole(1, CONNECT_TIMEOUT_MS_MAX)
 COUNT: Final = Whole(0, 1 << 32)
+MODE: Final = Whole(0, 0o777)
 
 
 # -- the parts --------------------------------------------------------------------------------------------------------
@@ -232,13 +240,31 @@ def write(part: Part) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class Address(Part):
-    """A TCP address. Port 0 means 'any free port' where it is bound, and 'there is none' where it is dialled."""
+    """A TCP address. Port 0 means 'any free port' where it is bound, and 'there is none' where it is dialled.
+
+    With a `path` it is that Unix socket instead, and `mode` its permissions if it is bound.
+    """
 
     host: Annotated[str, "Address", NAME]
     port: Annotated[int, "Port", Whole(0, 65535)]
+    path: Annotated[str, "Path", NOTE] = ""
+    mode: Annotated[int, "Mode", MODE] = 0
 
     def __str__(self) -> str:
-        return host_port(self.host, self.port)
+        return self.path or host_port(self.host, self.port)
+
+
+@dataclass(frozen=True, slots=True)
+class NamedPort(Part):
+    """A further port of the application, and the TLS server name by which callers ask for it."""
+
+    server_name: Annotated[str, "ServerName", NAME]
+    port: Annotated[int, "Port", Whole(1, 65535)]
+
+
+def port_server_name(name: str) -> str:
+    """The TLS server name for a named port. It has a digest of the name, which need not be a valid DNS label."""
+    return "p" + hashlib.sha256(name.lower().encode()).hexdigest()[:32] + PORT_SUFFIX
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,10 +335,12 @@ class Upstream(Part):
     balancing: Annotated[Balancing | None, "Balancing", Object(Balancing)] = None
     ejection: Annotated[Ejection | None, "Ejection", Object(Ejection)] = None
     connections_max: Annotated[int, "ConnectionsMax", COUNT] = 0  # 0: no limit
+    bind_path: Annotated[str, "BindPath", NOTE] = ""
+    bind_mode: Annotated[int, "BindMode", MODE] = 0
 
     @property
     def bind(self) -> Address:
-        return Address(self.bind_address, self.bind_port)
+        return Address(self.bind_address, self.bind_port, self.bind_path, self.bind_mode)
 
     @property
     def key(self) -> tuple[str, str, Address]:
@@ -344,6 +372,7 @@ class ProxySnapshot(Part):
     records_ppm: Annotated[int, "RecordsPPM", Whole(-1, 10**6)] = -1  # see records.py
     #: Its token is refused. Such a snapshot has no listeners and denies all, and every open connection is closed.
     is_closed: Annotated[bool, "Closed", Scalar(bool)] = False
+    ports: Annotated[tuple[NamedPort, ...], "Ports", Many(Object(NamedPort), PORTS_MAX)] = ()  # on the host of `local`
 
     def __post_init__(self) -> None:
         Part.__post_init__(self)

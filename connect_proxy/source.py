@@ -400,13 +400,13 @@ def with_addresses(
         return known[host]
 
     def replaced(address: Address | None) -> Address | None:
-        return Address(address_of(address.host), address.port) if address else None
+        return dataclasses.replace(address, host=address_of(address.host)) if address else None
 
     local = replaced(snapshot.local)
     return dataclasses.replace(
         snapshot,
         public=replaced(snapshot.public),
-        local=local if local and may_dial(local.host) else None,
+        local=local if local and ((local.path and not snapshot.ports) or may_dial(local.host)) else None,
         upstreams=tuple(
             dataclasses.replace(
                 upstream,

@@ -10,9 +10,12 @@ from __future__ import annotations
 
 import os
 import ssl
+from collections.abc import Mapping, MutableMapping
+from functools import partial
 from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
-from rostra.connect_proxy.snapshot import Leaf
+from rostra.connect_proxy.snapshot import PORT_SUFFIX, Leaf
 from rostra.runtime.tls_group import GROUP
 
 #: Decrypting what one `feed` brought needs this much more room than was fed: a part of a record may lie inside already.
@@ -39,12 +42,22 @@ class PeerCertificate(NamedTuple):
     uri: str  # "" where there is not exactly one URI name
     not_after_s: float
     serial: str
+    port_name: str = ""  # the server name by which the peer asked for a named port, if it did
 
 
 class TlsContexts:
     """Server and client contexts of one (leaf, roots), with the sessions that can be resumed under them."""
 
-    __slots__ = ("_certificates", "_client", "_made_of", "_server", "_sessions", "_tickets_due", "serial_number")
+    __slots__ = (
+        "_certificates",
+        "_client",
+        "_made_of",
+        "_port_names",
+        "_server",
+        "_sessions",
+        "_tickets_due",
+        "serial_number",
+    )
 
     def __init__(self, leaf: Leaf, roots: tuple[str, ...]) -> None:
         """Raises TlsError("bad_leaf" | "bad_roots") when OpenSSL refuses them."""
@@ -52,6 +65,7 @@ class TlsContexts:
         self._certificates: dict[bytes, PeerCertificate] = {}
         self._sessions: dict[tuple[str, str, int], ssl.SSLSession] = {}
         self._server = tls_context(ssl.PROTOCOL_TLS_SERVER, leaf, roots)
+        self._port_names: WeakKeyDictionary[object, str] = WeakKeyDictionary()  # by SSLObject
         self._tickets_due: dict[str, int] = {}  # by client host
         self._client = tls_context(ssl.PROTOCOL_TLS_CLIENT, leaf, roots)
         self._made_of = (leaf, roots) if GROUP else None  # while it offers one group
@@ -65,8 +79,10 @@ class TlsContexts:
             self._sessions.clear()  # each belongs to its context
         return not refused.is_of(self._client)
 
-    def require_sni(self, is_required: bool) -> None:
-        self._server.sni_callback = _refuse_without_name if is_required else None
+    def require_sni(self, is_required: bool, *, has_ports: bool = False) -> None:
+        """`has_ports`: server names are read, since they may select a named port."""
+        read = partial(_read_server_name, is_required, self._port_names)
+        self._server.sni_callback = read if is_required or has_ports else None
 
     def accept(self, host: str) -> TlsChannel:
         """A channel for a peer that connected to us from `host`. It must show a certificate."""
@@ -124,7 +140,8 @@ class TlsContexts:
             self._certificates[der] = known
         if known.not_after_s < now_s:
             raise TlsError("certificate_expired", f"the certificate of {known.uri} has expired")
-        return known
+        port_name = channel.value_in(self._port_names) if self._port_names else None
+        return known._replace(port_name=port_name) if port_name else known
 
 
 class TlsChannel:
@@ -153,6 +170,10 @@ class TlsChannel:
 
     def is_of(self, context: ssl.SSLContext) -> bool:
         return self._object.context is context
+
+    def value_in(self, by_object: Mapping[object, str]) -> str | None:
+        """What a callback of the context has noted for this channel."""
+        return by_object.get(self._object)
 
     def feed(self, data: memoryview | bytes) -> None:
         """Takes ciphertext from the peer."""
@@ -271,8 +292,12 @@ def _load_leaf(context: ssl.SSLContext, leaf: Leaf) -> None:
         os.close(fd)
 
 
-def _refuse_without_name(channel: object, name: str | None, context: object) -> int | None:
-    return None if name else ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
+def _read_server_name(
+    is_required: bool, port_names: MutableMapping[object, str], channel: object, name: str | None, context: object
+) -> int | None:
+    if name and name.endswith(PORT_SUFFIX):
+        port_names[channel] = name
+    return None if name or not is_required else ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
 
 
 def _tls_error(error: ssl.SSLError) -> TlsError:

@@ -332,6 +332,8 @@ class Config:
         "One process serves the sidecars of all services of this host. Default: one Envoy, a built-in proxy each.")
     proxy_escape_hatches: bool = setting(False, SWITCH, "proxy.escape_hatches", "",
         "The agent's Envoys obey envoy_*_json and envoy_*_url. Whoever registers a service can then run code in Envoy.")
+    proxy_socket_dirs: tuple[str, ...] = setting((), shaped(TEXTS, "/.*", "/run/mesh"), "proxy.socket_dirs", "",
+        "Directories in which proxies that are registered over HTTP may use Unix sockets.")
     envoy_threads: int = reloadable(2, between(1, 256), "proxy.envoy_threads", "", "Worker threads of each Envoy.")
     envoy_memory_mb: int = reloadable(2048, between(256, 1 << 20), "proxy.envoy_memory_mb", "",
         "An Envoy that takes more ends, and is started again.")

@@ -194,6 +194,7 @@ def _complete_sidecar(given: dict[str, Any], parent: ServiceRow) -> None:
     if given["connect"] and given["connect"]["sidecar_service"] is not None:
         raise _errors("A SidecarService cannot have a nested SidecarService")
     proxy = given["proxy"] or {}
+    path = proxy.get("local_service_socket_path") or ("" if proxy.get("local_service_port") else parent.socket_path)
     given |= {
         "id": parent.id + SIDECAR_SUFFIX,
         "name": given["name"] or parent.name + SIDECAR_SUFFIX,
@@ -206,8 +207,10 @@ def _complete_sidecar(given: dict[str, Any], parent: ServiceRow) -> None:
         | {
             "destination_service_name": proxy.get("destination_service_name") or parent.name,
             "destination_service_id": proxy.get("destination_service_id") or parent.id,
-            "local_service_address": proxy.get("local_service_address") or "127.0.0.1",
-            "local_service_port": proxy.get("local_service_port") or max(0, parent.port),
+            "local_service_address": proxy.get("local_service_address") or ("" if path else "127.0.0.1"),
+            "local_service_port": proxy.get("local_service_port") or (0 if path else max(0, parent.port)),
+            "local_service_ports": proxy.get("local_service_ports") or parent.ports,
+            "local_service_socket_path": path,
         },
     }
 
@@ -309,7 +312,7 @@ def _check_proxy(kind: str, port: int, proxy: Mapping[str, Any] | None, *, is_na
     if is_native:
         problems.append("A Proxy cannot also be Connect Native, only typical services")
     listeners: set[str] = set()
-    destinations: set[tuple[str, str, str]] = set()
+    destinations: set[tuple[str, ...]] = set()
     for upstream in proxy.get("upstreams", ()):
         problems.extend(_upstream_problems(upstream, listeners, destinations))
     problems.extend(_expose_problems(proxy.get("expose", {}).get("paths", ())))
@@ -335,7 +338,7 @@ def _expose_problems(paths: tuple[dict[str, Any], ...]) -> Iterator[str]:
 
 
 def _upstream_problems(
-    upstream: Mapping[str, Any], listeners: set[str], destinations: set[tuple[str, str, str]]
+    upstream: dict[str, Any], listeners: set[str], destinations: set[tuple[str, ...]]
 ) -> Iterator[str]:
     kind, name = upstream["destination_type"], upstream.get("destination_name", "")
     port = upstream.get("local_bind_port", 0)
@@ -350,17 +353,17 @@ def _upstream_problems(
     if name == "*":
         yield "upstream destination name cannot be a wildcard"
         return
-    if port == 0:
+    if not has_listener(upstream):
         yield "upstream local bind port cannot be zero"
         return
-    if not 0 < port <= 65535:
+    if not 0 <= port <= 65535:
         yield f"upstream local bind port {port} is not between 1 and 65535"
         return
     listener = host_port(upstream.get("local_bind_address") or "127.0.0.1", port)
-    if listener in listeners:
+    if port and listener in listeners:
         yield f'upstreams cannot contain duplicates by local bind address and port; "{listener}" is specified twice'
     listeners.add(listener)
-    destination = (kind, name, upstream.get("datacenter", ""))
+    destination = (kind, name, upstream.get("datacenter", ""), upstream.get("destination_port", "").lower())
     if destination in destinations:
         yield (
             f'upstreams cannot contain duplicates of [type="{kind}", name="{name}", '

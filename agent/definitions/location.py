@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rostra.agent.definitions.fields import quoted
+from rostra.connect_proxy.snapshot import PORTS_MAX
 from rostra.wire.errors import BadRequest
 
-PORTS_MAX = 64
 #: A port's name is a label in DNS.
 PORT_NAME_CHARS_MAX = 63
 LOCALITY_CHARS_MAX = 255
@@ -56,19 +56,24 @@ def socket_path_problem(path: str) -> str:
     return ""
 
 
-def _default_port(ports: Sequence[Mapping[str, Any]]) -> int:
+def check_named_ports(ports: Sequence[Mapping[str, Any]], field: str) -> None:
+    """Raise BadRequest, naming `field`, unless all names are unique and all ports valid."""
     if len(ports) > PORTS_MAX:
-        raise BadRequest(f"Invalid Ports: there are {len(ports)}; the limit is {PORTS_MAX}")
+        raise BadRequest(f"Invalid {field}: there are {len(ports)}; the limit is {PORTS_MAX}")
     names: set[str] = set()
     for at, one in enumerate(ports):
-        name, where = one["name"], f"Invalid Ports[{at}]"
+        name, port, where = one.get("name", ""), one.get("port", 0), f"Invalid {field}[{at}]"
         if not name.strip() or len(name) > PORT_NAME_CHARS_MAX or not name.isprintable():
             raise BadRequest(f"{where}.Name: it must have 1 to {PORT_NAME_CHARS_MAX} printable characters")
         if name.lower() in names:
             raise BadRequest(f"{where}.Name: {quoted(name)} is used twice; names must differ by more than case")
-        if not 0 < one["port"] <= 65535:
-            raise BadRequest(f"{where}.Port: {one['port']} is not between 1 and 65535")
+        if not 0 < port <= 65535:
+            raise BadRequest(f"{where}.Port: {port} is not between 1 and 65535")
         names.add(name.lower())
+
+
+def _default_port(ports: Sequence[Mapping[str, Any]]) -> int:
+    check_named_ports(ports, "Ports")
     defaults = [one["port"] for one in ports if one["default"]]
     if len(defaults) != 1:
         raise BadRequest(f"Invalid Ports: exactly one must have Default set, not {len(defaults)}")

@@ -6,10 +6,13 @@ earlier release stored are not checked.
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Iterator
 from typing import Any
 
 from rostra.acl.identity import PART_CHARS_MAX, URI_BYTES_MAX, BadIdentity, ServiceIdentity
+from rostra.agent.definitions.location import PORT_NAME_CHARS_MAX, check_named_ports, socket_path_problem
 from rostra.agent.mesh.division import PROXIES, SIDECAR
 from rostra.connect_proxy.snapshot import NAME, UPSTREAMS_MAX, Kind, SnapshotError, Text, Whole
 from rostra.server.state.rows import ServiceRow
@@ -18,6 +21,7 @@ from rostra.wire.errors import BadRequest
 
 #: Service names and datacenters are also part of a certificate's identity, whose limit is lower.
 _IN_IDENTITY = Text(PART_CHARS_MAX, is_name=True)
+_PORT_NAME = Text(PORT_NAME_CHARS_MAX, is_name=True)
 _PORT = Whole(0, 65535)
 #: As long as the trust domain of every cluster.
 _TRUST_DOMAIN = "00000000-0000-0000-0000-000000000000.consul"
@@ -30,6 +34,36 @@ def refuse_beyond_limits(row: ServiceRow, *, bind_address: str = "") -> None:
     """
     if row.kind in PROXIES and (problem := next(_problems(row, bind_address), "")):
         raise BadRequest(f"Invalid proxy {row.id[:64]!r}: {problem}")
+
+
+def sockets_of(row: ServiceRow) -> Iterator[tuple[str, str]]:
+    """Yield the field and path of each Unix socket that a sidecar connects to or creates."""
+    proxy = (row.proxy or {}) if row.kind == SIDECAR else {}
+    if path := proxy.get("local_service_socket_path"):
+        yield "Proxy.LocalServiceSocketPath", path
+    for n, upstream in enumerate(proxy.get("upstreams", ())):
+        if path := upstream.get("local_bind_socket_path"):
+            yield f"Proxy.Upstreams[{n}].LocalBindSocketPath", path
+
+
+def _socket_problems(row: ServiceRow) -> Iterator[str]:
+    proxy, seen = row.proxy or {}, set()
+    for field, path in sockets_of(row):
+        if problem := socket_path_problem(path):
+            yield f"{field} {problem}"
+        if not path.startswith("/") or path.startswith("//") or os.path.normpath(path) != path:
+            yield f"{field} must be an absolute path without '.', '..' or repeated slashes"
+        if path in seen:
+            yield f"{field} repeats {path!r}: each socket needs a path of its own"
+        seen.add(path)
+    if proxy.get("local_service_socket_path") and proxy.get("local_service_port"):
+        yield "Proxy has both LocalServiceSocketPath and LocalServicePort: remove one"
+    for n, upstream in enumerate(proxy.get("upstreams", ())):
+        where, path = f"Proxy.Upstreams[{n}]", upstream.get("local_bind_socket_path")
+        if path and (upstream.get("local_bind_port") or upstream.get("local_bind_address")):
+            yield f"{where} has both LocalBindSocketPath and a local address or port: remove one"
+        if (mode := upstream.get("local_bind_socket_mode")) and not (path and re.fullmatch("0?[0-7]{3}", mode)):
+            yield f'{where}.LocalBindSocketMode needs a LocalBindSocketPath, and an octal mode such as "0660"'
 
 
 def _problems(row: ServiceRow, bind_address: str) -> Iterator[str]:
@@ -54,10 +88,13 @@ def _problems(row: ServiceRow, bind_address: str) -> Iterator[str]:
     yield from _check("Proxy.Config.bind_port", _PORT, port)
     yield from _check("Proxy.LocalServiceAddress", NAME, proxy.get("local_service_address"))
     yield from _check("Proxy.LocalServicePort", _PORT, proxy.get("local_service_port"))
+    yield from _socket_problems(row)
+    check_named_ports(proxy.get("local_service_ports", ()), "Proxy.LocalServicePorts")
     public = host or row.address or bind_address, port or row.port
     for n, upstream in enumerate(upstreams):
         where = f"Proxy.Upstreams[{n}]"
         yield from _check(f"{where}.DestinationName", _IN_IDENTITY, upstream.get("destination_name"))
+        yield from _check(f"{where}.DestinationPort", _PORT_NAME, upstream.get("destination_port"))
         yield from _check(f"{where}.Datacenter", _IN_IDENTITY, upstream.get("datacenter"))
         yield from _check(f"{where}.LocalBindAddress", NAME, upstream.get("local_bind_address"))
         yield from _check(f"{where}.LocalBindPort", _PORT, upstream.get("local_bind_port"))

@@ -21,8 +21,8 @@ class Type(Enum):
 
     (
         TEXT, WHOLE, SWITCH, DURATION, NANOSECONDS, LOCK_DELAY, TEXTS, MAP, TEXT_MAP, HEADER, STATUS, NAMESPACE, UNREAD,
-        A_FEW, ON_SWITCH, PARTITION, PEER, ACCESS_LOGS, EXTENSIONS, MESH_PORT,
-    ) = range(20)  # fmt: skip
+        A_FEW, ON_SWITCH, PARTITION, PEER, ACCESS_LOGS, EXTENSIONS,
+    ) = range(19)  # fmt: skip
     __hash__ = object.__hash__  # each field that is read looks up its type; an Enum's own takes three times as long
 
 
@@ -32,14 +32,13 @@ UNSUPPORTED = {
     Type.PEER: "there is no cluster peering; register the remote service here, behind a terminating gateway",
     Type.ACCESS_LOGS: "set AccessLogs in the proxy-defaults configuration entry instead",
     Type.EXTENSIONS: "there are no Envoy extensions; use configuration entries, or an escape hatch in proxy.config",
-    Type.MESH_PORT: "the mesh reaches only the default port; register a service with a sidecar for each other port",
 }
 
 
 class Known(Enum):
-    """Where a field is known. A file may say more than an agent can do, which then says so."""
+    """Where a field is known. A request may repeat fields of a response, which files do not have."""
 
-    EVERYWHERE, IN_FILES, IN_BODIES = range(3)
+    EVERYWHERE, IN_BODIES = range(2)
 
 
 class Field(NamedTuple):
@@ -61,7 +60,7 @@ class Table:
         fields = [field for group in groups for field in group]
         self.is_strict = is_strict
         self.in_files = {f.name: f for f in fields if f.known is not Known.IN_BODIES}
-        self.in_bodies = {f.name: f for f in fields if f.known is not Known.IN_FILES}
+        self.in_bodies = {f.name: f for f in fields}
         self._folded = {_fold(name): field for name, field in self.in_bodies.items()}
         self._in_json = {f.api.lower(): f for f in self.in_bodies.values()}
         if has_snake:
@@ -179,20 +178,24 @@ _GATEWAY = Table(fields(Type.TEXT, "mode"))
 UPSTREAM = Table(
     fields(
         Type.TEXT,
-        destination_type="`service` (default)",
+        destination_type="`service` (default) or `prepared_query`",
         destination_namespace="without effect",
-        destination_name="the service to reach; required",
+        destination_name="the service to reach, or the name or ID of the query; required",
         datacenter="default: the agent's own; no other is reached",
         local_bind_address="where the application connects; default `127.0.0.1`",
     ),
-    fields(Type.WHOLE, local_bind_port="the same; required"),
+    fields(Type.WHOLE, local_bind_port="the same; required, unless there is a socket"),
     fields(Type.MAP, config="settings of the proxy for it"),
     fields(_GATEWAY, mesh_gateway="without effect"),
     fields(Type.PARTITION, destination_partition="`default`, the only one"),
     fields(Type.PEER, destination_peer="must be empty: there is no cluster peering"),
-    fields(Type.MESH_PORT, destination_port="must be empty: the mesh reaches a service's default port"),
+    fields(Type.TEXT, destination_port="the name of one of the service's `ports`; default: its default port"),
     fields(Type.SWITCH, "centrally_configured", Known.IN_BODIES),
-    fields(Type.TEXT, "local_bind_socket_path local_bind_socket_mode", Known.IN_FILES),
+    fields(
+        Type.TEXT,
+        local_bind_socket_path="a Unix socket where the application connects, instead of an address and port",
+        local_bind_socket_mode="its permissions in octal, such as `0660`; default `0600`",
+    ),
     has_snake=True,
 )
 _EXPOSED = Table(
@@ -203,6 +206,7 @@ _EXPOSED = Table(
     fields(Type.SWITCH, "parsed_from_check", Known.IN_BODIES),
     has_snake=True,
 )
+_PORT = Table(fields(Type.TEXT, "name"), fields(Type.WHOLE, "port"), fields(Type.SWITCH, "default"))
 PROXY = Table(
     fields(
         Type.TEXT,
@@ -221,15 +225,14 @@ PROXY = Table(
     fields(_GATEWAY, mesh_gateway="without effect"),
     fields(
         Table(fields(Type.SWITCH, "checks"), fields(Many(_EXPOSED), "paths")),
-        expose="`paths` that Envoy serves without TLS",
+        expose="`paths` that Envoy serves without TLS; `checks`: HTTP and gRPC checks run through Envoy",
     ),
-    fields(Type.TEXT, "local_service_socket_path", Known.IN_FILES),
-    fields(Type.MESH_PORT, local_service_ports="must be empty: the mesh reaches a service's default port"),
+    fields(Type.TEXT, local_service_socket_path="the service's Unix socket; default of a sidecar: its `socket_path`"),
+    fields(Many(_PORT), local_service_ports="named ports that the mesh may reach; default of a sidecar: all `ports`"),
     fields(Type.ACCESS_LOGS, access_logs="must be empty: set `AccessLogs` in `proxy-defaults`"),
     fields(Type.EXTENSIONS, envoy_extensions="must be empty: there are no Envoy extensions"),
     has_snake=True,
 )
-_PORT = Table(fields(Type.TEXT, "name"), fields(Type.WHOLE, "port"), fields(Type.SWITCH, "default"))
 LOCALITY = Table(fields(Type.TEXT, "region zone"))
 _COMMON = (
     *fields(Type.TEXT, id="unique on the node; default: `name`", name="required"),
@@ -281,6 +284,7 @@ WATCH = Table(
         service_id="of `agent_service`",
         state="may be given for `checks`: only those with this status",
         name="may be given for `event`",
+        filter="may be given for `services`, `nodes`, `service` and `checks`: an expression as in `?filter=`",
     ),
     fields(Type.A_FEW, tag="may be given for `service`: only instances with all of these"),
     fields(Type.SWITCH, passingonly="may be given for `service`: only instances whose checks all pass"),

@@ -251,7 +251,7 @@ async def checks(request: Request, agent: Agent) -> Response:
     rows = (local.checks[i].shown(now) for i in sorted(local.checks))
     can = request.can  # whoever reads a service sees its checks, here as in Consul
     shown = {
-        row.id: check_json(row)
+        row.id: check_json(row) | {"ExposedPort": local.exposed_checks.port_of(row.id)}
         for row in rows
         if (can.service_read(row.service_name) if row.service_name else can.node_read(row.node))
     }

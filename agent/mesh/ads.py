@@ -252,7 +252,8 @@ def _feed_of(
         # Envoy refuses a listener whose log it cannot open.
         ledger = f"../{name}.flows" if name in envoys.counted else ""
         records = f"../{name}.records" if name in envoys.recorded else ""
-        return Setting(by_hand, takes_hatches, config.node_meta, envoys.loopbacks, ledger, records)
+        address = config.advertise_addr or config.bind_addr
+        return Setting(by_hand, takes_hatches, config.node_meta, envoys.loopbacks, ledger, records, address)
 
     return Feed(envoys.configs, Session(is_delta, envoys.updates.add), proxy_ids, setting, envoys.compiling, is_shared)
 

@@ -18,6 +18,8 @@ from rostra.server.state.rows import ServiceRow
 SIDECAR = "connect-proxy"
 #: The kinds of services that are proxies.
 PROXIES = (SIDECAR, *GATEWAYS)
+#: Begins the ID of each service that Nomad registers.
+NOMAD_PREFIX = "_nomad-"
 
 
 class Division(NamedTuple):
@@ -33,7 +35,7 @@ def wants_supervision(service: LocalService) -> bool:
     """Whether the agent runs this proxy's processes. Nomad runs those of its tasks."""
     row = service.row
     is_ours = (row.kind in GATEWAYS or (row.kind == SIDECAR and service.sidecar_of)) and not row.id.startswith(
-        "_nomad-"
+        NOMAD_PREFIX
     )
     return bool(is_ours) and _config(row.proxy or {}).get("supervise", True) not in (False, "false")
 
@@ -56,11 +58,18 @@ def is_envoys(proxy: Json, listener: Json) -> bool:
     return proxy.get("mode") == "transparent" or str(_config(listener).get("protocol")).lower() in HTTP_PROTOCOLS
 
 
-def divide(kind: str, proxy: Json, takes_hatches: bool) -> Division:
-    """An escape hatch needs the names that Consul gives, and strangers can overload a gateway: both stay apart."""
+def divide(kind: str, proxy: Json, takes_hatches: bool, can_run_envoy: bool = True) -> Division:
+    """An escape hatch needs the names that Consul gives, and strangers can overload a gateway: both stay apart.
+
+    `Expose.Checks` does not require Envoy: on a host without it, checks connect directly.
+    """
     listeners = (proxy, *(proxy.get("upstreams") or ()))
     envoys = [kind != SIDECAR or is_envoys(proxy, listener) for listener in listeners]
-    exposes = bool(proxy.get("expose", {}).get("paths")) and _config(proxy).get("engine") != "builtin"
+    expose = proxy.get("expose", {})
+    exposes = (
+        bool(expose.get("paths") or (expose.get("checks") and can_run_envoy))
+        and _config(proxy).get("engine") != "builtin"
+    )
     has_hatch = takes_hatches and any(is_hatch(key) for listener in listeners for key in _config(listener))
     config = usable(PROXY, _config(proxy))
     at_start = {key: config[key] for key in sorted(AT_START & config.keys()) if takes_hatches or not is_hatch(key)}

@@ -71,7 +71,7 @@ class _Divided:
         except RostraError:
             proxy = None if self.division else given
         if proxy is not None:
-            division = divide(self.row.kind, proxy, self._owner.config().proxy_escape_hatches)
+            division = divide(self.row.kind, proxy, self._owner.config().proxy_escape_hatches, not self._owner.lack)
             if division != self.division:
                 self.division = division
                 self._owner.changed([self.row.id])

@@ -21,7 +21,7 @@ from rostra.acl.authorizer import DENIED
 from rostra.acl.intention import precedence
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.mesh.closed_snapshot import Closer
-from rostra.agent.mesh.division import is_envoys, service_of, wants_supervision
+from rostra.agent.mesh.division import SIDECAR, is_envoys, service_of, wants_supervision
 from rostra.agent.mesh.leaf import Leaf as OwnLeaf
 from rostra.agent.mesh.leaf import Leaves
 from rostra.agent.mesh.orders import Orders
@@ -38,11 +38,13 @@ from rostra.connect_proxy.snapshot import (
     UPSTREAMS_MAX,
     Address,
     Leaf,
+    NamedPort,
     Part,
     ProxySnapshot,
     Rule,
     SnapshotError,
     Upstream,
+    port_server_name,
     write,
 )
 from rostra.mesh.chain import Options
@@ -267,6 +269,7 @@ class FollowedProxy:
         owner, row, merged = self._owner, self.row, answers.resolved.config
         proxy = row.proxy or {}
         config = proxy.get("config") or {}
+        named_ports = proxy.get("local_service_ports", ()) if row.kind == SIDECAR else ()
         trust_domain = answers.roots[""][0]
         roots = [read_row(RootRow, root) for key, root in sorted(answers.roots.items()) if key != ""]
         address = listener_address(row._replace(proxy={"config": merged}), owner.bind_address)
@@ -279,7 +282,12 @@ class FollowedProxy:
             leaf=as_given(leaf),
             roots=tuple(root.cert_pem for root in sorted(roots, key=lambda r: not r.active)),
             public=Address(address, int(config.get("bind_port") or row.port)) if answers.resolved.has_public else None,
-            local=Address(proxy.get("local_service_address") or "127.0.0.1", int(proxy.get("local_service_port") or 0)),
+            local=Address(
+                proxy.get("local_service_address") or "127.0.0.1",
+                int(proxy.get("local_service_port") or 0),
+                proxy.get("local_service_socket_path", ""),
+            ),
+            ports=tuple(NamedPort(port_server_name(one["name"]), one["port"]) for one in named_ports),
             default_allow=owner.default_allow,
             intentions=in_order(answers.rules),
             upstreams=tuple(upstream for upstream, _ in answers.resolved.upstreams),
@@ -335,6 +343,10 @@ class ProxyConfigs:
     @property
     def targets(self) -> Targets:
         return self._local.targets
+
+    @property
+    def local(self) -> LocalAgent:
+        return self._local
 
     @property
     def services(self) -> dict[str, LocalService]:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from rostra.agent.cluster.servers_port import Row
-from rostra.agent.mesh.upstreams import Subset, endpoint_of
+from rostra.agent.mesh.upstreams import Subset
 from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, Endpoint
 from rostra.connect_proxy.xds.traffic import Tiers
 from rostra.server.state.rows import NodeRow, ServiceRow
@@ -38,7 +38,7 @@ class Located:
     def __call__(self, row: Row) -> Placed | None:
         there = _locality(row) if self.here else {}
         differing = (len(self.here) - i for i, (key, value) in enumerate(self.here) if there.get(key) != value)
-        return (next(differing, 0), endpoint_of(row, self.subset.only_passing)) if self.subset.selects(row) else None
+        return (next(differing, 0), self.subset.endpoint(row)) if self.subset.selects(row) else None
 
 
 def _locality(row: Row) -> dict[str, str]:

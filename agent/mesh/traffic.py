@@ -14,12 +14,24 @@ from typing import Any, NamedTuple
 
 from rostra.acl.intention import decide
 from rostra.acl.permission import HttpIntention
+from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.cluster.servers_port import Row
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
 from rostra.agent.mesh.division import SIDECAR, is_envoys, settings_of
 from rostra.agent.mesh.proxycfg import FollowedProxy, ProxyConfigs, Resolved, Served, as_given
 from rostra.agent.mesh.tiers import Located, in_tiers
-from rostra.agent.mesh.upstreams import Subset, entries_in, instances_of, upstreams_of, whole_in, with_defaults
+from rostra.agent.mesh.upstreams import (
+    Source,
+    Subset,
+    bind_of,
+    entries_in,
+    instances_of,
+    source_of,
+    upstreams_of,
+    variant_of,
+    whole_in,
+    with_defaults,
+)
 from rostra.agent.mesh.watched import Watched
 from rostra.agent.registration.bounds import ports_of
 from rostra.agent.registration.local import listener_address
@@ -27,9 +39,9 @@ from rostra.agent.registration.registered import LocalService
 from rostra.agent.rights import Known
 from rostra.connect_proxy.snapshot import UPSTREAMS_MAX, Address, Endpoint, ProxySnapshot
 from rostra.connect_proxy.xds.clusters import targets_of
-from rostra.connect_proxy.xds.traffic import Entries, Inbound, Linked, Outbound, Tiers, Traffic
+from rostra.connect_proxy.xds.traffic import Inbound, Linked, Outbound, Tiers, Traffic
 from rostra.mesh import gateways, proxy_config
-from rostra.mesh.chain import Options, compile_chain, protocol_of
+from rostra.mesh.chain import Options, protocol_of
 from rostra.mesh.entries import GLOBAL
 from rostra.mesh.fields import Block, Json
 from rostra.mesh.kinds.parts import LIMITS, can_be_service
@@ -37,12 +49,15 @@ from rostra.mesh.merge import snake
 from rostra.mesh.virtual import OUTBOUND_PORT, virtual_address
 from rostra.server.state.authority import Holder
 from rostra.server.state.catalog import BARE_SERVICE_NAMES
-from rostra.server.state.config_entry import ChainEntries, ConfigEntries, ProxyEntries
+from rostra.server.state.config_entry import ConfigEntries, ProxyEntries
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.intention import Intentions, IntentionsFor
 from rostra.server.state.rows import IntentionRow, read_row
+from rostra.wire.address import is_address
 from rostra.wire.durations import MILLISECOND
 from rostra.wire.errors import BadRequest, RostraError
+
+_LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class Setting(NamedTuple):
@@ -54,6 +69,7 @@ class Setting(NamedTuple):
     loopbacks: tuple[str, ...]
     ledger: str = ""
     records: str = ""
+    node_address: str = ""
 
 
 class View(NamedTuple):
@@ -98,16 +114,19 @@ class EnvoyProxy(FollowedProxy):
         self._of_own = Watched(owner.results, self._changed, token=self.token)
         self._own = Inbound(self._destination, {}, (), {})
         self._problems: list[str] = []
-        self._chains: dict[tuple[str, Options], tuple[Entries, Json]] = {}
+        self._chains: dict[tuple[str, str, Options], tuple[Source, Json]] = {}
         self._linked: dict[str, Callable[[], None]] = {}  # by service: lets go of its leaf
         self._instances: dict[tuple[str, Address | None], _Instances] = {}
         self._whole: Traffic | None = None
         self._hosts: list[str] | None = None
+        self._checks: list[CheckSpec] = []  # of its service, while they are exposed
+        self._unfollow_checks: Callable[[], None] | None = None
         self._token_state = owner.leaves.watches.state(self.token)
 
     def close(self) -> None:
         super().close()
         self._of_own.close()
+        self._stop_exposing()
         self._follow_leaves(())
         self._follow_instances(())
 
@@ -187,10 +206,11 @@ class EnvoyProxy(FollowedProxy):
         if proxy.get("mode") == "transparent":
             port = whole_in(proxy.get("transparent_proxy"), "outbound_listener_port", most=65535) or OUTBOUND_PORT
             traffic = traffic._replace(redirected=tuple(Address(host, port) for host in self.setting.loopbacks))
-            upstreams = self._with_virtual(proxy, upstreams)
+            plain = [one for one in upstreams if not variant_of(one)]
+            upstreams = [*self._with_virtual(proxy, plain), *filter(variant_of, upstreams)]
         return traffic._replace(
             outbound=self._outbound(upstreams, here),
-            exposed=tuple(self._exposed(proxy)),
+            exposed=(*self._exposed(proxy), *self._exposed_checks(proxy)),
             has_public=self.setting.is_whole or is_envoys(proxy, proxy),
         )
 
@@ -207,6 +227,38 @@ class EnvoyProxy(FollowedProxy):
                 self._problems.append(f"{path['path']} is not exposed: a service of this host has the port {port}")
             else:
                 yield path
+
+    def _exposed_checks(self, proxy: Json) -> list[Json]:
+        """The paths for `Expose.Checks`. Only this host may request them."""
+        local = self._owner.local
+        if not proxy.get("expose", {}).get("checks"):
+            self._stop_exposing()
+            return []
+        self._unfollow_checks = self._unfollow_checks or local.on_change(self._checks_changed)
+        self._checks = self._checks_of_service()
+        bound = listener_address(self.row._replace(proxy=proxy), self._owner.bind_address)
+        host = self.row.address or _LOOPBACK_OF[bound] if bound in _LOOPBACK_OF else bound
+        own = {"127.0.0.1", "::1", host, self._owner.bind_address, self.setting.node_address}
+        sources = tuple(sorted(one for one in own if is_address(one) and one not in _LOOPBACK_OF))
+        paths = local.exposed_checks.expose(self, host, self._checks, self._problems.append)
+        return [path | {"sources": sources} for path in paths]
+
+    def _checks_of_service(self) -> list[CheckSpec]:
+        """`service:write` on the proxy's service gives no say about the checks of another service."""
+        service_id = (self.row.proxy or {}).get("destination_service_id") or self._destination
+        checks = self._owner.local.checks_of(service_id)
+        return [one.spec for one in checks if one.spec and one.row.service_name.lower() == self._destination.lower()]
+
+    def _checks_changed(self) -> None:
+        if self._checks_of_service() != self._checks:
+            self._of_entries.is_stale = True
+            self._changed()
+
+    def _stop_exposing(self) -> None:
+        if self._unfollow_checks is not None:
+            self._unfollow_checks()
+            self._unfollow_checks = None
+            self._owner.local.exposed_checks.withdraw(self)
 
     def _with_virtual(self, proxy: Json, upstreams: list[Json]) -> list[Json]:
         """And each service of the mesh that intentions let this one call."""
@@ -240,17 +292,17 @@ class EnvoyProxy(FollowedProxy):
                 protocol=config.get("protocol", ""),
                 connect_timeout_ns=config.get("connect_timeout_ms", 0) * MILLISECOND,
             )
-            entries = entries_in(self._of_entries.rows_if_any(ChainEntries(name)))
-            former, chain = before.get((name, options), (None, {}))
+            source, variant = source_of(given, self._of_entries), variant_of(given)
+            former, chain = before.get((name, variant, options), (None, {}))
             try:
-                chain = chain if former == entries else compile_chain(name, entries.get, options).chain
+                chain = chain if former == source else source.chain(options)
             except BadRequest as error:
                 self._problems.append(f"the upstream {name} is closed: {error.message}")
                 continue
-            self._chains[name, options] = entries, chain
-            port = given.get("local_bind_port")
-            bind = Address(given.get("local_bind_address") or "127.0.0.1", port) if port else None
-            found.append(Outbound(chain, config, {}, bind, given.get("virtual", "")))
+            self._chains[name, variant, options] = source, chain
+            found.append(
+                Outbound(chain, config, {}, bind_of(given), given.get("virtual", ""), variant and name + variant)
+            )
         return tuple(found)
 
     def _with_endpoints(self, traffic: Traffic) -> Traffic | None:

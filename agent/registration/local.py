@@ -26,6 +26,7 @@ from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.agent.checks import kinds
 from rostra.agent.checks.alias import alias_result, follow
 from rostra.agent.checks.check import CRITICAL, PASSING, Result, Thresholds, cap_reported, expired_output
+from rostra.agent.checks.exposed import ExposedChecks
 from rostra.agent.checks.flaps import Flaps
 from rostra.agent.checks.periodic import Deadline, run_periodically
 from rostra.agent.checks.spec import OUTPUT_BYTES_MAX, CheckSpec
@@ -47,6 +48,7 @@ from rostra.agent.registration.inventory import Inventory, upstream_listeners
 from rostra.agent.registration.local_files import STATES, Files, read_kept
 from rostra.agent.registration.registered import Change, LocalCheck, LocalService, maintenance_row, remark_check
 from rostra.agent.registration.rights import ask
+from rostra.agent.registration.sockets import refuse_sockets
 from rostra.runtime import log as _log
 from rostra.runtime.service import AGAIN_MAX_S, Tasks
 from rostra.server.state.catalog import is_reserved
@@ -109,6 +111,8 @@ class LocalAgent:
     targets: Targets = ANYWHERE  # of checks and proxies
     results: Results | None = None
     sidecar_ports: tuple[int, int] = (21000, 21255)
+    expose_ports: tuple[int, int] = (21500, 21755)
+    socket_dirs: tuple[str, ...] = ()  # see sockets.py
     check_update_interval_s: float = CHECK_UPDATE_INTERVAL_S
     output_bytes_max: int = OUTPUT_BYTES_MAX
     discard_output: bool = False
@@ -128,6 +132,7 @@ class LocalAgent:
         self._unannounced = Change()
         self._files = Files(self.data_dir)
         self._ports = SidecarPorts(self._files, self.sidecar_ports, self.port_is_busy)
+        self.exposed_checks = ExposedChecks(self.expose_ports, self.checks, self._is_port_taken)
         self._statuses = _log.RateLimited(log, STATUS_TELL_S)
         self._tasks = Tasks("agent.checks")
         self._changing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -257,6 +262,8 @@ class LocalAgent:
         ask(can, self.node, self.inventory, [part.row for part, _ in parts], specs)
         for spec in specs:
             self.scripts.allow(spec, from_file)
+        for part, _ in () if from_file else parts:
+            refuse_sockets(part.row, self.socket_dirs, (one.row for one in self.services.values()))
         for sidecar, parent_id in () if from_file else parts[1:]:
             refuse_taken_ports(LocalService(sidecar.row, sidecar_of=parent_id), self.inventory)
         return parts
@@ -573,7 +580,11 @@ class LocalAgent:
             check.task = self._tasks.keep(f"check {spec.id}", work, first_s=spec.interval_s, most_s=most_s)
 
     async def _probe(self, probe: kinds.Probe, spec: CheckSpec) -> Result:
-        return await probe(spec, self.targets)
+        return await probe(self.exposed_checks.routed(spec), self.targets)
+
+    def _is_port_taken(self, address: str, port: int) -> bool:
+        indexes = self.inventory.services_by_port, self.inventory.services_by_upstream_port
+        return any(port in index for index in indexes) or self.port_is_busy(address, port)
 
     def _stop_check(self, check: LocalCheck) -> None:
         check.stop()
@@ -750,6 +761,7 @@ class LocalAgent:
         specs = [_renamed(read_kept(CheckSpec, one)) for one in kept.get("checks", ())]
         service.saved_checks = frozenset(spec.id for spec in specs)
         refuse_reserved(row.id, specs, is_server=self.is_server)
+        refuse_sockets(row, self.socket_dirs)
         self._put_service(service, [spec for spec in specs if self._may_restore(spec)])
 
     def _restore_check(self, kept: dict[str, Any]) -> None:

@@ -98,6 +98,13 @@ def add_cluster(made: Made, name: str, tiers: Tiers, settings: Json) -> str:
     return made.add(CLUSTERS, name, found | {"alt_stat_name": made.own.stat(name)} | settings)
 
 
+def add_socket_cluster(made: Made, name: str, path: str, settings: Json) -> str:
+    """A cluster whose one endpoint is a Unix socket."""
+    endpoints = [{"lb_endpoints": [{"endpoint": {"address": {"pipe": {"path": path}}}}]}]
+    found = {"type": "STATIC", "load_assignment": {"cluster_name": name, "endpoints": endpoints}}
+    return made.add(CLUSTERS, name, found | {"alt_stat_name": made.own.stat(name)} | settings)
+
+
 def assignment(tiers: Iterable[Iterable[Endpoint]]) -> Json:
     def shown(one: Endpoint) -> Json:
         return {"endpoint": {"address": address(one.address, one.port)}, "load_balancing_weight": one.weight or 1}
@@ -169,6 +176,8 @@ def _customized(outbound: Outbound, target: Json) -> str:
     settings = some(**outbound.config | {"protocol": outbound.chain["Protocol"] in ("http2", "grpc")})
     if (target["Service"] != outbound.name and settings) or "." in target["Service"]:
         mark = blake2b(repr((mark, settings, target["Service"])).encode(), digest_size=8).hexdigest()
+    if outbound.variant:
+        mark = blake2b(repr((mark, outbound.variant)).encode(), digest_size=8).hexdigest()
     return f"{mark}~" if mark else ""
 
 

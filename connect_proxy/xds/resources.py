@@ -84,4 +84,8 @@ def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
             paths = tuple(path for path in traffic.exposed if path["listener_port"] == port)
             yield f"the exposed port {port}", sidecar.add_exposed, (paths, Address(s.public.host, port), s.local)
         if traffic.has_public:
-            yield "the public listener", sidecar.add_public, (own, s.public, s.local, s.roots, bool(traffic.redirected))
+            yield (
+                "the public listener",
+                sidecar.add_public,
+                (own, s.public, s.local, s.roots, bool(traffic.redirected), s.ports),
+            )

@@ -84,8 +84,9 @@ class Made:
 
     def listener(self, name: str, at: Address, chains: list[Json], **more: Any) -> None:
         # With SO_REUSEPORT, two proxies that were given one port would share it unnoticed.
-        body = {"address": address(at.host, at.port), "enable_reuse_port": False, "filter_chains": chains}
-        self.add(LISTENERS, f"{name}:{at.host}:{at.port}", body | some(**more))
+        where = {"pipe": {"path": at.path, "mode": at.mode}} if at.path else address(at.host, at.port)
+        body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
+        self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
 
 
 def some(**fields: Any) -> Json:

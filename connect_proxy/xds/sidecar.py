@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address, Endpoint
+from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, PORT_SUFFIX, Address, Endpoint, NamedPort
 from rostra.connect_proxy.xds import clusters, flows, inbound, rbac, routes, shapes
 from rostra.connect_proxy.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Made, duration, extension
 from rostra.connect_proxy.xds.traffic import Inbound, Outbound
@@ -15,10 +15,17 @@ from rostra.wire.address import is_address
 from rostra.wire.durations import MILLISECOND
 
 _ORIGINAL = [extension("filters.listener.original_dst.v3.OriginalDst")]
+_TLS_INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
 
 
 def add_public(
-    made: Made, own: Inbound, at: Address, local: Address, roots: tuple[str, ...], is_redirected: bool
+    made: Made,
+    own: Inbound,
+    at: Address,
+    local: Address,
+    roots: tuple[str, ...],
+    is_redirected: bool,
+    ports: tuple[NamedPort, ...] = (),
 ) -> None:
     config, secured = own.config, inbound.secured(made, own, roots)
     timeout = duration((config.get("local_connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
@@ -29,6 +36,13 @@ def add_public(
     for hatch in config.get("envoy_public_listener_json", ()):
         return _add_guarded(made, hatch, secured, rbac.of_connections(made.own, own))
     chains = [secured | {"filters": inbound.filters(made, own, "public_listener", {"cluster": cluster})}]
+    for named in ports:
+        name = named.server_name.partition(".")[0]
+        action = {"cluster": _add_local(made, f"local_app_{name}", Address(local.host, named.port), settings)}
+        filters = inbound.filters(made, own, f"public_listener_{name}", action)
+        chains.append(secured | {"filter_chain_match": {"server_names": [named.server_name]}, "filters": filters})
+    if ports:  # a port that the service does not have is closed
+        chains.append({"filter_chain_match": {"server_names": ["*" + PORT_SUFFIX]}, "filters": []})
     if (own.entries.get(GLOBAL, {}) | own.entry("service-defaults")).get("MutualTLSMode") == "permissive":
         if is_redirected and local.port not in (0, at.port):
             counted = flows.of_connections(made.own, own.service, is_plain=True)
@@ -39,21 +53,31 @@ def add_public(
                 "MutualTLSMode permissive counts only in the mode transparent, for a service with a port"
             )
     more = _balance(config, "inbound") | flows.of_handshakes(made.own, own.service)
-    return made.listener("public_listener", at, chains, listener_filters=is_redirected and _ORIGINAL, **more)
+    inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if ports else ())]
+    if ports and is_redirected and local.port not in (0, at.port):  # in plain text the application may speak first
+        inspectors[-1] = inspectors[-1] | {"filter_disabled": _port_is(local.port)}
+    return made.listener("public_listener", at, chains, listener_filters=inspectors, **more)
+
+
+def _port_is(port: int) -> Json:
+    return {"destination_port_range": {"start": port, "end": port + 1}}
 
 
 def add_exposed(made: Made, paths: tuple[Json, ...], at: Address, local: Address) -> None:
     """Paths that are asked without a certificate. Envoy's usual limits stay: strangers call, and a path may loop."""
     name, found = re.sub(r"[^A-Za-z0-9]", "", paths[0]["path"]), []
     for path in paths:
-        to, protocol = Address(local.host, path.get("local_path_port") or local.port), path.get("protocol", "http")
+        to = Address(local.host, path["local_path_port"]) if path.get("local_path_port") else local
+        protocol = path.get("protocol", "http")
         cluster = _add_local(made, f"exposed_cluster_{to.port}_{protocol}", to, clusters.speaking(protocol))
         found.append({"match": {"path": path["path"]}, "route": {"cluster": cluster}})
     stat = f"exposed_path_filter_{name}_{at.port}"
     named = made.add(ROUTES, stat, {"virtual_hosts": [routes.host(stat, found)]})
     only = shapes.http_proxy(made.own.stat(stat), named, {}, **shapes.FOR_STRANGERS)
     del only["typed_config"]["upgrade_configs"]  # after an upgrade Envoy would relay requests for any path
-    made.listener(f"exposed_path_{name}", at, [{"filters": [only]}])
+    sources = [{"address_prefix": one, "prefix_len": 128 if ":" in one else 32} for one in paths[0].get("sources", ())]
+    match = shapes.some(source_prefix_ranges=sources)
+    made.listener(f"exposed_path_{name}", at, [{"filters": [only]} | shapes.some(filter_chain_match=match)])
 
 
 def add_upstream(made: Made, outbound: Outbound, config: Json) -> None:
@@ -89,7 +113,7 @@ def add_redirected(made: Made, at: Address, upstreams: tuple[Outbound, ...], con
 
 def _id(made: Made, outbound: Outbound) -> str:
     datacenter = outbound.chain["Datacenter"]
-    name = outbound.name if datacenter == made.own.datacenter else f"{outbound.name}?dc={datacenter}"
+    name = (outbound.variant or outbound.name) + ("" if datacenter == made.own.datacenter else f"?dc={datacenter}")
     # The routes of an upstream must not take the place of those that hold the intentions.
     return f"upstream/{name}" if name.startswith(("public_listener", "exposed_path_")) else name
 
@@ -108,6 +132,8 @@ def _to_upstream(made: Made, outbound: Outbound, config: Json) -> Json:
 
 
 def _add_local(made: Made, name: str, at: Address, settings: Json) -> str:
+    if at.path:
+        return clusters.add_socket_cluster(made, name, at.path, settings)
     host = "127.0.0.1" if at.host == "localhost" else at.host
     if not is_address(host):  # a name could lead to a cloud's credentials, see wire/targets.py
         made.problems.append(f"local_service_address must be an IP address for Envoy, not {host}")

@@ -21,13 +21,17 @@ Tiers = tuple[tuple[Endpoint, ...], ...]
 
 
 class Outbound(NamedTuple):
-    """One upstream. `chain`: see mesh/chain.py; `config`: see mesh/proxy_config.py; `endpoints`: by target."""
+    """One upstream. `chain`: see mesh/chain.py; `config`: see mesh/proxy_config.py; `endpoints`: by target.
+
+    `variant` names an upstream to a prepared query or a named port, which shares no resource with the service's own.
+    """
 
     chain: Json
     config: Json
     endpoints: Mapping[str, Tiers]
     bind: Address | None = None
     virtual: str = ""
+    variant: str = ""
 
     @property
     def name(self) -> str:

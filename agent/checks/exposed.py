@@ -1,0 +1,88 @@
+"""`Expose.Checks`: the agent runs a service's HTTP and gRPC checks through listeners of its Envoy.
+
+That reaches an application which only its proxy can reach. `agent/mesh/traffic.py` says which checks an Envoy exposes,
+and `agent/registration/local.py` asks where to send each probe. Checks over TLS are not exposed: they connect directly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Iterator
+from dataclasses import replace
+from typing import Any
+
+from rostra.agent.checks import tcp, url
+from rostra.agent.checks.spec import CheckSpec
+from rostra.wire.address import host_port
+
+_GRPC_HEALTH = "/grpc.health.v1.Health/Check"
+
+
+class ExposedChecks:
+    """Gives each exposed check a port of the range `ports`, which it keeps while it is among `registered`."""
+
+    def __init__(
+        self, ports: tuple[int, int], registered: Container[str], is_taken: Callable[[str, int], bool]
+    ) -> None:
+        self._range = range(max(ports[0], 1), ports[1] + 1)
+        self._registered, self._is_taken = registered, is_taken
+        self._ports: dict[str, int] = {}  # by check ID
+        #: By proxy: its host, and the checks that it exposes. Two stand for one Envoy while that reconnects.
+        self._served: dict[object, tuple[str, set[str]]] = {}
+
+    def expose(
+        self, proxy: object, host: str, specs: Iterable[CheckSpec], problem: Callable[[str], object]
+    ) -> Iterator[dict[str, Any]]:
+        """Yield the paths that `proxy` has to serve at `host`. From then on these checks go through them."""
+        _, exposed = self._served[proxy] = host, set()
+        for spec in specs:
+            if (path := _path_of(spec)) is None:
+                continue
+            if port := self._ports.get(spec.id) or self._assign(spec.id, host):
+                exposed.add(spec.id)
+                yield path | {"listener_port": port, "parsed_from_check": True}
+            else:
+                problem(
+                    f"check {spec.id} is not exposed: no port is free from ports.expose_min_port to expose_max_port"
+                )
+
+    def withdraw(self, proxy: object) -> None:
+        self._served.pop(proxy, None)
+
+    def port_of(self, check_id: str) -> int:
+        """The port through which the check runs; 0 if it connects directly."""
+        return self._ports.get(check_id, 0) if self._host_of(check_id) else 0
+
+    def routed(self, spec: CheckSpec) -> CheckSpec:
+        """The check with the proxy's listener as its target, if it is exposed."""
+        if not (port := self.port_of(spec.id)) or _path_of(spec) is None:
+            return spec
+        listener = host_port(self._host_of(spec.id), port)
+        if spec.type == "grpc":
+            return replace(spec, grpc=listener + "".join(spec.grpc.partition("/")[1:]))
+        parts = url.parse(spec.http)
+        return replace(spec, http=parts.origin.removesuffix(parts.place) + listener + parts.target)
+
+    def _host_of(self, check_id: str) -> str:
+        if check_id not in self._ports:
+            return ""
+        return next((host for host, exposed in self._served.values() if check_id in exposed), "")
+
+    def _assign(self, check_id: str, host: str) -> int:
+        self._ports = {other: port for other, port in self._ports.items() if other in self._registered}
+        used = set(self._ports.values())
+        port = next((port for port in self._range if port not in used and not self._is_taken(host, port)), 0)
+        if port:
+            self._ports[check_id] = port
+        return port
+
+
+def _path_of(spec: CheckSpec) -> dict[str, Any] | None:
+    try:
+        if spec.type == "http" and (parts := url.parse(spec.http)).scheme == "http":
+            return {"path": parts.target.partition("?")[0], "local_path_port": parts.port, "protocol": "http"}
+        if spec.type == "grpc" and not spec.grpc_use_tls:
+            port = tcp.port_number(tcp.split_address(spec.grpc.partition("/")[0])[1])
+            return {"path": _GRPC_HEALTH, "local_path_port": port, "protocol": "http2"} if port else None
+    except ValueError:  # the check itself reports its invalid target
+        pass
+    return None

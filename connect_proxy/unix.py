@@ -1,0 +1,70 @@
+"""Unix sockets of the built-in proxy: connecting to an application, and listening for an upstream.
+
+The application may write to the socket's directory, and the proxy may have more permissions than the application. So
+a symbolic link in the place of a socket is never followed, and only a socket is ever replaced.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import socket
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+
+def connect(sock: socket.socket, path: str) -> int:
+    """Connect to the socket at `path`, and return 0 or the errno. A missing socket refuses, as a closed port does."""
+    try:
+        with _pinned(path) as pinned:
+            return sock.connect_ex(pinned)
+    except FileNotFoundError:
+        return errno.ECONNREFUSED
+    except OSError as error:
+        return error.errno or errno.EINVAL
+
+
+def listen(sock: socket.socket, path: str, mode: int, backlog: int, *, takes_over: bool) -> int:
+    """Listen at `path`, and return the inode for `remove`. The socket appears there at once, with its mode.
+
+    It replaces a socket on which nobody listens, or with `takes_over` any socket. Raises OSError.
+    """
+    with suppress(FileNotFoundError), _pinned(path) as pinned, socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        if not takes_over and probe.connect_ex(pinned) != errno.ECONNREFUSED:
+            raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
+    directory = os.open(os.path.dirname(path), os.O_PATH | os.O_DIRECTORY)
+    temporary = f"/proc/self/fd/{directory}/.rostra-{secrets.token_hex(8)}"
+    try:
+        sock.bind(temporary)
+        with _pinned(temporary) as pinned:
+            os.chmod(pinned, mode)
+            inode = os.stat(pinned).st_ino
+        sock.listen(backlog)
+        os.rename(temporary, path)
+    finally:
+        with suppress(OSError):
+            os.unlink(temporary)
+        os.close(directory)
+    return inode
+
+
+def remove(path: str, inode: int) -> None:
+    """Remove the socket that `listen` made, unless another process has replaced it."""
+    with suppress(OSError):
+        if os.lstat(path).st_ino == inode:
+            os.unlink(path)
+
+
+@contextmanager
+def _pinned(path: str) -> Iterator[str]:
+    """Yield a name for the socket that is at `path` now. Raises OSError if something else is there."""
+    descriptor = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+    try:
+        if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+            raise OSError(errno.ENOTSOCK, "a file that is no socket has this path")
+        yield f"/proc/self/fd/{descriptor}"
+    finally:
+        os.close(descriptor)
