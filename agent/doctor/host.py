@@ -150,10 +150,15 @@ def holder(lock: Path) -> Process | None:
         return None
 
 
+#: The command line of Rostra under the name `consul`. Unlike that of the real Consul, it begins with an interpreter.
+_AS_CONSUL = re.compile(rb"[^\0]*python[^\0/]*\0(-\w+\0)*([^\0]*/)?consul\0")
+
+
 def process(pid: int) -> Process | None:
     """None where it is none of ours."""
     try:
-        if b"rostra" not in Path(f"/proc/{pid}/cmdline").read_bytes():
+        command = Path(f"/proc/{pid}/cmdline").read_bytes()
+        if b"rostra" not in command and not _AS_CONSUL.match(command):
             return None
         limits = Path(f"/proc/{pid}/limits").read_text("ascii")
     except OSError:
