@@ -23,7 +23,7 @@ from rostra.server.state.rows import KVRow, ServiceRow
 from rostra.server.state.transaction import Leader, Tables, Tx
 from rostra.wire.codec import Unknown, Vocabulary, encode_value
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError, TooLarge
-from rostra.wire.level import Since
+from rostra.wire.level import Since, width_at
 
 PARTS_MAX = 128
 #: The limit at feature level 3, and so of every command without `is_large`.
@@ -272,8 +272,16 @@ def _do(part: Any, tx: Tx) -> Iterable[Row]:
     if isinstance(part, SetKey):
         return (_without_value(tables.kv.rows[part.key]),)
     if isinstance(part, Register):
-        return (part.registered(tables),)  # type: ignore[return-value]
+        return (_at_level(part.registered(tables), tables),)
+    if isinstance(part, LookAtCatalog):
+        return [_at_level(row, tables) for row in done]
     return () if done is True else done  # type: ignore[no-any-return]
+
+
+def _at_level(row: Any, tables: Tables) -> Any:
+    """The row without fields above the feature level in force: all servers must compute the same result."""
+    width = width_at(type(row), tables.level)
+    return row if width is None else row[:width]
 
 
 def _is_released(tx: Tx, key: str) -> bool:
