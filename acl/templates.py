@@ -26,6 +26,14 @@ WITH_NAME = ("builtin/service", "builtin/node", "builtin/api-gateway", "builtin/
 #: Identities by their own names, and the templates that say what they may.
 IDENTITIES = {"service": "builtin/service", "node": "builtin/node"}
 TEMPLATES = (*WITH_NAME, *NAMELESS)
+DESCRIPTIONS = {
+    "builtin/service": "Register a service and its sidecar, and discover all services.",
+    "builtin/node": "Register a node, and read all services.",
+    "builtin/api-gateway": "Run an API gateway.",
+    "builtin/nomad-client": "Run a Nomad client on a node.",
+    "builtin/dns": "Answer DNS queries for all nodes, services and prepared queries.",
+    "builtin/nomad-server": "Run a Nomad server.",
+}
 
 
 def rules_of(template: str, name: str = "") -> dict[str, Any]:

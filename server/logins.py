@@ -41,7 +41,7 @@ from rostra.server.node import ServerNode
 from rostra.server.requests import Peer
 from rostra.server.rights import TokenRights
 from rostra.server.state.acl import ANONYMOUS, LINKS_MAX, DeleteTokens, Identity, SetToken, begun
-from rostra.server.state.auth_method import BindingRow, MethodRow
+from rostra.server.state.auth_method import BindingRow, MethodRow, token_name
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError
@@ -264,6 +264,8 @@ class Logins:
             "method": method.name,
             **links,
         }
+        if name := token_name(method, bind_variables(settings, mapped["value"])):
+            token["name"] = name
         secret = str(uuid.uuid4())
         made = await self._node.own_write(SetToken(str(uuid.uuid4()), token, secret=secret, ttl_ms=method.max_ttl_ms))
         log.info("login", method=method.name, accessor=made[0])

@@ -21,6 +21,7 @@ from typing import Any
 #:    The mesh CA's configuration may have `cluster_id`.
 #:    Named ports, socket paths and localities in the catalog.
 #:    Vault's auth methods and TLS settings in the mesh CA's configuration. Sealed secrets of tokens.
+#:    Transactions with `get-or-empty` or up to 128 operations. A token's name, and an auth method's format for it.
 LEVEL = 4
 #: What says nothing exists since release 0.1.0, at whose level every cluster begins.
 FIRST_LEVEL = 2

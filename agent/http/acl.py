@@ -6,24 +6,28 @@ The secret of a token is in the response that creates it. Later it is shown only
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import re
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import wraps
 from hashlib import blake2b
 from typing import Any
 
 from rostra.acl.rules import RESOURCES, BadRule, read_rules
-from rostra.acl.templates import IDENTITIES, TEMPLATES, rules_of
+from rostra.acl.templates import DESCRIPTIONS, IDENTITIES, TEMPLATES, problem, rules_of
 from rostra.agent.context import Agent
 from rostra.agent.definitions.schema import Many, Table, Type, fields
-from rostra.agent.http.declared import WARNING_HEADER, parameters, read_body
+from rostra.agent.http.declared import WARNING_HEADER, parameters, read_body, read_parameters
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.permissions import May, anybody, at_servers, once_read
+from rostra.agent.http.reads import consistency_headers, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response, load_json
+from rostra.agent.http.ui import LOOK_EVERY_S, read_lists
 from rostra.server.state.acl import (
     ANONYMOUS,
     ANONYMOUS_SECRET,
@@ -88,7 +92,7 @@ _SHOWN = fields(Type.UNREAD, "hash create_index modify_index create_time expirat
 _POLICY = Table(fields(Type.TEXT, "id name description rules"), fields(Type.TEXTS, "datacenters"), _SHOWN)
 _ROLE = Table(fields(Type.TEXT, "id name description"), *_LINKS, _SHOWN)
 _TOKEN = Table(
-    fields(Type.TEXT, "accessor_id secret_id description"),
+    fields(Type.TEXT, "accessor_id secret_id name description"),
     fields(Type.SWITCH, "local"),
     fields(Type.DURATION, "expiration_ttl"),
     fields(Many(_LINK), "roles"),
@@ -108,6 +112,30 @@ def _enabled(handler: Handler) -> Handler:
         if not agent.config.acl_enabled:
             raise HttpError(401, "ACL support disabled")
         return await handler(request, agent)
+
+    return handle
+
+
+def _blocking(handler: Handler) -> Handler:
+    """Add blocking and the consistency headers to a read. All ACL objects share one index.
+
+    The index is read first, so it is never newer than the body.
+    """
+
+    @wraps(handler)
+    async def handle(request: Request, agent: Agent) -> Response:
+        headers: dict[str, str] = {}
+        with suppress(Denied):  # the handler checks its arguments, and is then refused as well
+            headers = (await read_lists(request, agent, Policies(only=(MANAGEMENT,)))).headers
+            del headers["Content-Type"]
+        try:
+            response = await handler(request, agent)
+        except HttpError as e:
+            if e.status == 404:  # a client may wait for the object to appear
+                e.headers |= headers
+            raise
+        response.headers = headers | response.headers
+        return response
 
     return handle
 
@@ -170,13 +198,14 @@ def _token_json(row: TokenRow, policies: Mapping[Any, Any], roles: Mapping[Any, 
     return {
         "AccessorID": row.accessor,
         **({"SecretID": secret} if secret else {}),
+        **({"Name": row.name} if row.name else {}),
         "Description": row.description,
         **links,
         "Local": row.is_local,
         **({"AuthMethod": row.method} if row.method else {}),
         **({"ExpirationTime": _time(row.expires_ms)} if row.expires_ms else {}),
         "CreateTime": _time(row.created_ms),
-        "Hash": _hash(row.description, links),
+        "Hash": _hash(row.description, links, *filter(None, [row.name])),
         "CreateIndex": row.create_index,
         "ModifyIndex": row.modify_index,
     }
@@ -190,7 +219,7 @@ def _time(ms: int) -> str:
 
 
 async def rows_of(request: Request, agent: Agent, query: Any) -> Mapping[Any, Any]:
-    return (await agent.results.fetch(query, token=request.token)).rows
+    return (await agent.results.fetch(query, mode=read_options(request, agent).mode, token=request.token)).rows
 
 
 async def row_of(request: Request, agent: Agent, of: Any, key: str) -> Any:
@@ -284,7 +313,7 @@ def _cas(request: Request) -> int | None:
 
 
 def uuid_in(request: Request, what: str) -> str:
-    wanted = request.params["id"]
+    wanted = request.require("id", f"Bad request: Missing {what} ID")
     if len(wanted) != 36:
         raise HttpError(500, f"failed acl {what} lookup: index error: UUID must be 36 characters")
     return wanted.lower()
@@ -306,7 +335,9 @@ async def policy(request: Request, agent: Agent) -> Response:
 
 async def policy_by_name(request: Request, agent: Agent) -> Response:
     """One policy, by its name."""
-    return _policy_shown(await _named(request, agent, Policies, request.params["name"]))
+    return _policy_shown(
+        await _named(request, agent, Policies, request.require("name", "Bad request: Missing policy Name"))
+    )
 
 
 def _policy_shown(row: Any) -> Response:
@@ -380,7 +411,9 @@ async def role(request: Request, agent: Agent) -> Response:
 
 async def role_by_name(request: Request, agent: Agent) -> Response:
     """One role, by its name."""
-    return await _role_shown(request, agent, await _named(request, agent, Roles, request.params["name"]))
+    return await _role_shown(
+        request, agent, await _named(request, agent, Roles, request.require("name", "Bad request: Missing role Name"))
+    )
 
 
 async def _role_shown(request: Request, agent: Agent, row: Any) -> Response:
@@ -423,13 +456,14 @@ async def tokens(request: Request, agent: Agent) -> Response:
     rows = [read_row(TokenRow, row) for row in found.values()]
     known = await _for_list(request, agent, Policies, {one for row in rows for one in row.policies})
     groups = await _for_list(request, agent, Roles, {one for row in rows for one in row.roles})
-    method = request.query.get("authmethod")
+    method, service = request.query.get("authmethod"), request.query.get("servicename").lower()
     rows = [
         row
         for row in rows
         if (not policy_id or policy_id in row.policies)
         and (not role_id or role_id in row.roles)
         and (not method or method == row.method)
+        and (not service or any(one[:2] == ("service", service) for one in row.identities))
     ]
     secrets = await _secrets(request, agent, [row.accessor for row in rows])
     return json_response(
@@ -456,30 +490,62 @@ async def _secrets(request: Request, agent: Agent, accessors: list[str]) -> dict
 
 async def token(request: Request, agent: Agent) -> Response:
     """One token, by its AccessorID. Its secret is not shown again."""
-    return await _show_token(request, agent, uuid_in(request, "token"), HIDDEN)
+    row = await row_of(request, agent, Tokens, uuid_in(request, "token"))
+    if row is None:
+        raise HttpError(403, _NOT_FOUND)
+    more = await _expansion(request, agent, read_row(TokenRow, row)) if request.query.flag("expanded") else {}
+    return await token_shown(request, agent, row, HIDDEN, **more)
+
+
+async def _expansion(request: Request, agent: Agent, token: TokenRow) -> Json:
+    """Return the fields of `?expanded`: every role and policy that applies, those of identities included."""
+    of_roles = await _among(request, agent, Roles, token.roles)
+    linked = [read_row(RoleRow, of_roles[one]) for one in token.roles if one in of_roles]
+    holders: list[TokenRow | RoleRow] = [token, *linked]
+    policy_ids = dict.fromkeys(one for holder in holders for one in holder.policies)
+    known = await _for_list(request, agent, Policies, set(policy_ids))
+    rows = [read_row(PolicyRow, known[one]) for one in policy_ids if one in known]
+    rows += dict.fromkeys(_synthetic_policy(*one) for holder in holders for one in holder.identities)
+    return {
+        "ExpandedPolicies": [_policy_json(row) for row in rows],
+        "ExpandedRoles": [_role_json(row, known) for row in linked],
+        "NamespaceDefaultPolicyIDs": None,
+        "NamespaceDefaultRoleIDs": None,
+        "AgentACLDefaultPolicy": agent.config.acl_default_policy,
+        "AgentACLDownPolicy": agent.config.acl_down_policy,
+        "ResolvedByAgent": agent.node_name,
+    }
+
+
+def _synthetic_policy(template: str, name: str, datacenters: Iterable[str] = ()) -> PolicyRow:
+    """Return the policy that an identity or a templated policy stands for."""
+    rules = dump_json(rules_of(template, name))
+    digest = blake2b(rules, digest_size=16).hexdigest()
+    description = f"synthetic policy generated from templated policy: {IDENTITIES.get(template, template)}"
+    return PolicyRow(digest, f"synthetic-policy-{digest}", description, rules.decode(), tuple(datacenters))
 
 
 async def own_token(request: Request, agent: Agent) -> Response:
     """The token of the request itself, which needs no right."""
-    found = await agent.servers.act("acl.token", {}, caller=request.caller)
+    options = read_options(request, agent)
+    until = time.monotonic() + options.wait_s
+    while True:
+        barrier = await agent.servers.barrier("consistent" if options.mode == "consistent" else "stale")
+        found = await agent.servers.act("acl.token", {}, caller=request.caller)
+        row, left_s = read_row(TokenRow, found["token"]), until - time.monotonic()
+        if row.modify_index > options.index or left_s <= 0:
+            break
+        await asyncio.sleep(min(LOOK_EVERY_S, left_s))
     names = {i: (i, name) for i, name in found["names"].items()}
-    return json_response(
-        _token_json(read_row(TokenRow, found["token"]), names, names, request.token or ANONYMOUS_SECRET)
-    )
+    headers = consistency_headers(options.mode, row.modify_index, barrier)
+    return json_response(_token_json(row, names, names, request.token or ANONYMOUS_SECRET), headers=headers)
 
 
-async def _show_token(request: Request, agent: Agent, accessor: str, secret: str) -> Response:
-    row = await row_of(request, agent, Tokens, accessor)
-    if row is None:
-        raise HttpError(403, _NOT_FOUND)
-    return await token_shown(request, agent, row, secret)
-
-
-async def token_shown(request: Request, agent: Agent, row: Any, secret: str) -> Response:
+async def token_shown(request: Request, agent: Agent, row: Any, secret: str, **more: Any) -> Response:
     """Show a token with the names of its policies and roles. `secret` is HIDDEN unless the token is new.
 
     A new token asks for the names itself, because the caller of a login or a bootstrap may not read ACLs. If the names
-    cannot be read, the IDs stand for them: a new secret must not be lost.
+    cannot be read, the IDs stand for them: a new secret must not be lost. `more` are additional fields.
     """
     token = read_row(TokenRow, row)
     try:
@@ -498,7 +564,7 @@ async def token_shown(request: Request, agent: Agent, row: Any, secret: str) -> 
     if secret == HIDDEN and (secrets := await _secrets(request, agent, [token.accessor])) is not None:
         secret = secrets.get(token.accessor, HIDDEN)
         headers = {WARNING_HEADER: _ONLY_HASHED} if secret == HIDDEN else {}
-    return json_response(_token_json(token, named, named, secret), headers=headers)
+    return json_response(_token_json(token, named, named, secret) | more, headers=headers)
 
 
 async def set_token(request: Request, agent: Agent) -> Response:
@@ -519,6 +585,7 @@ async def set_token(request: Request, agent: Agent) -> Response:
         "roles": await _ids(request, agent, body["roles"], Roles, "role"),
         "identities": _identities(body),
         **({"expires_ms": expires_ms} if expires_ms else {}),
+        **({"name": body["name"]} if body["name"] else {}),
     }
     secret = "" if accessor else body["secret_id"] or str(uuid.uuid4())
     repeated = body["secret_id"] if accessor and body["secret_id"] != HIDDEN else ""  # the servers may seal it
@@ -621,6 +688,8 @@ async def clone_token(request: Request, agent: Agent) -> Response:
         raise HttpError(500, "Cannot clone a token created from an auth method")
     given = {name: getattr(old, name) for name in ("policies", "roles", "identities", "is_local")}
     given["description"] = body["description"] or old.description
+    if name := body["name"] or old.name:
+        given["name"] = name
     left_ms = max(1, old.expires_ms - int(time.time() * 1000)) if old.expires_ms else 0
     command = SetToken(str(uuid.uuid4()), given, secret=str(uuid.uuid4()), ttl_ms=left_ms)
     return await token_shown(request, agent, await write(agent.servers, command, request.caller), command.secret)
@@ -628,7 +697,7 @@ async def clone_token(request: Request, agent: Agent) -> Response:
 
 async def delete_token(request: Request, agent: Agent) -> Response:
     """Removes a token: from then on its secret is unknown."""
-    accessor = request.params["id"]
+    accessor = request.require("id", "Bad request: Missing token ID")
     # Earlier versions accepted any text as an AccessorID, and such tokens must stay revocable.
     if len(accessor) != 36 and await row_of(request, agent, Tokens, accessor.lower()) is None:
         raise HttpError(500, "Accessor ID is missing or an invalid UUID")
@@ -640,7 +709,8 @@ async def bootstrap(request: Request, agent: Agent) -> Response:
     secret = read_body(request, Table(fields(Type.TEXT, "bootstrap_secret")), empty=True)["bootstrap_secret"]
     _check_chosen_ids("", secret)
     command = BootstrapAcls(str(uuid.uuid4()), secret or str(uuid.uuid4()))
-    return await token_shown(request, agent, await write(agent.servers, command, request.caller), command.secret)
+    row = await write(agent.servers, command, request.caller)
+    return await token_shown(request, agent, row, command.secret, ID=command.secret)  # older scripts read ID
 
 
 # -- what somebody may do ----------------------------------------------------------------------------------------------
@@ -691,8 +761,18 @@ async def template(request: Request, agent: Agent) -> Response:
     return json_response(_template_json(name))
 
 
+async def preview_template(request: Request, agent: Agent) -> Response:
+    """The policy that a templated policy gives with the `Name` in the body."""
+    template_name = request.params["name"]
+    name = read_body(request, Table(fields(Type.TEXT, "name")), empty=True)["name"]
+    if why := problem(template_name, name):
+        raise BadRequest(f"Bad request: {why}")
+    return json_response(_policy_json(_synthetic_policy(template_name, name)))
+
+
 def _template_json(name: str) -> Json:
-    return {"TemplateName": name, "Schema": "", "Template": dump_json(rules_of(name, "${name}")).decode()}
+    rules = dump_json(rules_of(name, "${name}")).decode()
+    return {"TemplateName": name, "Schema": "", "Template": rules, "Description": DESCRIPTIONS[name]}
 
 
 async def replication(request: Request, agent: Agent) -> Response:
@@ -700,7 +780,7 @@ async def replication(request: Request, agent: Agent) -> Response:
     never = "0001-01-01T00:00:00Z"
     counts = dict.fromkeys(("ReplicatedIndex", "ReplicatedRoleIndex", "ReplicatedTokenIndex"), 0)
     shown = {"Enabled": False, "Running": False, "SourceDatacenter": "", "ReplicationType": "", **counts}
-    return json_response({**shown, "LastSuccess": never, "LastError": never})
+    return json_response({**shown, "LastSuccess": never, "LastError": never, "LastErrorMessage": ""})
 
 
 async def former(request: Request, agent: Agent) -> Response:
@@ -713,10 +793,13 @@ assert set(IDENTITIES.values()) <= set(TEMPLATES)
 
 def routes(*table: tuple[str, str, Handler, May, str]) -> tuple[Route, ...]:
     """(method, path, handler, who may ask, parameters) of each."""
-    return tuple(
-        Route(method, path, _enabled(handler), may, query=parameters(query), datacenter=False)
-        for method, path, handler, may, query in table
-    )
+    found = []
+    for method, path, handler, may, names in table:
+        is_read = method == "GET" and may is at_servers and handler not in (explain, who_can)
+        query = read_parameters(names) if is_read else parameters(names)
+        handle = _blocking(handler) if is_read and handler is not own_token else handler
+        found.append(Route(method, path, _enabled(handle), may, query=query, datacenter=False))
+    return tuple(found)
 
 
 ROUTES = routes(
@@ -734,15 +817,16 @@ ROUTES = routes(
     ("PUT", "/v1/acl/role/{id}", set_role, at_servers, "cas"),
     ("DELETE", "/v1/acl/role/{id}", delete_role, at_servers, "cas"),
     ("GET", "/v1/acl/role/name/{name}", role_by_name, at_servers, ""),
-    ("GET", "/v1/acl/tokens", tokens, at_servers, "authmethod policy role"),
+    ("GET", "/v1/acl/tokens", tokens, at_servers, "authmethod policy role servicename"),
     ("PUT", "/v1/acl/token", set_token, at_servers, ""),
     ("GET", "/v1/acl/token/self", own_token, at_servers, ""),
-    ("GET", "/v1/acl/token/{id}", token, at_servers, ""),
+    ("GET", "/v1/acl/token/{id}", token, at_servers, "expanded"),
     ("PUT", "/v1/acl/token/{id}", set_token, at_servers, "cas"),
     ("DELETE", "/v1/acl/token/{id}", delete_token, at_servers, "cas"),
     ("PUT", "/v1/acl/token/{id}/clone", clone_token, at_servers, ""),
     ("GET", "/v1/acl/templated-policies", templates, anybody, ""),
     ("GET", "/v1/acl/templated-policy/name/{name}", template, anybody, ""),
+    ("POST", "/v1/acl/templated-policy/preview/{name}", preview_template, anybody, ""),
     ("GET", "/v1/acl/explain", explain, at_servers, "accessor resource verb name"),
     ("GET", "/v1/acl/who-can", who_can, at_servers, "resource verb name"),
     ("POST", "/v1/internal/acl/authorize", authorize, once_read, ""),

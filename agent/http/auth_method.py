@@ -29,9 +29,10 @@ from rostra.server.state.rows import read_row
 from rostra.wire.durations import MILLISECOND, format_duration
 from rostra.wire.errors import BadRequest
 
+_MISSING_NAME = "Bad request: Missing auth method name"
 _SHOWN = fields(Type.UNREAD, "create_index modify_index namespace namespace_rules")
 _METHOD = Table(
-    fields(Type.TEXT, "name type description display_name token_locality"),
+    fields(Type.TEXT, "name type description display_name token_locality token_name_format"),
     fields(Type.DURATION, "max_token_ttl"),
     fields(Type.MAP, "config"),
     _SHOWN,
@@ -59,6 +60,7 @@ def _method_json(row: MethodRow, *, is_listed: bool = False) -> Json:
         **({"Description": row.description} if row.description else {}),
         **({"MaxTokenTTL": format_duration(row.max_ttl_ms * MILLISECOND)} if row.max_ttl_ms else {}),
         **({"TokenLocality": row.locality} if row.locality else {}),
+        **({"TokenNameFormat": row.token_name_format} if row.token_name_format else {}),
         **({} if is_listed else {"Config": row.config or {}}),
         "CreateIndex": row.create_index,
         "ModifyIndex": row.modify_index,
@@ -74,7 +76,7 @@ async def methods(request: Request, agent: Agent) -> Response:
 
 async def method(request: Request, agent: Agent) -> Response:
     """One auth method. Its client secret is not shown."""
-    return await _show_method(request, agent, request.params["name"])
+    return await _show_method(request, agent, request.require("name", _MISSING_NAME))
 
 
 async def _show_method(request: Request, agent: Agent, name: str) -> Response:
@@ -102,6 +104,8 @@ async def set_method(request: Request, agent: Agent) -> Response:
         "locality": body["token_locality"],
         "config": config,
     }
+    if body["token_name_format"]:  # older servers do not know it
+        given["token_name_format"] = body["token_name_format"]
     if before is not None and given["type"] != before.type:
         raise HttpError(500, "the Type field of an Auth Method is immutable")
     if problem := problem_of(MethodRow(name, **given)):
@@ -117,7 +121,7 @@ async def set_method(request: Request, agent: Agent) -> Response:
 
 async def delete_method(request: Request, agent: Agent) -> Response:
     """Removes an auth method, its binding rules, and all tokens of its logins."""
-    return deleted(await write(agent.servers, DeleteMethod(request.params["name"]), request.caller))
+    return deleted(await write(agent.servers, DeleteMethod(request.require("name", _MISSING_NAME)), request.caller))
 
 
 # -- binding rules -----------------------------------------------------------------------------------------------------

@@ -51,6 +51,7 @@ class Files:
         self._soon: dict[Path, bytes] = {}
         self._soon_lock = threading.Lock()
         self._wanted: list[_Wanted] = []
+        self._is_closed = False
         self._committing: asyncio.Task[None] | None = None
 
     async def save(self, kind: str, name: str, value: Any) -> None:
@@ -64,6 +65,8 @@ class Files:
     async def _commit(self, files: dict[tuple[str, str], bytes | None]) -> None:
         if self._directory is None:
             return
+        if self._is_closed:
+            raise Internal("The agent is stopping, and the change was not saved: repeat it when the agent runs again")
         loop = asyncio.get_running_loop()
         waited: list[asyncio.Future[None]] = []
         for (kind, name), data in files.items():
@@ -101,7 +104,7 @@ class Files:
 
     def save_soon(self, name: str, value: Any) -> None:
         """The state of a check. Errors are logged: it is not worth failing a request."""
-        if self._thread is None:
+        if self._thread is None or self._is_closed:
             return
         path = self._path(STATES, name)
         with self._soon_lock:  # if the thread took the former value in between, nobody would come for this one
@@ -121,6 +124,7 @@ class Files:
         """Waits for what was promised to `save_soon`. A disk may hang, and others have to end, too: so not for ever."""
         if self._committing is not None:
             await asyncio.gather(self._committing, return_exceptions=True)
+        self._is_closed = True
         if self._thread is not None and self._recent is not None:
             ended, until = self._thread.submit(self._recent.end), time.monotonic() + CLOSE_S
             while not ended.done() and time.monotonic() < until:

@@ -44,6 +44,7 @@ _NAMED = ("agent", "event", "key", "node", "query", "service", "session")
 
 #: (template, the name that it is for, datacenters or none for all); see `acl/templates.py`.
 Identity = tuple[str, str, tuple[str, ...]]
+TOKEN_NAME_CHARS_MAX = 256
 
 
 class PolicyRow(NamedTuple):
@@ -79,6 +80,7 @@ class TokenRow(NamedTuple):
     create_index: int = 0
     modify_index: int = 0
     method: str = ""  # the auth method of the login that made it
+    name: Annotated[str, Since(4)] = ""  # for people; need not be unique
 
 
 _NO_TOKEN = TokenRow("")
@@ -340,6 +342,9 @@ class SetToken:
 
     def before_log(self, leader: Leader) -> SetToken:
         _check_identities(self.token)
+        name = self.token.get("name", "")
+        if type(name) is str and len(name) > TOKEN_NAME_CHARS_MAX:
+            raise BadRequest(f"Invalid Token: Name has more than {TOKEN_NAME_CHARS_MAX} characters")
         token = {name: value for name, value in self.token.items() if name not in ("hash", "expires_ms")}
         sealed = ""
         if self.secret:

@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple
 
-from rostra.acl.auth_method import SECRETS, TYPES, BadMethod, check_binding, read_settings
+from rostra.acl.auth_method import SECRETS, TYPES, BadMethod, bind_variables, bound_name, check_binding, read_settings
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.acl import HIDDEN, TEXT_CHARS_MAX, AclQuery, begun, delete_token, keys_among, rights_changed
+from rostra.server.state.acl import (
+    HIDDEN,
+    TEXT_CHARS_MAX,
+    TOKEN_NAME_CHARS_MAX,
+    AclQuery,
+    begun,
+    delete_token,
+    keys_among,
+    rights_changed,
+)
 from rostra.server.state.resource import Resource, Table, regroup
 from rostra.server.state.transaction import Leader, Tables, Tx, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.level import Since
 
 SELECTOR_CHARS_MAX = 2048
 _TTL_MIN_MS, _TTL_MAX_MS = 60_000, 86_400_000
@@ -27,6 +39,7 @@ class MethodRow(NamedTuple):
     config: dict[str, Any] | None = None  # by Consul's names
     create_index: int = 0
     modify_index: int = 0
+    token_name_format: Annotated[str, Since(4)] = ""  # see `token_name`
 
 
 class BindingRow(NamedTuple):
@@ -103,11 +116,26 @@ def problem_of(row: MethodRow) -> str:
         return "Invalid Auth Method: TokenLocality should be one of 'local' or 'global'"
     if len(row.description) > TEXT_CHARS_MAX or len(row.display_name) > TEXT_CHARS_MAX:
         return f"Invalid Auth Method: a text has more than {TEXT_CHARS_MAX} characters"
+    if len(row.token_name_format) > TOKEN_NAME_CHARS_MAX:
+        return f"Invalid Auth Method: TokenNameFormat has more than {TOKEN_NAME_CHARS_MAX} characters"
     try:
-        read_settings(row.type, row.config or {})
+        settings = read_settings(row.type, row.config or {})
     except BadMethod as e:
         return f"Invalid Auth Method: {e}"
+    try:
+        token_name(row, bind_variables(settings, {}))
+    except BadMethod as e:
+        known = "${auth_method_type}, ${auth_method_name} and ${value.NAME} for a name in ClaimMappings"
+        return f"Invalid Auth Method: TokenNameFormat: {e}. It may use {known}"
     return ""
+
+
+def token_name(method: MethodRow, claims: Mapping[str, str]) -> str:
+    """Return the name of a login's token: TokenNameFormat with its variables replaced. Raises BadMethod."""
+    text = re.sub(
+        r"(?<!\$)\$\{\s*auth_method_(type|name)\s*\}", lambda found: getattr(method, found[1]), method.token_name_format
+    )
+    return bound_name(text, claims)[:TOKEN_NAME_CHARS_MAX]
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from typing import Any
 import pytest
 
 from rostra.agent.http.app import all_routes
-from rostra.agent.http.declared import EVERYWHERE
+from rostra.agent.http.declared import BLOCKING, EVERYWHERE, MODES
 from rostra.agent.http.routing import Route, Router
 from tests.support.processes import REPO, Agent, NotYet, Processes, eventually, new_host
 from tests.support.real_consul import Asked, needs_consul, running_consul
@@ -362,7 +362,7 @@ def test_every_route_is_asked_with_all_its_parameters() -> None:
     for route in all_routes():
         if not ONLY_OURS.search(f"{route.method} {route.path}"):
             wanted = {"", *(route.query or ())} - EVERYWHERE - {"explain", "why", "keep", "force"}
-            wanted -= {"cas"} if "/acl/" in route.path else set()
+            wanted -= {"cas", "expanded", "servicename", *MODES, *BLOCKING} if "/acl/" in route.path else set()
             wanted -= {"peer", "merge-central-config"} | ({"filter"} if route.path in _FILTERED_LATER else set())
             missing[f"{route.method} {route.path}"] = wanted - asked[route]
     assert not {route: names for route, names in missing.items() if names}

@@ -31,7 +31,7 @@ Ask = Callable[..., tuple[int, Any]]
 
 def as_in_1_8(value: dict[str, Any]) -> dict[str, Any]:
     """Return an object of a response without the fields that later versions of Consul added."""
-    newer = {"ExposedPort"} if "CheckID" in value else set()
+    newer = {"ExposedPort"} if "CheckID" in value else {"LastErrorMessage"}
     if "Weights" in value:  # a service of an agent
         newer = {"Datacenter"}
     elif "StartNode" in value:

@@ -36,6 +36,7 @@ def reads_that_declare(*names: str) -> list[Route]:
         if route.method == "GET"
         and {"index", *names} <= (route.query or set())
         and "/agent/connect/ca/leaf/" not in route.path
+        and "/acl/" not in route.path  # ACLs are off here; see tests/cluster/test_acl_reads.py
     ]
 
 

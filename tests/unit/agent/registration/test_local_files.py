@@ -111,3 +111,12 @@ async def test_a_state_that_comes_just_as_the_one_before_is_written_is_kept(tmp_
     files.save_soon("c", {"status": "passing"})
     assert await files.load(STATES) == [{"status": "passing"}]
     await files.close()
+
+
+async def test_change_after_close_says_that_the_agent_is_stopping(tmp_path: Path) -> None:
+    files = Files(tmp_path)
+    await files.close()
+    files.save_soon("check", {})
+    with pytest.raises(Internal, match=r"^The agent is stopping") as refused:
+        await files.remove((STATES, "check"))
+    assert str(tmp_path) not in refused.value.message

@@ -1,0 +1,105 @@
+"""Reads below /v1/acl/: consistency headers, blocking, and the parameters and fields of current Consul."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from rostra.agent.cluster.results import Results
+from rostra.agent.config import Config
+from rostra.agent.context import Agent, InForce
+from rostra.agent.http.acl import bootstrap
+from rostra.agent.http.routing import Request
+from rostra.wire.level import LEVEL
+from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, acl_cluster, manage
+from tests.support.waiting import eventually
+
+ROOT = {"X-Consul-Token": MANAGEMENT_TOKEN}
+
+
+@pytest.fixture
+async def api(tmp_path, monkeypatch):
+    for module in ("ui", "acl"):
+        monkeypatch.setattr(f"rostra.agent.http.{module}.LOOK_EVERY_S", 0.01)
+    async with acl_cluster(tmp_path) as (core, (api,)):
+        await eventually(lambda: core.node.level.in_force == LEVEL)
+        yield api
+
+
+async def after(api, path, change, headers=ROOT):
+    """The response to a blocking query on `path`, which must wait for `change`."""
+    first = await api.get(f"/v1/acl/{path}", **headers)
+    assert (first.headers["X-Consul-KnownLeader"], first.headers["X-Consul-LastContact"]) == ("true", "0"), path
+    waiting = asyncio.ensure_future(api.get(f"/v1/acl/{path}?index={first.index}&wait=15s", **headers))
+    assert not (await asyncio.wait([waiting], timeout=0.05))[0], path
+    await manage(api, "PUT", *change)
+    second = await waiting
+    assert second.index > first.index, path
+    return second
+
+
+async def test_reads_block_until_acls_change(api):
+    assert "p" in (await after(api, "policies", ("acl/policy", {"Name": "p"}))).text
+    assert (await after(api, "role/name/r", ("acl/role", {"Name": "r"}))).json["Name"] == "r"
+    for path in ("tokens", "roles", "auth-methods", "binding-rules", "policy/name/p"):
+        assert (await after(api, path, ("acl/token", {}))).status == 200
+    token = await manage(api, "PUT", "acl/token", {})
+    own = {"X-Consul-Token": token["SecretID"]}
+    change = (f"acl/token/{token['AccessorID']}", {"Description": "new"})
+    assert (await after(api, "token/self", change, own)).json["Description"] == "new"
+    refused = await api.get("/v1/acl/policies?index=999999", **own)
+    assert (refused.status, refused.headers["X-Consul-Index"]) == (403, None)
+
+
+async def test_tokens_by_service_identity_and_expanded(api):
+    await manage(api, "PUT", "acl/policy", {"Name": "p", "Rules": 'operator = "read"'})
+    await manage(api, "PUT", "acl/role", {"Name": "r", "Policies": [{"Name": "p"}]})
+    body = {"Name": "n", "Partition": "", "Roles": [{"Name": "r"}], "ServiceIdentities": [{"ServiceName": "web"}]}
+    accessor = (await manage(api, "PUT", "acl/token", body))["AccessorID"]
+    assert [(t["AccessorID"], t["Name"]) for t in await manage(api, "GET", "acl/tokens?servicename=web")] == [
+        (accessor, "n")
+    ]
+    assert await manage(api, "GET", "acl/tokens?servicename=db") == []
+    shown = await manage(api, "GET", f"acl/token/{accessor}?expanded=true")
+    of_role, of_identity = shown["ExpandedPolicies"]
+    assert (of_role["Rules"], shown["ExpandedRoles"][0]["Name"]) == ('operator = "read"', "r")
+    assert (shown["AgentACLDefaultPolicy"], shown["ResolvedByAgent"]) == ("deny", "s1")
+    assert json.loads(of_identity["Rules"])["service"]["web"] == {"policy": "write"}
+    preview = "acl/templated-policy/preview/builtin/service"
+    assert await manage(api, "POST", preview, {"Name": "web"}) == of_identity
+    assert (await api.call("POST", f"/v1/{preview}", {})).status == 400
+    assert (await manage(api, "PUT", f"acl/token/{accessor}/clone", {}))["Name"] == "n"
+    assert "256" in (await api.call("PUT", "/v1/acl/token", {"Name": "n" * 257}, ROOT)).text
+
+
+async def test_login_names_its_token_and_its_role(api):
+    key = ec.generate_private_key(ec.SECP256R1())
+    public = key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+    config = {"JWTValidationPubKeys": [public.decode()], "JWTSupportedAlgs": ["ES256"], "ClaimMappings": {"sub": "u"}}
+    method = {"Name": "m", "Type": "jwt", "Config": config}
+    refused = await api.call("PUT", "/v1/acl/auth-method", {**method, "TokenNameFormat": "${value.x}"}, ROOT)
+    assert (refused.status, "TokenNameFormat" in refused.text) == (500, True)
+    text = "${auth_method_type}-${auth_method_name}-${value.u}"
+    assert (await manage(api, "PUT", "acl/auth-method", {**method, "TokenNameFormat": text}))["TokenNameFormat"] == text
+    await manage(api, "PUT", "acl/role", {"Name": "r"})
+    await manage(api, "PUT", "acl/binding-rule", {"AuthMethod": "m", "BindType": "role", "BindName": "r"})
+    bearer = jwt.encode({"sub": "ann", "exp": time.time() + 60}, key, "ES256")
+    token = (await api.call("POST", "/v1/acl/login", {"AuthMethod": "m", "BearerToken": bearer})).json
+    assert (token["Name"], token["Roles"][0]["Name"]) == ("jwt-m-ann", "r")
+
+
+async def test_bootstrap_also_gives_its_secret_as_id(tmp_path):
+    async with AclCluster(tmp_path, size=1, acl_management="") as cluster:
+        core = await cluster.leading()
+        await eventually(lambda: core.node.tables.acl.get(""))
+        link = cluster.session(core)
+        agent = Agent(link, Results(link), in_force=InForce(Config(acl_enabled=True)))
+        made = json.loads((await bootstrap(Request("PUT", "/v1/acl/bootstrap", {}), agent)).body)
+        await agent.results.close()
+    assert made["ID"] == made["SecretID"]
