@@ -38,7 +38,7 @@ def _read(call: Call) -> None:
 def _list(call: Call) -> None:
     with failing("Error listing config entries"):
         for kind in [call["kind"]] if call["kind"] else KINDS:
-            for entry in call.client.get(path("config", kind)) or ():
+            for entry in call.client.get(path("config", kind), {"filter": call["filter"]}) or ():
                 say(entry["Name"] if call["kind"] else title(entry))
 
 
@@ -147,7 +147,14 @@ _COMPLETE = Flag("complete", "These are all entries that there are: see whether 
 COMMANDS = {
     "write": Command("config write [options] FILE|-", "Create or update an entry", _write, _CAS, "server", takes=1),
     "read": Command("config read -kind=KIND -name=NAME", "Show an entry", _read, (_KIND, _NAME), "server", takes=0),
-    "list": Command("config list [options]", "List the entries of a kind, or all", _list, (_KIND,), "server", takes=0),
+    "list": Command(
+        "config list [options]",
+        "List the entries of a kind, or all",
+        _list,
+        (_KIND, Flag("filter", "Filter expression.")),
+        "server",
+        takes=0,
+    ),
     "delete": Command(
         "config delete -kind=KIND -name=NAME | -filename=FILE",
         "Delete an entry",

@@ -22,6 +22,7 @@ def _members(call: Call) -> int:
         raise Failed(f"-status: {call['status']!r} is not a regular expression: {e}") from None
     with failing("Error retrieving members"):
         query = {"wan": "1"} if call["wan"] else {"segment": call["segment"]}
+        query["filter"] = call["filter"]
         members, headers = call.client.get_with_headers(path("agent", "members"), query)
     if headers.get("X-Consul-KnownLeader") == "false":
         age = headers.get("X-Consul-LastContact", "")
@@ -85,6 +86,7 @@ COMMANDS = {
             FORMAT,
             Flag("segment", "Network segment, of Consul Enterprise.", default="_all"),
             Flag("detailed", "Show all tags of each node.", "switch"),
+            Flag("filter", "Filter expression."),
             Flag("status", "Only nodes whose status matches this regular expression."),
             Flag("wan", "Show the servers of all datacenters.", "switch"),
         ),

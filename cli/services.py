@@ -12,7 +12,7 @@ from rostra.cli.errors import Failed, failing
 from rostra.cli.output import joined, note, say
 
 #: Flags whose value is a field's as it is.
-_FIELDS = {"name": "Name", "id": "ID", "address": "Address", "kind": "Kind"}
+_FIELDS = {"name": "Name", "id": "ID", "address": "Address", "kind": "Kind", "socket": "SocketPath"}
 _FIELDS |= {"port": "Port", "tag": "Tags", "meta": "Meta"}
 
 
@@ -117,6 +117,7 @@ COMMANDS = {
             Flag("id", "ID of the service. Default: its name."),
             Flag("address", "Address of the service. Default: the node's."),
             Flag("port", "Port of the service.", "whole"),
+            Flag("socket", "Path of the service's Unix socket, instead of -address and -port."),
             Flag("tag", "Tag of the service. Repeatable.", "texts"),
             Flag("meta", "Metadata of the service. Repeatable.", "pairs"),
             Flag("tagged-address", "NAME=ADDRESS[:PORT]. Repeatable.", "pairs"),

@@ -206,3 +206,24 @@ def test_output_is_utf8_whatever_python_is_told(rostra_process, agent):
     env = {**os.environ, "PYTHONIOENCODING": "ascii"}
     process = rostra_process("catalog", "datacenters", env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     assert process.communicate(timeout=60)[0] == "zürich\n".encode()
+
+
+@pytest.mark.parametrize(
+    ("words", "path"),
+    [
+        (["members"], "/v1/agent/members"),
+        (["config", "list", "-kind=mesh"], "/v1/config/mesh"),
+        (["watch", "-type=nodes"], "/v1/catalog/nodes"),
+        (["watch", "-type=service", "-service=web"], "/v1/health/service/web"),
+    ],
+)
+def test_a_filter_reaches_the_agent(rostra_cli, agent, words, path):
+    agent.on("GET", path, [])
+    assert rostra_cli(*words, "-filter=Name==a").err == ""
+    assert agent.asked[-1].query["filter"] == "Name==a"
+
+
+def test_a_service_is_registered_with_its_socket(rostra_cli, agent):
+    agent.on("PUT", "/v1/agent/service/register", b"")
+    assert rostra_cli("services", "register", "-name=web", "-socket=/run/web.sock").status == 0
+    assert agent.asked[-1].json() == {"Name": "web", "SocketPath": "/run/web.sock"}
