@@ -31,6 +31,7 @@ def _show(call: Call, kind: str, found: Json) -> None:
         rows = [
             ("AccessorID", found["AccessorID"]),
             *([("SecretID", found["SecretID"])] if "SecretID" in found else []),
+            *([("Name", found["Name"])] if found.get("Name") else []),
             ("Description", found["Description"]),
             ("Local", str(found["Local"]).lower()),
             ("Create Time", found["CreateTime"]),
@@ -47,6 +48,20 @@ def _show(call: Call, kind: str, found: Json) -> None:
     if kind == "policy" and "Rules" in found:
         say("Rules:", block(found["Rules"]))
     _show_links(found)
+    if call.flags.get("expanded"):
+        _show_expanded(found)
+
+
+def _show_expanded(token: Json) -> None:
+    """Show what decides a token's permissions: its roles, all its policies, and the agent's defaults."""
+    for role in token.get("ExpandedRoles") or ():
+        say("", f"Role Name: {role['Name']}", f"ID: {role['ID']}", f"Description: {role.get('Description', '')}")
+        _show_links(role)
+    for policy in token.get("ExpandedPolicies") or ():
+        say("", f"Policy Name: {policy['Name']}", f"ID: {policy['ID']}")
+        say(f"Description: {policy.get('Description', '')}", "Rules:", block(policy["Rules"]))
+    say("", f"Resolved By Agent: {token['ResolvedByAgent']}")
+    say(f"Default Policy: {token['AgentACLDefaultPolicy']}", f"Down Policy: {token['AgentACLDownPolicy']}")
 
 
 def _show_links(found: Json) -> None:
@@ -104,13 +119,21 @@ def _id(call: Call, kind: str) -> str:
 
 
 def _read(call: Call, kind: str) -> None:
+    is_expanded = call.flags.get("expanded")
     if call.flags.get("self"):
         with failing("Error reading token"):
-            _show(call, kind, call.client.get(path("acl", "token", "self")))
-        return
-    found = _id(call, kind)
+            own = call.client.get(path("acl", "token", "self"))
+        if not is_expanded:
+            _show(call, kind, own)
+            return
+        found = own["AccessorID"]
+    else:
+        found = _id(call, kind)
     with failing(f"Error reading {kind} {found!r}"):
-        _show(call, kind, call.client.get(path("acl", kind, found)))
+        answer = call.client.get(path("acl", kind, found), {"expanded": "true" if is_expanded else None})
+        if is_expanded and "ResolvedByAgent" not in answer:
+            raise Failed("this agent does not support -expanded; upgrade it")
+        _show(call, kind, answer)
 
 
 def _delete(call: Call, kind: str) -> None:
@@ -126,7 +149,7 @@ def _given(call: Call, kind: str) -> Json:
     for flag, name in (("description", "Description"), ("accessor", "AccessorID"), ("secret", "SecretID")):
         if call.flags.get(flag):
             found[name] = clean_secret(call[flag], "-secret") if flag == "secret" else call[flag]
-    if kind != "token" and call["name"]:
+    if call["name"]:
         found["Name"] = call["name"]
     if kind == "policy":
         if call["rules"] is not None:
@@ -481,6 +504,10 @@ _CREATES["token"] = (
     Flag("local", "It counts in this datacenter only.", "switch"),
     Flag("expires-ttl", "How long it is good for: 1m to 24h. Default: until it is deleted.", "duration"),
 )
+_READ_TOKEN = (
+    Flag("self", "The token that asks.", "switch"),
+    Flag("expanded", "Also show its roles, the rules of its policies, and the agent's defaults.", "switch"),
+)
 
 
 def _commands() -> dict[str, Command]:
@@ -541,14 +568,15 @@ def _commands() -> dict[str, Command]:
             *([_ACCESSOR_ID] if kind == "token" else []),
         )
         updating, text = _UPDATES[kind]
-        name = () if kind == "token" else (Flag("name", f"Name of the {kind}."),)
+        named = Flag("name", f"Name of the {kind}.")
+        name = () if kind == "token" else (named,)  # a token is not found by its name
         new = _CREATES.get(kind, ())
-        own = (Flag("self", "The token that asks.", "switch"),) if kind == "token" else ()
+        own = _READ_TOKEN if kind == "token" else ()
         found |= {
-            f"{kind} create": _command(f"{kind} create", f"Makes a {kind}", _create, _DESCRIPTION, *name, *flags, *new),
+            f"{kind} create": _command(f"{kind} create", f"Makes a {kind}", _create, _DESCRIPTION, named, *flags, *new),
             f"{kind} read": _command(f"{kind} read", f"Shows a {kind}", _read, *ids, *name, *own),
             f"{kind} update": _command(
-                f"{kind} update", f"Changes a {kind}", _update, *ids, _DESCRIPTION, *name, *flags, *updating, text=text
+                f"{kind} update", f"Changes a {kind}", _update, *ids, _DESCRIPTION, named, *flags, *updating, text=text
             ),
             f"{kind} delete": _command(f"{kind} delete", f"Removes a {kind}", _delete, *ids, *name),
             f"{kind} list": _command(f"{kind} list", f"Lists all of them: each {kind}", _list),

@@ -28,7 +28,7 @@ _OF_RULE = {
     "bind-type": "BindType",
     "bind-name": "BindName",
 }
-_KEPT = ("Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality", "Config")
+_KEPT = ("Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality", "TokenNameFormat", "Config")
 
 
 META = Flag("meta", "Also show the hash and the Raft indexes.", "switch")
@@ -47,7 +47,7 @@ def _show(call: Call, found: Json) -> None:
         return
     for name, value in found.items():
         if name not in ("Config", "BindVars", "CreateIndex", "ModifyIndex"):
-            say(f"{name + ':':<14}{value}")
+            say(f"{name + ':':<13} {value}")
     for name, value in meta_rows(call, found):
         say(f"{name + ':':<14}{value}")
     for name in ("BindVars", "Config"):

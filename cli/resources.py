@@ -142,7 +142,10 @@ class Tokens(Resource):
         return {row["AccessorID"]: row for row in rows if not row.get("AuthMethod") and not row.get("Legacy")}
 
     def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: {**_links(row), "Local": bool(row.get("Local"))} for name, row in some.items()}
+        return {
+            name: {**_links(row), **bare({"Name": row.get("Name")}), "Local": bool(row.get("Local"))}
+            for name, row in some.items()
+        }
 
     def write(self, name: str, wanted: Any, there: Any) -> None:
         if there:

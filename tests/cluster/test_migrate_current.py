@@ -66,7 +66,7 @@ def consul(agent, monkeypatch):  # noqa: F811
     key = ec.generate_private_key(ec.SECP256R1()).public_key()
     pem = key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     config = {"JWTValidationPubKeys": [pem], "ClaimMappings": {"sub": "name"}}
-    token = {"AccessorID": ID, "TemplatedPolicies": TEMPLATES}
+    token = {"AccessorID": ID, "Name": "deploy", "TemplatedPolicies": TEMPLATES}
     answers = {
         "acl/token/self": {"Policies": [{"Name": "global-management"}]},
         "acl/roles": [{"ID": ID, "Name": "r", "TemplatedPolicies": TEMPLATES}],
@@ -117,7 +117,8 @@ async def test_current_objects_arrive_and_follow_changes(tmp_path, consul, copy)
         }
         for text in ("sameness-group/g", "admin => api", "k8s (kubernetes)"):
             assert any(line.endswith(text) for line in told["LeftBehind"]), text
-        assert len((await manage(api, "GET", f"acl/token/{ID}"))["TemplatedPolicies"]) == 2
+        token = await manage(api, "GET", f"acl/token/{ID}")
+        assert (token["Name"], len(token["TemplatedPolicies"])) == ("deploy", 2)
         entry = await manage(api, "GET", "config/service-intentions/api")
         assert (entry["JWT"], [one["Name"] for one in entry["Sources"]]) == (JWT, ["web"])
         assert having(await copy(api), "Written") == {}

@@ -227,3 +227,10 @@ def test_a_service_is_registered_with_its_socket(rostra_cli, agent):
     agent.on("PUT", "/v1/agent/service/register", b"")
     assert rostra_cli("services", "register", "-name=web", "-socket=/run/web.sock").status == 0
     assert agent.asked[-1].json() == {"Name": "web", "SocketPath": "/run/web.sock"}
+
+
+def test_an_update_keeps_the_token_name_format_of_an_auth_method(rostra_cli, agent):
+    for method in ("GET", "PUT"):
+        agent.on(method, "/v1/acl/auth-method/m", {"Name": "m", "TokenNameFormat": "ci"})
+    assert "TokenNameFormat: ci\n" in rostra_cli("acl", "auth-method", "update", "-name=m", "-description=d").out
+    assert agent.asked[-1].json()["TokenNameFormat"] == "ci"
