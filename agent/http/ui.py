@@ -27,12 +27,15 @@ from rostra.agent.http.shapes import (
     as_array,
     check_json,
     instance_json,
+    intention_json,
     node_json,
     service_json,
 )
 from rostra.runtime.filter import Each, Fields
 from rostra.server.state.catalog import Nodes, NodeServices, Services, mesh_destination
+from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import Checks, NodeChecks
+from rostra.server.state.intention import Intentions
 from rostra.server.state.rows import CheckRow, ServiceRow, read_row
 from rostra.wire.turns import turns
 
@@ -103,6 +106,50 @@ async def gateway_services(request: Request, agent: Agent) -> Response:
     """Always empty; `/v1/catalog/gateway-services` has the services of a gateway."""
     request.require("gateway", "Missing gateway name")
     return Response(200, b"[]", (await read_lists(request, agent, Services())).headers)
+
+
+async def overview(request: Request, agent: Agent) -> Response:
+    """How many nodes, instances of each service and checks of each name are passing, warning and critical."""
+    found = await read_lists(request, agent, Nodes(), Services(), Checks())
+    of_nodes, of_services, of_checks = (entry.rows for entry in found.entries)
+    counts: dict[str, defaultdict[str, Counter[str]]] = {
+        part: defaultdict(Counter) for part in ("Nodes", "Services", "Checks")
+    }
+    statuses: defaultdict[tuple[str, str], set[str]] = defaultdict(set)  # by node, and service id or ""
+    async for _, row in in_turns(of_checks):
+        check = read_row(CheckRow, row)
+        statuses[check.node, check.service_id].add(check.status)
+        counts["Checks"][check.name][check.status] += 1
+    async for name, _ in in_turns(of_nodes):
+        counts["Nodes"][""][_worst(statuses[name, ""])] += 1
+    async for _, row in in_turns(of_services):
+        service = read_row(ServiceRow, row)
+        counts["Services"][service.name][_worst(statuses[service.node, ""] | statuses[service.node, service.id])] += 1
+    shown = {part: [_tally(name, named[name]) for name in sorted(named)] for part, named in counts.items()}
+    return Response(200, dump_json(shown), found.headers)
+
+
+def _worst(statuses: set[str]) -> str:
+    return next((status for status in ("critical", "warning") if status in statuses), "passing")
+
+
+def _tally(name: str, counts: Counter[str]) -> Json:
+    by_status = {status.capitalize(): counts[status] for status in ("passing", "warning", "critical")}
+    return {**({"Name": name} if name else {}), "Total": counts.total(), **by_status}
+
+
+async def gateway_intentions(request: Request, agent: Agent) -> Response:
+    """The intentions whose destination is a service behind a gateway, the highest precedence first."""
+    gateway = request.require("gateway", "Missing gateway name")
+    found = await read_lists(request, agent, GatewayServices(gateway), Intentions())
+    behind, intentions = (entry.rows for entry in found.entries)
+    names = {one["Service"]["Name"].lower() for row in behind.values() for one in row}
+    shown = [
+        intention_json(row)
+        async for (_, destination), row in in_turns(intentions)
+        if names and ("*" in names or destination == "*" or destination.lower() in names)
+    ]
+    return Response(200, dump_json(sorted(shown, key=lambda one: -one["Precedence"])), found.headers)
 
 
 async def metrics_proxy(request: Request, agent: Agent) -> Response:
@@ -209,6 +256,14 @@ ROUTES = (
     Route("GET", "/v1/internal/ui/nodes", nodes, at_servers, query=read_parameters("filter ns peer")),
     Route("GET", "/v1/internal/ui/node/{node}", node, at_servers, query=read_parameters("ns peer")),
     Route("GET", "/v1/internal/ui/services", services, at_servers, query=read_parameters("filter ns peer")),
+    Route("GET", "/v1/internal/ui/catalog-overview", overview, at_servers, query=read_parameters()),
+    Route(
+        "GET",
+        "/v1/internal/ui/gateway-intentions/{gateway}",
+        gateway_intentions,
+        at_servers,
+        query=read_parameters("ns"),
+    ),
     Route("GET", "/v1/internal/ui/metrics-proxy/{name}", metrics_proxy, anybody, query=parameters()),
     Route(
         "GET",

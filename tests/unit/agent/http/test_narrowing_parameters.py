@@ -115,3 +115,19 @@ async def test_services_of_a_gateway_have_the_indexes_of_its_entry(api):
 async def test_members_are_filtered(api):
     assert [one["Name"] for one in (await api.get("/v1/agent/members?filter=Tags.role==consul")).json] == ["s1"]
     assert (await api.get("/v1/agent/members?filter=Status==4")).json == []
+
+
+async def test_catalog_overview_counts_by_status(api):
+    shown = (await api.get("/v1/internal/ui/catalog-overview")).json
+    assert shown["Nodes"] == [{"Total": 3, "Passing": 3, "Warning": 0, "Critical": 0}]
+    web = {"Name": "web", "Total": 2, "Passing": 0, "Warning": 0, "Critical": 2}
+    assert (shown["Services"][-1], shown["Checks"][-1]) == (web, web)
+
+
+async def test_gateway_intentions_are_those_of_its_services(api):
+    await api.put("/v1/config", {"Kind": "terminating-gateway", "Name": "g", "Services": [{"Name": "db"}]})
+    for name in ("*", "db", "web"):
+        await api.put(f"/v1/connect/intentions/exact?source=a&destination={name}", {"Action": "deny"})
+    shown = (await api.get("/v1/internal/ui/gateway-intentions/g")).json
+    assert [one["DestinationName"] for one in shown] == ["db", "*"]
+    assert (await api.get("/v1/internal/ui/gateway-intentions/other")).json == []
