@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import ssl
+from contextlib import suppress
 from functools import partial
 
+from rostra.agent.auto_encrypt import AutoEncrypt
 from rostra.agent.config import Config
 from rostra.agent.config.tls import Listener
+from rostra.runtime import inputs
 from rostra.runtime import log as logging
 from rostra.runtime.tls import HttpsContext, Identity, oldest_version, own_https_context
 from rostra.wire.errors import BadRequest
@@ -16,12 +19,17 @@ log = logging.get("agent")
 
 class ListenerTls:
     """`identity` has the certificate that is served without `cert_file`; None in development mode.
+    The certificate of `automatic` takes its place as soon as there is one.
 
     Raises BadRequest if a file has become unusable since the configuration was read.
     """
 
-    def __init__(self, listener: Listener, config: Config, identity: Identity | None) -> None:
-        self._listener, self._identity = listener, identity
+    def __init__(
+        self, listener: Listener, config: Config, identity: Identity | None, automatic: AutoEncrypt | None = None
+    ) -> None:
+        self._listener, self._identity, self._automatic, self._config = listener, identity, automatic, config
+        if automatic is not None:
+            automatic.on_change.append(lambda: self.follow(self._config))
         try:
             self.context = HttpsContext(self._made_of(config))
         except ValueError as e:
@@ -29,6 +37,7 @@ class ListenerTls:
 
     def follow(self, config: Config) -> None:
         """Apply this configuration to new connections."""
+        self._config = config
         try:
             self.context.follow(self._made_of(config))
         except ValueError as e:  # a file has changed since the configuration was read
@@ -41,4 +50,11 @@ class ListenerTls:
             return files.context(None, oldest)
         if self._identity is None:
             raise ValueError("it needs cert_file and key_file")
+        if self._automatic is not None and self._automatic.pem:
+            context = files.without_certificate(
+                oldest, (files.verify and files.anchors()) or self._identity.anchors_pem
+            )
+            with suppress(ssl.SSLError, UnicodeError), inputs.in_memory(self._automatic.pem) as path:  # a damaged file
+                context.load_cert_chain(path, password="")
+                return context
         return own_https_context(self._identity, verify=files.verify, oldest=oldest, files=files)

@@ -11,6 +11,7 @@ from rostra.agent.cluster.known_servers import joined_servers
 from rostra.agent.config import Config
 from rostra.agent.config.settings import DEFAULTS
 from rostra.runtime.identity import has_certificate
+from rostra.runtime.log_outputs import LogOutputs
 from rostra.runtime.secret import (
     Secret,
     generate_secret,
@@ -58,17 +59,26 @@ def core_settings(config: Config) -> dict[str, Any]:
         "acl_enabled": config.acl_enabled,
         "acl_default_allow": config.acl_default_policy == "allow",
         "acl_lists_keys": config.acl_lists_keys,
+        "acl_seals_secrets": config.acl_token_secrets == "sealed",  # noqa: S105
         "acl_management": config.token_management.reveal(),
         "ca_config": config.ca_config.reveal(),
+        "token_dirs": [one.strip() for one in config.token_dirs.split(",") if one.strip()],
         "trust_domain": config.trust_domain,
         "mesh_enabled": config.mesh_enabled,
+        "allow_auto_encrypt": config.allow_auto_encrypt,
         "node_networks": list(config.node_networks),
         "first_autopilot": _first_autopilot(config),
         "first_entries": config.first_entries.reveal(),
         "log_level": config.log_level,
         "log_json": config.log_json,
+        "log_outputs": log_outputs(config)._asdict(),
         "version": __version__,
     }
+
+
+def log_outputs(config: Config) -> LogOutputs:
+    facility = config.syslog_facility if config.enable_syslog else ""
+    return LogOutputs(config.log_file, config.log_rotate_bytes, config.log_rotate_s, config.log_max_files, facility)
 
 
 def _first_autopilot(config: Config) -> dict[str, Any] | None:

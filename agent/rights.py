@@ -7,6 +7,10 @@ changed, which a barrier before each question finds out. While no server answers
 from __future__ import annotations
 
 import asyncio
+import hmac
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
@@ -16,7 +20,7 @@ from rostra.agent.cluster.servers_port import Servers
 from rostra.server.state.acl import RIGHTS
 from rostra.server.state.granules import granule_hash
 from rostra.wire.caller import Caller
-from rostra.wire.errors import Denied, NoLeader
+from rostra.wire.errors import Denied, NoLeader, Timeout
 
 KNOWN_MAX = 4096
 #: How long a question waits for servers that do not answer: one whose answer is known, and another.
@@ -74,3 +78,28 @@ class AgentRights:
         rights = Rights(grants, told["default_allow"], told["lists_keys"])
         known = self._known[caller.token] = Known(rights, told["who"])
         return known
+
+
+def with_recovery_token(
+    authorize: Callable[[Caller], Awaitable[Known]], node: str, token: Callable[[], str]
+) -> Callable[[Caller], Awaitable[Known]]:
+    """Grant `agent:write` on this node, and `node:read`, to `acl.tokens.agent_recovery` without the servers.
+
+    The servers are asked first, because many configurations give this key the secret of a management token, which must
+    keep its permissions.
+    """
+    grants = frozenset({Grant("agent", node, False, "write"), Grant("node", "", True, "read")})
+    recovery = Known(Rights(grants, False, False), "the agent recovery token")
+
+    async def check(caller: Caller) -> Known:
+        secret = token().encode("utf-8", "surrogatepass")
+        if not secret or not hmac.compare_digest(caller.token.encode("utf-8", "surrogatepass"), secret):
+            return await authorize(caller)
+        with suppress(Denied, NoLeader, Timeout):
+            known = await authorize(caller)
+            if known.can.agent_write(node) or not isinstance(known.can, Rights):
+                return known
+            return known._replace(can=replace(known.can, grants=known.can.grants | grants))
+        return recovery
+
+    return check

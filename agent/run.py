@@ -21,12 +21,13 @@ from typing import TYPE_CHECKING, Any
 
 from rostra.agent.cluster.core_process import CoreProcess
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.agent.node_settings import core_settings, data_dir
+from rostra.agent.node_settings import core_settings, data_dir, log_outputs
 from rostra.runtime import core_dumps, notify
 from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
 from rostra.runtime.identity import has_certificate, is_of_newer_ca
 from rostra.runtime.imports import put_off, skip_init
+from rostra.runtime.log_outputs import open_outputs
 from rostra.runtime.service import cannot, end_with_threads, take_turns_with_threads
 from rostra.wire.errors import BadRequest, RostraError
 
@@ -56,6 +57,7 @@ def main(argv: Sequence[str]) -> int:
             print(escape(f"rostra agent: {problem}"), file=sys.stderr)
         return 1
     logging.configure(config.log_level, as_json=config.log_json)
+    open_outputs(log_outputs(config))
     try:
         _check_python()
         _check_bind(config.bind_addr)

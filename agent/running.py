@@ -23,8 +23,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from rostra import __version__
+from rostra.agent.auto_encrypt import AutoEncrypt
+from rostra.agent.checks.tls import AgentTls, use_agent_tls
 from rostra.agent.cluster.choice import go_to_replicas, in_order
 from rostra.agent.cluster.core_process import CoreProcess
+from rostra.agent.cluster.discovery import Discovery
 from rostra.agent.cluster.enrolment import Certificate, follow_core, follow_trust_of_core
 from rostra.agent.cluster.join import AgentInfo, JoinListener, ServerHint, discover
 from rostra.agent.cluster.known_servers import EVERY_AT_SERVER_S, EVERY_S, FILE_NAME, KnownServers
@@ -60,7 +63,7 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.sync import NodeIdentity as AboutNode
 from rostra.agent.registration.sync import Sync
 from rostra.agent.reload import Reload
-from rostra.agent.rights import AgentRights
+from rostra.agent.rights import AgentRights, with_recovery_token
 from rostra.agent.telemetry.switch import Telemetry
 from rostra.agent.token_watches import TokenWatches
 from rostra.agent.tokens import Tokens
@@ -117,7 +120,11 @@ class RunningAgent:
         self._found: list[ServerHint] = []  # by the last search
         self._search_at = 0.0
         self._tasks = Tasks("agent")
+        self._discovery = Discovery(self._tasks, config.retry_interval_s)
         self._wall = Wall()
+        self._automatic = (
+            AutoEncrypt(config, self._wall) if config.auto_encrypt and core is None and not config.dev else None
+        )
         self._ends: list[tuple[str, Callable[[], Awaitable[Any]]]] = []
         self._identity: NodeIdentity | None = None
         self._unreachable = logging.RateLimited(log, config.retry_interval_s)
@@ -138,6 +145,7 @@ class RunningAgent:
         self._meet_the_cluster(agent.tokens)
         local, sync = agent.local, agent.sync
         assert sync is not None
+        _use_check_tls(config)
         await local.start()
         self._ends.append(("local state", local.stop))
         await reload.begin()
@@ -153,6 +161,8 @@ class RunningAgent:
         reload.parts.append(handlers.follow)
         if is_server and not config.dev:
             self._tasks.keep("tell the core where to join", self._tell_core_where)
+        if self._automatic is not None and max(config.https_port, config.grpc_tls_port) >= 0:
+            self._tasks.keep("auto_encrypt", partial(self._automatic.keep, session, agent.results))
         self._tasks.keep("reload at SIGHUP", partial(reload.at_each, self._hang_up))
         self._tasks.keep("reload when files change", reload.when_files_change)
         self._tasks.keep("push to statsd", partial(push_to_statsd, agent))
@@ -229,7 +239,10 @@ class RunningAgent:
         )
         in_force = InForce(config)
         reload = Reload(local, in_force, self._read)
-        authorize = AgentRights(session, config.acl_down_policy) if config.acl_enabled else None
+        authorize = None
+        if config.acl_enabled:
+            rights = AgentRights(session, config.acl_down_policy)
+            authorize = with_recovery_token(rights, config.node_name, lambda: tokens.recovery)
         envoys = Envoys(local, proxies, lambda: in_force.config, authorize)
         agent = Agent(
             servers=session,
@@ -378,6 +391,7 @@ class RunningAgent:
         """Take over what a reload has changed, but for HTTP and DNS."""
         before, self.config = self.config, config
         agent.tokens.follow(config)
+        _use_check_tls(config)
         local, sync = agent.local, agent.sync
         local.check_update_interval_s = config.check_update_interval_s
         local.disable_flap_damping = config.disable_flap_damping
@@ -446,6 +460,7 @@ class RunningAgent:
     async def _search(self) -> list[ServerHint]:
         config, identity = self.config, await self._own_identity()
         joins = [*config.retry_join, *config.start_join, *self._joined]
+        joins += await self._discovery.addresses(config.join_sources)
         return await discover(joins, identity, port=config.join_port, on_failure=self._not_joined)
 
     def _count_attempts(self, joined: bool) -> None:
@@ -634,7 +649,8 @@ class RunningAgent:
         return f"unix://{path}"
 
     async def _tls(self, reload: Reload, listener: Listener) -> ssl.SSLContext:
-        tls = ListenerTls(listener, self.config, None if self.config.dev else await self._own_identity())
+        identity = None if self.config.dev else await self._own_identity()
+        tls = ListenerTls(listener, self.config, identity, self._automatic)
         reload.parts.append(tls.follow)
         return tls.context
 
@@ -661,6 +677,10 @@ class RunningAgent:
         """Raises where there is none: then nobody is shown a number."""
         assert self._identity is not None
         return self._identity.ends_at - self._wall.now()
+
+
+def _use_check_tls(config: Config) -> None:
+    use_agent_tls(AgentTls(config.check_anchors, config.check_certificate.reveal()))
 
 
 def _in_the_way(error: OSError, port_flag: str, address_flag: str) -> str:

@@ -3,7 +3,8 @@
 With `acl.enable_token_persistence` those are kept in `acl-tokens.json` in the data directory, where Consul keeps them.
 `default` stands in for a token that a request or a service does not have, `agent` is for what the agent says of its
 node, `files` for services of the configuration files, `dns` for answers to DNS. Whoever asks there brings none: without
-any other, the token counts that the agent got when it joined. The rest are kept for the servers' sake, and have no use.
+any other, the token counts that the agent got when it joined. `recovery` opens this agent's own endpoints without
+the servers (`rights.py`). The replication token is kept, and has no use.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Tokens:
         self._giving = asyncio.Lock()
         #: Called when one of them is another.
         self.on_change: list[Callable[[], None]] = []
-        self.default = self.agent = self.files = self.dns = ""
+        self.default = self.agent = self.files = self.dns = self.recovery = ""
         self._changed()
 
     def follow(self, config: Config) -> None:
@@ -54,6 +55,7 @@ class Tokens:
             "agent": config.token_agent.reveal(),
             "config_file_service_registration": config.token_files.reveal(),
             "dns": config.token_dns.reveal(),
+            "agent_recovery": config.token_recovery.reveal(),
         }
         self._changed()
 
@@ -94,6 +96,7 @@ class Tokens:
         self.files = self._given.get(own) or self._configured.get(own, "")
         self.dns = self._given.get("dns") or self._configured.get("dns", "") or self.default
         self.dns = self.dns or self._given.get("agent", "")
+        self.recovery = self._given.get("agent_recovery") or self._configured.get("agent_recovery", "")
         for callback in self.on_change:
             callback()
 

@@ -163,7 +163,13 @@ def read_pem(name: str) -> str:
 @contextmanager
 def pem_path(name: str) -> Iterator[str]:
     """Give the path of an in-memory copy of `read_pem(name)`. The `ssl` module reads keys only from files."""
-    pem = read_pem(name)
+    with in_memory(read_pem(name)) as path:
+        yield path
+
+
+@contextmanager
+def in_memory(pem: str) -> Iterator[str]:
+    """Give the path of a file in memory with this text."""
     with open(os.memfd_create("pem"), "w", encoding="ascii") as file:
         file.write(pem)
         file.flush()

@@ -13,7 +13,7 @@ import logging
 import sys
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TextIO
@@ -38,6 +38,7 @@ _HIDDEN = "***"
 _threshold = LEVELS["info"]  # of the most curious: our own stream, or a follower
 _own_threshold = LEVELS["info"]
 _followers: tuple[_Follower, ...] = ()
+_copies: tuple[Callable[[str, str], None], ...] = ()
 _bound: Any = None  # structlog's logger once the first line was written
 _json = False
 _stream: TextIO | None = None  # None: whatever sys.stderr is when the line is written
@@ -63,6 +64,12 @@ def configure(level: str = "info", *, as_json: bool = False, stream: TextIO | No
     root.handlers[:] = [_Foreign()]
     root.setLevel(logging.WARNING)
     logging.getLogger("grpclib").setLevel(logging.CRITICAL)  # it has a traceback for each odd request of a stranger
+
+
+def copy_to(copies: Sequence[Callable[[str, str], None]]) -> None:
+    """From now on, call each with the level and text of every line that goes to standard error."""
+    global _copies
+    _copies = tuple(copies)
 
 
 @contextmanager
@@ -253,7 +260,10 @@ def _structlog() -> Any:
                 follower.take(lines[follower.as_json])
         if level < _own_threshold:
             raise DropEvent
-        return _render(fields, _json)
+        level_name, line = fields["level"], _render(fields, _json)
+        for copy in _copies:
+            copy(level_name, line)
+        return line
 
     return Bound(
         Stream(),

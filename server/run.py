@@ -29,6 +29,7 @@ from rostra.runtime import core_dumps, notify
 from rostra.runtime import log as logging
 from rostra.runtime.data_directory import DataDirectory, UnusableData
 from rostra.runtime.identity import NodeIdentity, read_node_id
+from rostra.runtime.log_outputs import LogOutputs, open_outputs
 from rostra.runtime.secret import parse_secrets
 from rostra.runtime.service import EXIT_FAIL_STOP, Tasks, cannot, end_with_threads, take_turns_with_threads
 from rostra.runtime.steps import LoopSteps
@@ -264,7 +265,7 @@ class Core:
                 **Glance(node, self._directory, self._peers.clients, self._identity).table,
                 **self._mesh_ca.table,
                 **self._seal_keys.table,
-                **LeafSigner(node, self._seal_keys).table,
+                **LeafSigner(node, self._seal_keys, signs_agents=s.allow_auto_encrypt and s.mesh_enabled).table,
                 **Streams(node, self._seal_keys, () if s.secrets_are_local else parse_secrets(s.secrets)).table,
                 **Flows(node, self._peers.clients, lambda peer: self._endpoint.agents.is_heard(peer)).table,
                 **Connections(node, self._peers.clients, lambda peer: self._endpoint.agents.is_heard(peer)).table,
@@ -663,6 +664,7 @@ def run(settings: CoreSettings, ready: Callable[[dict[str, Any]], None], watch: 
     import uvloop
 
     logging.configure(settings.log_level, as_json=settings.log_json)
+    open_outputs(LogOutputs(**settings.log_outputs or {}))
     end_with_threads()
     take_turns_with_threads()
     core_dumps.switch_off()

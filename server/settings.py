@@ -39,11 +39,13 @@ class CoreSettings:
     token_dirs: tuple[str, ...] = ()  # if any, the only directories from which credentials for Vault are read
     trust_domain: str = ""  # of that root; "" derives it from the cluster's ID
     mesh_enabled: bool = True
+    allow_auto_encrypt: bool = False
     node_networks: tuple[str, ...] = ()  # CIDRs from which nodes may connect; empty allows all
     first_autopilot: dict[str, Any] | None = None  # fields of `SetAutopilot`, for a cluster that has none yet
     first_entries: str = ""  # configuration entries, as JSON
     log_level: str = "info"
     log_json: bool = False
+    log_outputs: dict[str, Any] | None = None  # fields of `LogOutputs`
     version: str = ""
 
     @classmethod

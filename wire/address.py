@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import socket
+
+#: How many DNS names, and how many addresses, `auto_encrypt` may add to a certificate.
+SANS_MAX = 64
 
 
 def host_port(host: str, port: int) -> str:
@@ -26,6 +30,11 @@ def pack_address(host: str) -> bytes:
         return socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
     except (OSError, ValueError):
         return b""
+
+
+def is_dns_name(name: str) -> bool:
+    """Whether a certificate can have this DNS name. The first label may be a wildcard."""
+    return len(name) <= 253 and bool(re.fullmatch(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*", name, re.ASCII))
 
 
 def is_address(host: str) -> bool:

@@ -12,14 +12,14 @@ import asyncio
 import base64
 import re
 import ssl
-from functools import lru_cache
 
 from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, WARNING, Result
 from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.checks.tls import check_context
 from rostra.agent.checks.url import Url, joined, masked, parse
-from rostra.runtime.client_tls import client_context, describe
+from rostra.runtime.client_tls import describe
 from rostra.wire.response import Malformed, Response
 from rostra.wire.targets import ANYWHERE, Targets
 from rostra.wire.turns import turns
@@ -92,7 +92,7 @@ async def _exchange(
 ) -> Response:
     """The answer to one request: its head, and what came of its body in time."""
     secure = parts.scheme == "https"
-    context = await asyncio.to_thread(_tls_context, spec.tls_skip_verify) if secure else None
+    context = await asyncio.to_thread(check_context, spec.tls_skip_verify) if secure else None
     request = _request(spec, method, parts, first, location)
     unpacks = b"\r\nAccept-Encoding: gzip\r\n" in request
     exchange = Exchange(request, Response(spec.output_bytes_max, has_body=method != "HEAD", unpacks=unpacks))
@@ -231,9 +231,3 @@ def _request(spec: CheckSpec, method: str, parts: Url, first: Url, location: str
     header["Connection"] = ("close",)
     lines = [f"{method} {parts.target} HTTP/1.1", *(f"{name}: {v}" for name, values in header.items() for v in values)]
     return ("\r\n".join(lines) + "\r\n\r\n").encode("utf-8") + body
-
-
-@lru_cache(maxsize=2)
-def _tls_context(skip_verify: bool) -> ssl.SSLContext:
-    """Loading the system's roots takes tens of milliseconds: done once, and not on the loop."""
-    return client_context(verify=not skip_verify)

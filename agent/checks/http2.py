@@ -17,7 +17,8 @@ from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
 from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
-from rostra.runtime.client_tls import client_context, describe
+from rostra.agent.checks.tls import check_context
+from rostra.runtime.client_tls import describe
 from rostra.wire.http2_frames import Frames
 from rostra.wire.targets import ANYWHERE, Targets
 from rostra.wire.turns import turns
@@ -97,7 +98,7 @@ async def _ask(spec: CheckSpec, address: str, use_tls: bool, targets: Targets, a
         host, name = tcp.split_address(address)
         port = tcp.port_number(name) or 0
         async with asyncio.timeout(spec.timeout_s):
-            context = await asyncio.to_thread(_tls_context, spec.tls_skip_verify) if use_tls else None
+            context = await asyncio.to_thread(check_context, spec.tls_skip_verify, "h2") if use_tls else None
             reader, writer = await asyncio.open_connection(
                 sock=await dial(host, port, targets),
                 ssl=context,
@@ -154,11 +155,3 @@ def _varint(number: int) -> bytes:
 def _load_h2() -> None:
     """It takes some 20 ms: done once, and not on the loop."""
     importlib.import_module("h2.connection")
-
-
-@lru_cache(maxsize=2)
-def _tls_context(skip_verify: bool) -> ssl.SSLContext:
-    """Loading the system's roots takes tens of milliseconds: done once, and not on the loop."""
-    context = client_context(verify=not skip_verify)
-    context.set_alpn_protocols(["h2"])
-    return context

@@ -8,11 +8,11 @@ import os
 import re
 import socket
 import ssl
-from functools import lru_cache
 
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
 from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.checks.tls import check_context
 from rostra.runtime import client_tls
 from rostra.wire.address import host_port
 from rostra.wire.targets import ANYWHERE, Targets
@@ -43,7 +43,7 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
 
 
 async def _handshake(spec: CheckSpec, host: str, port: int, targets: Targets) -> None:
-    context = await asyncio.to_thread(_tls_context, spec.tls_skip_verify)
+    context = await asyncio.to_thread(check_context, spec.tls_skip_verify)
     try:
         transport, _ = await asyncio.get_running_loop().create_connection(
             asyncio.Protocol,
@@ -54,12 +54,6 @@ async def _handshake(spec: CheckSpec, host: str, port: int, targets: Targets) ->
     except ConnectionResetError:
         raise ConnectionError("the connection ended during the TLS handshake") from None
     transport.abort()
-
-
-@lru_cache(maxsize=2)
-def _tls_context(skip_verify: bool) -> ssl.SSLContext:
-    """Loading the system's roots takes tens of milliseconds: done once, and not on the loop."""
-    return client_tls.client_context(verify=not skip_verify)
 
 
 def split_address(address: str) -> tuple[str, str]:

@@ -58,6 +58,7 @@ class Found:
         self.unused: dict[str, None] = {}  # for the one warning about harmless keys
         self.sources: dict[str, object] = {}
         self.is_reload = False
+        self.had_check_tls = False  # the agent that reloads has files for checks, and must not lose them
         self.services: list[Definition] = []
         self.checks: list[Definition] = []
         self.watches: list[Definition] = []

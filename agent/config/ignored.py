@@ -60,30 +60,23 @@ IGNORED: tuple[Ignored, ...] = (
     harmless(
         "verify_outgoing verify_server_hostname verify_incoming_rpc server_name "
         + _in_tls("defaults https grpc internal_rpc", "verify_outgoing verify_server_hostname") + " "
-        + _in_tls("internal_rpc", "verify_incoming ca_file ca_path cert_file key_file tls_min_version")
+        + _in_tls("internal_rpc", "verify_incoming tls_min_version")
         + " tls.internal_rpc.tls_cipher_suites",
         "nodes always use mutual TLS 1.3 with certificates of the cluster's own CA, and verify a server by its key"),
-    harmless(_in_tls("defaults https grpc internal_rpc", "use_auto_cert") + " auto_encrypt.allow_tls",
-        "every node gets a certificate from the cluster, and a TLS port without `cert_file` serves that one"),
+    harmless(_in_tls("defaults https grpc internal_rpc", "use_auto_cert"),
+        "a TLS port without `cert_file` always serves the certificate of `auto_encrypt`, or else the node's own"),
     harmless("tls_prefer_server_cipher_suites", "the server's order of cipher suites always applies"),
     harmless("encrypt_verify_incoming encrypt_verify_outgoing", "traffic between nodes is always encrypted"),
     harmless("disable_keyring_file -disable-keyring-file", "there is no keyring file"),
-    unsupported("auto_encrypt.tls auto_encrypt.dns_san auto_encrypt.ip_san",
-        "without `cert_file`, HTTPS serves the node's own certificate, which the cluster CA signs and not the mesh CA,"
-        " with no extra names; set `cert_file` and `key_file` if clients need another"),
     unsupported(
         "auto_config.enabled auto_config.authorization.* auto_config.intro_token auto_config.intro_token_file"
         " auto_config.server_addresses auto_config.dns_sans auto_config.ip_sans",
         "agents get no settings from the servers: use `join_token`, and set `acl` and `tls` on every agent"),
-    unsupported("enable_agent_tls_for_checks",
-        "checks trust the system's CAs and not `ca_file`, and present no client certificate"),
 
     # ACLs
     harmless("acl.policy_ttl acl.role_ttl acl.token_ttl acl_ttl acl.disabled_ttl acl_disabled_ttl",
         "the servers notify agents of ACL changes, so no cache has to expire"),
     harmless("acl_enforce_version_8", "all ACL rules are always enforced"),
-    unsupported("acl.tokens.agent_recovery acl.tokens.agent_master acl_agent_master_token",
-        "this token grants nothing; while no server answers, `acl.down_policy` decides"),
     unsupported("acl.msp_disable_bootstrap acl.tokens.managed_service_provider",
         "there are no managed service providers; to disable the ACL bootstrap, set `acl.tokens.initial_management`"),
     unsupported("audit.*", "the audit log is not configured here: servers always keep one, see `rostra audit`"),
@@ -102,7 +95,6 @@ IGNORED: tuple[Ignored, ...] = (
         "requests to the servers have fixed deadlines"),
     harmless("disable_http_unprintable_char_filter disable_kv_key_validation",
         "the checks of paths and keys cannot be relaxed"),
-    unsupported("token_dirs", "no token files of Vault's auth methods are read"),
 
     # Other datacenters, and Consul Enterprise
     unsupported(
@@ -169,12 +161,6 @@ IGNORED: tuple[Ignored, ...] = (
         "each agent serves the Envoys of its own host"),
 
     # Logs, metrics and the web UI
-    unsupported("log_file enable_syslog -log-file -syslog",
-        "the log goes to standard error only, where systemd's journal collects it"),
-    harmless(
-        "log_rotate_bytes log_rotate_duration log_rotate_max_files syslog_facility -log-rotate-bytes"
-        " -log-rotate-duration -log-rotate-max-files",
-        "it only qualifies `log_file` or `enable_syslog`"),
     unsupported("log_sublevels.*", "`log_level` applies to all parts"),
     unsupported("telemetry.circonus_*", "metrics are not sent to Circonus"),
     unsupported("telemetry.enable_host_metrics", "there are no metrics of the host: use a node exporter"),
@@ -207,4 +193,4 @@ IGNORED_BY_NAME = {name.removesuffix(".*"): row for row in IGNORED for name in r
 UNUSED = tuple(name for name in IGNORED_BY_NAME if not name.startswith("-"))
 UNUSED_FLAGS = tuple(name[1:] for name in IGNORED_BY_NAME if name.startswith("-"))
 #: Those of the flags that take no value.
-UNUSED_SWITCHES = ("disable-host-node-id", "disable-keyring-file", "rejoin", "syslog")
+UNUSED_SWITCHES = ("disable-host-node-id", "disable-keyring-file", "rejoin")

@@ -16,10 +16,11 @@ from rostra.agent.config.directory import SUFFIXES, files_in
 from rostra.agent.config.found import BAD, ConfigErrors, Found, Given, describe
 from rostra.agent.config.ignored import IGNORED_BY_NAME, UNUSED, UNUSED_FLAGS, UNUSED_SWITCHES
 from rostra.agent.config.rules import settle, settle_definitions
+from rostra.agent.config.secret_sources import resolve, resolve_blocks, resolve_headers
 from rostra.agent.config.settings import DEFAULTS, GRPC_PORT, SETTINGS, Config, Definition
 from rostra.agent.config.tls import GRPC, HTTPS
 from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH, Form, Many, MapOf, Table, Type
-from rostra.agent.definitions.values import DEFINED, SWITCH, TEXT, Kind, update
+from rostra.agent.definitions.values import DEFINED, SECRET_BLOCKS, SECRET_KEY, SWITCH, TEXT, TOKEN, Kind, update
 from rostra.runtime import inputs
 from rostra.runtime.flags import take_flags
 
@@ -216,7 +217,13 @@ class Loading(Found):
     def written(self, kind: Kind, item: Any, where: str, key: str) -> Any:
         if kind.combine is update and isinstance(item, list) and item and all(isinstance(v, dict) for v in item):
             item = {k: v for block in item for k, v in block.items()}
-        return self.convert(kind.read, kind, item, where, key)
+        if kind in (TOKEN, SECRET_KEY) or (kind is TEXT and key.endswith(".token")):
+            item = resolve(self, item, where, key)
+        elif kind is SECRET_BLOCKS:
+            item = resolve_blocks(self, item, where, key)
+        elif kind is DEFINED[Type.HEADER]:
+            item = resolve_headers(self, item, where, key)
+        return BAD if item is BAD else self.convert(kind.read, kind, item, where, key)
 
     # -- definitions
 
@@ -283,6 +290,7 @@ class Loading(Found):
 
     def finish(self, running: Config | None) -> Config:
         self.is_reload = running is not None
+        self.had_check_tls = running is not None and bool(running.check_anchors or running.check_certificate)
         self.choose()
         values = self.values
         if values.get("dev"):

@@ -13,13 +13,18 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 
-from rostra.agent.config.found import Found
+from rostra.agent.config.found import BAD, Found
+from rostra.agent.config.joins import CREDENTIALS, SOURCES_MAX, JoinSource, has_sdk, unknown_keys
+from rostra.agent.config.secret_sources import resolve
 from rostra.agent.config.settings import DEFAULTS
 from rostra.agent.config.tls import settle_tls
-from rostra.agent.definitions.values import ANY_ADDRESS
-from rostra.wire.address import is_address, pack_address, parse_recursor
+from rostra.agent.definitions.values import ANY_ADDRESS, Secret
+from rostra.wire.address import host_port, is_address, pack_address, parse_recursor
 
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
+#: The last label has a letter, so that a mistyped address is not taken for a name.
+_HOST_NAME = re.compile(r"(?:[\w-]{1,63}\.){0,32}(?=[\w-]*[A-Za-z])[\w-]{1,63}\.?", re.ASCII)
+RECURSORS_PER_NAME_MAX = 4
 #: What every answer begins with must not end it, nor begin another one.
 _HEADER = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+: [\t -~\xa0-\xff]*")
 
@@ -28,6 +33,7 @@ def settle(found: Found) -> None:
     _settle_names(found)
     _settle_servers(found)
     _settle_addresses(found)
+    _settle_joins(found)
     _settle_acls(found)
     _settle_rest(found)
     if found.values["node_networks"] and not found.problems:
@@ -156,6 +162,70 @@ def _settle_addresses(found: Found) -> None:
         )
 
 
+def _settle_joins(found: Found) -> None:
+    """Separate the entries of `retry_join` that are looked up from its addresses."""
+    v = found.values
+    sources = list(dict.fromkeys(entry for entry in v["retry_join"] if isinstance(entry, JoinSource)))
+    v["retry_join"] = tuple(entry for entry in v["retry_join"] if isinstance(entry, str))
+    if len(sources) > SOURCES_MAX:
+        found.complain("retry_join", f"has {len(sources)} entries with provider= or exec=; the limit is {SOURCES_MAX}")
+    v["join_sources"] = tuple(_settle_cloud(found, one) if one.provider else one for one in sources)
+
+
+def _settle_cloud(found: Found, source: JoinSource) -> JoinSource:
+    import json
+
+    keys, (where, key) = json.loads(source.details.reveal()), found.origin("retry_join")
+    for name in CREDENTIALS:
+        for kind in ("file", "env"):
+            if (reference := keys.pop(f"{name}_{kind}", None)) is None:
+                continue
+            if name in keys:
+                found.problem(where, key, f"give only one of {name}, {name}_file and {name}_env")
+            elif (secret := resolve(found, {kind: reference}, where, key)) is not BAD:
+                keys[name] = secret
+    source = source._replace(details=Secret(json.dumps(keys)))
+    if unknown := unknown_keys(source):
+        found.concern(where, key, f"provider={source.provider} ignores these keys: {', '.join(unknown[:8])}")
+    if not has_sdk(source.provider):
+        found.concern(
+            where,
+            key,
+            f"provider={source.provider} finds no server without its SDK: pip install 'rostra[{source.provider}]'",
+        )
+    return source
+
+
+def _settle_recursor(found: Found, recursor: str) -> list[str]:
+    """Return the recursor, or the addresses of its host name.
+
+    A name is resolved now and not for each query, because the host's resolver may forward to this agent.
+    """
+    try:
+        host, port = parse_recursor(recursor)
+    except ValueError:
+        host, port = "", 0
+    is_name = bool(_HOST_NAME.fullmatch(host)) and "[" not in recursor
+    if not (is_name or is_address(host)) or not 0 < port < 65536:
+        found.complain("recursors", f'"{recursor}" is not an address or a host name, with an optional port')
+        return []
+    hosts = [host]
+    if is_name:
+        try:
+            answers = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+        except OSError as e:
+            why = f'cannot resolve "{host}" ({e.strerror}); it is not used until a reload resolves it'
+            found.concern(*found.origin("recursors"), why)
+            return []
+        hosts = list(dict.fromkeys(str(answer[4][0]) for answer in answers))[:RECURSORS_PER_NAME_MAX]
+    addresses = [host_port(one, port) for one in hosts] if is_name else [recursor]
+    if set(hosts) & set(ANY_ADDRESS):
+        found.complain("recursors", f'"{recursor}" is no address of a server: it cannot be 0.0.0.0, :: or [::]')
+    elif any(_is_own_dns(one, found.values["dns_addrs"], found.values["dns_port"]) for one in addresses):
+        found.complain("recursors", f'"{recursor}" is this agent\'s own DNS: name a server that knows other names')
+    return addresses
+
+
 def _settle_acls(found: Found) -> None:
     v = found.values
     is_explicit, legacy = "acl_enabled" in found.origins, found.given.get("acl_datacenter")
@@ -231,17 +301,7 @@ def _settle_rest(found: Found) -> None:
     for name in ("dns_soa_refresh_s", "dns_soa_retry_s", "dns_soa_expire_s", "dns_soa_min_ttl_s"):
         if not 0 <= v[name] < 2**32:
             found.complain(name, f"cannot be {v[name]}; 0 to 4294967295 seconds")
-    for recursor in v["recursors"]:
-        host, colon, port = recursor.rpartition(":")
-        plain = recursor.strip("[]")
-        if plain in ANY_ADDRESS or host.strip("[]") in ANY_ADDRESS:
-            found.complain("recursors", f'"{recursor}" is no address of a server: it cannot be 0.0.0.0, :: or [::]')
-            continue
-        is_port = colon and port.isdecimal() and len(port) <= 5 and 0 < int(port) < 65536
-        if not is_address(plain) and not (is_port and is_address(host.strip("[]"))):
-            found.complain("recursors", f'"{recursor}" is not an address or address:port')
-        elif _is_own_dns(recursor, v["dns_addrs"], v["dns_port"]):
-            found.complain("recursors", f'"{recursor}" is this agent\'s own DNS: name a server that knows other names')
+    v["recursors"] = tuple(one for given in v["recursors"] for one in _settle_recursor(found, given))
     for name, value in v["http_response_headers"].items():
         if not _HEADER.fullmatch(f"{name}: {value}"):
             found.complain("http_response_headers", f"{name!a} and its value make no line of HTTP")

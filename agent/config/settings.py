@@ -13,10 +13,10 @@ from dataclasses import MISSING, dataclass, field, fields
 from functools import partial
 from typing import Any, NamedTuple
 
+from rostra.agent.config.addresses import ADDRESS, ADDRESSES, HOSTS, JOIN_ADDRESS, LISTEN_ADDRESSES
+from rostra.agent.config.joins import RETRY_JOINS, START_JOINS, JoinSource
 from rostra.agent.config.tolerant import (
     COMMA_SEPARATED,
-    JOIN_ADDRESS,
-    LISTEN_ADDRESSES,
     OPTIONAL_PORT,
     QUOTABLE_SWITCH,
     RATE,
@@ -27,11 +27,8 @@ from rostra.agent.config.tolerant import (
     whole_up_to,
 )
 from rostra.agent.definitions.values import (
-    ADDRESS,
-    ADDRESSES,
     DURATION,
     DURATIONS,
-    JOINS,
     LOG_LEVEL,
     PORT,
     SECRET_BLOCKS,
@@ -48,11 +45,12 @@ from rostra.agent.definitions.values import (
     one_of,
     shaped,
 )
-from rostra.runtime.consul_version import default_consul_api
+from rostra.runtime.consul_version import ANNOUNCED, default_consul_api
 
 #: Where Envoy looks for its agent.
 GRPC_PORT = 8502
 _TO_65535 = r"(?:[1-5]?\d{1,4}|6[0-4]\d{3}|65[0-4]\d\d|655[0-2]\d|6553[0-5])"
+_FACILITIES = "KERN|USER|MAIL|DAEMON|AUTH|SYSLOG|LPR|NEWS|UUCP|CRON|AUTHPRIV|FTP|LOCAL[0-7]"
 _TLS_VERSION = shaped(TEXT, r"|TLS_AUTO|TLSv1_[0-3]|tls1[0-3]", "TLSv1_2 or TLSv1_3")
 _SINK = tolerant(
     shaped(TEXT, rf"|unix:///.+|(?:[\w.-]*|\[[0-9a-fA-F:]+\]):{_TO_65535}", "HOST:PORT or unix:///PATH"),
@@ -61,6 +59,11 @@ _SINK = tolerant(
 )
 _METRICS_PREFIX = tolerant(shaped(TEXT, r"|[A-Za-z_][\w.-]*", "consul"), "consul", "the default applies")
 _RECURSOR_STRATEGY = tolerant(one_of("sequential", "random"), "sequential", "the default applies")
+_FACILITY = tolerant(
+    shaped(TEXT._replace(read=lambda value: TEXT.read(value).upper()), _FACILITIES, "LOCAL0 or DAEMON"),
+    "LOCAL0",
+    "the default applies",
+)
 _DOWN_POLICY = empty_as("extend-cache", one_of("extend-cache", "async-cache", "deny", "allow"))
 
 
@@ -215,11 +218,27 @@ class Config:
         inherits="tls.defaults.tls_min_version tls_min_version tls.https.tls_min_version")
     grpc_ciphers: str = reloadable("", COMMA_SEPARATED, "tls.grpc.tls_cipher_suites", "", "As for HTTPS.",
         inherits="tls.defaults.tls_cipher_suites tls_cipher_suites")
+    auto_encrypt: bool = setting(False, QUOTABLE_SWITCH, "auto_encrypt.tls", "",
+        "Of a client: TLS ports without cert_file serve a certificate from the mesh CA.")
+    auto_encrypt_dns_san: tuple[str, ...] = setting((), TEXTS, "auto_encrypt.dns_san", "", "More DNS names for it.")
+    auto_encrypt_ip_san: tuple[str, ...] = setting((), TEXTS, "auto_encrypt.ip_san", "", "More addresses for it.")
+    allow_auto_encrypt: bool = setting(False, QUOTABLE_SWITCH, "auto_encrypt.allow_tls", "",
+        "Of a server: sign such certificates.")
+    check_tls: bool = reloadable(False, QUOTABLE_SWITCH, "enable_agent_tls_for_checks", "",
+        "Checks present the certificate below, and also trust its CAs.")
+    check_cert_file: str = reloadable("", TEXT, "tls.internal_rpc.cert_file", "", "The client certificate of checks.",
+        inherits="tls.defaults.cert_file cert_file")
+    check_key_file: str = reloadable("", TEXT, "tls.internal_rpc.key_file", "", "Its private key.",
+        inherits="tls.defaults.key_file key_file")
+    check_ca_file: str = reloadable("", TEXT, "tls.internal_rpc.ca_file", "", "CA certificates that checks trust.",
+        inherits="tls.defaults.ca_file ca_file")
+    check_ca_path: str = reloadable("", TEXT, "tls.internal_rpc.ca_path", "", "Directory of such files.",
+        inherits="tls.defaults.ca_path ca_path")
 
     # Joining
-    retry_join: tuple[str, ...] = reloadable((), JOINS, "retry_join", "retry-join",
-        "Address of a server (host or host:port) to join, tried until it works. Repeatable.")
-    start_join: tuple[str, ...] = setting((), JOINS, "start_join", "join",
+    retry_join: tuple[str, ...] = reloadable((), RETRY_JOINS, "retry_join", "retry-join",
+        "A server to join, tried until it works: host, host:port, exec=PROGRAM or provider=CLOUD .... Repeatable.")
+    start_join: tuple[str, ...] = setting((), START_JOINS, "start_join", "join",
         "Like -retry-join, but the agent fails if none can be joined at the start. Repeatable.")
     retry_interval_s: float = setting(30.0, DURATION, "retry_interval", "retry-interval",
         "Time between attempts to join.")
@@ -247,8 +266,20 @@ class Config:
     log_level: str = reloadable("info", LOG_LEVEL, "log_level", "log-level",
         "trace, debug, info, warn or error.")
     log_json: bool = reloadable(False, SWITCH, "log_json", "log-json", "Write the log as JSON lines.")
+    log_file: str = setting("", shaped(TEXT, r"[^\x00]*", "a path"), "log_file", "log-file",
+        "Also write the log to this file, or to consul.log in this directory.")
+    log_rotate_bytes: int = setting(0, whole_up_to(1 << 62), "log_rotate_bytes", "log-rotate-bytes",
+        "Rotate the log file at this size; 0 is no limit.")
+    log_rotate_s: float = setting(86_400.0, duration_up_to(float("inf"), 86_400), "log_rotate_duration",
+        "log-rotate-duration", "Rotate the log file after this time.")
+    log_max_files: int = setting(0, whole_up_to(1 << 31, -1), "log_rotate_max_files", "log-rotate-max-files",
+        "How many rotated log files are kept; 0 keeps all, and -1 none.")
+    enable_syslog: bool = setting(False, QUOTABLE_SWITCH, "enable_syslog", "syslog", "Also send the log to syslog.")
+    syslog_facility: str = setting("LOCAL0", _FACILITY, "syslog_facility", "", "The facility for syslog.")
 
     # HTTP
+    consul_api: str = reloadable(default_consul_api(), one_of(*ANNOUNCED), "consul_api", "consul-api",
+        "Version of Consul that the agent announces and answers as: 1.8, or 1.22 (the default of the consul command).")
     ui: bool | None = reloadable(None, SWITCH, "ui_config.enabled ui", "ui",
         "Serve the page at /ui. Default: on servers and with -dev.")
     http_response_headers: dict[str, str] = reloadable({}, TEXT_MAP,
@@ -282,7 +313,7 @@ class Config:
         "How long a blocking query may wait.")
 
     # DNS
-    recursors: tuple[str, ...] = reloadable((), TEXTS, "recursors", "recursor",
+    recursors: tuple[str, ...] = reloadable((), HOSTS, "recursors", "recursor",
         "Upstream DNS server for other names. Repeatable.")
     dns_recursor_strategy: str = reloadable("sequential", _RECURSOR_STRATEGY,
         "dns_config.recursor_strategy", "", "In which order recursors are asked.")
@@ -371,6 +402,8 @@ class Config:
     ca_provider: str = setting("consul", one_of("consul", "vault"), "connect.ca_provider", "",
         "Of a server: the CA with which a cluster begins; `rostra connect ca set-config` chooses another later.")
     ca_config: Secret = setting(Secret(), SECRET_BLOCKS, "connect.ca_config", "", "Its configuration.")
+    token_dirs: str = setting("", TEXT, "token_dirs", "",
+        "Of a server: the only directories, with commas between, from which Vault's auth methods read credentials.")
     first_entries: Secret = setting(Secret(), SECRET_BLOCKS, "config_entries.bootstrap", "",
         "Of a server: configuration entries that it writes whenever it is elected, where they are missing.")
     default_intention_policy: str = setting("", one_of("allow", "deny"), "default_intention_policy", "",
@@ -383,6 +416,8 @@ class Config:
         "What tokens may do here while no server can be asked: what was known last (the first two), nothing, all.")
     acl_lists_keys: bool = setting(False, SWITCH, "acl.enable_key_list_policy acl_enable_key_list_policy", "",
         "To list keys takes the level 'list'.")
+    acl_token_secrets: str = setting("hashed", one_of("hashed", "sealed"), "acl.token_secrets", "",
+        "Of a server: with sealed, the secrets of tokens are also stored encrypted, and shown to acl:write.")
     token_management: Secret = setting(Secret(), TOKEN,
         "acl.tokens.initial_management acl.tokens.master acl_master_token", "",
         "Of a server: the secret of a token that may do everything.")
@@ -394,15 +429,22 @@ class Config:
         "For services of the configuration files without a token; default: the two before.")
     token_dns: Secret = reloadable(Secret(), TOKEN, "acl.tokens.dns", "",
         "For what DNS is answered with; default: acl.tokens.default, or that of the agent's joining.")
+    token_recovery: Secret = reloadable(Secret(), TOKEN,
+        "acl.tokens.agent_recovery acl.tokens.agent_master acl_agent_master_token", "",
+        "Grants agent:write on this agent, and node:read, even while no server answers.")
     keep_tokens: bool = setting(False, SWITCH, "acl.enable_token_persistence", "",
         "Keep tokens that are set over HTTP in the data directory.")
     # fmt: on
 
     # Collected, not set
-    consul_api: str = default_consul_api()
     services: tuple[Definition, ...] = ()
     checks: tuple[Definition, ...] = ()
     watches: tuple[Definition, ...] = ()
+    #: The `exec=` and `provider=` entries that were given in `retry_join`.
+    join_sources: tuple[JoinSource, ...] = ()
+    #: With `check_tls`, what its files contain: the CAs, and the certificate followed by its key.
+    check_anchors: str = field(default="", repr=False)
+    check_certificate: Secret = Secret()
     #: Of a new cluster's mesh, from `connect.ca_config.cluster_id`; "" lets the cluster's own ID decide.
     trust_domain: str = ""
     warnings: tuple[str, ...] = ()

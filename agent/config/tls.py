@@ -7,6 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.config.found import Found
+from rostra.agent.definitions.values import Secret
+from rostra.wire.address import SANS_MAX, is_address, is_dns_name
 
 if TYPE_CHECKING:
     from rostra.runtime.tls import HttpsFiles
@@ -46,6 +48,8 @@ def settle_tls(found: Found) -> None:
             _check(found, listener)
     if v["grpc_port"] >= 0 and v["grpc_tls_port"] < 0:
         _check_plain_grpc(found)
+    _settle_check_tls(found)
+    _settle_auto_encrypt(found)
     general = found.given.get("verify_incoming")
     if (
         general
@@ -57,6 +61,45 @@ def settle_tls(found: Found) -> None:
             f"{found.origin('https_verify')[0]}: verify_incoming_https: HTTPS requires no client certificate; before"
             " Consul 1.12, verify_incoming = true required one regardless"
         )
+
+
+def _settle_check_tls(found: Found) -> None:
+    """Read the files for checks now, so that a reload applies all of them or none."""
+    v = found.values
+    if not v["check_tls"]:
+        found.unused |= {key: None for key in found.given if key.startswith("tls.internal_rpc.")}
+        return
+    from rostra.runtime import inputs
+    from rostra.runtime.tls import HttpsFiles
+
+    files = HttpsFiles(v["check_cert_file"], v["check_key_file"], v["check_ca_file"], True, v["check_ca_path"])
+    try:
+        for path in filter(None, (files.cert, files.key, files.ca or files.ca_path)):
+            found.watch(path)
+        if bool(files.cert) != bool(files.key):
+            raise ValueError("give both cert_file and key_file")
+        if files.cert:
+            files.context(None)
+            v["check_certificate"] = Secret(f"{inputs.read_pem(files.cert)}\n{inputs.read_pem(files.key)}")
+        v["check_anchors"] = files.anchors()
+    except (ValueError, OSError) as e:
+        if found.had_check_tls:
+            found.complain("check_tls", str(e))
+        else:  # earlier releases started without reading these files
+            found.concern(*found.origin("check_tls"), f"{e}; checks run without the agent's certificate and CAs")
+
+
+def _settle_auto_encrypt(found: Found) -> None:
+    v = found.values
+    of_other_role = ("tls", "dns_san", "ip_san") if v["server"] else ("allow_tls",)
+    found.unused |= {key: None for name in of_other_role if (key := f"auto_encrypt.{name}") in found.given}
+    names = v["auto_encrypt_dns_san"], v["auto_encrypt_ip_san"]
+    usable = tuple(filter(is_dns_name, names[0])), tuple(filter(is_address, names[1]))
+    for field, given, kept in zip(("auto_encrypt_dns_san", "auto_encrypt_ip_san"), names, usable):
+        v[field] = kept[:SANS_MAX]
+        if left_out := [name for name in given if name not in v[field]]:
+            why = f"{left_out[0][:64]!r} is left out: it is not valid there, or beyond the limit of {SANS_MAX}"
+            found.concern(*found.origin(field), why)
 
 
 def _check_plain_grpc(found: Found) -> None:

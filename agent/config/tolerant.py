@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from rostra.agent.definitions.values import ADDRESS, ADDRESSES, DURATION, PORT, SWITCH, TEXT, TEXTS, WHOLE, Kind, shaped
+from rostra.agent.definitions.values import DURATION, PORT, SWITCH, TEXT, TEXTS, WHOLE, Kind, shaped
 
 
 class Unusable(Exception):
@@ -53,15 +53,6 @@ def tolerant_texts(pattern: str, example: str) -> Kind:
     return TEXTS._replace(read=read)
 
 
-def _but_templates(kind: Kind, replacement: Any, consequence: str) -> Kind:
-    def read(value: Any) -> Any:
-        if isinstance(value, str) and "{{" in value:
-            raise Unusable(f"go-sockaddr templates are not supported; {consequence}", replacement)
-        return kind.read(value)
-
-    return kind._replace(read=read, parse=read)
-
-
 def _maybe_quoted(kind: Kind) -> Kind:
     """Read a quoted number or boolean as if it had no quotes."""
 
@@ -87,9 +78,6 @@ def _rate(value: Any) -> float:
     return float(value) if abs(value) <= 1e18 else -1.0
 
 
-#: Loopback and not `client_addr`, which may be wider than what the template selects.
-LISTEN_ADDRESSES = _but_templates(ADDRESSES, ("127.0.0.1",), "this port listens on 127.0.0.1 only")
-JOIN_ADDRESS = _but_templates(ADDRESS, "", "the join port listens on bind_addr")
 QUOTABLE_SWITCH = _maybe_quoted(SWITCH)
 #: One string with commas, or a list of strings.
 COMMA_SEPARATED = TEXT._replace(read=_comma_separated)
@@ -103,13 +91,13 @@ def empty_as(default: str, kind: Kind) -> Kind:
     return kind._replace(read=lambda value: kind.read(default if value == "" else value))
 
 
-def whole_up_to(most: int) -> Kind:
-    """A number outside of 0 to `most` becomes the nearer of the two."""
+def whole_up_to(most: int, least: int = 0) -> Kind:
+    """A number outside of `least` to `most` becomes the nearer of the two."""
 
     def read(value: Any) -> int:
         number: int = WHOLE.read(value)
-        if (nearest := min(max(0, number), most)) != number:
-            raise Unusable(f"must be between 0 and {most}; {nearest} applies", nearest)
+        if (nearest := min(max(least, number), most)) != number:
+            raise Unusable(f"must be between {least} and {most}; {nearest} applies", nearest)
         return number
 
     return _maybe_quoted(WHOLE._replace(read=read, parse=lambda text: read(WHOLE.parse(text))))

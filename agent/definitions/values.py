@@ -152,7 +152,6 @@ def _log_level(value: Any) -> str:
 
 def _address(value: Any) -> str:
     text = str(_only(str)(value)).strip()
-    _refuse_template(text)
     text = text[1:-1] if text.startswith("[") and text.endswith("]") else text
     if " " in text:
         raise ValueError("cannot contain multiple addresses; use addresses.http and addresses.dns to listen on several")
@@ -164,29 +163,11 @@ def _address(value: Any) -> str:
 def _addresses(value: Any) -> tuple[str, ...]:
     """Consul's space-separated list of addresses to listen on; a unix socket is written unix:///path."""
     text = str(_only(str)(value))
-    _refuse_template(text)
     found = tuple(a[1:-1] if a.startswith("[") and a.endswith("]") else a for a in text.split())
     for address in found:
         if not (address.startswith("unix://") or is_address(address)):
             raise ValueError(f"invalid ip address: {address}")
     return found
-
-
-def _refuse_template(text: str) -> None:
-    if "{{" in text:
-        raise ValueError(
-            "go-sockaddr templates are not supported: give the address itself, "
-            "or bind to 0.0.0.0 and one of this host's addresses is advertised"
-        )
-
-
-def _joins(value: Any) -> tuple[str, ...]:
-    addresses = tuple(filter(None, _texts(value)))
-    for address in addresses:
-        if "=" in address:
-            raise ValueError("cloud auto-join is not supported; give addresses or host names")  # it may have keys in it
-        _refuse_template(address)
-    return addresses
 
 
 def _secret_key(value: Any) -> Secret:
@@ -287,7 +268,6 @@ SECRET_KEY = Kind("a string", _secret_key, _secret_key)
 #: As a list in JSON.
 SECRET_BLOCKS = Kind("a block or a list of blocks", _secret_blocks, _secret_blocks, _more_blocks)
 TEXTS = Kind("a list of strings", _texts, lambda text: (text,), _append)
-JOINS = Kind("a list of strings", _joins, lambda text: _joins([text]), _append)
 TEXT_MAP = Kind("a map of strings", _text_map, _meta_pair, update)
 DURATIONS = Kind("a map of durations in quotes", _durations, str, update)
 MAP = Kind("a map", _map, str, update)

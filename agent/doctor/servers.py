@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rostra import __version__
+from rostra.agent.cluster.discovery import LookupFailed, look_up
 from rostra.agent.cluster.join import discover, parse_address
 from rostra.agent.cluster.known_servers import FILE_NAME, joined_servers
 from rostra.agent.config import Config
@@ -116,6 +117,11 @@ async def _ask_all(config: Config, identity: NodeIdentity, token: JoinToken | No
         own = {config.bind_addr, config.advertise_addr}
         joins = {}
         others = [one for one in (*config.retry_join, *config.start_join) if parse_address(one)[0] not in own]
+        for source in config.join_sources:
+            try:
+                others += [one for one in await look_up(source, ANSWER_S) if parse_address(one)[0] not in own]
+            except (LookupFailed, BadRequest) as e:
+                joins[source.label] = str(e)
         hints = await discover(others, identity, timeout_s=ANSWER_S, on_failure=joins.__setitem__)
         remembered = peers or joined_servers(Path(config.data_dir))  # a server does not keep the latter up to date
         known = [*remembered, *(host_port(one.host, one.port) for one in hints)]

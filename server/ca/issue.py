@@ -176,6 +176,7 @@ def sign_leaf(
     serial: int,
     ttl_s: int = LEAF_TTL_S,
     hosts: Sequence[str] = (),
+    addresses: Sequence[str] = (),
 ) -> LeafCertificate:
     """A certificate for the key in `csr_pem` and the one identity `uri`, which the request must name too.
 
@@ -201,7 +202,7 @@ def sign_leaf(
         valid=(begin, end),
         usage=("digital_signature", "key_encipherment", "data_encipherment", "key_agreement"),
         uri=uri,
-        names=[x509.DNSName(host) for host in hosts],
+        names=[*map(x509.DNSName, hosts), *(x509.IPAddress(ip_address(one)) for one in addresses)],
     )
     return LeafCertificate(pem(certificate), serial_hex(serial), _ms(begin), _ms(end), uri)
 

@@ -1,17 +1,17 @@
-"""Signs the leaves of services, at every server, as fast as the CA's configuration allows."""
+"""Signs the leaves of services and agents, at every server, as fast as the CA's configuration allows."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.identity import ServiceIdentity
+from rostra.acl.identity import AgentIdentity, ServiceIdentity
 from rostra.mesh.gateways import INGRESS, certificate_names
-from rostra.server.acts import SIGNING_MAX, text_in
+from rostra.server.acts import SIGNING_MAX, by_its_key, text_in
 from rostra.server.ca.issue import CSR_BYTES_MAX, sign_leaf
 from rostra.server.ca.rotation import chain_of
 from rostra.server.ca.seal_keys import SealKeys
@@ -23,8 +23,9 @@ from rostra.server.state.authority import Authority, authority_of, signing_key_n
 from rostra.server.state.config_entry import find_entry
 from rostra.server.state.tables import Tables
 from rostra.server.timers import SIGN
+from rostra.wire.address import SANS_MAX, is_address, is_dns_name
 from rostra.wire.caller import Caller
-from rostra.wire.errors import NoLeader, RostraError
+from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
 
 #: A request that would wait longer for its turn is refused.
 QUEUED_S = 5.0
@@ -49,20 +50,47 @@ def _of_the_service(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bo
 class LeafSigner:
     """`table` is as that of `Acts`."""
 
-    def __init__(self, node: ServerNode, keys: SealKeys) -> None:
-        self._node, self._keys = node, keys
+    def __init__(self, node: ServerNode, keys: SealKeys, *, signs_agents: bool = False) -> None:
+        self._node, self._keys, self._signs_agents = node, keys, signs_agents
         self._asking = self._signing = 0
         self._free_at = 0.0
         self._done = asyncio.Event()
-        self.table = {"connect.sign": Act(self.sign, _of_the_service)}
+        self.table = {
+            "connect.sign": Act(self.sign, _of_the_service),
+            "connect.sign-agent": Act(self.sign_agent, by_its_key),
+        }
 
     async def sign(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{csr_pem, service} -> {cert_pem, serial, valid_after_ms, valid_before_ms, root_id, uri, service}"""
         service, csr_pem = text_in(args, "service", 255), text_in(args, "csr_pem", CSR_BYTES_MAX)
         ca = await present_ca(self._node)
-        root, settings, name = ca.active, settings_of(ca.config), signing_key_name(ca.active)
         ingress = find_entry(self._node.tables, (INGRESS, service.lower()))
         hosts = certificate_names(ingress, self._node.datacenter) if ingress and ingress["Name"] == service else []
+        uri = ServiceIdentity(ca.active.trust_domain, self._node.datacenter, service).uri
+        return {**await self._issue(ca, csr_pem, uri, hosts), "service": service}
+
+    async def sign_agent(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{csr_pem, names} -> as `sign`, for the node that asks. `names` are further DNS names and addresses."""
+        if not self._signs_agents:
+            raise Denied("this server signs no certificates for agents: set auto_encrypt.allow_tls on all servers")
+        member = self._node.tables.members.get(peer.name)
+        if peer.local or peer.join_token or member is None or member.key_hash != peer.key_hash:
+            raise Denied("only a client agent that is a member of the cluster gets a certificate for auto_encrypt")
+        csr_pem, names = text_in(args, "csr_pem", CSR_BYTES_MAX), args.get("names", ())
+        if not isinstance(names, list | tuple) or len(names) > 2 * SANS_MAX or not all(type(n) is str for n in names):
+            raise BadRequest(f"names: must be a list of at most {2 * SANS_MAX} strings")
+        hosts = [name for name in dict.fromkeys(["localhost", *names]) if not is_address(name)]
+        addresses = [name for name in dict.fromkeys(["127.0.0.1", "::1", *names]) if is_address(name)]
+        if not all(map(is_dns_name, hosts)):
+            raise BadRequest("names: each must be a DNS name or an IP address")
+        ca = await present_ca(self._node)
+        uri = AgentIdentity(ca.active.trust_domain, self._node.datacenter, peer.name).uri
+        return await self._issue(ca, csr_pem, uri, hosts, addresses)
+
+    async def _issue(
+        self, ca: Authority, csr_pem: str, uri: str, hosts: Sequence[str], addresses: Sequence[str] = ()
+    ) -> dict[str, Any]:
+        root, settings, name = ca.active, settings_of(ca.config), signing_key_name(ca.active)
         began = self._node.clock()
         async with self._turn(settings):
             if not (key := await self._keys.opened([(name, ca.secrets[name])])):
@@ -72,11 +100,12 @@ class LeafSigner:
                 root,
                 key[name],
                 csr_pem,
-                uri=ServiceIdentity(root.trust_domain, self._node.datacenter, service).uri,
+                uri=uri,
                 now_ms=self._node.wall_ms(),
                 ttl_s=settings.leaf_ttl_s,
                 serial=secrets.randbits(120) | 1,
                 hosts=hosts,
+                addresses=addresses,
             )
         self._node.timers[SIGN].add(self._node.clock() - began)
         return {
@@ -86,7 +115,6 @@ class LeafSigner:
             "valid_before_ms": leaf.valid_before_ms,
             "root_id": root.id,
             "uri": leaf.uri,
-            "service": service,
         }
 
     @asynccontextmanager

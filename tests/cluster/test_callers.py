@@ -56,6 +56,7 @@ ACTS_OF_NODES = {
         "servers",
         "join.found",
         "log.configure",
+        "connect.sign-agent",
         "member.leave",
         "member.restart",
         "traffic.report",

@@ -246,7 +246,7 @@ def a_typing_error_in_the_configuration(hosts: Hosts) -> Iterator[Look]:
 
 @fault("settings", "ZZ.JSON: skipped")
 def a_skipped_file_beside_an_unsupported_setting(hosts: Hosts) -> Iterator[Look]:
-    with extra(hosts, {}, "ZZ.JSON"), extra(hosts, {"log_file": "/var/log/rostra.log"}):
+    with extra(hosts, {}, "ZZ.JSON"), extra(hosts, {"server_rejoin_age_max": "24h"}):
         yield Look()
 
 

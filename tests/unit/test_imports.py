@@ -35,6 +35,7 @@ ALLOWED = {
         "wire.hcl",
         "agent.definitions.watch",
         "runtime.client_settings",
+        "runtime.consul_version",
         "runtime.escape",
         "runtime.flags",
         "runtime.inputs",
@@ -54,7 +55,9 @@ COMPOSITION = {
 LIBRARIES = {
     "aiohttp": ("agent",),
     "dnslib": ("dns",),
-    "google": ("connect_proxy.xds.protos",),
+    "azure": ("agent.cluster.clouds",),
+    "boto3": ("agent.cluster.clouds",),
+    "google": ("connect_proxy.xds.protos", "agent.cluster.clouds"),
     "grpclib": ("agent.mesh.ads",),
     "lark": ("runtime.filter",),
     "logging": ("runtime.log",),

@@ -107,7 +107,7 @@ def test_every_ignored_key_is_named_and_its_value_is_not(row):
     for name in row.names:
         key = name.removesuffix(".*").replace("*", "x")
         if name.startswith("-"):
-            config = of("", name if name[1:] in ("syslog", "rejoin") or "disable" in name else f"{name}=s3cret")
+            config = of("", name if name == "-rejoin" or "disable" in name else f"{name}=s3cret")
         else:
             config = of("acl { enabled = false } " + nested(key, "s3cret"))
         (warning,) = config.warnings
@@ -119,7 +119,7 @@ def test_every_ignored_key_is_named_and_its_value_is_not(row):
 @pytest.mark.parametrize(
     ("key", "fine", "stricter"),
     [
-        ("enable_syslog", False, True),
+        ("telemetry.enable_host_metrics", False, True),
         ("dns_config.allow_stale", True, False),
         ("limits.rpc_max_conns_per_client", 100, 4),
         ("limits.rpc_handshake_timeout", "5s", "1s"),
@@ -134,7 +134,7 @@ def test_unsupported_key_gets_its_own_warning_only_if_its_value_asks_for_more(ke
 
 
 def test_doctor_repeats_each_warning_of_its_own():
-    config = of('log_file = "/var/log/x" primary_datacenter = "dc2" raft_protocol = 3')
+    config = of('partition = "team" primary_datacenter = "dc2" raft_protocol = 3')
     found = [one for one in examine(Facts(0.0, "", config=config)) if one.name == "settings"]
     assert [(one.status, one.found) for one in found] == [(HEALTHY, concern) for concern in config.concerns]
     assert len(found) == 2
@@ -168,10 +168,14 @@ def test_docs_give_the_reason_of_every_ignored_key():
         ('telemetry { prefix_filter = ["a", "-b"] }', "metrics_filter", ("-b",)),
         ('telemetry { dogstatsd_tags = ["", "a:b"] }', "dogstatsd_tags", ("a:b",)),
         ('telemetry { metrics_prefix = "1" }', "metrics_prefix", "consul"),
-        ('client_addr = "0.0.0.0" addresses { https = "{{ GetPrivateIP }}" }', "https_addrs", ("127.0.0.1",)),
+        (
+            'client_addr = "0.0.0.0" addresses { https = "{{ GetInterfaceIP `^absent` }}" }',
+            "https_addrs",
+            ("127.0.0.1",),
+        ),
         ('addresses { https = "unix:///run/s 127.0.0.2" }', "https_addrs", ("127.0.0.2",)),
         ("autopilot { max_trailing_logs = -1 }", "autopilot_trailing", 0),
-        ('serf_lan = "{{ GetPrivateIP }}"', "join_addr", ""),
+        ('serf_lan = "{{ GetInterfaceIP `^absent` }}"', "join_addr", ""),
         ('unix_sockets { mode = "rw" }', "unix_mode", "rw"),
     ],
 )
@@ -264,7 +268,7 @@ def test_allowed_networks_without_the_nodes_own_address_get_a_warning():
 @pytest.mark.parametrize(
     ("text", "status"),
     [
-        ('log_file = "/var/log/consul/"', HEALTHY),
+        ('partition = "team"', HEALTHY),
         ('retry_join_wan = ["10.0.0.1"]', HEALTHY),
         ("ui = true ui_config { enabled = false }", HEALTHY),
         ('dns_config { recursor_timeout = "60s" }', HEALTHY),

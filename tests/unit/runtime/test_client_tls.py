@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from rostra.agent.checks import http as http_check
 from rostra.agent.checks import http2
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.checks.tls import AgentTls, use_agent_tls
 from rostra.agent.telemetry.outbox import Collector
 from rostra.cli import handlers
 from rostra.cli.api import client_for
@@ -98,11 +99,11 @@ def trust(server, tmp_path, monkeypatch):
         return str(tmp_path / "ca.pem")
 
     monkeypatch.setattr(ssl, "create_default_context", strict)
-    for client in (http_check, http2, handlers):
-        client._tls_context.cache_clear()
+    use_agent_tls(AgentTls())
+    handlers._tls_context.cache_clear()
     yield only
-    for client in (http_check, http2, handlers):
-        client._tls_context.cache_clear()
+    use_agent_tls(AgentTls())
+    handlers._tls_context.cache_clear()
 
 
 # Each client returns "" if its request succeeded, and otherwise the error that the user sees.

@@ -1,0 +1,91 @@
+"""`auto_encrypt.tls`: a certificate from the mesh CA for the TLS ports of a client agent that has no `cert_file`.
+
+It is renewed after two thirds of its life, and when the active root changes. It is kept in the data directory, so that
+a restart serves it before any server answers. Until there is one, the ports serve the node's own certificate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from rostra.acl.identity import AgentIdentity
+from rostra.agent.config import Config
+from rostra.runtime import log as logging
+from rostra.runtime.files import write_durably
+from rostra.runtime.service import backoff
+from rostra.runtime.tls import create_csr
+from rostra.runtime.wall import Wall
+from rostra.server.state.ca import Roots
+from rostra.wire.errors import NoLeader, RostraError
+
+if TYPE_CHECKING:
+    from rostra.agent.cluster.results import Results
+    from rostra.agent.cluster.servers_port import Servers
+
+log = logging.get("agent.auto_encrypt")
+
+FILE_NAME = "auto-encrypt.json"
+ROOTS_S = 10.0
+#: Between two renewals, even if the clocks are so far apart that each certificate is due at once.
+PAUSE_S = 5.0
+
+
+class AutoEncrypt:
+    """`pem` is the certificate chain followed by its key, or "". `on_change` is called after each renewal."""
+
+    def __init__(self, config: Config, wall: Wall) -> None:
+        self._config, self._wall, self._path = config, wall, Path(config.data_dir) / FILE_NAME
+        self.pem = ""
+        self.on_change: list[Callable[[], None]] = []
+        with suppress(OSError, ValueError, KeyError, TypeError):  # the servers will issue another
+            kept = json.loads(self._path.read_bytes())
+            if kept["expires_at"] > wall.now():
+                self.pem = str(kept["pem"])
+
+    async def keep(self, servers: Servers, results: Results) -> None:
+        """Request a certificate now, and renew it until cancelled."""
+        roots, changed = results.live(Roots()), asyncio.Event()
+        roots.on_change(changed.set)
+        delays, failure = backoff(1.0, 60.0), ""
+        while True:
+            try:
+                if not await roots.ready(ROOTS_S) or "" not in roots.rows:
+                    raise NoLeader("the mesh CA is not available yet")
+                trust_domain, root_id = roots.rows[""][:2]
+                begin_s, end_s = await self._renew(servers, trust_domain)
+            except RostraError as e:
+                if e.message != failure:
+                    serving = "the previous one" if self.pem else "the node's own certificate"
+                    log.warn("cannot get a certificate for auto_encrypt; retrying", reason=e.message, serving=serving)
+                failure = e.message
+                await asyncio.sleep(next(delays))
+                continue
+            delays, failure = backoff(1.0, 60.0), ""
+            await asyncio.sleep(PAUSE_S)
+            while "" in roots.rows and roots.rows[""][1] == root_id:
+                changed.clear()
+                if await self._wall.until(begin_s + (end_s - begin_s) * 2 / 3, changed):
+                    break
+
+    async def _renew(self, servers: Servers, trust_domain: str) -> tuple[float, float]:
+        """Return when the new certificate begins and expires. Raises RostraError."""
+        config = self._config
+        uri = AgentIdentity(trust_domain, config.datacenter, config.node_name).uri
+        key_pem, csr_pem = await asyncio.to_thread(create_csr, uri)
+        names = [*config.auto_encrypt_dns_san, *config.auto_encrypt_ip_san]
+        signed = await servers.act("connect.sign-agent", {"csr_pem": csr_pem, "names": names})
+        self.pem, end_s = f"{signed['cert_pem']}\n{key_pem}", signed["valid_before_ms"] / 1000
+        for callback in self.on_change:
+            callback()
+        log.info("serving a certificate from the mesh CA", serial=signed["serial"])
+        try:
+            kept = json.dumps({"pem": self.pem, "expires_at": end_s})
+            await asyncio.to_thread(write_durably, self._path, kept.encode())
+        except OSError as e:
+            log.warn("cannot save the certificate for the next start", file=str(self._path), reason=e.strerror)
+        return signed["valid_after_ms"] / 1000, end_s

@@ -1,0 +1,45 @@
+"""The TLS contexts of HTTP, gRPC, HTTP/2 and TCP checks. All checks of the process share them."""
+
+from __future__ import annotations
+
+import ssl
+from functools import lru_cache
+from typing import NamedTuple
+
+from rostra.runtime import inputs
+from rostra.runtime.client_tls import client_context
+
+
+class AgentTls(NamedTuple):
+    """What `enable_agent_tls_for_checks` adds, as PEM: more CAs, and a client certificate followed by its key."""
+
+    anchors: str = ""
+    certificate_and_key: str = ""
+
+
+_agent_tls = AgentTls()
+
+
+def use_agent_tls(agent_tls: AgentTls) -> None:
+    """Apply it to all checks from their next run on."""
+    global _agent_tls
+    _agent_tls = agent_tls
+    _context.cache_clear()
+
+
+def check_context(skip_verify: bool, protocol: str = "") -> ssl.SSLContext:
+    """`protocol` is for ALPN. Loading the system's CAs takes tens of milliseconds, so call this on a thread."""
+    return _context(skip_verify, protocol, _agent_tls)
+
+
+@lru_cache(maxsize=8)
+def _context(skip_verify: bool, protocol: str, agent_tls: AgentTls) -> ssl.SSLContext:
+    context = client_context(verify=not skip_verify)
+    if agent_tls.anchors:
+        context.load_verify_locations(cadata=agent_tls.anchors)
+    if agent_tls.certificate_and_key:
+        with inputs.in_memory(agent_tls.certificate_and_key) as path:
+            context.load_cert_chain(path, password="")
+    if protocol:
+        context.set_alpn_protocols([protocol])
+    return context

@@ -1,0 +1,140 @@
+"""A program that prints the addresses of a cloud's instances with a tag. `discovery.py` runs it.
+
+Its argument is the provider, and its standard input the entry's keys as JSON. On failure it prints one line and exits
+with 1. That line has only the error's type and code, because the text of an SDK's error may quote credentials.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+REQUEST_S = 10
+
+
+class Incomplete(Exception):
+    """A key is missing that cannot be found otherwise."""
+
+
+def aws(keys: dict[str, str]) -> Iterator[str]:
+    import boto3
+    from botocore.config import Config
+    from botocore.session import get_session
+    from botocore.utils import IMDSRegionProvider
+
+    base = get_session()
+    credentials = {f"aws_{name}": keys.get(name) for name in ("access_key_id", "secret_access_key", "session_token")}
+    session = boto3.Session(botocore_session=base)
+    region = keys.get("region") or os.environ.get("AWS_REGION") or session.region_name
+    region = region or IMDSRegionProvider(base).provide()
+    if not region:
+        raise Incomplete("the instance metadata names no region: add region=")
+    limits = Config(connect_timeout=REQUEST_S, read_timeout=REQUEST_S, retries={"total_max_attempts": 1})
+    ec2 = session.client("ec2", region, endpoint_url=keys.get("endpoint"), config=limits, **credentials)
+    filters = [
+        {"Name": f"tag:{keys['tag_key']}", "Values": [keys["tag_value"]]},
+        {"Name": "instance-state-name", "Values": ["running"]},
+    ]
+    path = {
+        "private_v4": "PrivateIpAddress",
+        "public_v4": "PublicIpAddress",
+        "public_v6": "NetworkInterfaces[].Ipv6Addresses[].Ipv6Address",
+    }[keys.get("addr_type", "private_v4")]
+    pages = ec2.get_paginator("describe_instances").paginate(Filters=filters)
+    yield from pages.search(f"Reservations[].Instances[].{path}")
+
+
+def gce(keys: dict[str, str]) -> Iterator[str]:
+    import google.auth
+    from google.oauth2.service_account import Credentials
+    from googleapiclient.discovery import build
+
+    scopes = ["https://www.googleapis.com/auth/compute.readonly"]
+    credentials: Any
+    if path := keys.get("credentials_file"):
+        credentials = Credentials.from_service_account_file(path, scopes=scopes)
+        project = credentials.project_id
+    else:
+        credentials, project = google.auth.default(scopes)
+    if not (project := keys.get("project_name") or project):
+        raise Incomplete("the credentials name no project: add project_name=")
+    options = {"api_endpoint": keys.get("endpoint")}
+    compute = build("compute", "v1", credentials=credentials, client_options=options, static_discovery=True)
+
+    def items(collection: Any, **arguments: str | None) -> Iterator[dict[str, Any]]:
+        request = collection.list(project=project, **arguments)
+        while request is not None:
+            page = request.execute()
+            yield from page.get("items", ())
+            request = collection.list_next(request, page)
+
+    def is_selected(instance: dict[str, Any]) -> bool:
+        if "label_key" in keys:
+            return bool(instance.get("labels", {}).get(keys["label_key"]) == keys["label_value"])
+        return keys["tag_value"] in instance.get("tags", {}).get("items", ())
+
+    zones = items(compute.zones(), filter=f"name eq {keys['zone_pattern']}" if "zone_pattern" in keys else None)
+    instances = compute.instances()
+    for zone in zones:
+        for instance in filter(is_selected, items(instances, zone=zone["name"])):
+            yield from (interface.get("networkIP") for interface in instance.get("networkInterfaces", ())[:1])
+
+
+def azure(keys: dict[str, str]) -> Iterator[str]:
+    from azure.identity import ClientSecretCredential, DefaultAzureCredential
+    from azure.mgmt.network import NetworkManagementClient
+
+    def given(key: str, variable: str) -> str:
+        return keys.get(key) or os.environ.get(variable, "")
+
+    if not (subscription := given("subscription_id", "ARM_SUBSCRIPTION_ID")):
+        raise Incomplete("add subscription_id=, or set ARM_SUBSCRIPTION_ID")
+    tenant, client = given("tenant_id", "ARM_TENANT_ID"), given("client_id", "ARM_CLIENT_ID")
+    secret = given("secret_access_key", "ARM_CLIENT_SECRET")
+    credential: Any
+    if tenant and client and secret:
+        credential = ClientSecretCredential(tenant, client, secret, disable_instance_discovery=True)
+    else:
+        credential = DefaultAzureCredential(**({"managed_identity_client_id": client} if client else {}))
+    endpoint = keys.get("endpoint", "https://management.azure.com").rstrip("/")
+    network = NetworkManagementClient(
+        credential, subscription, base_url=endpoint, credential_scopes=[f"{endpoint}/.default"], retry_total=0
+    ).network_interfaces
+    if "vm_scale_set" in keys:
+        found = network.list_virtual_machine_scale_set_network_interfaces(keys["resource_group"], keys["vm_scale_set"])
+    else:
+        found = (one for one in network.list_all() if (one.tags or {}).get(keys["tag_name"]) == keys["tag_value"])
+    for interface in found:
+        yield from (configuration.private_ip_address for configuration in interface.ip_configurations or ())
+
+
+def _reason(provider: str, error: Exception) -> str:
+    if isinstance(error, Incomplete):
+        return str(error)
+    if isinstance(error, ImportError):
+        return f"the cloud's SDK is not installed: pip install 'rostra[{provider}]'"
+    if isinstance(error, OSError) and error.errno and error.errno > 0:
+        return f"{type(error).__name__}: {os.strerror(error.errno)}"
+    response = getattr(error, "response", None)
+    code = response.get("Error", {}).get("Code") if isinstance(response, dict) else getattr(error, "status_code", None)
+    return type(error).__name__ + (f" ({code})" if code and re.fullmatch(r"[A-Za-z.]{1,64}|\d{3}", str(code)) else "")
+
+
+def main() -> int:
+    provider = sys.argv[1]
+    keys = {key: value for key, value in json.load(sys.stdin).items() if value}
+    try:
+        addresses = list(filter(None, {"aws": aws, "gce": gce, "azure": azure}[provider](keys)))
+    except Exception as e:  # each SDK has many types of its own
+        print(_reason(provider, e))
+        return 1
+    print("\n".join(addresses))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,134 @@
+"""Looks up the `exec=` and `provider=` entries of `retry_join`.
+
+Each lookup is a child process that prints addresses. That holds for clouds too (`clouds.py`): their SDKs are large,
+block, and cannot be cancelled. Lookups run only while the agent searches for servers, at intervals that double up to
+`retry_interval`. A failure keeps the previous addresses, and is logged once until its reason changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from subprocess import DEVNULL, PIPE
+
+from rostra.agent.config.joins import JoinSource
+from rostra.runtime import log as logging
+from rostra.runtime.service import Tasks
+
+log = logging.get("join")
+
+LOOKUP_S = 60.0
+#: How long a search waits for the lookups that it starts. Later results serve the next search.
+WAIT_S = 2.0
+FIRST_PAUSE_S = 2.0
+OUTPUT_BYTES_MAX, ADDRESSES_MAX = 64 << 10, 256
+CLOUD_COMMAND = (sys.executable, "-P", "-m", "rostra.agent.cluster.clouds")
+_ADDRESS = re.compile(r"[\w.-]{1,253}(:\d{1,5})?|[\da-fA-F:.]{2,45}|\[[\da-fA-F:.]{2,45}\](:\d{1,5})?", re.ASCII)
+
+
+class LookupFailed(Exception):
+    """The message contains nothing that a program or a cloud has said in free text, so it has no credentials."""
+
+
+@dataclass(slots=True)
+class _State:
+    addresses: Sequence[str] = ()
+    failure: str = ""
+    due_at: float = 0.0
+    pause_s: float = FIRST_PAUSE_S
+    task: asyncio.Task[None] | None = None
+
+
+class Discovery:
+    """Remembers what each entry gave. Stopping `tasks` ends the lookups that still run."""
+
+    def __init__(self, tasks: Tasks, interval_s: float, *, now: Callable[[], float] = time.monotonic) -> None:
+        self._tasks, self._interval_s, self._now = tasks, interval_s, now
+        self._states: dict[JoinSource, _State] = {}
+
+    async def addresses(self, sources: Sequence[JoinSource]) -> list[str]:
+        """Return the latest addresses of these entries, after starting the lookups that are due."""
+        states = self._states = {source: self._states.get(source) or _State() for source in sources}
+        started = []
+        for source, state in states.items():
+            if (state.task is None or state.task.done()) and self._now() >= state.due_at:
+                state.task = self._tasks.start("look up servers", self._refresh(source, state))
+                started.append(state.task)
+        if started:
+            await asyncio.wait(started, timeout=WAIT_S)
+        return [address for state in states.values() for address in state.addresses]
+
+    async def _refresh(self, source: JoinSource, state: _State) -> None:
+        try:
+            addresses = await look_up(source)
+        except LookupFailed as e:
+            if str(e) != state.failure:
+                log.warn("cannot discover servers; retrying", source=source.label, reason=str(e))
+            state.failure = str(e)
+        else:
+            if state.failure or set(addresses) != set(state.addresses):
+                log.info("discovered servers", source=source.label, addresses=" ".join(addresses))
+            state.addresses, state.failure = addresses, ""
+        finally:
+            state.pause_s = min(state.pause_s, self._interval_s)
+            state.due_at, state.pause_s = self._now() + state.pause_s, state.pause_s * 2
+
+
+async def look_up(source: JoinSource, timeout_s: float = LOOKUP_S) -> list[str]:
+    """Return at least one address. Raises LookupFailed."""
+    details = source.details.reveal()
+    # Credentials go through standard input, because every user can read a command line.
+    command, given = ((*CLOUD_COMMAND, source.provider), details) if source.provider else (json.loads(details), "")
+    status, output = await _run(command, given.encode(), timeout_s)
+    if status and source.provider and output.strip():
+        raise LookupFailed(output.strip()[:300])
+    if status:
+        ending = f"exited with status {status}" if status > 0 else f"was killed by signal {-status}"
+        raise LookupFailed(f"the program {ending}; run it as the agent's user to see its errors")
+    addresses = list(dict.fromkeys(output.split()))
+    if not addresses:
+        raise LookupFailed("no instance matches" if source.provider else "the program printed no address")
+    if len(addresses) > ADDRESSES_MAX:
+        raise LookupFailed(f"it gave {len(addresses)} addresses; the limit is {ADDRESSES_MAX}: select only the servers")
+    if not all(map(_ADDRESS.fullmatch, addresses)):
+        raise LookupFailed("the output must be HOST or HOST:PORT, with white space between them")
+    return addresses
+
+
+async def _run(command: Sequence[str], given: bytes, timeout_s: float) -> tuple[int, str]:
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *command, stdin=PIPE if given else DEVNULL, stdout=PIPE, stderr=DEVNULL, start_new_session=True
+        )
+    except OSError as e:
+        raise LookupFailed(f"cannot run the program: {e.strerror}") from None
+    assert process.stdout is not None
+    output, is_done = b"", False
+    try:
+        async with asyncio.timeout(timeout_s):
+            if process.stdin is not None:
+                process.stdin.write(given)
+                process.stdin.close()
+            while chunk := await process.stdout.read(OUTPUT_BYTES_MAX):
+                output += chunk
+                if len(output) > OUTPUT_BYTES_MAX:
+                    raise LookupFailed(f"the program printed more than {OUTPUT_BYTES_MAX} bytes")
+            status, is_done = await process.wait(), True
+    except TimeoutError:
+        raise LookupFailed(f"the lookup did not finish within {timeout_s:g}s") from None
+    finally:
+        if not is_done:
+            with suppress(OSError):
+                os.killpg(process.pid, signal.SIGKILL)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.3):
+                    await process.communicate()
+    return status, output.decode("utf-8", "replace")

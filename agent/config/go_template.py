@@ -1,0 +1,248 @@
+"""Evaluates the part of Go's text/template language that address templates use.
+
+That is: pipelines, parentheses, literals, variables, fields, comments, trim markers, `if`, `with`, `range`, `else`, and
+the built-in functions in `_BUILT_IN`. Anything else is an error that names it.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+CHARS_MAX, NESTING_MAX, STEPS_MAX, OUTPUT_CHARS_MAX = 4096, 16, 100_000, 65_536
+
+_STRING = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
+_ACTION = re.compile(rf'(?:\s*\{{\{{-\s|\{{\{{)(/\*.*?\*/|(?:{_STRING}|[^"`])*?)(?:\s-\}}\}}\s*|\}}\}})', re.DOTALL)
+_TOKEN = re.compile(rf"{_STRING}|:=|[-+]?\d+|[$.\w]+|\S")
+
+Functions = Mapping[str, Callable[..., Any]]
+
+
+class _Action(NamedTuple):
+    """`keyword` is "if", "with", "range", or "" for a pipeline whose value is printed."""
+
+    keyword: str
+    tokens: list[str]
+    body: list[str | _Action]
+    otherwise: list[str | _Action]
+
+
+def render(text: str, functions: Functions, dot: Any) -> str:
+    """Return the output of a template. Raises ValueError.
+
+    The annotations `str`, `int` and `list[...]` of a function's parameters are checked. A value has fields if it has a
+    method `field(name)`.
+    """
+    if len(text) > CHARS_MAX:
+        raise ValueError(f"it has more than {CHARS_MAX} characters")
+    nodes, ended_by = _parse(_pieces(text), 0)
+    if ended_by:
+        raise ValueError(f"unexpected {{{{{ended_by[0]}}}}}")
+    return _Evaluation({**_BUILT_IN, **functions}).run(nodes, dot, {"$": dot})
+
+
+def _pieces(text: str) -> Iterator[str | list[str]]:
+    """Yield plain text, and the tokens of each action."""
+    for number, piece in enumerate(_ACTION.split(text)):
+        if number % 2 == 0:
+            if "{{" in piece:
+                raise ValueError("an action or a string is not closed")
+            yield piece
+        elif not piece.startswith("/*"):
+            yield _TOKEN.findall(piece)
+
+
+def _parse(pieces: Iterator[str | list[str]], depth: int) -> tuple[list[str | _Action], list[str]]:
+    """Return the nodes up to the next `else` or `end`, and the tokens of that action."""
+    nodes: list[str | _Action] = []
+    for piece in pieces:
+        if isinstance(piece, str):
+            nodes.append(piece)
+        elif piece[:1] in (["else"], ["end"]):
+            return nodes, piece
+        elif piece[:1] in (["if"], ["with"], ["range"]):
+            nodes.append(_parse_block(piece, pieces, depth + 1))
+        else:
+            nodes.append(_Action("", piece, [], []))
+    return nodes, []
+
+
+def _parse_block(tokens: list[str], pieces: Iterator[str | list[str]], depth: int) -> _Action:
+    if depth > NESTING_MAX:
+        raise ValueError(f"it is nested more than {NESTING_MAX} deep")
+    body, ended_by = _parse(pieces, depth)
+    otherwise: list[str | _Action] = []
+    if ended_by[:2] in (["else", "if"], ["else", "with"]):
+        otherwise, ended_by = [_parse_block(ended_by[1:], pieces, depth + 1)], ["end"]
+    elif ended_by == ["else"]:
+        otherwise, ended_by = _parse(pieces, depth)
+    if ended_by != ["end"]:
+        raise ValueError(f"{{{{{tokens[0]}}}}} has no {{{{end}}}}")
+    return _Action(tokens[0], tokens[1:], body, otherwise)
+
+
+class _Evaluation:
+    def __init__(self, functions: Functions) -> None:
+        self._functions, self._steps = functions, 0
+
+    def run(self, nodes: list[str | _Action], dot: Any, variables: dict[str, Any]) -> str:
+        return _limited("".join(n if isinstance(n, str) else self._act(n, dot, variables) for n in nodes))
+
+    def _act(self, action: _Action, dot: Any, variables: dict[str, Any]) -> str:
+        tokens, names = action.tokens, []
+        if action.keyword:
+            variables = dict(variables)
+        if ":=" in tokens:
+            at = tokens.index(":=")
+            tokens, names = tokens[at + 1 :], [name for name in tokens[:at] if name != ","]
+        value = self._pipeline(tokens, dot, variables, 0)
+        variables |= dict.fromkeys(names, value)
+        if not action.keyword:
+            return "" if names else _printed(value)
+        if not value:
+            return self.run(action.otherwise, dot, variables)
+        if action.keyword != "range":
+            return self.run(action.body, value if action.keyword == "with" else dot, variables)
+        if not isinstance(value, list):
+            raise ValueError("range needs a list of interfaces")
+        output = ""
+        for index, item in enumerate(value):
+            self._step()
+            bound = dict(zip(reversed(names), (item, index)))
+            output = _limited(output + self.run(action.body, item, variables | bound))
+        return output
+
+    def _step(self) -> None:
+        self._steps += 1
+        if self._steps > STEPS_MAX:
+            raise ValueError(f"it takes more than {STEPS_MAX} steps")
+
+    def _pipeline(self, tokens: list[str], dot: Any, variables: dict[str, Any], depth: int) -> Any:
+        if depth > NESTING_MAX:
+            raise ValueError(f"it is nested more than {NESTING_MAX} deep")
+
+        def operand(word: str | list[str]) -> Any:
+            self._step()
+            if isinstance(word, list):
+                return self._pipeline(word, dot, variables, depth + 1)
+            return self._call(word, []) if word in self._functions else _value(word, dot, variables)
+
+        piped: list[Any] = []
+        for first, *rest in _commands(tokens):
+            if isinstance(first, str) and first in self._functions:
+                piped = [self._call(first, [*map(operand, rest), *piped])]
+            else:
+                value = operand(first)
+                if rest or piped:
+                    raise ValueError("only a function can take arguments")
+                piped = [value]
+        return piped[0]
+
+    def _call(self, name: str, arguments: list[Any]) -> Any:
+        self._step()
+        function = self._functions[name]
+        signature = inspect.signature(function)
+        try:
+            bound = signature.bind(*arguments)
+        except TypeError:
+            raise ValueError(f"wrong number of arguments for {name}: {len(arguments)}") from None
+        for number, (parameter, value) in enumerate(bound.arguments.items(), 1):
+            wanted = str(signature.parameters[parameter].annotation).partition("[")[0]
+            if wanted in _TYPES and type(value).__name__ != wanted:
+                raise ValueError(f"argument {number} of {name} must be {_TYPES[wanted]}")
+        return function(*arguments)
+
+
+def _commands(tokens: list[str]) -> list[list[str | list[str]]]:
+    """Split a pipeline at `|`. The tokens between parentheses become one word."""
+    commands: list[list[str | list[str]]] = [[]]
+    depth = start = 0
+    for at, word in enumerate(tokens):
+        if word == "(":
+            depth, start = depth + 1, start if depth else at + 1
+        elif word == ")" and depth:
+            depth -= 1
+            if not depth:
+                commands[-1].append(tokens[start:at])
+        elif not depth and word == "|":
+            commands.append([])
+        elif not depth:
+            commands[-1].append(word)
+    if depth or not all(commands):
+        raise ValueError("a parenthesis is not closed" if depth else "a command is missing")
+    return commands
+
+
+def _value(word: str, dot: Any, variables: dict[str, Any]) -> Any:
+    if word[0] == "`":
+        return word[1:-1]
+    if word[0] == '"':
+        try:
+            return json.loads(word)
+        except ValueError:
+            raise ValueError(f"invalid escape in {word}: write a backslash twice") from None
+    if re.fullmatch(r"[-+]?[0-9]{1,40}", word):
+        return int(word)
+    if word[0] not in ".$":
+        raise ValueError(f'function "{word}" is not defined')
+    name, *fields = word.removesuffix(".").split(".")
+    if name and name not in variables:
+        raise ValueError(f"variable {name} is not defined")
+    value = variables[name] if name else dot
+    for field in fields:
+        if not hasattr(value, "field"):
+            raise ValueError(f"there is no field {field}")
+        value = value.field(field)
+    return value
+
+
+def _printed(value: Any) -> str:
+    if not isinstance(value, str | int):
+        raise ValueError('it gives interfaces and not text: end the pipeline with | attr "address"')
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _limited(text: str) -> str:
+    if len(text) > OUTPUT_CHARS_MAX:
+        raise ValueError(f"its output has more than {OUTPUT_CHARS_MAX} characters")
+    return text
+
+
+def _printf(form: str, *values: Any) -> str:
+    first, *rest = re.split(r"%[svd]", form)
+    if len(rest) != len(values) or "%" in "".join([first, *rest]):
+        raise ValueError("printf needs one argument for each %s, %v or %d, and knows no other verbs")
+    return _limited(first + "".join(_printed(value) + text for value, text in zip(values, rest)))
+
+
+def _index(items: list[Any], at: int) -> Any:
+    if not 0 <= at < len(items):
+        raise ValueError(f"index {at} is out of range")
+    return items[at]
+
+
+def _length(value: Any) -> int:
+    if not isinstance(value, str | list):
+        raise ValueError("len needs a string or a list")
+    return len(value)
+
+
+def _greater(left: int, right: int) -> bool:
+    return left > right
+
+
+_TYPES = {"str": "a string", "int": "a number", "list": "a list of interfaces"}
+_BUILT_IN: Functions = {
+    "and": lambda first, *rest: next((value for value in (first, *rest) if not value), (first, *rest)[-1]),
+    "or": lambda first, *rest: next((value for value in (first, *rest) if value), (first, *rest)[-1]),
+    "not": lambda value: not value,
+    "eq": lambda value, other, *more: value in (other, *more),
+    "ne": lambda value, other: value != other,
+    "gt": _greater,
+    "index": _index,
+    "len": _length,
+    "printf": _printf,
+}

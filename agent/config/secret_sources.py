@@ -1,0 +1,94 @@
+"""Secrets that a configuration takes from a file or an environment variable.
+
+In place of the string stands a block, `{ file = "PATH" }` or `{ env = "NAME" }`. A block was never valid there, so no
+string has a special meaning. No message contains the secret.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from typing import Any
+
+from rostra.agent.config.found import BAD, Found
+from rostra.runtime import inputs
+
+#: The keys in `connect.ca_config` and `config_entries.bootstrap` that hold credentials, without case and underscores.
+_IN_BLOCKS = ("token", "privatekey", "roleid", "secretid", "jwt", "password")
+#: In configuration entries, the maps with these names have users' own keys.
+_FREE_MAPS = ("meta", "config", "arguments")
+
+
+def is_reference(value: Any) -> bool:
+    """Whether a value is a block. In JSON and HCL alike, one block may be a list of one."""
+    return isinstance(value, dict) or (isinstance(value, list) and len(value) == 1 and isinstance(value[0], dict))
+
+
+def resolve(found: Found, value: Any, where: str, key: str, *, is_pem: bool = False) -> Any:
+    """Return the secret that a block refers to, and any other value as it is. After a problem, return BAD."""
+    if not is_reference(value):
+        return value
+    block = value[0] if isinstance(value, list) else value
+    source, name = next(iter(block.items()), ("", ""))
+    try:
+        if len(block) != 1 or source not in ("file", "env") or not isinstance(name, str) or not name or "\0" in name:
+            raise ValueError('must be a string, { file = "PATH" } or { env = "NAME" }')
+        if source == "file":
+            return _from_file(found, os.path.abspath(name), where, key, is_pem)
+        text = os.environ.get(name, "")
+        if not (secret := text.strip() if is_pem else inputs.clean_secret(text, f"${name}")):
+            raise ValueError(f"the environment variable {name} is {'empty' if name in os.environ else 'not set'}")
+        return secret
+    except OSError as e:
+        found.problem(where, key, f"cannot read {name}: {e.strerror}")
+    except (ValueError, inputs.InputError) as e:
+        found.problem(where, key, str(e))
+    return BAD
+
+
+def _from_file(found: Found, path: str, where: str, key: str, is_pem: bool) -> str:
+    found.watch(path)
+    mode = os.stat(path).st_mode
+    if not stat.S_ISREG(mode):
+        raise ValueError(f"{path} is not a regular file")
+    if mode & stat.S_IWOTH:
+        raise ValueError(f"every user of this host can change {path}: chmod o-w")
+    secret = inputs.read_pem(path) if is_pem else inputs.read_secret(path)
+    if not secret.strip():  # it must not turn into "no secret" while a tool rewrites the file
+        raise ValueError(f"{path} is empty")
+    if mode & stat.S_IROTH:
+        found.concern(where, key, f"every user of this host may be able to read the secret: chmod o-r {path}")
+    return secret
+
+
+def resolve_headers(found: Found, headers: Any, where: str, key: str) -> Any:
+    """Resolve the values of a check's or a watch handler's `header`."""
+    if not isinstance(headers, dict):
+        return headers
+    resolved = {
+        name: [resolve(found, one, where, f"{key}.{name}") for one in (each if isinstance(each, list) else [each])]
+        for name, each in headers.items()
+        if isinstance(each, list | dict) and each
+    }
+    return BAD if any(BAD in each for each in resolved.values()) else headers | resolved
+
+
+def resolve_blocks(found: Found, blocks: Any, where: str, key: str) -> Any:
+    """Resolve the credentials at any depth of `connect.ca_config` or `config_entries.bootstrap`."""
+
+    def walk(value: Any, path: str) -> Any:
+        if isinstance(value, list):
+            return [walk(one, path) for one in value]
+        if not isinstance(value, dict):
+            return value
+        return {name: field(name.replace("_", "").lower(), one, f"{path}.{name}") for name, one in value.items()}
+
+    def field(name: str, value: Any, path: str) -> Any:
+        block = (value[0] if isinstance(value, list) else value) if is_reference(value) else {}
+        if name in _IN_BLOCKS and ("file" in block or "env" in block):
+            return resolve(found, value, where, path, is_pem=name == "privatekey")
+        return value if name in _FREE_MAPS else walk(value, path)
+
+    before = len(found.problems)
+    resolved = walk(blocks, key)
+    return resolved if len(found.problems) == before else BAD

@@ -1,0 +1,172 @@
+"""Copies of the process log in a rotated file and in syslog.
+
+An agent and its server process write to the same file. Each appends whole lines, follows a rename by the other or by
+logrotate, and rotates under a lock. An output that fails never stops the process: it warns once on standard error and
+is tried again.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import socket
+import stat
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+from rostra.runtime import log as logging
+
+log = logging.get("log")
+
+#: The names are Consul's, so that log shippers and syslog filters keep matching.
+FILE_NAME, SYSLOG_TAG = "consul.log", "consul"
+SYSLOG_SOCKET = "/dev/log"
+RETRY_S = 10.0
+_SYSTEM_FACILITIES = [
+    "KERN",
+    "USER",
+    "MAIL",
+    "DAEMON",
+    "AUTH",
+    "SYSLOG",
+    "LPR",
+    "NEWS",
+    "UUCP",
+    "CRON",
+    "AUTHPRIV",
+    "FTP",
+]
+FACILITIES = {name: code for code, name in enumerate(_SYSTEM_FACILITIES)} | {f"LOCAL{n}": 16 + n for n in range(8)}
+#: Consul logs its info level as NOTICE, and debug as INFO.
+_SEVERITIES = {"trace": 7, "debug": 6, "info": 5, "warn": 4, "err": 3}
+
+
+class LogOutputs(NamedTuple):
+    """`max_files`: how many rotated files are kept; 0 keeps all, and -1 none. `syslog_facility` "" is no syslog."""
+
+    file: str = ""
+    rotate_bytes: int = 0
+    rotate_s: float = 86_400.0
+    max_files: int = 0
+    syslog_facility: str = ""
+
+
+def open_outputs(outputs: LogOutputs) -> None:
+    """Send all further lines of this process to these outputs, besides standard error."""
+    copies: list[Callable[[str, str], None]] = []
+    if outputs.file:
+        copies.append(LogFile(outputs))
+    if outputs.syslog_facility:
+        copies.append(Syslog(outputs.syslog_facility))
+    logging.copy_to(copies)
+
+
+class _Output:
+    """Called with the level and text of each line, on any thread."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now, self._lock = now, threading.RLock()
+        self._retry_at: float | None = None  # None while it works
+
+    def __call__(self, level: str, line: str) -> None:
+        with self._lock:
+            if self._retry_at is not None and self._now() < self._retry_at:
+                return
+            try:
+                self._write(level, line.encode("utf-8", "backslashreplace"))
+                self._retry_at = None
+                return
+            except OSError as e:
+                is_new, self._retry_at, reason = self._retry_at is None, self._now() + RETRY_S, e.strerror or str(e)
+        if is_new:
+            self._warn(reason)
+
+    def _write(self, level: str, line: bytes) -> None:
+        raise NotImplementedError
+
+    def _warn(self, reason: str) -> None:
+        raise NotImplementedError
+
+
+class LogFile(_Output):
+    """`NAME.log` is the current file, and `NAME-NANOSECONDS.log` are the rotated ones."""
+
+    def __init__(self, outputs: LogOutputs, now: Callable[[], float] = time.monotonic) -> None:
+        super().__init__(now)
+        is_directory = outputs.file.endswith("/") or os.path.isdir(outputs.file)
+        self._path = os.path.abspath(os.path.join(outputs.file, FILE_NAME) if is_directory else outputs.file)
+        self._outputs = outputs
+        self._file: tuple[int, int] | None = None  # device and inode of the file that was written last
+        self._since = 0.0
+
+    def _write(self, level: str, line: bytes) -> None:
+        # Opening it for each line costs a few microseconds, and needs no signal after another process has renamed it.
+        for may_rotate in (True, False):
+            fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_NOCTTY, 0o640)
+            try:
+                about = os.fstat(fd)
+                if self._file != (about.st_dev, about.st_ino) or not about.st_size:
+                    self._file, self._since = (about.st_dev, about.st_ino), self._now()
+                if not (may_rotate and self._is_due(about) and self._rotate(fd, about)):
+                    os.write(fd, line + b"\n")
+                    return
+            finally:
+                os.close(fd)
+
+    def _is_due(self, about: os.stat_result) -> bool:
+        is_full = 0 < self._outputs.rotate_bytes <= about.st_size
+        is_old = 0 < self._outputs.rotate_s <= self._now() - self._since
+        return (is_full or is_old) and stat.S_ISREG(about.st_mode) and not os.path.islink(self._path)
+
+    def _rotate(self, fd: int, about: os.stat_result) -> bool:
+        """Rename the file. False if another process is doing that now; the line then goes to the old file."""
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        with suppress(FileNotFoundError):
+            if os.path.samestat(about, os.stat(self._path)):
+                stem, suffix = os.path.splitext(self._path)
+                os.rename(self._path, f"{stem}-{time.time_ns()}{suffix or '.log'}")
+                self._prune(stem, suffix or ".log")
+        return True
+
+    def _prune(self, stem: str, suffix: str) -> None:
+        if not self._outputs.max_files:
+            return
+        directory, name = os.path.split(stem)
+        rotated = re.compile(rf"{re.escape(name)}-\d{{19}}{re.escape(suffix)}")
+        newest_first = sorted(filter(rotated.fullmatch, os.listdir(directory)), reverse=True)
+        for old in newest_first[max(0, self._outputs.max_files) :]:
+            os.unlink(os.path.join(directory, old))
+
+    def _warn(self, reason: str) -> None:
+        log.warn(
+            "cannot write log_file; the log still goes to standard error",
+            file=self._path,
+            reason=reason,
+            fix="make its directory writable for this user; under systemd, add it to the unit's ReadWritePaths=",
+        )
+
+
+class Syslog(_Output):
+    """The local syslog daemon. Lines are dropped while it does not read, so that the process never waits for it."""
+
+    def __init__(self, facility: str, path: str = SYSLOG_SOCKET, now: Callable[[], float] = time.monotonic) -> None:
+        super().__init__(now)
+        self._facility, self._path = FACILITIES[facility], path
+
+    def _write(self, level: str, line: bytes) -> None:
+        head = f"<{self._facility * 8 + _SEVERITIES[level]}>{time.ctime()[4:19]} {SYSLOG_TAG}[{os.getpid()}]: "
+        with (
+            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender,
+            suppress(BlockingIOError),
+        ):
+            sender.sendto(head.encode() + line, self._path)
+
+    def _warn(self, reason: str) -> None:
+        log.warn("cannot write to syslog; the log still goes to standard error", socket=self._path, reason=reason)

@@ -1,0 +1,105 @@
+"""Runs cloud lookups against stubs on loopback. `tests/e2e/test_cloud_discovery.py` starts it in a network namespace.
+
+Its arguments are a directory and entries of `retry_join`, in which $URL and $DIR are replaced. It prints, as JSON, the
+addresses or the failure of each. The stubs accept the credential `right-s3cret`, and quote any other in their errors.
+"""
+
+import asyncio
+import json
+import os
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import parse_qsl, urlsplit
+
+from rostra.agent.cluster.discovery import LookupFailed, look_up
+from rostra.agent.config import load
+
+RIGHT = "right-s3cret"
+
+
+class Stub(BaseHTTPRequestHandler):
+    def log_message(self, *_):
+        pass
+
+    def answer(self, body, status=200):
+        data = (body if isinstance(body, str) else json.dumps(body)).encode()
+        self.send_response(status)
+        self.send_header("Content-Type", "text/xml" if isinstance(body, str) else "application/json")
+        self.send_header("Content-Length", str(len(data)))
+        self.end_headers()
+        self.wfile.write(data)
+
+    def do_POST(self):
+        form = dict(parse_qsl(self.rfile.read(int(self.headers["Content-Length"])).decode()))
+        if form.get("Action") == "DescribeInstances":
+            return self.ec2(form)
+        token = form.get("client_secret", RIGHT)
+        return self.answer({"access_token": token, "token_type": "Bearer", "expires_in": 3600})
+
+    def ec2(self, form):
+        if RIGHT not in (given := self.headers["Authorization"]):
+            error = f"<Error><Code>AuthFailure</Code><Message>{given}</Message></Error>"
+            return self.answer(f"<Response><Errors>{error}</Errors></Response>", 401)
+        filters = {form[f"Filter.{n}.Name"]: form[f"Filter.{n}.Value.1"] for n in (1, 2)}
+        assert filters == {"tag:role": "server", "instance-state-name": "running"}
+        n, more = (2, "") if "NextToken" in form else (1, "<nextToken>2</nextToken>")
+        public = "<ipAddress>192.0.2.2</ipAddress>" * (n == 2)
+        instances = f"<instancesSet><item><privateIpAddress>10.0.0.{n}</privateIpAddress>{public}</item></instancesSet>"
+        body = f"<reservationSet><item>{instances}</item></reservationSet>{more}"
+        return self.answer(f"<DescribeInstancesResponse>{body}</DescribeInstancesResponse>")
+
+    def do_GET(self):
+        url, own = urlsplit(self.path), f"https://{self.headers['Host']}"
+        query = dict(parse_qsl(url.query))
+        if url.path.endswith("openid-configuration"):
+            endpoints = {"authorization_endpoint": f"{own}/t/authorize", "token_endpoint": f"{own}/t/token"}
+            return self.answer({**endpoints, "issuer": f"{own}/t/v2.0"})
+        if (given := self.headers["Authorization"]) != f"Bearer {RIGHT}" or "/projects/other/" in url.path:
+            return self.answer({"error": {"code": "Forbidden", "message": given}}, 403)
+        if url.path.endswith("/projects/shop/zones"):
+            return self.answer({"items": [{"name": "eu-a"}] if query.get("filter") == "name eq eu-.*" else []})
+        if url.path.endswith("/zones/eu-a/instances"):
+            n, more = (2, {}) if "pageToken" in query else (1, {"nextPageToken": "2"})
+            tagged = {"tags": {"items": ["server"]}, "networkInterfaces": [{"networkIP": f"10.0.0.{n}"}]}
+            return self.answer({"items": [tagged, {"networkInterfaces": [{"networkIP": "10.9.9.9"}]}], **more})
+        interfaces = [
+            {"tags": tags, "properties": {"ipConfigurations": [{"properties": {"privateIPAddress": address}}]}}
+            for tags, address in (({"role": "server"}, "10.0.0.1"), (None, "10.0.0.2"))
+        ]
+        return self.answer({"value": interfaces[1:] if "/virtualMachineScaleSets/set/" in url.path else interfaces})
+
+
+async def outcome(entry):
+    try:
+        return await look_up(*load(["-dev", f"-retry-join={entry}"]).join_sources)
+    except LookupFailed as e:
+        return str(e)
+
+
+def main(directory, *entries):
+    assert [name for _, name in socket.if_nameindex() if name.startswith(("e", "w"))] == [], "not in a namespace"
+    cert, key = f"{directory}/cert.pem", f"{directory}/key.pem"
+    names = ["-subj", "/CN=stub", "-addext", "subjectAltName=IP:127.0.0.1"]
+    request = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", cert, *names]
+    subprocess.run(request, check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(cert, key)
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Stub)
+    server.socket = context.wrap_socket(server.socket, server_side=True)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    url = f"https://127.0.0.1:{server.server_port}"
+    os.environ |= dict.fromkeys(("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "HTTPLIB2_CA_CERTS"), cert)
+    os.environ |= {"AZURE_AUTHORITY_HOST": url, "AWS_EC2_METADATA_DISABLED": "true", "HOME": directory}
+    account = {"project_id": "shop", "client_email": "a@shop.example", "token_uri": f"{url}/token"}
+    Path(directory, "gce.json").write_text(json.dumps({**account, "private_key": Path(key).read_text()}))
+    filled = [entry.replace("$URL", url).replace("$DIR", directory) for entry in entries]
+    print(json.dumps([asyncio.run(outcome(entry)) for entry in filled]))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
