@@ -450,7 +450,7 @@ async def delete_role(request: Request, agent: Agent) -> Response:
 
 
 async def tokens(request: Request, agent: Agent) -> Response:
-    """All tokens, without their secrets."""
+    """All tokens. With `acl.token_secrets = "sealed"`, `acl:write` also gets their secrets."""
     policy_id, role_id = request.query.get("policy"), request.query.get("role")
     found = await rows_of(request, agent, Tokens(linked_to=policy_id or role_id))
     rows = [read_row(TokenRow, row) for row in found.values()]
@@ -489,7 +489,7 @@ async def _secrets(request: Request, agent: Agent, accessors: list[str]) -> dict
 
 
 async def token(request: Request, agent: Agent) -> Response:
-    """One token, by its AccessorID. Its secret is not shown again."""
+    """One token, by its AccessorID. Its secret is shown only with `acl.token_secrets = "sealed"`, to `acl:write`."""
     row = await row_of(request, agent, Tokens, uuid_in(request, "token"))
     if row is None:
         raise HttpError(403, _NOT_FOUND)
@@ -568,7 +568,7 @@ async def token_shown(request: Request, agent: Agent, row: Any, secret: str, **m
 
 
 async def set_token(request: Request, agent: Agent) -> Response:
-    """Makes or changes a token. The answer that makes it is the only one with its secret."""
+    """Makes or changes a token. By default, only the response that creates it has its secret."""
     body = as_declared(request, _TOKEN, "Token")
     accessor = request.params.get("id", "").lower()
     if accessor and body["accessor_id"].lower() not in ("", accessor):
