@@ -206,6 +206,7 @@ class RunningAgent:
             targets=Targets(config.check_targets),
             results=results,
             sidecar_ports=(config.sidecar_min_port, config.sidecar_max_port),
+            expose_ports=(config.expose_min_port, config.expose_max_port),
             socket_dirs=config.proxy_socket_dirs,
             check_update_interval_s=config.check_update_interval_s,
             output_bytes_max=config.check_output_bytes_max,

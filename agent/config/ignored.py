@@ -153,7 +153,7 @@ IGNORED: tuple[Ignored, ...] = (
         "`service-defaults` and `proxy-defaults` always apply", _other_than(True)),
     unsupported("connect.virtual_ip_cidr_v4 connect.virtual_ip_cidr_v6", "the range of virtual IPs is fixed"),
     unsupported("connect.enable_serverless_plugin", "Envoy extensions are not applied"),
-    harmless("ports.expose_min_port ports.expose_max_port ports.proxy_min_port ports.proxy_max_port",
+    harmless("ports.proxy_min_port ports.proxy_max_port",
         "no port is taken from these ranges"),
     harmless(
         "xds.* performance.enable_xds_load_balancing performance.grpc_keepalive_interval"

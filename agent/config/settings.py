@@ -181,6 +181,8 @@ class Config:
         "Networks (CIDR) from which other nodes may connect to the join port and the server port. Repeatable.")
     sidecar_min_port: int = setting(21000, PORT, "ports.sidecar_min_port", "", "First of the ports given to sidecars.")
     sidecar_max_port: int = setting(21255, PORT, "ports.sidecar_max_port", "", "Last of the ports given to sidecars.")
+    expose_min_port: int = setting(21500, PORT, "ports.expose_min_port", "", "First of the ports for exposed checks.")
+    expose_max_port: int = setting(21755, PORT, "ports.expose_max_port", "", "Last of the ports for exposed checks.")
 
     # TLS of the HTTPS port and the gRPC port
     https_cert_file: str = reloadable("", TEXT, "tls.https.cert_file tls.defaults.cert_file cert_file", "",
