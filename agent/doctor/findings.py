@@ -93,9 +93,27 @@ def _settings(facts: Facts) -> Verdict:
     return None if facts.config is None else [Fault(exposure) for exposure in facts.config.exposures]
 
 
+_TOKEN_SECRETS = {
+    "hashed": (
+        'acl.token_secrets is "hashed": a token that is read back shows <hidden> as its secret. If Terraform'
+        " (consul_acl_token_secret_id), Ansible (consul_token) or a script needs that secret,"
+        ' set "sealed" on all servers'
+    ),
+    "sealed": (
+        'acl.token_secrets is "sealed": acl:write, a server\'s data directory, or a snapshot together with `encrypt`'
+        ' reveals the secrets of tokens. If no program reads them back, "hashed" on all servers is safer'
+    ),
+}
+
+
 def _settings_notes(facts: Facts) -> Sequence[str]:
     config = facts.config
-    return () if config is None else [concern for concern in config.concerns if concern not in config.exposures]
+    if config is None:
+        return ()
+    notes = [concern for concern in config.concerns if concern not in config.exposures]
+    if config.server and config.acl_enabled:
+        notes.append(_TOKEN_SECRETS[config.acl_token_secrets])
+    return notes
 
 
 def _config_access(facts: Facts) -> Verdict:

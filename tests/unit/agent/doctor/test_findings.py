@@ -131,6 +131,12 @@ def test_setting_that_turns_the_fast_path_off_is_named_but_is_no_fault() -> None
     assert remarks == [(HEALTHY, "the HTTP fast path is off because of limits.rpc_rate")]
 
 
+@pytest.mark.parametrize(("value", "advice"), [("hashed", 'set "sealed"'), ("sealed", '"hashed" on all servers')])
+def test_note_says_when_to_choose_the_other_token_secrets(value: str, advice: str) -> None:
+    findings = examine(replace(WELL, config=replace(CONFIG, acl_enabled=True, acl_token_secrets=value)))
+    assert [(one.status, advice in one.found) for one in findings if one.found] == [(HEALTHY, True)]
+
+
 def test_each_test_has_a_fault_that_it_finds() -> None:
     assert {name for name, _, _ in CASES} | {"configuration", "consul-api"} == {test.name for test in TESTS}
 
