@@ -18,8 +18,9 @@ from typing import Any
 
 from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Command, Flag
-from rostra.cli.errors import Failed
+from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import joined, say
+from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.inputs import STDIN, read_secret
 
 FILE_NAME = "rostra.hcl"
@@ -29,6 +30,8 @@ _OF_A_JOIN = {"tls", "node-id", "servers.json", "acl-tokens.json"}
 
 
 def _init(call: Call) -> int:
+    if call["consul-api"] not in (None, *ANNOUNCED):
+        raise UsageError(f"-consul-api must be {' or '.join(ANNOUNCED)}")
     file = Path(call["config-dir"]) / FILE_NAME
     if file.exists():
         raise Failed(f"{file} is there already: remove it, and its data_dir, to set this host up anew")
@@ -143,6 +146,7 @@ def _write(file: Path, call: Call, data_dir: Path, node: str, datacenter: str, *
     said = {"node_name": node, "datacenter": datacenter, "data_dir": str(data_dir.absolute())}
     if call["bind"]:
         said["bind_addr"] = call["bind"]
+    said["consul_api"] = call["consul-api"] or (CURRENT if is_called_consul() else "")
     lines = [f"{name} = {json.dumps(value)}" for name, value in {**said, **settings}.items() if value]
     acl = '\nacl {\n  enabled = true\n  default_policy = "deny"\n  enable_token_persistence = true\n}\n'
     try:
@@ -164,6 +168,11 @@ COMMANDS = {
             Flag("node", "Name of this node. Default: the host name, up to its first dot."),
             Flag("bind", "Address for other nodes. Default: this host's private one."),
             Flag("datacenter", "Datacenter of a new cluster.", default="dc1"),
+            Flag(
+                "consul-api",
+                "Version of Consul that the agent answers as: 1.8 or 1.22. Default: 1.8, and 1.22 for consul init.",
+                values=tuple(ANNOUNCED),
+            ),
             Flag("data-dir", "Directory for the state of this node, empty or not there.", default="/var/lib/rostra"),
             Flag("config-dir", f"Where {FILE_NAME} is written.", default="/etc/rostra.d"),
             Flag("run", "Go on as the agent of the new cluster, instead of ending.", "switch"),

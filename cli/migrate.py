@@ -11,6 +11,7 @@ from rostra.cli.api import ApiError, Client, parse_address, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.consul_agent import defined_besides, definitions, write
 from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.migrate_consul_api import advice, setting_for
 from rostra.cli.migration_record import Record, digest
 from rostra.cli.output import as_json, columns, joined, note, progress, say
 from rostra.cli.resources import RESOURCES, Keys, Resource, check_sides, each, left_behind, may_miss
@@ -54,6 +55,8 @@ def _cluster(call: Call) -> int:
     }
     if not call.said_as_json({"Resources": told, "LeftBehind": left}):
         _show(found, left)
+        for line in advice(source, call.client):
+            say("", line)
     return DIFFERS if any(one.differ for one in found.values()) else 0
 
 
@@ -170,6 +173,7 @@ def _agent(call: Call) -> None:
     besides = defined_besides(call["out"]) if call["out"] else ()
     with failing("Error reading the services of Consul's agent"):
         taken = definitions(_source(call), besides, takes_over=call["take-over"])
+        taken.definitions.update(setting_for(_source(call), call["out"]))
     for line in taken.notes:
         note(line)
     if not call["out"]:

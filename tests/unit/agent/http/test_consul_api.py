@@ -6,11 +6,13 @@ from dataclasses import replace
 import pytest
 
 from rostra.agent.api_differences import CLIENTS_MAX, OTHERS, ApiDifferences
+from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.http.app import all_routes
 from rostra.agent.http.consul_api import DIFFERENCES
 from rostra.agent.registration.local import LocalAgent
 from rostra.runtime.consul_version import consul_api_for
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
+from tests.support.consul_api_page import PAGE, generated
 
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
 NO_SERVICE = (404, 'Unknown service ID "x". Ensure that the service ID is passed, not the service name.')
@@ -174,6 +176,14 @@ def test_counts_are_limited_and_printable():
     assert second["UserAgent"] == "0?" + "x" * 98
 
 
+def test_setting_takes_two_values():
+    assert Config().consul_api == "1.8"
+    running = load(["-dev"])
+    assert load(["-dev", "-consul-api=1.22"], running).consul_api == "1.22"
+    with pytest.raises(ConfigErrors, match=r"1\.22"):
+        load(["-dev", "-consul-api=1.20"])
+
+
 @pytest.mark.parametrize(
     ("version", "value"), [("1.8.7", "1.8"), ("1.14.11", "1.8"), ("1.15.0+ent", "1.22"), ("v2.0.3", "1.22"), ("", None)]
 )
@@ -184,3 +194,4 @@ def test_closest_value_for_a_version(version, value):
 def test_table_names_existing_routes_and_is_in_the_docs():
     routes = {f"{route.method} {route.path}" for route in all_routes()}
     assert {route for row in DIFFERENCES for route in row.routes} <= routes
+    assert PAGE.read_text() == generated(), "run python -m tests.support.consul_api_page"

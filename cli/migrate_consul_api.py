@@ -1,0 +1,41 @@
+"""Chooses `consul_api` for `rostra migrate`, by the version of the Consul that it reads."""
+
+from __future__ import annotations
+
+import os
+
+from rostra.cli.api import ApiError, Client, path
+from rostra.runtime.consul_version import CURRENT, consul_api_for, default_consul_api
+
+
+def closest_to(agent: Client) -> str | None:
+    """Return the value that is closest to this agent's version, or None if the token may not read the version."""
+    try:
+        return consul_api_for(str(agent.get(path("agent", "self")).get("Config", {}).get("Version", "")))
+    except ApiError:
+        return None
+
+
+def setting_for(source: Client, file: str) -> dict[str, str]:
+    """Return what `migrate agent` adds to `file`: nothing if the default fits or a file beside it has the setting."""
+    value = closest_to(source)
+    is_needed = value == CURRENT or value != default_consul_api()
+    return {"consul_api": value} if value and is_needed and not (file and _is_set_beside(file)) else {}
+
+
+def _is_set_beside(file: str) -> bool:
+    from rostra.agent.config.loading import Loading
+
+    loading, own = Loading(), os.path.abspath(file)
+    for other in loading.config_paths([("config-dir", os.path.dirname(own))]):
+        if other != own:
+            loading.read_file(other, "")
+    return "consul_api" in loading.given
+
+
+def advice(source: Client, target: Client) -> list[str]:
+    """Return a line for the operator if the target agent answers as another version of Consul than the source."""
+    wanted, present = closest_to(source), closest_to(target)
+    if None in (wanted, present) or wanted == present:
+        return []
+    return [f'To answer as this Consul does, agents need consul_api = "{wanted}"; this one has "{present}".']
