@@ -3,6 +3,7 @@
 all:
   vars:
     rostra_wheelhouse: rostra-0.2.0-py3.11.tar.gz # from make wheelhouse
+    rostra_consul_api: "1.22" # answer as current Consul does
     rostra_intentions:
       - {source: web, destination: api}
   children:

@@ -29,6 +29,10 @@ rostra_policies: {}
 rostra_kv: {}
 # What plays write for the cluster is marked with it. Where it is in the variables no more, it is removed.
 rostra_owner: rostra.rostra.site
+# The version of Consul that agents answer as, "1.8" or "1.22": see docs/consul-api.md. Empty: the agent's default.
+rostra_consul_api: ""
+# Whether /usr/local/bin/consul is a link to Rostra. Nomad and many scripts run the command by that name.
+rostra_consul_command: false
 # Any other settings of docs/configuration.md, as in a JSON file.
 rostra_config: {}
 

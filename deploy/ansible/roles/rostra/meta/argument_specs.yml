@@ -46,6 +46,13 @@ argument_specs:
         type: list
         elements: dict
         description: Check definitions of this host.
+      rostra_consul_api:
+        type: str
+        choices: ["", "1.8", "1.22"]
+        description: Version of Consul that the agent answers as. Empty leaves it to the agent.
+      rostra_consul_command:
+        type: bool
+        description: Whether to link /usr/local/bin/consul to Rostra.
       rostra_config:
         type: dict
         description: Other settings of the agent.

@@ -44,6 +44,11 @@
     enabled: false
   loop: "{{ rostra_found_units.files | map(attribute='path') | select('search', '[.](service|timer)$') | reject('search', '@') | sort }}"
 
+- name: Remove the consul command
+  ansible.builtin.import_tasks: consul_command.yml
+  vars:
+    rostra_wants_consul_link: false
+
 - name: Remove the package
   ansible.builtin.command:
     argv: [apt-get, purge, --yes, rostra]

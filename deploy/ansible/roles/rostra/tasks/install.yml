@@ -69,3 +69,8 @@
   vars:
     rostra_used: "{{ rostra_version }}"
   when: not rostra_current.stat.exists
+
+- name: Provide or remove the consul command
+  ansible.builtin.import_tasks: consul_command.yml
+  vars:
+    rostra_wants_consul_link: "{{ rostra_consul_command }}"
