@@ -86,12 +86,25 @@ def _register(call: Call, kind: str, proxy_id: str) -> str:
 
 def _checked_address(call: Call) -> str:
     """Where a gateway shows that it runs."""
-    text = next(iter(call["bind-address"].values()), call["address"] or ":8443")
+    text = _expanded(next(iter(call["bind-address"].values()), call["address"] or ":8443"))
     host = call.client.get(path("agent", "self"))["Member"]["Addr"] if text.startswith(":") else ""
     return str((f"[{host}]" if ":" in host else host) + text)
 
 
+def _expanded(text: str) -> str:
+    """Evaluate a go-sockaddr template."""
+    if "{{" not in text:
+        return text
+    from rostra.agent.config.addresses import expand_address
+
+    try:
+        return expand_address(text, only_one=True)
+    except ValueError as e:
+        raise UsageError(f"{text}: {e}") from None
+
+
 def _host_port(text: str) -> Json:
+    text = _expanded(text)
     found = re.fullmatch(r"\[?([^\[\]{]*?)\]?:([0-9]{1,5})", text)
     if found is None:
         raise UsageError(f'"{text}" is no host:port')

@@ -52,6 +52,7 @@ def gather(
         for part in setting.reveal().split(",")
     ]
     secrets += [config.token_default.reveal(), config.token_files.reveal()]
+    secrets += [config.token_dns.reveal(), config.token_recovery.reveal()]
     probes: dict[str, Callable[[], Any]] = {
         "config_files": lambda: host.config_files(config_paths, secrets),
         "foreign_addresses": lambda: host.foreign_addresses(config),

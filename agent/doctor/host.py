@@ -27,7 +27,7 @@ CONFIG_BYTES_MAX = 1 << 20
 SYNCS, SYNCS_S = 5, 1.0
 DNS_S = 1.5
 #: In the data directory, for the agent's user alone.
-_KEYS = frozenset({"node.key", "acl-tokens.json", "founding.key"})
+_KEYS = frozenset({"node.key", "acl-tokens.json", "founding.key", "auto-encrypt.json"})
 #: The hexadecimal digits of an address are a name that every agent knows, whatever is registered and whoever asks.
 KNOWN_ADDRESS = "192.0.2.1"
 _KNOWN_LABEL = socket.inet_aton(KNOWN_ADDRESS).hex() + ".addr."

@@ -117,9 +117,12 @@ async def _ask_all(config: Config, identity: NodeIdentity, token: JoinToken | No
         own = {config.bind_addr, config.advertise_addr}
         joins = {}
         others = [one for one in (*config.retry_join, *config.start_join) if parse_address(one)[0] not in own]
+        lookups_end = asyncio.get_running_loop().time() + ANSWER_S
         for source in config.join_sources:
             try:
-                others += [one for one in await look_up(source, ANSWER_S) if parse_address(one)[0] not in own]
+                with suppress(TimeoutError):  # a cloud may take longer than the doctor waits, which is no failure
+                    async with asyncio.timeout_at(lookups_end):
+                        others += [one for one in await look_up(source) if parse_address(one)[0] not in own]
             except (LookupFailed, BadRequest) as e:
                 joins[source.label] = str(e)
         hints = await discover(others, identity, timeout_s=ANSWER_S, on_failure=joins.__setitem__)

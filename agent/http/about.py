@@ -261,7 +261,7 @@ _SETTINGS: dict[str, Callable[[Config], Any]] = {
     "PidFile": lambda c: c.pid_file,
     "RPCAdvertiseAddr": lambda c: f"tcp://{host_port(_own_address(c), c.server_port)}",
     "RPCBindAddr": lambda c: f"tcp://{host_port(c.bind_addr, c.server_port)}",
-    "RetryJoinLAN": lambda c: c.retry_join,
+    "RetryJoinLAN": lambda c: (*c.retry_join, *(source.label for source in c.join_sources)),
     "SerfAdvertiseAddrLAN": lambda c: f"tcp://{host_port(_own_address(c), c.join_port)}",
     "SerfBindAddrLAN": lambda c: f"tcp://{host_port(c.bind_addr, c.join_port)}",
     "SerfPortLAN": lambda c: c.join_port,

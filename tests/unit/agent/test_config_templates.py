@@ -14,6 +14,8 @@ import pytest
 from rostra.agent.config import ConfigErrors, interfaces, load
 from rostra.agent.config.interfaces import InterfaceAddress
 from rostra.agent.config.sockaddr import expand
+from rostra.cli import envoy
+from rostra.cli.errors import UsageError
 
 BASE = ["-data-dir=/nonexistent/rostra", "-node=n1", "-bind=127.0.0.1"]
 UP = 0x1003
@@ -139,6 +141,12 @@ def test_failing_template_names_the_interfaces(host, flag, said):
     error = error_of(flag)
     assert said in error
     assert "eth0 (default route) 10.0.3.7/24 fd00::7/64, eth1 11.1.1.1/28, eth2 (down) 192.168.1.2/24" in error
+
+
+def test_gateway_address_takes_a_template(host):
+    assert envoy._host_port('{{ GetInterfaceIP "eth1" }}:8888') == {"Address": "11.1.1.1", "Port": 8888}
+    with pytest.raises(UsageError, match="matches no address; interfaces: lo"):
+        envoy._host_port('{{ GetInterfaceIP "eth9" }}:8888')
 
 
 def test_recursor_by_name(monkeypatch):
