@@ -67,8 +67,9 @@ def warnings_of(config: dict[str, Any], root: RootRow) -> list[str]:
         found.append(
             f"the intermediate is valid for only {hours}h, but IntermediateCertTTL is"
             f" {settings.intermediate_ttl_s // 3600}h; the root expires at {show_time(root.not_after_ms / 1000)}."
-            " Vault limits certificates to the lifetime of their issuer and to the mount's maximum (768h by default):"
-            f" vault secrets tune -max-lease-ttl={settings.root_ttl_s // 3600}h {given['RootPKIPath']}"
+            " Vault limits certificates to the lifetime of their issuer and to the mount's maximum (768h by default)."
+            f" Run `vault secrets tune -max-lease-ttl={settings.root_ttl_s // 3600}h {given['RootPKIPath']}`,"
+            " generate a new root there if this one expires too soon, and run `rostra connect ca rotate`"
         )
     if given.get("TLSSkipVerify"):
         found.append(
