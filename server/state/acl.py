@@ -164,7 +164,7 @@ class BootstrapAcls:
         hashed, sealed = leader.hash_of(self.secret), leader.seal_secret(self.accessor, self.secret)
         return replace(self, secret="", hash=hashed, reset=leader.acl_reset(), sealed=sealed)
 
-    def apply(self, tx: Tx) -> TokenRow:
+    def apply(self, tx: Tx) -> tuple[Any, ...]:
         """The new token, without the hash."""
         tables = tx.tables
         state = begun(tables)
@@ -184,7 +184,7 @@ class BootstrapAcls:
         _keep_secret(tx, row.accessor, self.sealed)
         tx.put(tables.acl, "", state._replace(bootstrapped=tx.index))
         rights_changed(tx)
-        return row._replace(hash="")
+        return _as_result(tx.tables, row)
 
 
 @dataclass(frozen=True, slots=True)
@@ -355,7 +355,7 @@ class SetToken:
             token["expires_ms"] = self.token.get("expires_ms") or leader.wall_ms() + self.ttl_ms
         return SetToken(self.accessor, token, self.exists, cas=self.cas, sealed=sealed)
 
-    def apply(self, tx: Tx) -> TokenRow:
+    def apply(self, tx: Tx) -> tuple[Any, ...]:
         """The token as it is now, without the hash."""
         _check_index(tx.tables.tokens.get(self.accessor), self.cas)
         tables = tx.tables
@@ -374,8 +374,7 @@ class SetToken:
         if old is None or old.hash == self.token.get("hash"):  # another token may have taken its place meanwhile
             _keep_secret(tx, row.accessor, self.sealed)
         rights_changed(tx, rights=old is not None)
-        made: TokenRow = row._replace(hash="")
-        return made
+        return _as_result(tables, row)
 
 
 @dataclass(frozen=True, slots=True)
@@ -640,6 +639,14 @@ def _check_index(old: PolicyRow | RoleRow | TokenRow | None, cas: int | None) ->
     """Raises BadRequest unless the row still has that ModifyIndex."""
     if cas is not None and cas != (old.modify_index if old is not None else 0):
         raise BadRequest(f"Somebody has changed it since index {cas}, so nothing was done: read it again")
+
+
+def _as_result(tables: Tables, row: TokenRow) -> tuple[Any, ...]:
+    """Return a token without its hash, and with the fields of the feature level in force only.
+
+    Results are part of the state, so servers of every version must compute the same one.
+    """
+    return row._replace(hash="")[: tables.tokens.width]
 
 
 def _row(tx: Tx, table: Table[str, Any], of: Any, row_id: str, given: dict[str, Any], exists: bool, what: str) -> Any:
