@@ -20,6 +20,10 @@ CONSUL = {
         f"grpc_{key}": f"tls.grpc.{key} tls.defaults.{key} {key}"
         for key in ("cert_file", "key_file", "ca_file", "ca_path")
     },
+    **{
+        f"check_{key}": f"tls.internal_rpc.{key} tls.defaults.{key} {key}"
+        for key in ("cert_file", "key_file", "ca_file", "ca_path")
+    },
     "tls_min_version": "tls.https.tls_min_version tls.defaults.tls_min_version tls_min_version",
     "grpc_min_version": "tls.grpc.tls_min_version tls.defaults.tls_min_version tls_min_version",
     "https_ciphers": "tls.https.tls_cipher_suites tls.defaults.tls_cipher_suites tls_cipher_suites",
@@ -30,12 +34,13 @@ CONSUL = {
     "token_management": "acl.tokens.initial_management acl.tokens.master acl_master_token",
     "token_default": "acl.tokens.default acl_token",
     "token_agent": "acl.tokens.agent acl_agent_token",
+    "token_recovery": "acl.tokens.agent_recovery acl.tokens.agent_master acl_agent_master_token",
     "primary_datacenter": "primary_datacenter acl_datacenter",
     "enable_local_script_checks": "enable_local_script_checks enable_script_checks",
     "non_voting_server": "read_replica non_voting_server",
     "ui": "ui_config.enabled ui",
 }
-CANDIDATES = (True, False, "allow", "deny", "TLSv1_2", "TLSv1_3", {"X-A": "1"}, {"X-A": "2", "X-B": "2"})
+CANDIDATES = (True, False, "allow", "deny", "sealed", "TLSv1_2", "TLSv1_3", {"X-A": "1"}, {"X-A": "2", "X-B": "2"})
 
 
 def accepts(kind, value):
