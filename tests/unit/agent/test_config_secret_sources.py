@@ -6,10 +6,9 @@ import pytest
 
 from rostra.agent.config import SETTINGS, ConfigErrors, load
 from rostra.agent.definitions.values import SECRET_KEY, TOKEN
-from rostra.runtime.secret import generate_secret
 
 BASE = ["-data-dir=/nonexistent/rostra", "-node=n1", "-bind=127.0.0.1"]
-SECRET = generate_secret()
+SECRET = "YfgfYzXtpxgIlKT6JFUr2r+QoJzNeczaqyJGECd29Ts="
 
 
 @pytest.fixture
