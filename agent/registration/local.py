@@ -262,8 +262,10 @@ class LocalAgent:
         ask(can, self.node, self.inventory, [part.row for part, _ in parts], specs)
         for spec in specs:
             self.scripts.allow(spec, from_file)
+        replaced = {part.row.id for part, _ in parts}
         for part, _ in () if from_file else parts:
-            refuse_sockets(part.row, self.socket_dirs, (one.row for one in self.services.values()))
+            others = (one.row for one in self.services.values() if one.row.id not in replaced)
+            refuse_sockets(part.row, self.socket_dirs, others)
         for sidecar, parent_id in () if from_file else parts[1:]:
             refuse_taken_ports(LocalService(sidecar.row, sidecar_of=parent_id), self.inventory)
         return parts

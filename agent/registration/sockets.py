@@ -12,23 +12,23 @@ import os
 from collections.abc import Collection, Iterable
 
 from rostra.agent.definitions.proxy_limits import sockets_of
-from rostra.agent.mesh.division import NOMAD_PREFIX, service_of
+from rostra.agent.mesh.division import NOMAD_PREFIX, SIDECAR, service_of
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.errors import BadRequest
 
 
 def refuse_sockets(proxy: ServiceRow, directories: Collection[str], others: Iterable[ServiceRow] = ()) -> None:
-    """Raise BadRequest unless each socket is directly in one of `directories`, and no other service's proxy uses it.
+    """Raise BadRequest unless each socket is directly in one of `directories`, and no other service uses it.
 
-    Subdirectories do not qualify, because one could be a symbolic link. The agent never runs Nomad's proxies, and their
-    paths are inside the task.
+    Subdirectories do not qualify, because one could be a symbolic link. Nomad's proxies are exempt, because their paths
+    are inside the task.
     """
     sockets = dict(sockets_of(proxy))
-    if not sockets or proxy.id.startswith(NOMAD_PREFIX):
+    if not sockets or _is_nomads(proxy):
         return
     allowed = {os.path.normpath(one) for one in directories}
-    foreign = (row for row in others if row.id != proxy.id and service_of(row) != service_of(proxy))
-    taken = {path for row in foreign if not row.id.startswith(NOMAD_PREFIX) for _, path in sockets_of(row)}
+    foreign = (row for row in others if service_of(row) != service_of(proxy) and not _is_nomads(row))
+    taken = {path for row in foreign for path in (row.socket_path, *dict(sockets_of(row)).values())}
     for field, path in sockets.items():
         if (directory := os.path.dirname(path)) not in allowed:
             raise BadRequest(
@@ -36,4 +36,14 @@ def refuse_sockets(proxy: ServiceRow, directories: Collection[str], others: Iter
                 "configuration, or define the service in a configuration file"
             )
         if path in taken:
-            raise BadRequest(f"{field} {path!r} is used by the proxy of another service: choose another path")
+            raise BadRequest(f"{field} {path!r} is used by another service: choose another path")
+
+
+def _is_nomads(row: ServiceRow) -> bool:
+    """Whether only a proxy inside a Nomad task would use the sockets of this registration.
+
+    The caller chooses both IDs, so they prove nothing about the caller. They ensure that nothing on the host runs the
+    proxy: the agent skips it because of its own ID, and `-sidecar-for` selects it only by the ID of its service.
+    """
+    service_id = (row.proxy or {}).get("destination_service_id", "") if row.kind == SIDECAR else row.id
+    return row.id.startswith(NOMAD_PREFIX) and service_id.startswith(NOMAD_PREFIX)

@@ -53,7 +53,7 @@ async def test_files_and_nomad_may_name_any_socket(local) -> None:
 async def test_socket_of_another_service_is_refused(local) -> None:
     for _ in range(2):
         await local.register_service(service(SocketPath="/mesh/a"))
-    with pytest.raises(BadRequest, match="used by the proxy of another service"):
+    with pytest.raises(BadRequest, match="used by another service"):
         await local.register_service(service("other", {"LocalBindSocketPath": "/mesh/a"}))
 
 
@@ -72,3 +72,20 @@ def test_builtin_proxy_follows_no_link_and_replaces_only_a_dead_socket(tmp_path,
         unix.remove("./live", inode)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["file", "link", "live"]
     assert (tmp_path / "file").read_text() == "kept"
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_nomad_id_does_not_exempt_the_proxy_of_another_service(local, is_nested) -> None:
+    """`-sidecar-for web` would select this proxy, and run it on the host."""
+    proxy = {"DestinationServiceName": "web", "DestinationServiceID": "web", "LocalServiceSocketPath": "/other/a"}
+    body = {"Connect": {"SidecarService": {"Proxy": proxy}}} if is_nested else {"Kind": "connect-proxy", "Proxy": proxy}
+    with pytest.raises(BadRequest, match="not allowed over HTTP"):
+        await local.register_service({"ID": "_nomad-x", "Name": "web", "Port": 1, **body})
+
+
+async def test_socket_of_a_service_without_a_proxy_is_refused(local) -> None:
+    await local.register_service({"Name": "db", "SocketPath": "/mesh/a"})
+    for other in (service("other", {"LocalBindSocketPath": "/mesh/a"}), service("other", SocketPath="/mesh/a")):
+        with pytest.raises(BadRequest, match="another service"):
+            await local.register_service(other)
+    await local.register_service(service("renamed", ID="db", SocketPath="/mesh/a"))
