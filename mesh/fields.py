@@ -25,6 +25,7 @@ Rule = Callable[[Any], Iterable[str]]
 
 #: Nobody reads more, and the nearest name of each takes time.
 FAULTS_MAX = 50
+_COMPARED_MAX = 1000
 #: In one entry.
 PATTERNS_MAX = 256
 _OPAQUE_DEPTH_MAX = 8
@@ -342,6 +343,7 @@ class Block(Type):
         self.fields, self.rule, self.title = fields, rule, title
         self._spelled = {folded(name): field for field in fields for name in (field.name, field.alias) if name}
         self._required = [field for field in fields if field.required]
+        self._keep_zero = [folded(field.name) for field in fields if field.keeps_zero]
 
     def read(self, given: Any, at: Place) -> Any:
         pairs = _pairs(given)
@@ -352,8 +354,8 @@ class Block(Type):
         unreadable: set[str] = set()
         for name, raw in pairs:
             field = self._spelled.get(folded(name))
-            if field is None and at.findings.ignored is not None and says_nothing(name, raw):
-                at.findings.ignored.append((*at.path, name))
+            if field is None and (ignored := at.findings.ignored) is not None and self._may_ignore(name, raw, ignored):
+                ignored.append((*at.path, name))
             elif field is None:
                 self._unknown(name, at.below(name))
             elif field.name in seen:
@@ -375,6 +377,15 @@ class Block(Type):
         for message in self.rule(found) if self.rule and not unreadable else ():
             at.breaks(message)
         return dict(sorted(found.items()))
+
+    def _may_ignore(self, name: str, raw: Any, ignored: list[Path]) -> bool:
+        """Whether an unknown field is empty, and no misspelling of one whose zero or false has a meaning.
+
+        `NumRetries = 0` forbids retries, for example. Comparing names is slow, so it stops after many ignored fields.
+        """
+        if self._keep_zero and raw == 0 and len(ignored) < _COMPARED_MAX:
+            return not difflib.get_close_matches(folded(name[:64]), self._keep_zero, n=1, cutoff=0.8)
+        return says_nothing(name, raw)
 
     def _unknown(self, name: str, at: Place) -> None:
         if len(at.findings.faults) < FAULTS_MAX:

@@ -109,3 +109,10 @@ async def test_discovery_chain_has_the_fields_of_current_consul(api):
     a, b = [(await api.get(f"/v1/discovery-chain/{name}")).json["Chain"] for name in "ab"]
     assert (a["Default"], "Default" in b) == (True, False)
     assert [target["ConnectTimeout"] for chain in (a, b) for target in chain["Targets"].values()] == ["5s", "7s"]
+
+
+@pytest.mark.parametrize("name", ["NumRetrys", "num_retires"])
+async def test_misspelled_field_is_refused_if_its_zero_has_a_meaning(api, name):
+    router = {"Kind": "service-router", "Name": "s", "Routes": [{"Destination": {name: 0}}]}
+    reply = await api.put("/v1/config", router)
+    assert (reply.status, 'did you mean "NumRetries"' in reply.text) == (400, True), reply.text
