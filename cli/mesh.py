@@ -106,22 +106,29 @@ def _upstreams(call: Call, proxy: Json, settings: Json, only: str) -> list[Json]
     return found or [{"DestinationName": only}] * bool(only and settings.get("Mode") == "transparent")
 
 
-def _of_query(call: Call, source: str, name: str) -> Iterator[Link]:
+def _of_query(call: Call, source: str, upstream: Json) -> Iterator[Link]:
+    name = upstream["DestinationName"]
     try:
         found = call.client.get(path("query", name, "execute"), {"connect": "true"})
     except Failed as error:
         yield Link(f"query {name}", str(error), "create that prepared query, or correct the upstream's name")
         return
-    yield _intention(call, source, found["Service"], "tcp")
-    count = len(found["Nodes"] or ())
+    service, count = found["Service"], len(found["Nodes"] or ())
+    try:
+        protocol = call.client.get(path("discovery-chain", service))["Chain"]["Protocol"]
+    except Failed as error:
+        yield Link(f"query {name}", str(error), f"give the token service:read on {service}")
+        return
+    yield _intention(call, source, service, protocol)
     fix = "" if count else "check the query's tags and metadata against those of the sidecars"
-    yield Link(f"query {name}", f"{count} healthy of {found['Service']}", fix)
+    yield Link(f"query {name}", f"{count} healthy of {service}", fix)
+    yield from _through_listener(call, upstream, protocol, service)
 
 
 def _of_upstream(call: Call, source: str, upstream: Json) -> Iterator[Link]:
     client, name = call.client, upstream["DestinationName"]
     if upstream.get("DestinationType") == "prepared_query":
-        yield from _of_query(call, source, name)
+        yield from _of_query(call, source, upstream)
         return
     try:
         chain = client.get(path("discovery-chain", name))["Chain"]
@@ -142,8 +149,13 @@ def _of_upstream(call: Call, source: str, upstream: Json) -> Iterator[Link]:
             cure = f"`rostra explain service {name}` says why each is out; do they have sidecars, and fit the subset?"
             yield Link(f"endpoints of {name}", f"none of {', '.join(ids)} is healthy", cure)
     yield Link(f"endpoints of {name}", ", ".join(f"{count} healthy of {target}" for target, count in counts.items()))
+    yield from _through_listener(call, upstream, chain["Protocol"], name)
+
+
+def _through_listener(call: Call, upstream: Json, protocol: str, name: str) -> Iterator[Link]:
+    """Send one request to the service `name`, if the upstream listens on a port."""
     if port := upstream.get("LocalBindPort"):
-        is_http = (upstream.get("Config") or {}).get("protocol", chain["Protocol"]) != "tcp"
+        is_http = (upstream.get("Config") or {}).get("protocol", protocol) != "tcp"
         yield _request(name, (upstream.get("LocalBindAddress") or "127.0.0.1", port), call["path"] if is_http else "")
 
 

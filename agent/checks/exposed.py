@@ -30,14 +30,24 @@ class ExposedChecks:
         self._served: dict[object, tuple[str, set[str]]] = {}
 
     def expose(
-        self, proxy: object, host: str, specs: Iterable[CheckSpec], problem: Callable[[str], object]
+        self,
+        proxy: object,
+        host: str,
+        specs: Iterable[CheckSpec],
+        reserved: Container[int],
+        problem: Callable[[str], object],
     ) -> Iterator[dict[str, Any]]:
-        """Yield the paths that `proxy` has to serve at `host`. From then on these checks go through them."""
+        """Yield the paths that `proxy` has to serve at `host`. From then on these checks go through them.
+
+        No check gets or keeps one of the `reserved` ports.
+        """
         _, exposed = self._served[proxy] = host, set()
         for spec in specs:
             if (path := _path_of(spec)) is None:
                 continue
-            if port := self._ports.get(spec.id) or self._assign(spec.id, host):
+            if self._ports.get(spec.id) in reserved:
+                del self._ports[spec.id]
+            if port := self._ports.get(spec.id) or self._assign(spec.id, host, reserved):
                 exposed.add(spec.id)
                 yield path | {"listener_port": port, "parsed_from_check": True}
             else:
@@ -67,10 +77,11 @@ class ExposedChecks:
             return ""
         return next((host for host, exposed in self._served.values() if check_id in exposed), "")
 
-    def _assign(self, check_id: str, host: str) -> int:
+    def _assign(self, check_id: str, host: str, reserved: Container[int]) -> int:
         self._ports = {other: port for other, port in self._ports.items() if other in self._registered}
         used = set(self._ports.values())
-        port = next((port for port in self._range if port not in used and not self._is_taken(host, port)), 0)
+        unused = (port for port in self._range if port not in used and port not in reserved)
+        port = next((port for port in unused if not self._is_taken(host, port)), 0)
         if port:
             self._ports[check_id] = port
         return port

@@ -240,7 +240,10 @@ class EnvoyProxy(FollowedProxy):
         host = self.row.address or _LOOPBACK_OF[bound] if bound in _LOOPBACK_OF else bound
         own = {"127.0.0.1", "::1", host, self._owner.bind_address, self.setting.node_address}
         sources = tuple(sorted(one for one in own if is_address(one) and one not in _LOOPBACK_OF))
-        paths = local.exposed_checks.expose(self, host, self._checks, self._problems.append)
+        # The listener of an exposed path accepts every source address, and may not be bound yet.
+        proxies = (proxy, *(one.row.proxy or {} for one in local.services.values()))
+        reserved = {path.get("listener_port", 0) for one in proxies for path in one.get("expose", {}).get("paths", ())}
+        paths = local.exposed_checks.expose(self, host, self._checks, reserved, self._problems.append)
         return [path | {"sources": sources} for path in paths]
 
     def _checks_of_service(self) -> list[CheckSpec]:

@@ -131,3 +131,38 @@ def test_exposed_check_runs_through_envoy(agent, apps) -> None:
     eventually("the check passes", lambda: agent.api.get("/v1/agent/checks").json()["up"]["Status"] == "passing")
     listener = agent.host, agent.api.get("/v1/agent/checks").json()["up"]["ExposedPort"]
     assert (who(ask(listener, "/health")), who(ask(listener, "/other"))) == ("one", 404)
+
+
+@needs_envoy
+def test_exposed_check_does_not_share_the_listener_of_an_exposed_path(agent, apps) -> None:
+    """That listener accepts every source address."""
+    check = {"CheckID": "private", "HTTP": f"http://127.0.0.1:{apps[0].port}/health", "Interval": "1s"}
+
+    def expose(*paths):
+        proxy = {"LocalServiceAddress": agent.host, "Expose": {"Checks": True, "Paths": paths}}
+        register(agent, "shared", "envoy", proxy, Port=apps[0].port, Check=check)
+
+    def port():
+        return agent.api.get("/v1/agent/checks").json()["private"]["ExposedPort"]
+
+    expose()
+    first = eventually("the check is exposed", port)
+    expose({"Path": "/metrics", "ListenerPort": first, "LocalPathPort": apps[0].port})
+    eventually("the check has another port", lambda: port() not in (0, first))
+
+
+@needs_envoy
+def test_mesh_check_follows_a_prepared_query(agent, apps) -> None:
+    agent.api.done("/v1/config", {"Kind": "service-defaults", "Name": "stock", "Protocol": "http"})
+    permission = {"Action": "allow", "HTTP": {"PathPrefix": "/"}}
+    sources = [{"Name": "till", "Permissions": [permission]}]
+    agent.api.done("/v1/config", {"Kind": "service-intentions", "Name": "stock", "Sources": sources})
+    serve(agent, "stock", apps[0])
+    (at,) = call(agent, "till", "builtin", {"DestinationType": "prepared_query", "DestinationName": "near"})
+    eventually("the query is missing", lambda: "BROKEN  query near" in agent.rostra("mesh", "check", "till").out)
+    agent.api.request("POST", "/v1/query", {"Name": "near", "Service": {"Service": "stock"}})
+    reaches(at, "one")
+    done = agent.rostra("mesh", "check", "till")
+    assert done.status == 0, done.out
+    assert "it depends on the request" in done.out
+    assert "answered with 200 by the application" in done.out
