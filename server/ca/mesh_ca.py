@@ -24,6 +24,7 @@ from rostra.server.ca.settings import (
     NEWER_FIELDS,
     NEWER_FIELDS_SINCE,
     OF_A_VAULT,
+    check_files_for_other_host,
     read_config,
     reads_credential_files,
     settings_of,
@@ -209,6 +210,8 @@ class MeshCa:
                 "Permission denied: an AuthMethod that reads files on the servers also needs acl:write, because such a"
                 " file could hold an ACL token. Give the credentials in Params instead"
             )
+        if not self._token_dirs:
+            check_files_for_other_host(config, handed)
         self._check_level(config)
         async with self._changing:
             ca = await self._to_change()
