@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import pwd
 import re
 import signal
 import sys
@@ -18,6 +19,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from subprocess import DEVNULL, PIPE
+from typing import Any
 
 from rostra.agent.config.joins import JoinSource
 from rostra.runtime import log as logging
@@ -30,6 +32,8 @@ LOOKUP_S = 60.0
 WAIT_S = 2.0
 FIRST_PAUSE_S = 2.0
 OUTPUT_BYTES_MAX, ADDRESSES_MAX = 64 << 10, 256
+#: `nogroup`, for a user that the system does not list.
+NO_GROUP = 65534
 CLOUD_COMMAND = (sys.executable, "-P", "-m", "rostra.agent.cluster.clouds")
 _ADDRESS = re.compile(r"[\w.-]{1,253}(:\d{1,5})?|[\da-fA-F:.]{2,45}|\[[\da-fA-F:.]{2,45}\](:\d{1,5})?", re.ASCII)
 
@@ -82,12 +86,12 @@ class Discovery:
             state.due_at, state.pause_s = self._now() + state.pause_s, state.pause_s * 2
 
 
-async def look_up(source: JoinSource, timeout_s: float = LOOKUP_S) -> list[str]:
-    """Return at least one address. Raises LookupFailed."""
+async def look_up(source: JoinSource, timeout_s: float = LOOKUP_S, *, uid: int | None = None) -> list[str]:
+    """Return at least one address. Root may give `uid` to run the lookup as that user. Raises LookupFailed."""
     details = source.details.reveal()
     # Credentials go through standard input, because every user can read a command line.
     command, given = ((*CLOUD_COMMAND, source.provider), details) if source.provider else (json.loads(details), "")
-    status, output = await _run(command, given.encode(), timeout_s)
+    status, output = await _run(command, given.encode(), timeout_s, {} if uid is None else _as_user(uid))
     if status and source.provider and output.strip():
         raise LookupFailed(output.strip()[:300])
     if status:
@@ -103,10 +107,22 @@ async def look_up(source: JoinSource, timeout_s: float = LOOKUP_S) -> list[str]:
     return addresses
 
 
-async def _run(command: Sequence[str], given: bytes, timeout_s: float) -> tuple[int, str]:
+def _as_user(uid: int) -> dict[str, Any]:
+    """Return the options that start a process with this user's groups and home, and without root's environment."""
+    try:
+        user = pwd.getpwuid(uid)
+    except KeyError:
+        group, groups, home = NO_GROUP, [], "/"
+    else:
+        group, groups, home = user.pw_gid, os.getgrouplist(user.pw_name, user.pw_gid), user.pw_dir
+    environment = {"PATH": os.environ.get("PATH", os.defpath), "HOME": home}
+    return {"user": uid, "group": group, "extra_groups": groups, "env": environment, "cwd": "/"}
+
+
+async def _run(command: Sequence[str], given: bytes, timeout_s: float, options: dict[str, Any]) -> tuple[int, str]:
     try:
         process = await asyncio.create_subprocess_exec(
-            *command, stdin=PIPE if given else DEVNULL, stdout=PIPE, stderr=DEVNULL, start_new_session=True
+            *command, stdin=PIPE if given else DEVNULL, stdout=PIPE, stderr=DEVNULL, start_new_session=True, **options
         )
     except OSError as e:
         raise LookupFailed(f"cannot run the program: {e.strerror}") from None

@@ -72,7 +72,7 @@ def gather(
             "agent": lambda: host.holder(Path(data_dir) / "agent.lock"),
             "core": lambda: host.holder(Path(data_dir) / "server" / "lock"),
             "node": lambda: host.certificate(str(Path(data_dir) / "tls" / "issued.pem")),
-            "servers": lambda: servers.ask(config, peers),
+            "servers": lambda: servers.ask(config, peers, config_paths),
         }
     known = _within(WITHIN_S, probes)
     sync_s = known.pop("sync_s", math.inf)  # without an answer it hangs

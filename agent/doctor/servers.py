@@ -7,10 +7,11 @@ The identity is opened in a directory of its own, with links to the node's files
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,7 +22,7 @@ from rostra.agent.cluster.join import discover, parse_address
 from rostra.agent.cluster.known_servers import FILE_NAME, joined_servers
 from rostra.agent.config import Config
 from rostra.agent.doctor.facts import Answer
-from rostra.agent.doctor.host import read_small
+from rostra.agent.doctor.host import config_files, owner, read_small
 from rostra.agent.node_settings import secrets
 from rostra.runtime.identity import NodeIdentity, has_certificate, is_of_newer_ca
 from rostra.runtime.join_token import JoinToken, parse_join_token
@@ -48,7 +49,7 @@ class Found(NamedTuple):
     uses_join_token: bool = False
 
 
-def ask(config: Config, peers: tuple[str, ...]) -> Found | None:
+def ask(config: Config, peers: tuple[str, ...], config_paths: Iterable[str]) -> Found | None:
     """`peers`: "host:port" of the servers that the agent names. None where there is nobody to ask."""
     if config.dev:
         return None
@@ -65,7 +66,20 @@ def ask(config: Config, peers: tuple[str, ...]) -> Found | None:
             return Found(problem=e.message)
         if identity is None:
             return None
-        return asyncio.run(_ask_all(config, identity, token, peers))
+        return asyncio.run(_ask_all(config, identity, token, peers, _lookup_uid(config, config_paths)))
+
+
+def _lookup_uid(config: Config, config_paths: Iterable[str]) -> int | None:
+    """Return the user as whom root runs the lookups of `retry_join`; None keeps the present user.
+
+    Whoever owns the configuration chooses the program, and must not become root by that.
+    """
+    if os.geteuid() or not config.join_sources:
+        return None
+    uids = [file.uid for file in config_files(config_paths, ())]
+    if agent_user := owner(config.data_dir):
+        uids.append(agent_user.uid)
+    return next(filter(None, uids), None)
 
 
 def _needs_token(config: Config) -> bool:
@@ -108,7 +122,9 @@ def _identity(config: Config, directory: Path, token: JoinToken | None) -> NodeI
     return NodeIdentity.open(directory, config.node_name, known, node_id=config.node_id)
 
 
-async def _ask_all(config: Config, identity: NodeIdentity, token: JoinToken | None, peers: tuple[str, ...]) -> Found:
+async def _ask_all(
+    config: Config, identity: NodeIdentity, token: JoinToken | None, peers: tuple[str, ...], uid: int | None
+) -> Found:
     joins: dict[str, str] | None = None
     guesses: list[str] = []
     if token is not None:
@@ -122,7 +138,8 @@ async def _ask_all(config: Config, identity: NodeIdentity, token: JoinToken | No
             try:
                 with suppress(TimeoutError):  # a cloud may take longer than the doctor waits, which is no failure
                     async with asyncio.timeout_at(lookups_end):
-                        others += [one for one in await look_up(source) if parse_address(one)[0] not in own]
+                        found = await look_up(source, uid=uid)
+                        others += [one for one in found if parse_address(one)[0] not in own]
             except (LookupFailed, BadRequest) as e:
                 joins[source.label] = str(e)
         hints = await discover(others, identity, timeout_s=ANSWER_S, on_failure=joins.__setitem__)
