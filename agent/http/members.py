@@ -15,7 +15,7 @@ from rostra.runtime.consul_version import ANNOUNCED
 from rostra.runtime.filter import ByName, Fields, Kind
 from rostra.server.state.cluster import Members
 from rostra.server.state.rows import MemberRow, read_row
-from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
 
 Json = dict[str, Any]
 
@@ -39,7 +39,14 @@ async def members(request: Request, agent: Agent) -> Response:
     if segment not in ("", "_all"):
         raise HttpError(500, "Network segments are not supported in this version of Consul")
     live = agent.results.live(Members(), token=request.token)
-    if not await live.ready(5.0):
+    try:
+        is_ready = await live.ready(5.0)
+    except Denied:
+        if not agent.tokens.recovery or request.token != agent.tokens.recovery:
+            raise
+        live = agent.results.live(Members(), token=agent.tokens.agent)  # the servers do not know the recovery token
+        is_ready = await live.ready(5.0)
+    if not is_ready:
         raise NoLeader
     rows = [read_row(MemberRow, live.rows[key]) for key in live.keys if request.can.node_read(str(key))]
     hides = live.hides or len(rows) < len(live.keys)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
 from functools import partial
 
@@ -9,11 +10,13 @@ from rostra.agent.context import Agent
 from rostra.agent.http.declared import parameters
 from rostra.agent.http.permissions import agent_read
 from rostra.agent.http.routing import TEXT_TYPE, Request, Response, Route
-from rostra.runtime.log import parse_level
+from rostra.runtime.log import get, parse_level
 from rostra.runtime.log_lines import LogLines, follow_log
 from rostra.runtime.service import Tasks
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, Denied
+
+log = get("monitor")
 
 
 async def monitor(request: Request, agent: Agent) -> Response:
@@ -42,10 +45,14 @@ async def _lines(agent: Agent, level: str, as_json: bool, caller: Caller) -> Asy
 
 async def _follow_core(agent: Agent, level: str, as_json: bool, caller: Caller, lines: LogLines) -> None:
     begun = b""  # of a line: its end comes with the next piece, and lines of the agent perhaps before that
-    async for data in agent.servers.download("server.log", {"level": level, "as_json": as_json}, caller=caller):
-        whole, newline, begun = (begun + data).rpartition(b"\n")
-        if newline:
-            lines.add(whole + newline)
+    try:
+        async for data in agent.servers.download("server.log", {"level": level, "as_json": as_json}, caller=caller):
+            whole, newline, begun = (begun + data).rpartition(b"\n")
+            if newline:
+                lines.add(whole + newline)
+    except Denied:  # the agent recovery token, for example
+        log.warn("the server process does not accept this monitor's token; it shows only the agent's log")
+        await asyncio.Event().wait()  # returning would restart the task
 
 
 ROUTES = (
