@@ -219,11 +219,24 @@ def test_servers_of_level_1_must_be_upgraded_together_and_the_log_says_so(proces
 
 
 def test_metrics_of_the_newest_release_keep_their_names(processes: Processes) -> None:
-    def names(version: Mapping[str, str]) -> set[str]:
-        agent = processes.agent("n1", "-dev", env=version)
+    def start(name: str, version: Mapping[str, str]) -> Agent:
+        agent = processes.agent(name, "-dev", env=version)
         eventually("the agent is ready", agent.is_registered, 15)
         agent.api.write_key("a", "1")
+        return agent
+
+    def names(agent: Agent) -> set[str]:
         metrics = call(agent, "GET", "agent/metrics")
         return {metric["Name"] for kind in ("Gauges", "Counters", "Samples") for metric in metrics[kind]}
 
-    assert names(release(VERSIONS[-1], processes.directory)) - names({}) == set()
+    new = start("new", {})
+    old = start("old", release(VERSIONS[-1], processes.directory))
+    # Some gauges are set periodically. The capacity gauges have the longest interval, so they appear last.
+    eventually("the release reports its capacity", lambda: "consul.server.bounds.memory" in names(old), 60)
+    released = names(old)
+
+    def none_is_missing() -> bool:
+        assert released - names(new) == set()
+        return True
+
+    eventually("every released metric appears", none_is_missing, 60)
