@@ -142,6 +142,8 @@ def parse(argv: Sequence[str], flags: Sequence[Flag], *, mixes: bool = False) ->
         _take(values, flag, text)
         if flag.refusal and values[flag.name] and values[flag.name] != flag.default:
             raise UsageError(f"-{flag.name} is not supported: {flag.refusal}")
+    # An accepted value of an unsupported flag asks for nothing, so it must not reach a request.
+    values.update({flag.name: None for flag in flags if flag.refusal and flag.default})
     return Call(values, args + rest, [_dashed(name) for name, _ in given])
 
 
