@@ -227,7 +227,7 @@ def test_apply_shows_writes_warns_and_prunes_only_its_own(agent: Agent, tmp_path
 
 def test_faults_of_files_are_named_with_line_and_column(agent: Agent, tmp_path: Path) -> None:
     file = tmp_path / "a.hcl"
-    file.write_text('kind = "service-resolver"\nname = "a"\nsubsets "v" {\n  filter = "Nope == 1"\n}\nredirekt {}\n')
+    file.write_text('kind = "service-resolver"\nname = "a"\nsubsets "v" {\n  filter = "Nope == 1"\n}\nredirekt = 1\n')
     done = agent.rostra("config", "validate", str(tmp_path))
     assert [line.split(": ")[0] for line in done.err.splitlines()] == [f"{file}:6:1", f"{file}:4:3"]
     (run,) = json.loads(agent.rostra("intention", "lint", "-format=sarif", str(file)).out)["runs"]
