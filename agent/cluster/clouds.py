@@ -10,7 +10,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 REQUEST_S = 10
@@ -104,6 +104,7 @@ def azure(keys: dict[str, str]) -> Iterator[str]:
     network = NetworkManagementClient(
         credential, subscription, base_url=endpoint, credential_scopes=[f"{endpoint}/.default"], retry_total=0
     ).network_interfaces
+    found: Iterable[Any]
     if "vm_scale_set" in keys:
         found = network.list_virtual_machine_scale_set_network_interfaces(keys["resource_group"], keys["vm_scale_set"])
     else:
