@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 
-.PHONY: compiled demo test test-slow test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim torture mutants check check-ansible docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
+.PHONY: compiled demo test test-slow test-programs test-all unit lab attack fuzz-http fuzz-api fuzz-dns sim torture mutants check check-ansible docs wheelhouse deb envoy-deb release sbom advisories bench venv clean
 
 demo: compiled  ## the whole product on this machine, step by step, each step verified
 	@$(VENV)/bin/python deploy/local/demo.py
@@ -14,12 +14,17 @@ compiled: venv
 PYTEST := $(VENV)/bin/pytest -q -n 4 --dist loadfile --no-loadscope-reorder
 
 test: compiled  ## tests of every part, Envoy included; about five minutes on two cores
-	@$(PYTEST) -m "not slow and not long and not lab"
+	@$(PYTEST) -m "not slow and not long and not lab and not programs"
 
 test-slow: compiled  ## the tests that `make test` leaves out to stay short
-	@$(PYTEST) -m "slow and not long and not lab"
+	@$(PYTEST) -m "slow and not long and not lab and not programs"
 
 test-all: test test-slow  ## both
+
+test-programs: compiled  ## real Nomad, Vault, Terraform, OpenTofu, Traefik and Ansible against Rostra; needs root and micromamba
+	@sh tests/programs/install.sh || echo "the installation failed: tests of missing programs will skip"
+	@$(VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev,lab]'
+	@$(VENV)/bin/pytest -q -m programs tests/programs
 
 unit: compiled  ## the tests of single parts
 	@$(VENV)/bin/pytest -q -n 4 --dist loadfile tests/unit
@@ -62,7 +67,7 @@ wheelhouse: venv  ## build/rostra-VERSION-pyX.Y.tar.gz: all that hosts without a
 	  && tar -C build/wheels$(FOR) --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner -cf - . | gzip -n > build/rostra-$$version.tar.gz \
 	  && echo "build/rostra-$$version.tar.gz"
 
-deb: wheelhouse  ## build/rostra_VERSION_ARCHITECTURE.deb, for hosts with this version of Python; needs dpkg-deb
+deb: wheelhouse  ## build/rostra_VERSION_ARCHITECTURE.deb, for hosts with this version of Python, and the optional rostra-consul package with the `consul` command; needs dpkg-deb
 	@$(VENV)/bin/python deploy/packages/deb.py build/wheels build
 
 envoy-deb: venv  ## build/rostra-envoy_VERSION_ARCHITECTURE.deb: Envoy for the hosts; needs dpkg-deb
