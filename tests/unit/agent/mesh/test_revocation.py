@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
@@ -104,6 +104,11 @@ class World:
             {"Name": "db", "Port": 80, "Connect": {"SidecarService": sidecar}}, token=token
         )
 
+    async def served(self) -> Any:
+        """Return the proxy's snapshot, or None while its token is refused."""
+        with suppress(Denied):
+            return await self.proxies.wait(PROXY)
+
     async def knows(self, token: str) -> None:
         await eventually(lambda: self.watches.state(token))
 
@@ -137,11 +142,7 @@ async def test_a_refused_proxy_is_closed_and_reopens_with_the_intentions_written
         w.servers.apply(SetIntention("web", "db", "deny"))
         w.servers.set("first-secret", grants())
         await eventually(lambda: not w.local.withheld)
-        async with asyncio.timeout(60):
-            while not isinstance(
-                served := (await asyncio.gather(w.proxies.wait(PROXY), return_exceptions=True))[0], tuple
-            ):
-                await asyncio.sleep(0.01)
+        served = await eventually(w.served)
         assert [(rule.source, rule.action) for rule in served.snapshot.intentions] == [("web", "deny")]
 
 
