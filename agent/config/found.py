@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from rostra.agent.config.settings import SETTINGS, Definition
-from rostra.agent.config.tolerant import Unusable
-from rostra.agent.definitions.values import Kind
+from rostra.agent.config.tolerant import IGNORED_IF_MALFORMED, Unusable
+from rostra.agent.definitions.values import TOKEN, Kind
 
 BAD: Any = object()
 
@@ -116,10 +116,19 @@ class Found:
             return e.replacement
         except TypeError:
             shown = f'"{raw}"' if where.startswith("-") and not key and isinstance(raw, str) else describe(raw)
-            self.problem(where, key, f"must be {kind.expects}, not {shown}")
+            if kind is TOKEN and type(raw) in (int, float):
+                shown = "a number"
+            self.malformed(where, key, f"must be {kind.expects}, not {shown}")
         except ValueError as e:
-            self.problem(where, key, str(e))
+            self.malformed(where, key, str(e))
         return BAD
+
+    def malformed(self, where: str, key: str, message: str) -> None:
+        """Report a value that cannot be read. It is a problem, except for the keys that `tolerant.py` lists."""
+        if (key or where) in IGNORED_IF_MALFORMED:
+            self.concern(where, key, f"{message}; it is ignored")
+        else:
+            self.problem(where, key, message)
 
     def complain(self, field_name: str, message: str) -> None:
         """A problem with a setting's value, told where it was set."""

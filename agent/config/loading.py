@@ -211,7 +211,7 @@ class Loading(Found):
         blocks = [b for b in item if b is not None] if isinstance(item, list) else [item]
         if all(isinstance(block, dict) for block in blocks):
             return blocks
-        self.problem(where, key, f"must be a block, not {describe(item)}")
+        self.malformed(where, key, f"must be a block, not {describe(item)}")
         return []
 
     def written(self, kind: Kind, item: Any, where: str, key: str) -> Any:

@@ -17,7 +17,9 @@ from rostra.agent.config.addresses import ADDRESS, ADDRESSES, HOSTS, JOIN_ADDRES
 from rostra.agent.config.joins import RETRY_JOINS, START_JOINS, JoinSource
 from rostra.agent.config.tolerant import (
     COMMA_SEPARATED,
+    ONE_OR_MORE,
     OPTIONAL_PORT,
+    QUOTABLE_PORT,
     QUOTABLE_SWITCH,
     RATE,
     duration_up_to,
@@ -177,12 +179,14 @@ class Config:
     join_port: int = setting(8301, PORT, "ports.serf_lan", "serf-lan-port",
         "Port on which agents answer probes and joins.")
     join_addr: str = setting("", JOIN_ADDRESS, "serf_lan", "serf-lan-bind", "Address of that port instead of -bind.")
-    node_networks: tuple[str, ...] = setting((), TEXTS, "serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs",
+    node_networks: tuple[str, ...] = setting((), ONE_OR_MORE, "serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs",
         "Networks (CIDR) from which other nodes may connect to the join port and the server port. Repeatable.")
     sidecar_min_port: int = setting(21000, PORT, "ports.sidecar_min_port", "", "First of the ports given to sidecars.")
     sidecar_max_port: int = setting(21255, PORT, "ports.sidecar_max_port", "", "Last of the ports given to sidecars.")
-    expose_min_port: int = setting(21500, PORT, "ports.expose_min_port", "", "First of the ports for exposed checks.")
-    expose_max_port: int = setting(21755, PORT, "ports.expose_max_port", "", "Last of the ports for exposed checks.")
+    expose_min_port: int = setting(21500, QUOTABLE_PORT, "ports.expose_min_port", "",
+        "First of the ports for exposed checks.")
+    expose_max_port: int = setting(21755, QUOTABLE_PORT, "ports.expose_max_port", "",
+        "Last of the ports for exposed checks.")
 
     # TLS of the HTTPS port and the gRPC port
     https_cert_file: str = reloadable("", TEXT, "tls.https.cert_file tls.defaults.cert_file cert_file", "",
@@ -222,8 +226,10 @@ class Config:
         inherits="tls.defaults.tls_cipher_suites tls_cipher_suites")
     auto_encrypt: bool = setting(False, QUOTABLE_SWITCH, "auto_encrypt.tls", "",
         "Of a client: TLS ports without cert_file serve a certificate from the mesh CA.")
-    auto_encrypt_dns_san: tuple[str, ...] = setting((), TEXTS, "auto_encrypt.dns_san", "", "More DNS names for it.")
-    auto_encrypt_ip_san: tuple[str, ...] = setting((), TEXTS, "auto_encrypt.ip_san", "", "More addresses for it.")
+    auto_encrypt_dns_san: tuple[str, ...] = setting((), ONE_OR_MORE, "auto_encrypt.dns_san", "",
+        "More DNS names for it.")
+    auto_encrypt_ip_san: tuple[str, ...] = setting((), ONE_OR_MORE, "auto_encrypt.ip_san", "",
+        "More addresses for it.")
     allow_auto_encrypt: bool = setting(False, QUOTABLE_SWITCH, "auto_encrypt.allow_tls", "",
         "Of a server: sign such certificates.")
     check_tls: bool = reloadable(False, QUOTABLE_SWITCH, "enable_agent_tls_for_checks", "",

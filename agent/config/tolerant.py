@@ -2,6 +2,10 @@
 
 If Consul takes a value that Rostra cannot use, the agent must still start with it. These kinds raise `Unusable` with
 a replacement that never protects less. The loader takes the replacement, and warns.
+
+Earlier releases also accepted any value for the keys that they did not act on. A malformed value of such a key is
+ignored with a warning, unless the key protects something: the TLS settings of a port, `serf_lan_allowed_cidrs`,
+`acl_datacenter`, `connect.enabled` and `auto_config.enabled`.
 """
 
 from __future__ import annotations
@@ -10,6 +14,20 @@ from collections.abc import Callable
 from typing import Any
 
 from rostra.agent.definitions.values import DURATION, PORT, SWITCH, TEXT, TEXTS, WHOLE, Kind, shaped
+
+#: The keys, blocks and flags whose malformed value is ignored with a warning.
+IGNORED_IF_MALFORMED = frozenset(
+    """
+    acl.tokens.agent_master acl.tokens.agent_recovery acl_agent_master_token
+    auto_encrypt auto_encrypt.allow_tls auto_encrypt.dns_san auto_encrypt.ip_san auto_encrypt.tls auto_reload_config
+    autopilot.cleanup_dead_servers autopilot.last_contact_threshold autopilot.max_trailing_logs autopilot.min_quorum
+    autopilot.server_stabilization_time enable_agent_tls_for_checks enable_syslog
+    limits.https_handshake_timeout log_file log_rotate_bytes log_rotate_duration log_rotate_max_files
+    ports.expose_max_port ports.expose_min_port primary_datacenter serf_lan syslog_facility
+    tls.internal_rpc tls.internal_rpc.ca_file tls.internal_rpc.ca_path tls.internal_rpc.cert_file
+    tls.internal_rpc.key_file -log-rotate-bytes -log-rotate-duration -log-rotate-max-files -serf-lan-bind
+    """.split()  # noqa: SIM905
+)
 
 
 class Unusable(Exception):
@@ -64,6 +82,18 @@ def _maybe_quoted(kind: Kind) -> Kind:
     return kind._replace(read=read)
 
 
+def _switch(value: Any) -> bool:
+    if type(value) is int and value in (0, 1):
+        raise Unusable(f"should be written as {str(bool(value)).lower()}; it applies all the same", bool(value))
+    return bool(SWITCH.read(value))
+
+
+def _one_or_more(value: Any) -> tuple[str, ...]:
+    if isinstance(value, str):
+        raise Unusable("should be written as a list; it applies all the same", (value,) if value else ())
+    return tuple(TEXTS.read(value))
+
+
 def _comma_separated(value: Any) -> str:
     return ",".join(TEXTS.read(value)) if isinstance(value, list) else str(TEXT.read(value))
 
@@ -78,7 +108,11 @@ def _rate(value: Any) -> float:
     return float(value) if abs(value) <= 1e18 else -1.0
 
 
-QUOTABLE_SWITCH = _maybe_quoted(SWITCH)
+#: Also with quotes, or as 0 or 1.
+QUOTABLE_SWITCH = _maybe_quoted(SWITCH._replace(read=_switch))
+QUOTABLE_PORT = _maybe_quoted(PORT)
+#: A list of strings, or one string.
+ONE_OR_MORE = TEXTS._replace(read=_one_or_more)
 #: One string with commas, or a list of strings.
 COMMA_SEPARATED = TEXT._replace(read=_comma_separated)
 #: Any negative number disables it.
