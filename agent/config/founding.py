@@ -36,7 +36,7 @@ def settle_founding(found: Found) -> None:
 
 def _settle_ca(found: Found) -> None:
     """Turn `ca_config` into a body of `set-config`, and its `cluster_id` into the trust domain."""
-    from rostra.server.ca.settings import read_config, vault_credential
+    from rostra.server.ca.settings import is_unencrypted, read_config, vault_credential
 
     v = found.values
     # By folded name, so that a later block replaces a key in any spelling.
@@ -53,6 +53,11 @@ def _settle_ca(found: Found) -> None:
             vault_credential(stored, handed)
         if stored.get("Config", {}).get("TLSSkipVerify"):
             found.concern(*found.origin("ca_config"), "tls_skip_verify is set: Vault's certificate is not verified")
+        if is_unencrypted(stored):
+            found.exposure(
+                *found.origin("ca_config"),
+                "Vault is reached without TLS: the network sees its token and can replace the root; use https://",
+            )
     except BadRequest as error:
         for line in error.message.splitlines():
             found.complain("ca_config", line)

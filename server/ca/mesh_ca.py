@@ -19,14 +19,16 @@ from rostra.server.ca import issue, rotation
 from rostra.server.ca.leaves import present_ca
 from rostra.server.ca.providers import External, Provider, beside, new_provider, provider_of
 from rostra.server.ca.seal_keys import SealKeys
+from rostra.server.ca.secret_files import check_named_by_api, client_certificate_files
 from rostra.server.ca.settings import (
+    ADDRESS_RULE,
     CLUSTER_ID_SINCE,
     NEWER_FIELDS,
     NEWER_FIELDS_SINCE,
     OF_A_VAULT,
-    check_files_for_other_host,
+    is_unencrypted,
+    login_files,
     read_config,
-    reads_credential_files,
     settings_of,
     with_cluster_id,
 )
@@ -205,16 +207,10 @@ class MeshCa:
     async def configure(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{config, force: [node]} -> whether it waits for a new root."""
         (config, handed), forced = read_config(args["config"]), self._forced(args)
-        if reads_credential_files(config, handed) and not self._node.can(caller).acl_write():
-            raise Denied(
-                "Permission denied: an AuthMethod that reads files on the servers also needs acl:write, because such a"
-                " file could hold an ACL token. Give the credentials in Params instead"
-            )
-        if not self._token_dirs:
-            check_files_for_other_host(config, handed)
         self._check_level(config)
         async with self._changing:
             ca = await self._to_change()
+            await self._check_vault(ca.config, config, handed, caller)
             config = with_cluster_id(config, ca.config.get("Config", {}).get("cluster_id", ""))
             if ca.rotation.next_id and config == ca.rotation.config and not handed:
                 return _Outcome(True).response(args)
@@ -225,6 +221,23 @@ class MeshCa:
                 await self._write("has another configuration", rotation.configure(ca, config, self._node.wall_ms()))
                 return _Outcome().response(args)
             return (await self._adopt(ca, config, await self._new_provider(ca, config, handed), forced)).response(args)
+
+    async def _check_vault(
+        self, present: dict[str, Any], config: dict[str, Any], handed: dict[str, str], caller: Caller | None
+    ) -> None:
+        """Refuse what only a server's own files may ask for: a Vault without TLS, and any file as a credential."""
+        fields, files = config.get("Config", {}), login_files(config, handed)
+        if is_unencrypted(config) and fields["Address"] != present.get("Config", {}).get("Address"):
+            raise BadRequest(ADDRESS_RULE)
+        if not _is_same_vault(present, config):
+            files |= client_certificate_files(fields)
+        if files and not self._node.can(caller).acl_write():
+            raise Denied(
+                f"Permission denied: {next(iter(files))} also needs acl:write, because it makes the servers use one of"
+                " their files as a credential. Give a Token, or the credentials in Params, instead"
+            )
+        if files and not self._token_dirs:
+            await beside(check_named_by_api, files, fields["Address"])
 
     async def rotate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{step, force: [node]} -> whether a rotation has begun. The root of a provider may be the same as before."""

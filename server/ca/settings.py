@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from pathlib import PurePath
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -22,8 +21,7 @@ NEWER_FIELDS = ("RootPKINamespace", "CAPath", "CertFile", "KeyFile", "TLSServerN
 NEWER_FIELDS_SINCE = 4
 #: Which Vault is meant, and how it is reached. A new configuration keeps the credential only if these are unchanged.
 OF_A_VAULT = ("Address", "Namespace", "RootPKIPath", "CAFile", *NEWER_FIELDS)
-#: Consul's default for `token_dirs`.
-SECRET_DIRS = ("/run/secrets", "/var/run/secrets")
+ADDRESS_RULE = "Address must be https://HOST[:PORT], or http:// on loopback: the mesh will trust the root that it gives"
 #: These are used, and never stored with the configuration or shown.
 _HANDED = ("Token", "PrivateKey", "RootCert")
 #: The feature level from which a stored configuration may have `cluster_id`.
@@ -92,27 +90,17 @@ def vault_credential(config: Json, handed: dict[str, str]) -> str:
     return params
 
 
-def reads_credential_files(config: Json, handed: dict[str, str]) -> bool:
-    """Whether these credentials make servers read a file and send its content to Vault."""
+def login_files(config: Json, handed: dict[str, str]) -> dict[str, str]:
+    """Return the files whose content these credentials make servers send to Vault, by the field that names them."""
     method = config.get("Config", {}).get("AuthMethod")
-    return bool(method and credential_files(method["Type"], json.loads(handed.get("Params", "{}"))))
+    files = credential_files(method["Type"], json.loads(handed.get("Params", "{}"))) if method else {}
+    return {f"AuthMethod.Params.{file.param}": name for file, name in files.items()}
 
 
-def check_files_for_other_host(config: Json, handed: dict[str, str]) -> None:
-    """Raise BadRequest if servers would send a file from outside `SECRET_DIRS` to another host.
-
-    This is for configurations from the API while `token_dirs` is not set. Without ACLs, any client can send one.
-    """
-    given = config.get("Config", {})
-    if "AuthMethod" not in given or is_loopback(urlsplit(given["Address"]).hostname or ""):
-        return
-    for file, name in credential_files(given["AuthMethod"]["Type"], json.loads(handed.get("Params", "{}"))).items():
-        path = PurePath(name)
-        if ".." in path.parts or not any(map(path.is_relative_to, SECRET_DIRS)):
-            raise BadRequest(
-                f"AuthMethod.Params.{file.param}: {name[:200]} is outside {' and '.join(SECRET_DIRS)}."
-                " Move the file there, or set token_dirs on the servers to allow its directory"
-            )
+def is_unencrypted(config: Json) -> bool:
+    """Whether Vault is on another host and reached without TLS."""
+    parts = urlsplit(config.get("Config", {}).get("Address", ""))
+    return parts.scheme == "http" and not is_loopback(parts.hostname or "")
 
 
 def with_cluster_id(config: Json, cluster_id: str) -> Json:
@@ -167,9 +155,8 @@ def _address(url: str) -> Iterator[str]:
         parts = urlsplit(url)
     except ValueError:
         parts = urlsplit("")
-    is_local = parts.scheme == "http" and is_loopback(parts.hostname or "")
-    if not (parts.scheme == "https" or is_local) or "@" in parts.netloc:
-        yield "Address must be https://HOST[:PORT], or http:// on loopback: the mesh will trust the root that it gives"
+    if parts.scheme not in ("https", "http") or not parts.hostname or "@" in parts.netloc:
+        yield ADDRESS_RULE
 
 
 def _header(text: str) -> Iterator[str]:

@@ -7,6 +7,7 @@ With an `AuthMethod` there is nothing to renew, because servers log in for each 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 from rostra.runtime.log import RateLimited, get
 from rostra.server.ca.providers import beside
@@ -22,7 +23,7 @@ LOOK_S, AFTER_FAILURE_S, BETWEEN_S_MAX = 1.0, 15.0, 3600.0
 _MEND = "give another by `rostra connect ca set-config`"
 
 
-async def keep_tokens(node: ServerNode, keys: SealKeys) -> None:
+async def keep_tokens(node: ServerNode, keys: SealKeys, token_dirs: Sequence[str] = ()) -> None:
     """For as long as the server runs."""
     due: dict[str, float] = {}  # by the sealed token: one that is set anew is due at once
     alarms = RateLimited(log, BETWEEN_S_MAX)
@@ -43,7 +44,7 @@ async def keep_tokens(node: ServerNode, keys: SealKeys) -> None:
             due[sealed] = node.clock() + AFTER_FAILURE_S
             try:
                 for token in (await keys.opened([(PROVIDER_TOKEN + root_id, sealed)])).values():
-                    left_s, is_renewed = await beside(Vault(config["Config"], token).renew)
+                    left_s, is_renewed = await beside(Vault(config["Config"], token, token_dirs).renew)
                     due[sealed] = node.clock() + min(left_s / 2, BETWEEN_S_MAX)
                     if not is_renewed:
                         alarms.warn("Vault's token cannot be made to last", ends_in_s=left_s, then=_MEND)

@@ -88,7 +88,7 @@ class Vault:
 
     def renew(self) -> tuple[float, bool]:
         """Renew the token. Return the seconds that it has left, and False if it is nearing its maximum lifetime."""
-        client = VaultClient.configured(self.config, self.credential)
+        client = VaultClient.configured(self.config, self.credential, self.token_dirs)
         try:
             known = client.data("auth/token/lookup-self")
             if not known["ttl"] and not known.get("expire_time"):
@@ -109,10 +109,10 @@ class Vault:
         """Give a client for the root's namespace. A token that comes from a login is revoked afterwards."""
         namespace = self.config.get("RootPKINamespace", "")
         if "AuthMethod" not in self.config:
-            yield VaultClient.configured(self.config, self.credential).within(namespace)
+            yield VaultClient.configured(self.config, self.credential, self.token_dirs).within(namespace)
             return
         path, body = login_request(self.config["AuthMethod"], json.loads(self.credential), self.token_dirs)
-        client = VaultClient.configured(self.config, "").logged_in(path, body)
+        client = VaultClient.configured(self.config, "", self.token_dirs).logged_in(path, body)
         try:
             yield client.within(namespace)
         finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import ssl
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -13,6 +14,7 @@ from typing import Any
 
 from rostra.runtime.client_tls import client_context
 from rostra.runtime.inputs import InputError, pem_path, read_pem
+from rostra.server.ca.secret_files import client_certificate_files, within_token_dirs
 from rostra.server.fetch import FETCH_S, Tls, Unreachable, fetch
 from rostra.wire.errors import BadRequest
 
@@ -36,9 +38,9 @@ class VaultClient:
     hidden: tuple[str, ...] = ()
 
     @classmethod
-    def configured(cls, config: dict[str, Any], token: str) -> VaultClient:
+    def configured(cls, config: dict[str, Any], token: str, token_dirs: Sequence[str]) -> VaultClient:
         address = config["Address"].rstrip("/")
-        tls = _tls(config) if address.lower().startswith("https:") else None
+        tls = _tls(config, token_dirs) if address.lower().startswith("https:") else None
         return cls(address, tls, config.get("Namespace", ""), token)
 
     def within(self, namespace: str) -> VaultClient:
@@ -88,17 +90,18 @@ class VaultClient:
         return re.sub(r"^1 error occurred: \* ", "", " ".join(text.split()))[:300]
 
 
-def _tls(config: dict[str, Any]) -> Tls:
+def _tls(config: dict[str, Any], token_dirs: Sequence[str]) -> Tls:
     name = "CAFile" if "CAFile" in config else "CAPath"  # the file wins, as in Vault's own client
     try:
         context = client_context(ca_pem=_trusted(config, name), verify=not config.get("TLSSkipVerify"))
     except (OSError, InputError):
         raise BadRequest(f"{name}: this server cannot read certificates from {config.get(name)}") from None
-    if "CertFile" in config:
+    if files := client_certificate_files(config):
         try:
-            with pem_path(_regular(config["CertFile"])) as cert, pem_path(_regular(config["KeyFile"])) as key:
+            cert_file, key_file = (_regular(str(within_token_dirs(*one, token_dirs))) for one in files.items())
+            with pem_path(cert_file) as cert, pem_path(key_file) as key:
                 context.load_cert_chain(cert, key, password="")
-        except (OSError, InputError):
+        except (OSError, ValueError, InputError):
             raise BadRequest(
                 f"CertFile, KeyFile: this server cannot read a certificate from {config['CertFile']}"
                 f" and its key, without a password, from {config['KeyFile']}"

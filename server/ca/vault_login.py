@@ -2,19 +2,18 @@
 
 `Params` has the fields of the method's login call, or the paths of files on each server that hold them, under the
 names that Consul uses. A file is read at each login, so another program can replace it. Its content is sent to
-`Address`, so only a file that looks like the expected credential is read: see also `token_dirs`.
+`Address`, so only a file that looks like the expected credential is read: see also `secret_files.py`.
 """
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from rostra.runtime.inputs import InputError, read_text
+from rostra.server.ca.secret_files import within_token_dirs
 from rostra.wire.errors import BadRequest
 
 CREDENTIAL_CHARS_MAX = 16 << 10
@@ -87,9 +86,7 @@ def login_request(
 def _read(file: _File, name: str, token_dirs: Sequence[str]) -> str:
     where = f"AuthMethod.Params.{file.param}"
     try:
-        path = Path(os.path.realpath(name))
-        if token_dirs and not any(path.is_relative_to(os.path.realpath(one)) for one in token_dirs):
-            raise BadRequest(f"{where}: {name} is outside this server's token_dirs ({', '.join(token_dirs)})")
+        path = within_token_dirs(where, name, token_dirs)
         text = read_text(str(path), CREDENTIAL_CHARS_MAX).strip() if path.is_file() else None
     except (OSError, ValueError, InputError):
         text = None

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import socket
+
 import pytest
 
+from rostra.server.ca.secret_files import check_named_by_api
 from rostra.wire.errors import BadRequest, Conflict
 from tests.cluster.test_seal_keys import leaf
 from tests.support.acl_cluster import acl_cluster, manage
@@ -19,8 +23,17 @@ def config(**fields):
     }
 
 
-async def test_credential_files_need_acl_write_and_respect_token_dirs(tmp_path):
-    body = config(AuthMethod={"Type": "jwt", "Params": {"role": "r", "path": str(tmp_path / "jwt")}})
+def with_login_file(path, **fields):
+    return config(AuthMethod={"Type": "jwt", "Params": {"role": "r", "path": path}}, **fields)
+
+
+def with_client_certificate(path, **fields):
+    return config(Token="t", CertFile=path, KeyFile=path, **fields)
+
+
+@pytest.mark.parametrize("with_file", [with_login_file, with_client_certificate])
+async def test_credential_files_need_acl_write_and_respect_token_dirs(tmp_path, with_file):
+    body = with_file(str(tmp_path / "credential"), Address="https://vault.invalid")
     async with acl_cluster(tmp_path, token_dirs=(str(tmp_path / "allowed"),)) as (_, (api,)):
         for n, (rules, status, text) in enumerate(
             (
@@ -42,7 +55,7 @@ async def test_newer_fields_wait_for_the_feature_level(tmp_path, monkeypatch):
             await cluster.act("ca.configure", {"config": config(Token="t", TLSServerName="v"), "force": []})
 
 
-async def test_api_cannot_send_any_file_to_another_host_without_token_dirs(tmp_path, monkeypatch):
+async def test_api_cannot_name_any_file_or_address_without_token_dirs(tmp_path, monkeypatch):
     def contacted(*args):
         raise BadRequest("Vault is contacted")
 
@@ -54,8 +67,21 @@ async def test_api_cannot_send_any_file_to_another_host_without_token_dirs(tmp_p
             ("https://vault.invalid", "/run/secrets/../../home/rostra/.vault-token", "set token_dirs"),
             ("https://vault.invalid", "/run/secrets-other/id", "set token_dirs"),
             ("https://vault.invalid", "/var/run/secrets/vault/id", "is contacted"),
-            ("http://127.0.0.1:8200", "/etc/vault/id", "is contacted"),
+            ("https://localhost:1", "/etc/vault/id", "set token_dirs"),
+            (config()["Config"]["Address"], "/etc/vault/id", "set token_dirs"),  # anybody could open this port
+            ("http://vault.invalid", "/run/secrets/id", "must be https"),
         ):
-            body = config(Address=address, AuthMethod={"Type": "approle", "Params": {"role_id_file_path": path}})
-            with pytest.raises(BadRequest, match=expected):
-                await cluster.act("ca.configure", {"config": body, "force": []})
+            for with_file in (with_login_file, with_client_certificate):
+                with pytest.raises(BadRequest, match=expected):
+                    await cluster.act("ca.configure", {"config": with_file(path, Address=address), "force": []})
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can open a socket for another user")
+def test_only_a_listener_of_root_or_the_servers_user_may_get_any_file():
+    host, files = new_host(), {"KeyFile": "/etc/vault/key.pem"}
+    with socket.create_server((host, 0)) as listener:
+        address = f"http://{host}:{listener.getsockname()[1]}"
+        check_named_by_api(files, address)
+        os.fchown(listener.fileno(), 65534, 65534)
+        with pytest.raises(BadRequest, match="set token_dirs"):
+            check_named_by_api(files, address)

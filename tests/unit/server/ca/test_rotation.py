@@ -287,7 +287,7 @@ def test_a_report_that_is_cut_short_hides_no_bundle() -> None:
         ({"Config": {"RootCertTTL": 1e30}}, "RootCertTTL must be"),
         ({"Config": {"PrivateKeyBits": 224}}, "EC key length must be one of"),
         ({"Config": {"RootCert": "x"}}, "must provide a private key"),
-        ({"Provider": "vault", "Config": {"Address": "http://10.0.0.1"}}, "must be https.*\n.*needs RootPKIPath"),
+        ({"Provider": "vault", "Config": {"Address": "ftp://10.0.0.1"}}, "must be https.*\n.*needs RootPKIPath"),
         ({"Config": {"LeafCertTTL": "0s", "Namespace": "x"}}, "leaf cert TTL.*\nNamespace is for the provider vault"),
         (7, "must be an object"),
     ],

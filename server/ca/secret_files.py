@@ -1,0 +1,74 @@
+"""Which of a server's files may serve as credentials for Vault: those of an auth method, and the client certificate.
+
+Whoever configures the CA also chooses Vault's address, and would receive the credential there. So `token_dirs` limits
+the files whenever they are read. Without it, the API may name only files in `SECRET_DIRS`.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path, PurePath
+from typing import Any
+from urllib.parse import urlsplit
+
+from rostra.runtime.secret import is_loopback
+from rostra.wire.address import pack_address
+from rostra.wire.errors import BadRequest
+
+#: Consul's default for `token_dirs`.
+SECRET_DIRS = ("/run/secrets", "/var/run/secrets")
+_LISTEN = "0A"
+
+
+def client_certificate_files(fields: dict[str, Any]) -> dict[str, str]:
+    """Return `CertFile` and `KeyFile` of a configuration's `Config`, if it has them."""
+    return {name: fields[name] for name in ("CertFile", "KeyFile") if name in fields}
+
+
+def within_token_dirs(field: str, name: str, token_dirs: Sequence[str]) -> Path:
+    """Return the file's real path. Raises BadRequest if there are `token_dirs` and it is outside them."""
+    path = Path(os.path.realpath(name))
+    if token_dirs and not any(path.is_relative_to(os.path.realpath(one)) for one in token_dirs):
+        raise BadRequest(f"{field}: {name} is outside this server's token_dirs ({', '.join(token_dirs)})")
+    return path
+
+
+def check_named_by_api(files: dict[str, str], address: str) -> None:
+    """Raise BadRequest for a file outside `SECRET_DIRS`, unless the Vault at `address` could read it by itself."""
+    for field, name in files.items():
+        path = PurePath(name)
+        is_inside = ".." not in path.parts and any(map(path.is_relative_to, SECRET_DIRS))
+        if not is_inside and not _is_own_listener(address):
+            raise BadRequest(
+                f"{field}: {name[:200]} is outside {' and '.join(SECRET_DIRS)}."
+                " Move the file there, or set token_dirs on the servers to allow its directory"
+            )
+
+
+def _is_own_listener(address: str) -> bool:
+    """Whether root or this server's user listens at this loopback IP address. Any local user can open a port there."""
+    parts = urlsplit(address)
+    host = parts.hostname or ""
+    try:
+        port = parts.port or (443 if parts.scheme == "https" else 80)
+    except ValueError:
+        return False
+    if not (ip := pack_address(host)) or not is_loopback(host):
+        return False
+    listeners = list(_listeners(port))
+    is_open = any(bound in (ip, bytes(len(ip))) for bound, _ in listeners)
+    return is_open and all(uid in (0, os.geteuid()) for _, uid in listeners)
+
+
+def _listeners(port: int) -> Iterator[tuple[bytes, int]]:
+    """Give the packed address and the owner of each TCP socket that listens on this port."""
+    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with suppress(OSError), open(table, encoding="ascii") as lines:
+            for columns in map(str.split, lines):
+                if columns[3] == _LISTEN and columns[1].endswith(f":{port:04X}"):
+                    digits = columns[1].partition(":")[0]  # 32-bit words in the host's byte order
+                    words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
+                    yield struct.pack(f"={len(words)}I", *words), int(columns[7])
