@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 REQUEST_S = 10
+#: The packages of each provider's SDK.
+PACKAGES = {"aws": "boto3", "gce": "google-api-python-client", "azure": "azure-identity azure-mgmt-network"}
 
 
 class Incomplete(Exception):
@@ -117,7 +119,7 @@ def _reason(provider: str, error: Exception) -> str:
     if isinstance(error, Incomplete):
         return str(error)
     if isinstance(error, ImportError):
-        return f"the cloud's SDK is not installed: pip install 'rostra[{provider}]'"
+        return f"the cloud's SDK is not installed: pip install {PACKAGES[provider]}"
     if isinstance(error, OSError) and error.errno and error.errno > 0:
         return f"{type(error).__name__}: {os.strerror(error.errno)}"
     response = getattr(error, "response", None)

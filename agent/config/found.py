@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from rostra.agent.config.settings import SETTINGS, Definition
 from rostra.agent.config.tolerant import IGNORED_IF_MALFORMED, Unusable
+from rostra.agent.config.writers import Writer
 from rostra.agent.definitions.values import TOKEN, Kind
 
 BAD: Any = object()
@@ -57,6 +58,7 @@ class Found:
         self.ignored: dict[str, Given] = {}  # by the name in `ignored.py`
         self.unused: dict[str, None] = {}  # for the one warning about harmless keys
         self.sources: dict[str, object] = {}
+        self.writer: Writer | None = None  # secrets are read with this user's permissions, see `writers.py`
         self.is_reload = False
         self.had_check_tls = False  # the agent that reloads has files for checks, and must not lose them
         self.services: list[Definition] = []

@@ -19,6 +19,7 @@ from rostra.agent.config.rules import settle, settle_definitions
 from rostra.agent.config.secret_sources import resolve, resolve_blocks, resolve_headers
 from rostra.agent.config.settings import DEFAULTS, GRPC_PORT, SETTINGS, Config, Definition
 from rostra.agent.config.tls import GRPC, HTTPS
+from rostra.agent.config.writers import common, writer_of
 from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH, Form, Many, MapOf, Table, Type
 from rostra.agent.definitions.values import DEFINED, SECRET_BLOCKS, SECRET_KEY, SWITCH, TEXT, TOKEN, Kind, update
 from rostra.runtime import inputs
@@ -29,13 +30,14 @@ if TYPE_CHECKING:
     from rostra.wire import hcl
 
 
-def load(argv: Sequence[str], running: Config | None = None) -> Config:
+def load(argv: Sequence[str], running: Config | None = None, *, as_writer: bool = False) -> Config:
     """The configuration that these arguments (without program and noun) and the files they name make up.
 
     Raises ConfigErrors with all problems. For the same key, later files win over earlier ones, flags over files, and
     -hcl over flags; lists are joined, those of the flags first. Between different keys of one setting, `settings.py`
     decides. `running` is the configuration of an agent that reloads: settings that need a restart keep their values
-    from there, and `needs_restart` names them.
+    from there, and `needs_restart` names them. With `as_writer`, root reads the secrets that a file refers to only with
+    the permissions of whoever else can change that file.
     """
     loading = Loading()
     flags = loading.read_flags(argv)
@@ -44,9 +46,14 @@ def load(argv: Sequence[str], running: Config | None = None) -> Config:
     format = dict(flags).get("config-format", "")
     for name, text in settings:
         loading.take_flag(name, text, lists=True)
+    writers = []
     for path in loading.config_paths(flags):
         loading.watch(path)
+        if as_writer and os.geteuid() == 0:
+            loading.writer = writer_of(path)
+            writers.append(loading.writer)
         loading.read_file(path, format)
+    loading.writer = common(writers)
     for name, text in settings:
         loading.take_flag(name, text, lists=False)
     for i, text in enumerate(fragments):
@@ -320,6 +327,7 @@ class Loading(Found):
             concerns=tuple(self.concerns),
             exposures=tuple(self.exposures),
             needs_restart=needs_restart,
+            writer=self.writer,
             sources=tuple(self.sources.items()),
         )
 

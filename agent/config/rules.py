@@ -188,11 +188,10 @@ def _settle_cloud(found: Found, source: JoinSource) -> JoinSource:
     if unknown := unknown_keys(source):
         found.concern(where, key, f"provider={source.provider} ignores these keys: {', '.join(unknown[:8])}")
     if not has_sdk(source.provider):
-        found.concern(
-            where,
-            key,
-            f"provider={source.provider} finds no server without its SDK: pip install 'rostra[{source.provider}]'",
-        )
+        from rostra.agent.cluster.clouds import PACKAGES
+
+        why = f"provider={source.provider} finds no server without its SDK: pip install {PACKAGES[source.provider]}"
+        found.concern(where, key, why)
     return source
 
 
@@ -355,6 +354,8 @@ def settle_definitions(found: Found) -> None:
     from rostra.agent.definitions.files import problems
 
     v = found.values
+    if v["server"]:
+        _drop_servers_service(found)
     scripts = Scripts(v["enable_script_checks"], v["enable_local_script_checks"])
     data_dir = "" if v["dev"] else v["data_dir"]
     wrong = problems(
@@ -369,6 +370,17 @@ def settle_definitions(found: Found) -> None:
     )
     for where, what, message in wrong:
         found.problem(where, what, message)
+
+
+def _drop_servers_service(found: Found) -> None:
+    """Consul starts with a definition that has the ID of the servers' own service, which its leader overwrites."""
+    from rostra.agent.registration.bounds import SERVERS_SERVICE
+
+    for definition in list(found.services):
+        if (definition.value.get("id") or definition.value["name"]).lower() == SERVERS_SERVICE:
+            found.services.remove(definition)
+            why = f'not registered: servers are found by the ID "{SERVERS_SERVICE}"; give it another name and ID'
+            found.concern(definition.where, "service", why)
 
 
 def _settle_watches(found: Found) -> None:

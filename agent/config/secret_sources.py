@@ -11,12 +11,17 @@ import stat
 from typing import Any
 
 from rostra.agent.config.found import BAD, Found
+from rostra.agent.config.writers import acting_as
 from rostra.runtime import inputs
 
 #: The keys in `connect.ca_config` and `config_entries.bootstrap` that hold credentials, without case and underscores.
 _IN_BLOCKS = ("token", "privatekey", "roleid", "secretid", "jwt", "password")
 #: In configuration entries, the maps with these names have users' own keys.
 _FREE_MAPS = ("meta", "config", "arguments")
+_WHY_NOT_AS_ROOT = (
+    ", because a user other than root can change this configuration: run this command as the agent's user,"
+    " or let only root write the file and its directories"
+)
 
 
 def is_reference(value: Any) -> bool:
@@ -34,13 +39,17 @@ def resolve(found: Found, value: Any, where: str, key: str, *, is_pem: bool = Fa
         if len(block) != 1 or source not in ("file", "env") or not isinstance(name, str) or not name or "\0" in name:
             raise ValueError('must be a string, { file = "PATH" } or { env = "NAME" }')
         if source == "file":
-            return _from_file(found, os.path.abspath(name), where, key, is_pem)
+            with acting_as(found.writer):
+                return _from_file(found, os.path.abspath(name), where, key, is_pem)
+        if found.writer:
+            raise ValueError(f"{name} is not read from root's environment{_WHY_NOT_AS_ROOT}")
         text = os.environ.get(name, "")
         if not (secret := text.strip() if is_pem else inputs.clean_secret(text, f"${name}")):
             raise ValueError(f"the environment variable {name} is {'empty' if name in os.environ else 'not set'}")
         return secret
     except OSError as e:
-        found.problem(where, key, f"cannot read {name}: {e.strerror}")
+        why = _WHY_NOT_AS_ROOT if found.writer and isinstance(e, PermissionError) else ""
+        found.problem(where, key, f"cannot read {name}: {e.strerror}{why}")
     except (ValueError, inputs.InputError) as e:
         found.problem(where, key, str(e))
     return BAD
@@ -53,6 +62,7 @@ def _from_file(found: Found, path: str, where: str, key: str, is_pem: bool) -> s
         raise ValueError(f"{path} is not a regular file")
     if mode & stat.S_IWOTH:
         raise ValueError(f"every user of this host can change {path}: chmod o-w")
+    os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))  # raises PermissionError, which `resolve` explains
     secret = inputs.read_pem(path) if is_pem else inputs.read_secret(path)
     if not secret.strip():  # it must not turn into "no secret" while a tool rewrites the file
         raise ValueError(f"{path} is empty")

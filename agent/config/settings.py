@@ -28,6 +28,7 @@ from rostra.agent.config.tolerant import (
     tolerant_texts,
     whole_up_to,
 )
+from rostra.agent.config.writers import Writer
 from rostra.agent.definitions.values import (
     DURATION,
     DURATIONS,
@@ -411,7 +412,7 @@ class Config:
         "Of a server: the CA with which a cluster begins; `rostra connect ca set-config` chooses another later.")
     ca_config: Secret = setting(Secret(), SECRET_BLOCKS, "connect.ca_config", "", "Its configuration.")
     token_dirs: str = setting("", TEXT, "token_dirs", "",
-        "Of a server: the only directories, with commas between, from which Vault's auth methods read credentials.")
+        "Of a server: the only directories, with commas between, from which credentials for Vault are read.")
     first_entries: Secret = setting(Secret(), SECRET_BLOCKS, "config_entries.bootstrap", "",
         "Of a server: configuration entries that it writes whenever it is elected, where they are missing.")
     default_intention_policy: str = setting("", one_of("allow", "deny"), "default_intention_policy", "",
@@ -462,6 +463,8 @@ class Config:
     exposures: tuple[str, ...] = ()
     #: Settings that differ from those of the running agent, which keeps its own until it is started anew.
     needs_restart: tuple[str, ...] = ()
+    #: If root loaded it with `as_writer`: who else can change its files.
+    writer: Writer | None = None
     #: Each file and directory that was read, with its `stamp` from before the reading.
     sources: tuple[tuple[str, object], ...] = field(default=(), compare=False)
 

@@ -280,3 +280,17 @@ def test_doctor_repeats_each_warning_but_fails_only_for_missing_protection(text,
     config = of(text)
     (finding,) = (one for one in examine(Facts(0, "0.2.0", config=config)) if one.name == "settings")
     assert (finding.status, finding.found) == (status, config.concerns[0])
+
+
+def test_server_starts_without_a_service_that_has_the_servers_id():
+    text = 'services = [{ name = "consul", port = 8500 }, { name = "web" }]'
+    config = of(text, "-server")
+    assert [one.value["name"] for one in config.services] == ["web"]
+    assert "not registered" in config.concerns[0]
+    assert len(of(text).services) == 2
+
+
+def test_vault_without_tls_is_an_exposure():
+    vault = 'address = "http://10.0.0.2:8200" token = "t" root_pki_path = "p"'
+    (exposure,) = of(f'connect {{ ca_provider = "vault" ca_config {{ {vault} }} }}', "-server").exposures
+    assert "Vault is reached without TLS" in exposure

@@ -1,0 +1,94 @@
+"""Who besides root can change a configuration file.
+
+A configuration names files to read and programs to run. When root examines one for `rostra doctor`, it must not do more
+on the file's behalf than the file's writer could do.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import stat
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+LINKS_MAX = 40
+_NOBODY = 65534
+
+
+class Writer(NamedTuple):
+    uid: int
+    gid: int
+
+
+#: Stands for several writers, and has only the permissions that they all have.
+ANYBODY = Writer(_NOBODY, _NOBODY)
+
+
+def writer_of(path: str) -> Writer | None:
+    """Return who can write the file or replace it, by a directory or link on its path. None means only root."""
+    users, groups = set(), set()
+    try:
+        for about in _along(Path(path).absolute(), LINKS_MAX):
+            users.add(about.st_uid)
+            is_sticky = stat.S_ISDIR(about.st_mode) and about.st_mode & stat.S_ISVTX
+            if stat.S_ISLNK(about.st_mode) or is_sticky:
+                continue
+            if about.st_mode & stat.S_IWOTH:
+                return ANYBODY
+            if about.st_mode & stat.S_IWGRP:
+                groups.add(about.st_gid)
+    except OSError:
+        return ANYBODY
+    owners = [Writer(uid, _group_of(uid)) for uid in users - {0}]
+    others = groups - {0} - {owner.gid for owner in owners}
+    return common([*owners, *(Writer(_NOBODY, gid) for gid in others)])
+
+
+def common(writers: Iterable[Writer | None]) -> Writer | None:
+    """Return the one writer besides root, or ANYBODY if there are several."""
+    distinct = set(filter(None, writers))
+    return ANYBODY if len(distinct) > 1 else next(iter(distinct), None)
+
+
+@contextmanager
+def acting_as(writer: Writer | None) -> Iterator[None]:
+    """Give root's process the writer's permissions for a moment. That affects all of its threads."""
+    if writer is None:
+        yield
+        return
+    gid, groups = os.getegid(), os.getgroups()
+    try:
+        os.setgroups(_groups_of(writer))
+        os.setegid(writer.gid)
+        os.seteuid(writer.uid)
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(gid)
+        os.setgroups(groups)
+
+
+def _along(path: Path, links_left: int) -> Iterator[os.stat_result]:
+    for part in (*reversed(path.parents), path):
+        yield (about := part.lstat())
+        if stat.S_ISLNK(about.st_mode):
+            if not links_left:
+                raise OSError("too many links")
+            yield from _along(part.parent.resolve() / part.readlink(), links_left - 1)
+
+
+def _group_of(uid: int) -> int:
+    try:
+        return pwd.getpwuid(uid).pw_gid
+    except KeyError:
+        return _NOBODY
+
+
+def _groups_of(writer: Writer) -> list[int]:
+    try:
+        return os.getgrouplist(pwd.getpwuid(writer.uid).pw_name, writer.gid)
+    except KeyError:
+        return []
