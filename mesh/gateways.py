@@ -64,6 +64,23 @@ def certificate_names(ingress: Json, datacenter: str) -> list[str]:
     return sorted(hosts - {"*"} | {"*.ingress.consul", f"*.ingress.{datacenter}.consul"})
 
 
+def tls_of(gateway: Json, listeners: Iterable[Json], service: Json) -> Json:
+    """The TLS settings of one port of an api-gateway. Its first listener with settings overrides the gateway's.
+
+    `service` is that of its tcp-route, or {}. The `SDS` of that service overrides both.
+    """
+    general = gateway.get("TLS", {})
+    own: Json = next((one["TLS"] for one in listeners if one.get("TLS")), {})
+    settings = {name.removeprefix("TLS"): value for name, value in general.items()} | own
+    return settings | {"SDS": general.get("SDS", {}) | own.get("SDS", {}) | service.get("TLS", {}).get("SDS", {})}
+
+
+def field_of_level_4(entry: Json) -> str:
+    """Name a field of the entry that servers below feature level 4 do not know, or return ""."""
+    holders = {API: (entry,), "tcp-route": entry.get("Services", ())}.get(entry["Kind"], ())
+    return next((name for holder in holders for name in ("Defaults", "Limits", "TLS") if holder.get(name)), "")
+
+
 def certificates_of(listener: Json) -> list[EntryKey]:
     named = listener.get("TLS", {}).get("Certificates", ())
     return [(one.get("Kind", "inline-certificate"), one["Name"].lower()) for one in named]

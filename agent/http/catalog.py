@@ -132,7 +132,7 @@ async def services(request: Request, agent: Agent) -> Response:
 async def _filtered_services(request: Request, agent: Agent, metas: list[str]) -> Response:
     """Return the names and tags of the instances that `?filter` and `?node-meta` select."""
     is_meant = meant(request, CATALOG_SERVICE_FIELDS)
-    lists = await read_lists(request, agent, Services(), Nodes())
+    lists = await read_lists(request, agent, Services(), Nodes(), watch=True)
     instances, all_nodes = (entry.rows for entry in lists.entries)
     allowed = names_with(metas, all_nodes) if metas else all_nodes
     found: dict[str, set[str]] = {}

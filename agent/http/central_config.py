@@ -27,7 +27,7 @@ from rostra.wire.errors import Denied
 async def answer_services(request: Request, agent: Agent, query: Any, view: Rendering, *, cacheable: bool) -> Response:
     """As `reads.answer`, for a query of instances or of a node's services.
 
-    With `?merge-central-config`, a blocking query also ends when an entry changes, which it checks once a second.
+    With `?merge-central-config`, a blocking query also ends when an entry changes.
     Entries that the token may not read are not merged.
     """
     if not request.query.has("merge-central-config"):
@@ -35,7 +35,7 @@ async def answer_services(request: Request, agent: Agent, query: Any, view: Rend
     options = read_options(request, agent)
     entries, indexes = await _entries_for(request, agent, query, options.mode)
     if options.index:
-        await read_lists(request, agent, *indexes)
+        await read_lists(request, agent, *indexes, watch=True)
         entries, indexes = await _entries_for(request, agent, query, options.mode)
 
     def rewritten(key: Key, row: Row) -> Row:

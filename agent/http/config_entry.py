@@ -313,7 +313,7 @@ def _reads_service(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 def _chain_json(service: str, chain: Json, find: entries.Find, options: Options) -> Json:
-    """Add the fields that current Consul shows and proxies do not need: Default, and each target's timeout."""
+    """Add the fields that current Consul shows and proxies do not need: Default, ServiceMeta, targets' timeouts."""
 
     def with_timeout(target: Json) -> Json:
         resolver = find(("service-resolver", target["Service"].lower())) or {}
@@ -324,6 +324,8 @@ def _chain_json(service: str, chain: Json, find: entries.Find, options: Options)
     start = chain["Nodes"][chain["StartNode"]].get("Resolver", {})
     if start.get("Default") and chain["Targets"][start["Target"]]["Service"].lower() == service.lower():
         shown["Default"] = True
+    if meta := (find(("service-defaults", service.lower())) or {}).get("Meta"):
+        shown["ServiceMeta"] = meta
     return shown
 
 
@@ -359,7 +361,7 @@ async def chain(request: Request, agent: Agent) -> Response:
         return dump_json({"Chain": shown} | ({"Explanation": compiled.reasons} if is_explained else {}))
 
     view = _PART.view(options, is_explained, join=join)
-    response = await answer(request, agent, ChainEntries(service), view, options=how, cacheable=True)
+    response = await answer(request, agent, ChainEntries(service, with_meta=True), view, options=how, cacheable=True)
     response.hot = None  # it depends on the roots, too
     return response
 

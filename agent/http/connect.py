@@ -6,6 +6,7 @@ wins.
 
 from __future__ import annotations
 
+import time
 import uuid
 from collections.abc import Sequence
 from dataclasses import replace
@@ -33,6 +34,7 @@ from rostra.server.state.intention import DUPLICATE, DeleteIntention, Intentions
 from rostra.server.state.rows import IntentionRow, RootRow, read_row
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, Timeout
 
+_HOUR_S = 3600
 _CERT, _INTERMEDIATES = RootRow._fields.index("cert_pem"), RootRow._fields.index("intermediates_pem")
 
 # -- certificates ------------------------------------------------------------------------------------------------------
@@ -60,12 +62,30 @@ async def roots(request: Request, agent: Agent) -> Response:
     """The certificates of the mesh's CA, which proxies trust; with `?pem` as one chain."""
     if request.query.flag("pem"):
         return await answer(request, agent, Roots(), _ROOT_PEM.all, content_type="application/pem-certificate-chain")
-    return await answer(request, agent, Roots(), _ROOT.all)
+    return await _answer_roots(request, agent)
 
 
 async def agent_roots(request: Request, agent: Agent) -> Response:
     """The roots as this host knows them: proxies poll it, so it never leaves the host once it is warm."""
-    return await answer(request, agent, Roots(), _ROOT.all, always_cached=True)
+    return await _answer_roots(request, agent, always_cached=True)
+
+
+async def _answer_roots(request: Request, agent: Agent, *, always_cached: bool = False) -> Response:
+    """Add `DaysRemaining` as of the next full hour, so that a body is encoded once an hour and never overstates it."""
+    hour = int(time.time()) // _HOUR_S + 1
+
+    def encode(key: Key, row: Row) -> bytes:
+        shown = _show_root(key, row)
+        if key != "":
+            shown["DaysRemaining"] = max(0, (read_row(RootRow, row).not_after_ms // (1000 * _HOUR_S) - hour) // 24)
+        return dump_json(shown)
+
+    def with_days(plain: Rendering) -> Rendering:
+        return Rendering(None, (plain.key, hour), encode, plain.join)
+
+    response = await answer(request, agent, Roots(), _ROOT.all, always_cached=always_cached, adapt=with_days)
+    response.hot = None  # it depends on the time, too
+    return response
 
 
 _CONFIG_DEFAULTS: dict[str, Any] = {"LeafCertTTL": "72h", "IntermediateCertTTL": "8760h", "RotationPeriod": "2160h"}
@@ -326,6 +346,8 @@ def _intention_id(request: Request) -> str:
 _INTENTION = Table(
     fields(Type.TEXT, "id description source_ns source_name destination_ns destination_name source_type action"),
     fields(Type.TEXT, "open_connections"),
+    fields(Type.PEER, "source_peer"),
+    fields(Type.PARTITION, "source_partition destination_partition"),
     fields(Type.TEXT_MAP, "meta"),
     fields(Type.UNREAD, "permissions jwt"),
     fields(Type.UNREAD, "default_addr default_port precedence created_at updated_at hash create_index modify_index"),

@@ -16,7 +16,7 @@ import orjson
 from rostra.acl.authorizer import DENIED
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, UnknownSecret
-from rostra.agent.http.routing import Query, Request, Response, Route, dump_json
+from rostra.agent.http.routing import Request, Response, Route, dump_json
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, LEGACY
 from rostra.wire.errors import Denied, NotFound, RostraError
 
@@ -25,7 +25,6 @@ Json = dict[str, Any]
 Outcome = Response | HttpError | RostraError
 
 _NOT_FOUND = "ACL not found"
-_PARTITION_HEADER = "X-Consul-Partition"
 #: How long a health query waits to learn the caller's permissions. The servers have filtered its result in any case.
 _PERMISSIONS_S = 0.5
 
@@ -33,9 +32,8 @@ _PERMISSIONS_S = 0.5
 class Difference(NamedTuple):
     """One row of the table. `request` and `legacy` describe it for the docs.
 
-    `status` and `text` are the response with "1.22". In `text`, {id} is the ID in the path, {kind} the kind of ACL
-    object, and {where} the place of the partition. `precondition` is checked before the handler of one of `routes`
-    runs, and `applies` after it.
+    `status` and `text` are the response with "1.22". In `text`, {id} is the ID in the path and {kind} the kind of ACL
+    object. `precondition` is checked before the handler of one of `routes` runs, and `applies` after it.
     """
 
     name: str
@@ -87,9 +85,6 @@ _NO_TOKEN = f"token does not exist: {_NOT_FOUND}"
 _MESH_HEALTH = Difference(
     "mesh-health-denied", "`health/connect/NAME` or `health/ingress/NAME` without `service:read` on it", "200 `[]`",
     403, DENIED, ("GET /v1/health/connect/{service}", "GET /v1/health/ingress/{service}"))
-_PARTITION = Difference(
-    "partition", "any request with `?partition=` or `X-Consul-Partition`, other than `default`", "it is ignored",
-    400, "Invalid {where} - Partitions are a Consul Enterprise feature")
 _CHAIN = Difference(
     "chain-ids", "the IDs in a discovery chain", "`web.default.dc1`",
     200, "web.default.default.dc1", ("GET /v1/discovery-chain/{service}", "POST /v1/discovery-chain/{service}"))
@@ -122,7 +117,6 @@ DIFFERENCES = (
     Difference("logout", "`acl/logout` without a known token", "403",
         401, "Supplied token does not exist", ("POST /v1/acl/logout",), _no_known_secret),
     _MESH_HEALTH,
-    _PARTITION,
     _CHAIN,
 )
 # fmt: on
@@ -143,9 +137,6 @@ async def respond(
         agent.api_differences.count(difference.name, name, request.headers.get("User-Agent", ""))
         return agent.config.consul_api == CURRENT
 
-    partition = _partition_source(request)
-    if partition and is_replaced(_PARTITION):
-        raise HttpError(_PARTITION.status, _PARTITION.text.format(where=partition))
     difference = _BY_ROUTE.get(name)
     if difference and difference.precondition and not difference.precondition(request, agent):
         difference = None
@@ -158,8 +149,6 @@ async def respond(
         if difference and difference.applies and difference.applies(request, error) and is_replaced(difference):
             raise _error(difference, request, route, error) from None
         raise
-    if partition:
-        response.hot = None  # the fast path would not count it
     if difference is None:
         if agent.config.consul_api == CURRENT and route.path.startswith(_SHOW_SERVERS):
             response.body = response.body.replace(_SERVER_META[LEGACY], _SERVER_META[CURRENT])
@@ -182,17 +171,6 @@ async def _applies(difference: Difference, request: Request, agent: Agent, respo
 def _error(difference: Difference, request: Request, route: Route, outcome: Outcome | None) -> HttpError:
     text = difference.text.format(id=request.params.get("id", ""), kind=route.path.split("/")[3].replace("-", " "))
     return (UnknownSecret if isinstance(outcome, Denied) else HttpError)(difference.status, text)
-
-
-def _partition_source(request: Request) -> str:
-    """Say where the request names a partition other than the default one, or return ""."""
-    if request.headers.get(_PARTITION_HEADER, "").lower() not in ("", "default"):
-        return f'header: "{_PARTITION_HEADER}"'
-    if "partition" in request.target:  # `request.query` has lost the parameters that the route does not declare
-        given = Query(request.target.partition("?")[2]).all("partition")
-        if any(value.lower() not in ("", "default") for value in given):
-            return 'query parameter: "partition"'
-    return ""
 
 
 async def _lacks_service_read(request: Request, agent: Agent) -> bool:

@@ -21,7 +21,7 @@ from rostra.wire.errors import BadRequest
 WARNING_HEADER = "X-Rostra-Warning"
 #: So many names are shown.
 _SHOWN_MAX = 8
-_NAMESPACE_HEADER = "X-Consul-Namespace"
+_NAMESPACE_HEADER, _PARTITION_HEADER = "X-Consul-Namespace", "X-Consul-Partition"
 
 #: What every route takes, and what those take besides that answer with rows of the state.
 EVERYWHERE = frozenset(("dc", "token", "pretty"))
@@ -125,7 +125,11 @@ def read_parameters(names: str = "") -> frozenset[str]:
 
 
 def check_parameters(request: Request, route: Route, datacenter: str) -> None:
-    """Refuse namespaces and other datacenters, and note what the route does not read. Raises BadRequest, HttpError."""
+    """Refuse namespaces, partitions and other datacenters, and note what the route does not read.
+
+    Raises BadRequest, HttpError.
+    """
+    _refuse_other_partition(request)
     if route.datacenter and request.query and request.query.get("dc", datacenter) not in ("", datacenter):
         raise HttpError(500, "No path to datacenter")
     declared = route.query
@@ -148,6 +152,17 @@ def check_parameters(request: Request, route: Route, datacenter: str) -> None:
         if "ns" in declared:
             raise BadRequest(f'Bad request: Invalid header: "{_NAMESPACE_HEADER}" - {ENTERPRISE}')
         request.ignored.append(f"header {_NAMESPACE_HEADER}")
+
+
+def _refuse_other_partition(request: Request) -> None:
+    """If it were ignored, a request for another partition would read or delete the data of the default one."""
+    if request.headers.get(_PARTITION_HEADER, "").lower() not in ("", "default"):
+        where = f'header: "{_PARTITION_HEADER}"'
+    elif request.query and any(name.lower() not in ("", "default") for name in request.query.all("partition")):
+        where = 'query parameter: "partition"'
+    else:
+        return
+    raise HttpError(400, f"Invalid {where} - Partitions are a Consul Enterprise feature")
 
 
 def warning(ignored: list[str]) -> str:

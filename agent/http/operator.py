@@ -17,7 +17,7 @@ from rostra.agent.definitions.fields import given
 from rostra.agent.definitions.schema import Table, Type, api_name, fields
 from rostra.agent.http.declared import parameters, read_body
 from rostra.agent.http.errors import HttpError, write
-from rostra.agent.http.permissions import at_servers, operator_write
+from rostra.agent.http.permissions import at_servers, operator_read, operator_write
 from rostra.agent.http.reads import read_options
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.runtime.wall import show_time
@@ -381,7 +381,15 @@ async def features(request: Request, agent: Agent) -> Response:
     )
 
 
+async def utilization(request: Request, agent: Agent) -> Response:
+    """404, as in Consul's community edition: this report is about an Enterprise licence."""
+    raise HttpError(
+        404, "operator utilization requires Consul Enterprise. /v1/operator/usage counts what is registered"
+    )
+
+
 ROUTES = (
+    Route("GET", "/v1/operator/utilization", utilization, operator_read, query=parameters()),
     Route("GET", "/v1/status/leader", leader, at_servers, query=parameters()),
     Route("GET", "/v1/status/peers", peers, at_servers, query=parameters()),
     Route("GET", "/v1/operator/raft/configuration", raft_configuration, at_servers, query=parameters("stale")),

@@ -16,7 +16,7 @@ from rostra.agent.cluster.results import RowSet
 from rostra.agent.cluster.servers_port import Barrier, Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions.fields import given
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions.schema import Many, Table, Type, fields
 from rostra.agent.definitions.unknown import drop_empty_unknown
 from rostra.agent.http.declared import parameters, read_body, read_parameters
 from rostra.agent.http.errors import HttpError, write
@@ -36,7 +36,8 @@ from rostra.wire.errors import BadRequest
 _NOT_FOUND = "Query not found"
 _NAME, _ADDRESS = NodeRow._fields.index("name"), NodeRow._fields.index("address")
 
-_FAILOVER = Table(fields(Type.WHOLE, "nearest_n"), fields(Type.TEXTS, "datacenters"))
+_TARGET = Table(fields(Type.TEXT, "datacenter"), fields(Type.PEER, "peer"), fields(Type.PARTITION, "partition"))
+_FAILOVER = Table(fields(Type.WHOLE, "nearest_n"), fields(Type.TEXTS, "datacenters"), fields(Many(_TARGET), "targets"))
 _SERVICE = Table(
     fields(Type.TEXT, "service near"),
     fields(Type.SWITCH, "only_passing connect"),
@@ -124,6 +125,10 @@ def _checked(body: dict[str, Any]) -> dict[str, Any]:
         "datacenters": failover.get("datacenters"),
         "dns_ttl": (body.get("dns") or {}).get("ttl"),
     }
+    if targets := failover.get("targets"):
+        if failover.get("nearest_n") or failover.get("datacenters"):
+            raise HttpError(500, "Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")
+        found |= {"has_targets": True, "datacenters": tuple(target.get("datacenter") or "" for target in targets)}
     found = {name: value for name, value in found.items() if value is not None}
     found["session"] = found.get("session", "").lower()
     try:
@@ -131,6 +136,13 @@ def _checked(body: dict[str, Any]) -> dict[str, Any]:
     except BadRequest as e:
         raise HttpError(500, e.message) from None
     return {name: value for name, value in found.items() if value != QueryRow._field_defaults[name]}
+
+
+def _failover_json(q: QueryRow) -> dict[str, Any]:
+    if not q.has_targets:
+        return {"NearestN": q.nearest_datacenters, "Datacenters": q.datacenters}
+    targets = [{"Peer": "", "Datacenter": name} for name in q.datacenters or ()]
+    return {"NearestN": 0, "Datacenters": None, "Targets": targets}
 
 
 def _query_json(q: QueryRow) -> dict[str, Any]:
@@ -142,7 +154,7 @@ def _query_json(q: QueryRow) -> dict[str, Any]:
         "Template": {"Type": q.template, "Regexp": q.regexp, "RemoveEmptyTags": q.remove_empty_tags},
         "Service": {
             "Service": q.service,
-            "Failover": {"NearestN": q.nearest_datacenters, "Datacenters": q.datacenters},
+            "Failover": _failover_json(q),
             "OnlyPassing": q.only_passing,
             "IgnoreCheckIDs": q.ignore_check_ids,
             "Near": q.near,

@@ -29,7 +29,7 @@ LISTS = frozenset(
     acl/auth-methods acl/binding-rules acl/policies acl/roles acl/tokens acl/who-can catalog/nodes catalog/services
     connect/connections connect/flows connect/intentions coordinate/nodes event/list health/state/{state}
     internal/page/members internal/page/problems internal/page/services internal/ui/nodes internal/ui/services
-    internal/ui/catalog-overview internal/ui/gateway-intentions/{gateway}
+    internal/ui/catalog-overview internal/ui/gateway-intentions/{gateway} internal/ui/service-topology/{service}
     operator/audit operator/usage query session/list snapshot
     """.split()  # noqa: SIM905
 )

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
-from rostra.agent.cluster.results import RowSet
+from rostra.agent.cluster.results import Live, RowSet
 from rostra.agent.cluster.servers_port import Row
 from rostra.agent.context import Agent
 from rostra.agent.http.declared import parameters, read_parameters
@@ -42,7 +42,7 @@ from rostra.wire.turns import turns
 LOOK_EVERY_S = 1.0
 #: So many objects are made in one step of the loop: about 0.3 ms.
 _AT_ONCE = 50
-_SOURCE = "external-source"  # in a service's Meta: who registered it
+EXTERNAL_SOURCE = "external-source"  # in a service's Meta: who registered it
 _PARTS = frozenset(("ID", "Node", "Address", "TaggedAddresses", "Meta"))
 _NODE_FIELDS = NODE_FIELDS | Fields(Services=Each(SERVICE_FIELDS), Checks=Each(CHECK_FIELDS))
 
@@ -84,12 +84,9 @@ async def services(request: Request, agent: Agent) -> Response:
     """Every service at a glance: where it runs, and how many checks pass."""
     is_meant, is_filtered = meant(request, INSTANCE_FIELDS), bool(request.query.get("filter"))
     found = await read_lists(request, agent, Services(), Checks(), Nodes())
-    of_services, of_checks, of_nodes = (entry.rows for entry in found.entries)
-    checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)  # by node, and service id or ""
-    async for _, row in in_turns(of_checks):
-        check = read_row(CheckRow, row)
-        checks[check.node, check.service_id].append(check)
-    named: defaultdict[str, _Summary] = defaultdict(_Summary)
+    of_services, _, of_nodes = (entry.rows for entry in found.entries)
+    checks = await checks_by_owner(found.entries[1])
+    named: defaultdict[str, Summary] = defaultdict(Summary)
     async for _, row in in_turns(of_services):
         service = read_row(ServiceRow, row)
         # What is wrong with a node counts for each instance on it.
@@ -157,8 +154,13 @@ async def metrics_proxy(request: Request, agent: Agent) -> Response:
     raise HttpError(404, "Metrics proxy is not enabled")
 
 
-async def read_lists(request: Request, agent: Agent, *queries: Any) -> Lists:
-    """The rows of all queries. With `?index=` it waits until one of them differs from what it was then."""
+async def read_lists(request: Request, agent: Agent, *queries: Any, watch: bool = False) -> Lists:
+    """The rows of all queries. With `?index=` it waits until one of them differs from what it was then.
+
+    With `watch`, a change of a row ends the wait at once. Without it, the lists are read once a second, which also
+    notices an index that moves while the rows stay the same.
+    """
+    versions: dict[Live, int] = {}
     options, results = read_options(request, agent), agent.results
     now = asyncio.get_running_loop().time
     until = now() + options.wait_s
@@ -170,11 +172,32 @@ async def read_lists(request: Request, agent: Agent, *queries: Any) -> Lists:
         left_s = until - now()
         if index > options.index or left_s <= 0:
             break
-        await asyncio.sleep(min(LOOK_EVERY_S, left_s))
+        if not watch:
+            await asyncio.sleep(min(LOOK_EVERY_S, left_s))
+            continue
+        if versions:
+            await _any_change(versions, left_s)
+        # The versions are noted before the next read, so a change is either in that read or ends the next wait.
+        lives = [results.live(query, token=request.token) for query in queries]
+        for live in lives:
+            await live.ready(until - now())
+        versions = {live: live.version for live in lives}
     headers = {"Content-Type": JSON_TYPE} | consistency_headers(options.mode, index, found[0][1])
     if request.query.get("peer"):  # no row is a peer's
         return Lists([RowSet() for _ in found], headers)
     return Lists([entry for entry, _ in found], headers | not_all(request, any(entry.hides for entry, _ in found)))
+
+
+async def _any_change(versions: Mapping[Live, int], timeout_s: float) -> None:
+    """Wait until one of the watches is past its version, or for `timeout_s`. Raises what ended a watch."""
+    waits = [asyncio.ensure_future(live.wait_change(version, timeout_s)) for live, version in versions.items()]
+    try:
+        done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
+    finally:
+        for wait in waits:
+            wait.cancel()
+        await asyncio.gather(*waits, return_exceptions=True)
 
 
 async def in_turns(found: Mapping[Any, V]) -> AsyncGenerator[tuple[Any, V], None]:
@@ -183,6 +206,15 @@ async def in_turns(found: Mapping[Any, V]) -> AsyncGenerator[tuple[Any, V], None
         if not n % _AT_ONCE:
             await turns().turn()
         yield item
+
+
+async def checks_by_owner(found: RowSet) -> defaultdict[tuple[str, str], list[CheckRow]]:
+    """Group checks by their node and service ID, which is "" for a check of the node itself."""
+    checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)
+    async for _, row in in_turns(found.rows):
+        check = read_row(CheckRow, row)
+        checks[check.node, check.service_id].append(check)
+    return checks
 
 
 async def _on_nodes(rows: Mapping[Any, Row], show: Callable[[Row], Json]) -> Mapping[str, list[Json]]:
@@ -210,7 +242,7 @@ def _check(row: Row) -> Json:
     return {**shown, "ServiceTags": shown["ServiceTags"] or None}
 
 
-class _Summary:
+class Summary:
     """All instances of one name."""
 
     __slots__ = ("checks", "destinations", "kind", "nodes", "sources", "tags")
@@ -228,7 +260,7 @@ class _Summary:
         self.nodes.append(row.node)
         self.checks.update(statuses)
         self.tags.update(row.tags)
-        self.sources.add(row.meta.get(_SOURCE, ""))
+        self.sources.add(row.meta.get(EXTERNAL_SOURCE, ""))
         self.destinations.add(mesh_destination(row) if row.kind else "")
 
     def shown(self, name: str) -> Json:

@@ -187,13 +187,19 @@ def add_api(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams: Ups
         if missing := ["/".join(key) for key in wanted if key not in own.entries]:
             made.problems.append(f"port {first['Port']} is closed: there is no {', '.join(missing)}")
             continue
+        target: Json = next((one for _, route in bound[:1] for one in route.get("Services", ())), {})  # of a tcp-route
+        settings = gateways.tls_of(entry, listeners, target)
+        if "CertResource" in target.get("TLS", {}).get("SDS", ()):
+            wanted = []
+            if "ClusterName" not in settings["SDS"]:
+                made.problems.append(f"port {first['Port']} is closed: its tcp-route needs a TLS.SDS.ClusterName")
+                continue
         if first["Protocol"] == "tcp":
-            names = [one["Name"].lower() for _, route in bound[:1] for one in route.get("Services", ())]
-            filters = [routes.of_connections(made, upstreams[n]) for n in names if _speaks(upstreams, n, "tcp")]
+            name = target.get("Name", "").lower()
+            filters = [routes.of_connections(made, upstreams[name])] if _speaks(upstreams, name, "tcp") else []
         else:
             filters = [_of_requests(made, own, first, _hosts(made, bound, upstreams, guards))]
-        settings: Json = next((one["TLS"] for one in listeners if one.get("TLS")), {})
-        shown = [_add_certificate(made, own.entries[key]) for key in wanted] or _discovered(settings.get("SDS", {}))
+        shown = [_add_certificate(made, own.entries[key]) for key in wanted] or _discovered(settings["SDS"])
         _listen(
             made, own, first, binds, [tls.from_callers(settings, first["Protocol"], shown)] if shown else [], filters
         )

@@ -159,8 +159,22 @@ def _api_listener(listener: Json) -> Iterator[str]:
         yield "hostname specification is not supported when using TCP"
     if how_many(listener.get("TLS", {}), "SDS Certificates") > 1:
         yield "TLS.SDS and TLS.Certificates cannot both be set"
-    if (tls := listener.get("TLS")) and "Certificates" not in tls and "CertResource" not in tls.get("SDS", ()):
-        yield "TLS needs Certificates or an SDS.CertResource: without, the listener would speak plain text"
+
+
+def _api_gateway(entry: Json) -> Iterator[str]:
+    general = entry.get("TLS", {})
+    for i, listener in enumerate(entry.get("Listeners", ())):
+        own = listener.get("TLS", {})
+        sds = general.get("SDS", {}) | own.get("SDS", {})
+        if "Certificates" in own:
+            continue
+        if "CertResource" not in sds and (own or "Enabled" in general):
+            yield (
+                f"Listeners[{i}]: TLS needs Certificates or an SDS.CertResource: without, the listener would speak "
+                "plain text"
+            )
+        elif "CertResource" in general.get("SDS", ()) and "ClusterName" not in sds:
+            yield f"Listeners[{i}]: TLS.SDS.ClusterName is required if CertResource is set"
 
 
 def _api_listeners(listeners: tuple[Json, ...]) -> Iterator[str]:
@@ -196,13 +210,18 @@ _API_LISTENER = Block(
     Field("Override", _POLICY, "Whatever routes say.", "1.17"),
     rule=_api_listener,
 )
+_API_TLS = parts.tls_block(Field("Enabled", SWITCH, "Refuse a listener that has no certificate."), _SDS)
+_LIMITS = Block(*parts.LIMITS, parts.PASSIVE_HEALTH)
 _NO_LISTENER = "api gateway must have at least one listener"
 API_GATEWAY = Kind(
     "api-gateway",
     "Listens for callers from outside; routes say where their requests go.",
     Field("Listeners", Many(_API_LISTENER), "Its ports.", rule=_api_listeners, required=_NO_LISTENER),
+    Field("TLS", _API_TLS, "Defaults for all listeners. With an `SDS.CertResource`, all of them use TLS.", "2.0"),
+    Field("Defaults", _LIMITS, "Limits of each service, unless its route sets them.", "2.0"),
     since="1.15",
     rights=OF_GATEWAY,
+    rule=_api_gateway,
 )
 
 
@@ -268,7 +287,7 @@ _HTTP_BACKEND = Block(
     *_BACKEND,
     Field("Weight", COUNT, "Its share, beside the others'.", default=1, always=True, keeps_zero=True),
     *_FILTERS,
-    Field("Limits", Block(*parts.LIMITS, parts.PASSIVE_HEALTH), "What is above them is refused.", "2.1"),
+    Field("Limits", _LIMITS, "What is above them is refused.", "2.1"),
     _SERVICE_TLS,
 )
 
@@ -294,11 +313,16 @@ HTTP_ROUTE = Kind(
     rights=OF_MESH,
     services=lambda entry: (service["Name"] for rule in entry.get("Rules", ()) for service in rule.get("Services", ())),
 )
+_TCP_BACKEND = Block(
+    *_BACKEND,
+    Field("Limits", _LIMITS, "They override the gateway's `Defaults`.", "2.0"),
+    Field("TLS", Block(_SDS), "The listener uses TLS with this certificate in place of its own.", "2.0"),
+)
 TCP_ROUTE = Kind(
     "tcp-route",
     "Sends connections from an api-gateway to a service.",
     _PARENTS,
-    Field("Services", Many(Block(*_BACKEND), count_max=1), "Where they go; one."),
+    Field("Services", Many(_TCP_BACKEND, count_max=1), "Where they go; one."),
     since="1.15",
     rights=OF_MESH,
     services=lambda entry: (service["Name"] for service in entry.get("Services", ())),

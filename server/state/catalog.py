@@ -372,6 +372,14 @@ class CatalogResource(
         self.has_granules("nodes", node=self.node_by_fold)
         self.has_granules("services", service=self.instances_of, connect=self.meshed_for)
 
+    def set_check_status(self, tx: Tx, key: Pair, status: str, output: str) -> None:
+        """Change an existing check. The caller ends the sessions that rely on it."""
+        old = tx.tables.checks.rows[key]
+        row = old._replace(status=status, output=output, modify_index=tx.index)
+        tx.put(tx.tables.checks, key, row)
+        touch_check(tx, row)
+        check_changed(tx, old, row)
+
     def node_name(self, name: str) -> str:
         """The name under which that node is registered; `name` itself when there is none."""
         return name if name in self.nodes.rows else self.node_by_fold.get(name.lower(), name)

@@ -17,7 +17,7 @@ from rostra.acl.permission import written_action
 from rostra.mesh.chain import chain_part, entries_read
 from rostra.mesh.entries import GLOBAL, INTENTIONS, KINDS, EntryKey, decode, key_of, kind_named, lines, may_write
 from rostra.mesh.fields import FAULTS_MAX, Json, repeated
-from rostra.mesh.gateways import API, GATEWAYS, OF_GATEWAYS, ROUTES, conditions, parents, references
+from rostra.mesh.gateways import API, GATEWAYS, OF_GATEWAYS, ROUTES, conditions, field_of_level_4, parents, references
 from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.kinds.parts import is_name
@@ -26,7 +26,7 @@ from rostra.server.state.intention import DeleteIntention, SetIntention, touch_e
 from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View, granule_index
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, Conflict
 
 #: The granule of all that gateways are made of. It is touched without a key: one entry binds or unbinds others.
 OF_ALL_GATEWAYS = "table:gateways"
@@ -63,6 +63,12 @@ class ChangeEntries:
             raise BadRequest(f"{kind}/{name} is named twice")
         for kind, _ in keys:
             kind_named(kind)
+        for entry in writes:
+            if (field := field_of_level_4(entry)) and leader.tables.level < 4:
+                raise Conflict(
+                    f"{entry['Kind']}/{entry['Name']}: {field} needs level 4, this cluster is at {leader.tables.level}:"
+                    " upgrade all servers first (rostra operator feature list)"
+                )
         return replace(self, writes=writes)
 
     def apply(self, tx: Tx) -> bool:
@@ -125,10 +131,12 @@ class ChainEntries(OpenToAll):
     """{(kind, name in lower case): ConfigEntryRow} of what the discovery chain of a service is compiled from.
 
     A row has only what chains read, and no indexes. So other changes reach no proxy, and stay unseen.
+    `with_meta` adds the `Meta` of the service's own service-defaults. Older servers ignore that field.
     """
 
     kind: ClassVar[str] = "config.chain"
     service: str
+    with_meta: bool = False
 
     def keys(self, view: View) -> list[EntryKey]:
         keys = entries_read(self.service, partial(find_entry, view.tables), _datacenter(view.tables))
@@ -138,7 +146,10 @@ class ChainEntries(OpenToAll):
 
     def row(self, view: View, key: EntryKey) -> ConfigEntryRow | None:
         entry = find_entry(view.tables, key)
-        return ConfigEntryRow(chain_part(entry)) if entry else None
+        if entry is None:
+            return None
+        has_meta = self.with_meta and "Meta" in entry and key == ("service-defaults", self.service.lower())
+        return ConfigEntryRow(chain_part(entry) | ({"Meta": entry["Meta"]} if has_meta else {}))
 
     def visible(self, can: Authorizer, key: EntryKey, row: ConfigEntryRow) -> bool:
         return can.service_read(self.service)

@@ -132,6 +132,7 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
         self.check_ids: dict[Pair, list[str]] = {}  # (node, service id or "") -> sorted
         self._checks_for: dict[Pair, tuple[CheckRow, ...]] = {}  # of those that somebody has asked for
         self.odd_checks: dict[Pair, list[Pair]] = {}  # (node, folded id) -> keys of ids that have capital letters
+        self.session_checks: dict[Pair, list[str]] = {}  # (node, session name) -> ids of the checks that follow it
         self.checks: Table[Pair, CheckRow] = Table(
             "checks", CheckRow, self._check_changed, key=lambda row: (row.node, row.id)
         )
@@ -157,6 +158,7 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
         elif new is None:
             take(self.checks_on, node, key)
             note_odd(self.odd_checks, key, take)
+        move(self.session_checks, check_id, _session_followed(old), _session_followed(new))
         before = (node, old.service_id) if old is not None else None
         after = (node, new.service_id) if new is not None else None
         move(self.check_ids, check_id, before, after)
@@ -173,6 +175,14 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
             if found:
                 self._checks_for[owner] = found
         return found
+
+
+def _session_followed(check: CheckRow | None) -> Pair | None:
+    """The node and name of the session that a check of the type `session` follows."""
+    if check is None or check.type != "session":
+        return None
+    name = check.definition.get("SessionName")
+    return (check.node, name) if name and type(name) is str else None
 
 
 def sees_instance(can: Authorizer, row: Instance) -> bool:

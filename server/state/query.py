@@ -8,7 +8,7 @@ with it.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.acl import HIDDEN
@@ -16,6 +16,7 @@ from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.transaction import OpenToAll, Tables, Tx, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest
+from rostra.wire.level import Since
 
 TEMPLATE = "name_prefix_match"
 #: Characters of all its texts: every agent that runs queries has all of them.
@@ -43,6 +44,7 @@ class QueryRow(NamedTuple):
     dns_ttl: str = ""
     create_index: int = 0
     modify_index: int = 0
+    has_targets: Annotated[bool, Since(4)] = False  # `datacenters` were given as `Failover.Targets`, and are shown so
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,9 @@ When it ends, its prepared queries go. Its keys are released or deleted and stay
 (the leader's clock decides that, before the log; the effects tell it when). TTLs are the leader's business too: it
 proposes `ExpireSession` with the index up to which it saw the session renewed, and a later renewal makes that entry do
 nothing.
+
+A check of the type `session` follows the sessions on its node that have its `SessionName`: it passes when one is
+created, and is critical when one ends.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from rostra.server.state.transaction import OfServers, OpenToAll, Tables, Tx, Vi
 from rostra.wire.errors import BadRequest, Conflict
 
 LOCK_DELAY_MS_MAX = 60_000
+SESSION_CHECKS_SINCE = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,11 +61,12 @@ class CreateSession:
         node = tables.node_name(self.node)
         if node not in tables.nodes.rows:
             raise BadRequest("Missing node registration")
+        following = _checks_following(tables, node, self.name)
         for check_id in (*self.checks, *self.node_checks, *self.service_checks):
             like = tables.checks_like(node, check_id)
             if not like:
                 raise BadRequest(f"Missing check '{check_id}' registration")
-            if any(tables.checks.rows[key].status == "critical" for key in like):
+            if any(tables.checks.rows[key].status == "critical" and key[1] not in following for key in like):
                 raise BadRequest(f"Check '{check_id}' is in critical state")
         row = SessionRow(
             self.id,
@@ -79,6 +84,8 @@ class CreateSession:
             row = session_row(*row, self.checks, self.ttl, self.lock_delay_ns)
         tx.put(tables.sessions, self.id, row)
         _touch(tx, self.id)
+        for check_id in following:
+            tables.set_check_status(tx, (node, check_id), "passing", f"Session '{self.id}' in force")
         tx.effect("session-created", self.id)
         return self.id
 
@@ -222,7 +229,27 @@ def seen_index(tables: Tables, session_id: str) -> int | None:
     return None if row is None else tables.renewals.get(session_id, row.create_index)
 
 
+def _checks_following(tables: Tables, node: str, name: str) -> list[str]:
+    """The ids of the checks on `node` that follow sessions of this name."""
+    return list(tables.session_checks.get((node, name), ())) if tables.level >= SESSION_CHECKS_SINCE else []
+
+
 def end_session(tx: Tx, session_id: str, ending: Ending) -> None:
+    """End a session if it exists, fail the checks that follow it, and end the sessions that rely on those."""
+    tables, due = tx.tables, [(session_id, ending)]
+    for one, why in due:  # the list grows; recursion would limit the length of such a chain
+        if (row := tables.sessions.get(one)) is None:
+            continue
+        _remove(tx, one, why)
+        for check_id in _checks_following(tables, row.node, row.name):
+            is_first = tables.checks.rows[(row.node, check_id)].status != "critical"
+            tables.set_check_status(tx, (row.node, check_id), "critical", f"Session '{one}' is invalid")
+            if is_first:
+                relying = tables.sessions_by_check.get((row.node, check_id.lower()), ())
+                due += [(other, Ending("check-critical", check_id)) for other in relying]
+
+
+def _remove(tx: Tx, session_id: str, ending: Ending) -> None:
     """Remove a session that exists, with its queries; release or delete what it holds."""
     tables = tx.tables
     row = tables.sessions.rows[session_id]

@@ -6,9 +6,11 @@ makes a request of each, `<x*600>` is 600 times x. Indented lines below it say m
     Name: value                 a header of the request
     keep NAME                   `$NAME` is from now on the `ID` of the answer, on each side its own
     keep NAME from FIELD        the same of another field, or of a header
+    await STATUS                repeat the request until both answer with this status, and only then compare
     differs in ASPECTS: ROW     known to differ; ROW begins a row of docs/differences.md that gives the reason
 
-An unknown difference fails the test, and so does a known one that is gone.
+An unknown difference fails the test, and so does a known one that is gone. So the share of equal answers follows
+from the files alone, and is the same in every run.
 """
 
 from __future__ import annotations
@@ -69,6 +71,7 @@ class Scripted:
     keep: dict[str, str] = field(default_factory=dict)
     differs: set[str] = field(default_factory=set)
     why: str = ""
+    awaited: int = 0
 
     def __str__(self) -> str:
         return f"{self.method} {self.path} {(self.body or '')[:200]}".strip()
@@ -87,6 +90,8 @@ def requests(text: str) -> Iterator[Scripted]:
                     more["keep"][kept] = "ID"
                 case ["keep", kept, "from", source]:
                     more["keep"][kept] = source
+                case ["await", status]:
+                    more["awaited"] = int(status)
                 case ["differs", "in", *aspects]:
                     more |= {"differs": {a.strip(",") for a in aspects}, "why": value}
                 case _:
@@ -142,6 +147,8 @@ def plain(value: Any, name: str = "") -> Any:
         shown = {key: plain(v, key) for key, v in as_in_1_8(value).items()}
         if "ModifyIndex" in value and value.get("Node") != "o":  # how often a node of its own is written, each decides
             shown["ModifyIndex"] = "as created" if value["ModifyIndex"] == value["CreateIndex"] else "later"
+        if "Coord" in value and value.get("Node") == "o":  # each agent replaces it with a measured one, at any time
+            shown["Coord"] = shape(value["Coord"])
         return shown
     if isinstance(value, list):
         rows = [plain(v) for v in value]
@@ -220,10 +227,12 @@ class Beside:
 
     def play(self, scripted: Scripted) -> str:
         """Ask both; what is not as the file says, or "". What comes a little later on one side is awaited."""
+        if scripted.awaited:
+            eventually(str(scripted), lambda: {one.status for one in self._answers(scripted)} == {scripted.awaited})
         ours, theirs = self._answers(scripted)
         if scripted.method == "GET" and {*differences(ours, theirs)} != scripted.differs:
             with suppress(NotYet):  # the first answers say what is wrong
-                # Both shuffle what a query finds: three instances have the same order in one look of six.
+                # A check may not have run yet. With `limit=1`, each side picks one of a query's two instances.
                 ours, theirs = eventually(str(scripted), lambda: self._answers_as_said(scripted), within_s=4)
         found = differences(ours, theirs)
         self.played.append((scripted.path, {*found}))
@@ -251,6 +260,8 @@ class Beside:
             kept = headers.get(source.lower()) or (row.get(source) if isinstance(row, dict) else None)
             assert kept is not None, f"no {source} of {side} in {scripted}: {status} {got!r}"
             self._both.keep(side, name, str(kept))
+        if isinstance(got, dict) and "Failovers" in got and got["Nodes"]:  # both shuffle what a query finds
+            got["Nodes"].sort(key=lambda one: one["Service"]["ID"])
         return Answer(status, _told(headers, has_text=got != ""), plain(got))
 
 
@@ -341,9 +352,9 @@ ONLY_OURS = re.compile(
     "/v1/(acl/(explain|oidc|templated-polic|who-can)"
     "|agent/(connect/(prox|envoy|flows)|dns|leave|metrics/(certificates|proxies|stream)|version)"
     "|connect/ca/(chain|csr|health|rotation|status)|connect/(connections|flows|traffic)"
-    "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|guard|join|node|raft/transfer-leader|revoked|usage)).*"
+    "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|guard|join|node|raft/transfer-leader|revoked|usage|utilization)).*"
     "|/v1/(peering|(ex|im)ported-services|rostra/|internal/(federation-state|ui/(exported-services|metrics-proxy)))"
-    "|/v1/internal/ui/(catalog-overview|gateway-intentions)"
+    "|/v1/internal/ui/(catalog-overview|gateway-intentions|service-topology)"
     "|/v1/internal/page/|/v1/connect/intentions/(explain|lint)"
     "|POST /v1/operator/raft/peer|PUT /v1/agent/service/register/preview|/v1/config/(apply|schema)"
 )

@@ -13,7 +13,7 @@ def generated():
     """The page, with the table as the code has it."""
     rows = ""
     for row in DIFFERENCES:
-        text = row.text.format(id="ID", kind="KIND", where='query parameter: "partition"')
+        text = row.text.format(id="ID", kind="KIND")
         status = "" if row.status == 200 else f"{row.status} "
         rows += f"| `{row.name}` | {row.request} | {row.legacy} | {status}`{text}` |\n"
     return re.sub(re.escape(HEAD) + r"(\|.*\n)*", lambda _: HEAD + rows, PAGE.read_text())

@@ -32,6 +32,7 @@ SEEN = {
     ("agent.cluster.results", "fetch_with_barrier"): "waited for by all who asked the question",
     ("agent.mesh.ads", "_feed"): "waited for by the same function: the stream ends, and Envoy calls again",
     ("agent.http.health", "_state_on_nodes"): "waited for by the same function",
+    ("agent.http.ui", "_any_change"): "waited for by the same function",
     ("agent.registration.local", "done"): "waited for by the caller",
     ("agent.registration.local_files", "_commit"): "gives each who waits its outcome, whatever fails",
     ("agent.http.hot", "_ask"): "hands its connections to the ordinary way, whatever fails",

@@ -35,7 +35,9 @@ def as_in_1_8(value: dict[str, Any]) -> dict[str, Any]:
     if "Weights" in value:  # a service of an agent
         newer = {"Datacenter"}
     elif "StartNode" in value:
-        newer = {"Default"}
+        newer = {"Default", "ServiceMeta"}
+    elif "RootCert" in value:
+        newer = {"DaysRemaining"}
     elif "SNI" in value and "ID" in value:  # a target of a discovery chain
         newer = {"ConnectTimeout"}
     return {name: one for name, one in value.items() if name not in newer}

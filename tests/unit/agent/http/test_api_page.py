@@ -20,6 +20,7 @@ PLACES = {"key": "a", "state": "any", "service": "web", "node": "s1", "session":
 PLACES |= {"entry": "service-defaults", "gateway": "g", "query": 36 * "1"}
 EXPLAINED = {"Candidates", "Explanation"}
 NEEDED = {"/v1/connect/intentions/match": "by=source&name=a", "/v1/connect/intentions/exact": "source=a&destination=b"}
+NEEDED |= {"/v1/internal/ui/service-topology/{service}": "kind="}
 
 
 @pytest.fixture

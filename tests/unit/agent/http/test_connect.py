@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import uuid
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -47,6 +48,7 @@ async def test_roots_name_the_active_one_and_the_trust_domain(api):
                 "Active": True,
                 "PrivateKeyType": "ec",
                 "PrivateKeyBits": 256,
+                "DaysRemaining": ANY,
             }
         ],
     }

@@ -44,7 +44,6 @@ CASES = [
     ("POST acl/logout", "", (403, "Permission denied"), NO_LOGIN),
     ("GET health/connect/web", "", (200, "[]"), (403, "Permission denied")),
     ("GET health/ingress/web?index=999999&wait=1ms", "", (200, "[]"), (403, "Permission denied")),
-    ("GET health/service/web?partition=x", ROOT, (200, "[]"), NO_PARTITION),
 ]
 #: Similar requests whose responses do not depend on the setting.
 SAME = [
@@ -53,6 +52,8 @@ SAME = [
     ("GET health/connect/web", ROOT, (200, "[]")),
     ("GET health/service/web", "", (200, "[]")),
     ("GET health/service/web?partition=default", ROOT, (200, "[]")),
+    ("GET health/service/web?partition=x", ROOT, NO_PARTITION),
+    ("DELETE kv/?recurse&%70artition=x", ROOT, NO_PARTITION),
 ]
 
 

@@ -64,7 +64,7 @@ def refused_definitions(ask: Both) -> None:
         query(Session="adf4238a-882b-9ddc-4a9d-5b6758e4159e"),
         query(Foo=1),
         query(foo=1),
-        query(failover={"Targets": [{"Peer": "p"}]}),
+        query(failover={"Elsewhere": [{"Peer": "p"}]}),
         query(failover={"NearestN": -3}),
         query(DNS={"TTL": "10"}),
         query(DNS={"TTL": "-10s"}),

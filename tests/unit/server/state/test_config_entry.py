@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from itertools import permutations, product
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ from rostra.server.dump import dry_restore
 from rostra.server.state.capture import dump
 from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries, all_entries
 from rostra.server.state.intention import DeleteIntention, IntentionsFor, SetIntention
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.level import LEVEL
 from tests.support.authorizers import Only
 from tests.support.mesh_entries import (
@@ -189,3 +190,10 @@ def test_proxy_api_command_line_and_plan_decide_as_the_naive_model_does(log: Any
                 assert {*product((source, "*"), [to], ("allowed" if allowed else "denied", "changed"))} & effects
         assert not list(plan(policy, Policy(entries, default)))
         before = entries
+
+
+def test_newer_fields_of_gateways_wait_for_level_4(early_log, log):
+    route = {"Kind": "tcp-route", "Name": "r", "Services": [{"Name": "db", "Limits": {"MaxConnections": 1}}]}
+    with pytest.raises(Conflict, match="tcp-route/r: Limits needs level 4"):
+        ChangeEntries((route,)).before_log(SimpleNamespace(tables=early_log.store.tables))
+    assert log.do(ChangeEntries((route,)).before_log(SimpleNamespace(tables=log.store.tables)))
