@@ -13,6 +13,7 @@ import json
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ import pytest
 
 from rostra.agent.config import load
 from rostra.runtime.secret import generate_secret
+from tests.support import forked_agents
 from tests.support.processes import ROSTRA, Processes, eventually, run
 from tests.support.releases import RELEASES
 
@@ -28,12 +30,9 @@ CONFIGURATIONS = {
     for path in sorted((RELEASES / "configurations").glob("*.jsonl"))
     for number, line in enumerate(path.read_text().splitlines(), 1)
 }
-#: Run a command in a network namespace with no way out, in which every IPv4 address is local.
-ISOLATED = [
-    *("unshare", "--net", "--map-root-user", "sh", "-ec"),
-    'ip link set lo up; ip address add 10.0.0.99/32 dev lo; ip route add local default dev lo; exec "$@"',
-    "sh",
-]
+STARTED = [name for name, one in CONFIGURATIONS.items() if "validate_only" not in one]
+BATCHES = 6
+ISOLATED = ["unshare", "--net", "--map-root-user"]
 #: The file that `rostra tls` makes for each key that names one.
 TLS_FILES = {
     "ca_file": "consul-agent-ca.pem",
@@ -52,7 +51,10 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def namespaces() -> None:
-    if not shutil.which("unshare") or subprocess.run([*ISOLATED, "true"], capture_output=True).returncode:
+    if (
+        not all(map(shutil.which, ("unshare", "ip")))
+        or subprocess.run([*ISOLATED, "true"], capture_output=True).returncode
+    ):
         pytest.skip("this user cannot make a network namespace, or `ip` is missing")
 
 
@@ -87,13 +89,24 @@ def test_configuration_is_accepted(
 @pytest.mark.e2e
 @pytest.mark.slow
 @pytest.mark.usefixtures("namespaces")
-@pytest.mark.parametrize("name", [name for name, one in CONFIGURATIONS.items() if "validate_only" not in one])
-def test_agent_starts_with_configuration(name: str, processes: Processes, certificates: Path) -> None:
-    flags = write(CONFIGURATIONS[name], processes.directory, certificates)
-    # Some configurations log warnings only; `-hcl` wins over their files.
-    agent = processes.start([*ISOLATED, *ROSTRA, "agent", *flags, '-hcl=log_level="info"'], cwd=processes.directory)
-    eventually(
-        "the agent runs or has exited", lambda: "agent is running" in agent.log or agent.popen.poll() is not None
-    )
-    assert agent.popen.poll() is None, agent.log
-    agent.kill_tree()
+@pytest.mark.parametrize("batch", range(BATCHES))
+def test_agents_start_with_configurations(batch: int, processes: Processes, certificates: Path) -> None:
+    directories = {name: processes.directory / name.replace(":", "-") for name in STARTED[batch::BATCHES]}
+    agents = []
+    for name, directory in directories.items():
+        directory.mkdir()
+        # Some configurations log warnings only; `-hcl` wins over their files.
+        agents.append(
+            [str(directory), [*write(CONFIGURATIONS[name], directory, certificates), '-hcl=log_level="info"']]
+        )
+    (plan := processes.directory / "agents.json").write_text(json.dumps(agents))
+    starter = processes.start([*ISOLATED, sys.executable, "-P", forked_agents.__file__, plan])
+    for name, directory in directories.items():
+        log = directory / "agent.log"
+        eventually(
+            f"{name} runs",
+            lambda log=log: starter.popen.poll() is not None or forked_agents.RUNNING in log.read_text(),
+            60,
+        )
+    eventually("all agents have stopped", lambda: starter.popen.poll() is not None, 60)
+    assert starter.popen.returncode == 0, starter.log
