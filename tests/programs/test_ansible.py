@@ -1,4 +1,7 @@
-"""The `consul_*` modules of Ansible's community.general collection, each run twice."""
+"""The `consul_*` modules of Ansible's community.general collection, each run twice with ACLs and TLS.
+
+tests/lab/test_ansible_community.py covers what each module creates, changes and removes.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from tests.support.ansible import IS_HERE, Ansible
 
 pytestmark = [
     pytest.mark.programs,
+    pytest.mark.timeout(600),
     pytest.mark.skipif(not (IS_HERE and find_spec("ansible_collections")), reason="needs Ansible: the extra `lab`"),
 ]
 

@@ -57,7 +57,7 @@ def test_lock_keeps_a_second_run_out(site):
 
     assert first.wait(WAIT_S) == 0, first.log
     project.run("plan", "-detailed-exitcode", "-lock-timeout=2m")
-    eventually("no session is left", lambda: not site.api.get("session/list"), WAIT_S)
+    assert site.api.get("kv/state/locked?keys") == ["state/locked"], "the lock's keys are deleted"
 
 
 def test_workspaces_have_separate_states(site):
