@@ -259,6 +259,10 @@ def key_path(key: str) -> str:
 
 def client_for(flags: Mapping[str, Any]) -> Client:
     """The client that these flags and the environment ask for."""
+    for name, what in (("partition", "admin partitions"), ("namespace", "namespaces")):
+        variable = f"CONSUL_{name.upper()}"  # if it were ignored, the command would act on other data than was meant
+        if os.environ.get(variable, "").lower() not in ("", "default"):
+            raise Failed(f"{variable} is not supported: there are no {what}; unset it or set it to default")
     try:
         token = choose_token(os.environ, flags["token"] or "", flags["token-file"] or "")
     except InputError as e:

@@ -36,6 +36,8 @@ def as_in_1_8(value: dict[str, Any]) -> dict[str, Any]:
         newer = {"Datacenter"}
     elif "StartNode" in value:
         newer = {"Default", "ServiceMeta"}
+    elif "vsn_max" in value:  # the tags of a member, which also have Rostra's version
+        newer = {"rostra"}
     elif "RootCert" in value:
         newer = {"DaysRemaining"}
     elif "SNI" in value and "ID" in value:  # a target of a discovery chain
