@@ -231,7 +231,7 @@ class _Nodes(_Watched):
         if not found:
             return None
         row = read_row(NodeRow, self._live.rows[found[0]])
-        return Node(row.name, row.datacenter or self._datacenter, row.address, row.meta)
+        return Node(row.name, row.datacenter or self._datacenter, row.address, row.meta, row.tagged_addresses)
 
     def has_below(self, name: str) -> bool:
         self._update()
@@ -391,6 +391,9 @@ class _Service(_Watched):
 def make_instance(row: Any, datacenter: str) -> Instance:
     """An instance from a row of `health.service`: (node, service, checks of both)."""
     node, service = read_row(NodeRow, row[0]), read_row(ServiceRow, row[1])
+    tagged: dict[str, Any] = node.tagged_addresses
+    if service.address:
+        tagged = {name: one.get("address") for name, one in service.tagged_addresses.items() if type(one) is dict}
     return Instance(
         node.name,
         node.datacenter or datacenter,
@@ -403,6 +406,8 @@ def make_instance(row: Any, datacenter: str) -> Instance:
         weight_passing=service.weight_passing,
         weight_warning=service.weight_warning,
         row=row,
+        ipv4=tagged.get("lan_ipv4"),
+        ipv6=tagged.get("lan_ipv6"),
     )
 
 

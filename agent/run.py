@@ -243,7 +243,7 @@ async def _serve(config: Config, core: CoreProcess | None, read: Callable[[Confi
         notify.stopping()
         if stopped_by == {RESTART_SIGNAL}:
             await running.announce_restart()
-        elif signal.SIGTERM in stopped_by and running.leaves_at_the_end:
+        elif running.leaves_at(stopped_by):
             await running.leave_at_the_end()
         return running.status
     finally:

@@ -14,6 +14,7 @@ import errno
 import gc
 import os
 import resource
+import signal
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -219,7 +220,7 @@ class RunningAgent:
             id=node_id,
             address=address,
             datacenter=config.datacenter,
-            tagged_addresses={k: address for k in ("lan", "lan_ipv4", "wan", "wan_ipv4")},
+            tagged_addresses=config.node_addresses,
             meta=node_meta(config.consul_api, config.node_meta),
         )
         tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
@@ -564,9 +565,12 @@ class RunningAgent:
         log.info("the node has left, the agent ends")
         self._give_up()
 
-    @property
-    def leaves_at_the_end(self) -> bool:
-        return self.config.leave_on_terminate and not self.config.dev and self._sync is not None
+    def leaves_at(self, signals: set[int]) -> bool:
+        """Whether the node leaves the cluster when these signals stop it."""
+        is_asked = (signal.SIGTERM in signals and self.config.leave_on_terminate) or (
+            signal.SIGINT in signals and not self.config.skip_leave_on_interrupt
+        )
+        return is_asked and not self.config.dev and self._sync is not None
 
     async def leave_at_the_end(self) -> None:
         """Take this node out of the cluster, because it is terminated. Says why where that cannot be."""

@@ -199,13 +199,13 @@ def _address_records(found: Sequence[Instance] | Sequence[Node], qtype: int, ttl
     hosts: dict[str, Record] = {}
     any_address = False
     for thing in found:
-        ip = thing.ip
-        if ip:
+        if thing.ip:
             any_address = True
-            rtype = TYPE_A if len(ip) == 4 else TYPE_AAAA
-            if qtype in (rtype, TYPE_ANY) and ip not in addresses:
-                weight = thing.weight if isinstance(thing, Instance) else 1
-                addresses[ip] = Record(owner_is_question(rtype, ttl_s, ip), weight)
+            for ip in thing.ips or (thing.ip,):
+                rtype = TYPE_A if len(ip) == 4 else TYPE_AAAA
+                if qtype in (rtype, TYPE_ANY) and ip not in addresses:
+                    weight = thing.weight if isinstance(thing, Instance) else 1
+                    addresses[ip] = Record(owner_is_question(rtype, ttl_s, ip), weight)
         elif thing.host not in hosts and (target := _host_or_none(thing.host)):
             hosts[thing.host] = Record(owner_is_question(TYPE_CNAME, ttl_s, target), target=target)
     if any_address:

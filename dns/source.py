@@ -17,6 +17,17 @@ from rostra.wire.address import pack_address
 Status = Literal["passing", "warning", "critical"]
 
 
+def _packed_ips(address: str, ipv4: object, ipv6: object) -> tuple[bytes, ...]:
+    """Return what A and AAAA queries get, if a tagged address makes that differ from `address` alone; else nothing."""
+    if not ipv6 and (not ipv4 or ipv4 == address):
+        return ()
+    by_size = {len(ip := pack_address(address)): ip}
+    for size, tagged in ((4, ipv4), (16, ipv6)):
+        if isinstance(tagged, str) and len(ip := pack_address(tagged)) == size:
+            by_size[size] = ip
+    return tuple(filter(None, by_size.values()))
+
+
 class Instance:
     """One instance of a service as DNS needs it. Immutable by custom; derived once because it is read often."""
 
@@ -26,6 +37,7 @@ class Instance:
         "has_own_address",
         "host",
         "ip",
+        "ips",
         "node",
         "port",
         "ports",
@@ -49,14 +61,21 @@ class Instance:
         weight_passing: int = 1,
         weight_warning: int = 1,
         row: Any = None,
+        ipv4: object = None,
+        ipv6: object = None,
     ) -> None:
-        """`row`: what the source made it of, for its prepared queries. `ports`: by lower-case name."""
+        """`row`: what the source made it of, for its prepared queries. `ports`: by lower-case name.
+
+        `ipv4`, `ipv6`: the tagged addresses `lan_ipv4` and `lan_ipv6` of the service, or of the node if the service
+        has no address.
+        """
         self.row = row
         self.node = node
         self.datacenter = datacenter
         self.has_own_address = bool(address)
         reached_at = address or node_address
         self.ip = pack_address(reached_at)
+        self.ips = _packed_ips(reached_at, ipv4, ipv6) if self.ip else ()
         self.host = "" if self.ip else reached_at
         self.port = min(max(port, 0), 65535)
         self.ports = ports
@@ -70,12 +89,20 @@ class Instance:
 class Node:
     """One node: its address and its metadata. `ip` is empty and `host` set where the address is a name."""
 
-    __slots__ = ("datacenter", "host", "ip", "meta", "name")
+    __slots__ = ("datacenter", "host", "ip", "ips", "meta", "name")
 
-    def __init__(self, name: str, datacenter: str, address: str, meta: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        name: str,
+        datacenter: str,
+        address: str,
+        meta: Mapping[str, str] | None = None,
+        tagged: Mapping[str, str] = {},
+    ) -> None:
         self.name = name
         self.datacenter = datacenter
         self.ip = pack_address(address)
+        self.ips = _packed_ips(address, tagged.get("lan_ipv4"), tagged.get("lan_ipv6")) if self.ip else ()
         self.host = "" if self.ip else address
         self.meta = dict(meta or {})
 

@@ -64,6 +64,20 @@ def _with_fallback(kind: Kind, replacement: Any, consequence: str) -> Kind:
     return kind._replace(read=read, parse=read)
 
 
+def advertised(version: int = 0) -> Kind:
+    """An address that others can connect to, of this IP version if one is given."""
+
+    def read(value: Any) -> str:
+        address: str = ADDRESS.read(value)
+        if address in values.ANY_ADDRESS:
+            raise ValueError("cannot be 0.0.0.0, :: or [::]")
+        if address and version and version != (6 if ":" in address else 4):
+            raise ValueError(f"{address} is not an IPv{version} address")
+        return address
+
+    return ADDRESS._replace(read=read, parse=read)
+
+
 def list_of(read_one: Callable[[str], list[Any]]) -> Kind:
     """A list of strings, each of which stands for any number of items."""
 

@@ -107,10 +107,6 @@ IGNORED: tuple[Ignored, ...] = (
         " federation_state_anti_entropy_sync_interval peering.* -retry-interval-wan -retry-max-wan"
         " -serf-wan-allowed-cidrs -serf-wan-bind -serf-wan-port",
         "no WAN port is opened, and no other datacenter or peer can connect"),
-    unsupported(
-        "advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 advertise_addr_ipv4 advertise_addr_ipv6"
-        " tagged_addresses.* -advertise-wan",
-        "all tagged addresses of a node are its `advertise_addr`"),
     unsupported("partition", "there are no admin partitions: this node shares catalog and ACLs with all others",
         _other_than("", "default")),
     unsupported("segment segments -segment", "there are no network segments: every node must reach every server"),
@@ -125,9 +121,6 @@ IGNORED: tuple[Ignored, ...] = (
     unsupported("reconnect_timeout advertise_reconnect_timeout",
         "a failed node is not removed after this time: use `rostra force-leave -prune`"),
     unsupported("server_rejoin_age_max", "a server may start however long it was down"),
-    unsupported("skip_leave_on_interrupt",
-        "SIGINT stops an agent without leaving the cluster: use `leave_on_terminate` or `rostra leave`",
-        _other_than(True)),
     unsupported("leave_drain_time", "write it as `performance.leave_drain_time`"),
     harmless("rejoin_after_leave -rejoin", "an agent always joins its cluster when it starts"),
     harmless("disable_host_node_id -disable-host-node-id", "the node ID is random, and kept in the data directory"),

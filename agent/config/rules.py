@@ -25,6 +25,7 @@ _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12
 #: The last label has a letter, so that a mistyped address is not taken for a name.
 _HOST_NAME = re.compile(r"(?:[\w-]{1,63}\.){0,32}(?=[\w-]*[A-Za-z])[\w-]{1,63}\.?", re.ASCII)
 RECURSORS_PER_NAME_MAX = 4
+TAGGED_ADDRESSES_MAX, TAGGED_CHARS_MAX = 64, 255
 #: What every answer begins with must not end it, nor begin another one.
 _HEADER = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+: [\t -~\xa0-\xff]*")
 
@@ -33,6 +34,7 @@ def settle(found: Found) -> None:
     _settle_names(found)
     _settle_servers(found)
     _settle_addresses(found)
+    _settle_tagged_addresses(found)
     _settle_joins(found)
     _settle_acls(found)
     _settle_rest(found)
@@ -160,6 +162,17 @@ def _settle_addresses(found: Found) -> None:
         found.warnings.append(
             f"-dev is open to everyone who can reach {', '.join(exposed)}: no access control, state in memory"
         )
+
+
+def _settle_tagged_addresses(found: Found) -> None:
+    given = found.values["tagged_addresses"]
+    texts = [*given, *given.values()]
+    if len(given) > TAGGED_ADDRESSES_MAX or not all(
+        len(one) <= TAGGED_CHARS_MAX and one.isprintable() for one in texts
+    ):
+        found.values["tagged_addresses"] = {}
+        limits = f"{TAGGED_ADDRESSES_MAX} entries, with names and values of {TAGGED_CHARS_MAX} printable characters"
+        found.malformed(*found.origin("tagged_addresses"), f"may have at most {limits}")
 
 
 def _settle_joins(found: Found) -> None:

@@ -13,7 +13,7 @@ from dataclasses import MISSING, dataclass, field, fields
 from functools import partial
 from typing import Any, NamedTuple
 
-from rostra.agent.config.addresses import ADDRESS, ADDRESSES, HOSTS, JOIN_ADDRESS, LISTEN_ADDRESSES
+from rostra.agent.config.addresses import ADDRESS, ADDRESSES, HOSTS, JOIN_ADDRESS, LISTEN_ADDRESSES, advertised
 from rostra.agent.config.joins import RETRY_JOINS, START_JOINS, JoinSource
 from rostra.agent.config.tolerant import (
     COMMA_SEPARATED,
@@ -153,6 +153,16 @@ class Config:
     bind_addr: str = setting("0.0.0.0", ADDRESS, "bind_addr", "bind", "Address for cluster communication.")
     advertise_addr: str = setting("", ADDRESS, "advertise_addr", "advertise",
         "Address that other nodes are told. Default: -bind, or this host's private address.")
+    advertise_ipv4: str = setting("", advertised(4), "advertise_addr_ipv4", "",
+        "The tagged address lan_ipv4, which DNS gives for A queries.")
+    advertise_ipv6: str = setting("", advertised(6), "advertise_addr_ipv6", "",
+        "The tagged address lan_ipv6, which DNS gives for AAAA queries.")
+    advertise_wan: str = setting("", advertised(), "advertise_addr_wan", "advertise-wan",
+        "The tagged address wan. Default: -advertise.")
+    advertise_wan_ipv4: str = setting("", advertised(4), "advertise_addr_wan_ipv4", "", "The tagged address wan_ipv4.")
+    advertise_wan_ipv6: str = setting("", advertised(6), "advertise_addr_wan_ipv6", "", "The tagged address wan_ipv6.")
+    tagged_addresses: dict[str, str] = setting({}, TEXT_MAP, "tagged_addresses", "",
+        "More addresses of this node in the catalog, by name.")
     client_addrs: tuple[str, ...] = setting(("127.0.0.1",), ADDRESSES, "client_addr", "client",
         "Addresses for HTTP and DNS, with spaces between them.")
     unix_user: str = setting("", TEXT, "unix_sockets.user", "", "Owner of unix sockets for HTTP: a name or number.")
@@ -381,6 +391,8 @@ class Config:
         "So much of the disk the flows of this host may take; 0: none are counted.")
     leave_on_terminate: bool = reloadable(False, SWITCH, "leave_on_terminate", "",
         "Take the node out of the cluster at SIGTERM, and not only stop.")
+    skip_leave_on_interrupt: bool = reloadable(True, QUOTABLE_SWITCH, "skip_leave_on_interrupt", "",
+        "With false, take the node out of the cluster at SIGINT, and not only stop.")
     leave_drain_s: float = reloadable(0.0, duration_up_to(float("inf"), 0, may_be_zero=True),
         "performance.leave_drain_time", "",
         "How long a node that leaves goes on serving, after its services were taken out of all answers.")
@@ -467,6 +479,19 @@ class Config:
     writer: Writer | None = None
     #: Each file and directory that was read, with its `stamp` from before the reading.
     sources: tuple[tuple[str, object], ...] = field(default=(), compare=False)
+
+    @property
+    def node_addresses(self) -> dict[str, str]:
+        """All tagged addresses of this node. As in Consul, the advertised ones override `tagged_addresses`."""
+        lan = self.advertise_addr or self.bind_addr
+        tagged = dict(self.tagged_addresses)
+        for name, address, ipv4, ipv6 in (
+            ("lan", lan, self.advertise_ipv4, self.advertise_ipv6),
+            ("wan", self.advertise_wan or lan, self.advertise_wan_ipv4, self.advertise_wan_ipv6),
+        ):
+            tagged |= {name: address, f"{name}_ipv{6 if ':' in address else 4}": address}
+            tagged |= {tag: one for tag, one in ((f"{name}_ipv4", ipv4), (f"{name}_ipv6", ipv6)) if one}
+        return dict(sorted(tagged.items()))
 
     @property
     def has_page(self) -> bool:

@@ -19,6 +19,8 @@ from rostra.agent.definitions.values import DURATION, PORT, SWITCH, TEXT, TEXTS,
 IGNORED_IF_MALFORMED = frozenset(
     """
     acl.tokens.agent_master acl.tokens.agent_recovery acl_agent_master_token
+    advertise_addr_ipv4 advertise_addr_ipv6 advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6
+    skip_leave_on_interrupt tagged_addresses -advertise-wan
     auto_encrypt auto_encrypt.allow_tls auto_encrypt.dns_san auto_encrypt.ip_san auto_encrypt.tls auto_reload_config
     autopilot.cleanup_dead_servers autopilot.last_contact_threshold autopilot.max_trailing_logs autopilot.min_quorum
     autopilot.server_stabilization_time enable_agent_tls_for_checks enable_syslog

@@ -185,7 +185,7 @@ def _text(value: Any) -> str:
 
 
 def _debug_config(agent: Agent, is_server: bool) -> Json:
-    config, own = agent.config, _own_address(agent.config)
+    config = agent.config
     return {
         **{name: show(config) for name, show in _SETTINGS.items()},
         "NodeID": agent.node_id,
@@ -193,7 +193,7 @@ def _debug_config(agent: Agent, is_server: bool) -> Json:
         "Datacenter": agent.datacenter,
         "PrimaryDatacenter": agent.datacenter,
         "ServerMode": is_server,
-        "TaggedAddresses": dict.fromkeys(("lan", "lan_ipv4", "wan", "wan_ipv4"), own),
+        "TaggedAddresses": config.node_addresses,
         "Version": _announced(agent),
         "VersionPrerelease": "",
         "RostraVersion": __version__,
@@ -218,7 +218,7 @@ _SETTINGS: dict[str, Callable[[Config], Any]] = {
     "ACLsEnabled": lambda c: c.acl_enabled,
     "ACLDefaultPolicy": lambda c: c.acl_default_policy,
     "AdvertiseAddrLAN": lambda c: c.advertise_addr,
-    "AdvertiseAddrWAN": lambda c: c.advertise_addr,
+    "AdvertiseAddrWAN": lambda c: c.advertise_wan or c.advertise_addr,
     "AllowWriteHTTPFrom": lambda c: c.allow_write_http_from,
     "BindAddr": lambda c: c.bind_addr,
     "Bootstrap": lambda c: c.bootstrap,

@@ -294,3 +294,27 @@ def test_vault_without_tls_is_an_exposure():
     vault = 'address = "http://10.0.0.2:8200" token = "t" root_pki_path = "p"'
     (exposure,) = of(f'connect {{ ca_provider = "vault" ca_config {{ {vault} }} }}', "-server").exposures
     assert "Vault is reached without TLS" in exposure
+
+
+@pytest.mark.parametrize(
+    ("text", "tagged"),
+    [
+        ('advertise_addr = "fd00::1"', dict.fromkeys(("lan", "lan_ipv6", "wan", "wan_ipv6"), "fd00::1")),
+        (
+            'advertise_addr_ipv4 = "10.0.0.1" advertise_addr_wan = "fd00::2" tagged_addresses { lan = "x" }',
+            {"lan": "127.0.0.1", "lan_ipv4": "10.0.0.1", "wan": "fd00::2", "wan_ipv6": "fd00::2"},
+        ),
+    ],
+)
+def test_tagged_addresses_follow_the_advertised_ones(text, tagged):
+    assert of(text).node_addresses == tagged
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("advertise_addr_ipv6", "10.0.0.1"), ("advertise_addr_wan", "0.0.0.0"), ("tagged_addresses", {"a": "x" * 256})],
+)
+def test_unusable_tagged_address_is_ignored_with_a_warning(key, value):
+    config = of(nested(key, value).replace('"a":', '"a" ='))
+    assert config.node_addresses == of("").node_addresses
+    assert config.concerns[0].endswith("it is ignored")
