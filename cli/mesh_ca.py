@@ -99,6 +99,8 @@ def _follow(call: Call) -> int:
 
 def _say_status(found: dict[str, Any]) -> None:
     say(f"Provider: {found['Provider']}", f"Health:   {found['Health']}")
+    if found["Step"]:
+        say(f"Step:     {found['Step']}")
     for alarm in found["Alarms"]:
         say(f"  {alarm}")
     for warning in found.get("Warnings", ()):
