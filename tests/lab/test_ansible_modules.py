@@ -150,7 +150,7 @@ def test_entries_are_written_in_any_order_and_go_with_their_owner(ansible: Ansib
         entries("shop", router, defaults, check_mode=True),
         *[entries("shop", router, defaults)] * 2,
         entries("other", defaults),
-        entries("shop", defaults, router | {"Route": []}),
+        entries("shop", defaults, router | {"Route": [{"Match": {"HTTP": {"PathPrefix": "/"}}}]}),
         entries("other"),
         entries("shop"),
     )
