@@ -55,7 +55,7 @@ check: venv  ## lint and types
 check-ansible:  ## the collection by ansible-lint's production profile, and by ansible-test sanity
 	@sh deploy/ansible/tests/check.sh
 
-docs: venv  ## the tables of docs/api.md and docs/config-entries.md, from the code
+docs: venv  ## the tables of docs/reference/api.md and docs/reference/config-entries.md, from the code
 	@$(VENV)/bin/python -m tests.support.api_page
 	@$(VENV)/bin/python -m tests.support.entries_page
 

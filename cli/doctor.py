@@ -222,6 +222,6 @@ COMMANDS = {
         takes=0,
         text="Run it as root, or as the user who runs the agent, which need not run. Nothing is changed.\n"
         "The exit status is 0 where nothing is wrong, 1 where something is, and 2 where it may not look.\n"
-        "docs/doctor.md explains each test.",
+        "docs/operate/troubleshooting.md explains each test.",
     )
 }

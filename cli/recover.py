@@ -96,7 +96,7 @@ COMMANDS = {
         text=_DIRECTORIES
         + """
 Give all there are. Nothing is changed. With -format=json it says what is in each directory, and compares nothing.
-docs/recovery.md has the whole story.
+docs/operate/quorum-recovery.md has the whole story.
 """,
     ),
     "apply": Command(
@@ -113,7 +113,8 @@ docs/recovery.md has the whole story.
         + """
 The other DIRs are compared with the kept one: give all there are. Entries that another one has are given up only where
 -lose names its server. Each member but the kept one must be among the DIRs and its log agree. Empty the servers whose
-data is lost, and add them afterwards (rostra operator raft add-peer). docs/recovery.md has the whole story.
+data is lost, and add them afterwards (rostra operator raft add-peer). docs/operate/quorum-recovery.md has the whole
+story.
 """,
     ),
 }

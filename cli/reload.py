@@ -24,7 +24,7 @@ COMMANDS = {
         reach="agent",
         text="""
 A faulty file changes nothing, and is named. Settings that need a restart are named, too;
-docs/configuration.md lists the others.""",
+docs/reference/configuration.md lists the others.""",
         takes=0,
     )
 }

@@ -185,7 +185,7 @@ users have in the state, with every value: only its owner can read it. The keys 
         takes=1,
         text="""
 All that users have in the state now is replaced, at one index, on all servers. A file that is not as it was saved is
-refused, and nothing changes. docs/operations.md says how a lost cluster is built anew from it.""",
+refused, and nothing changes. docs/operate/backup.md says how a lost cluster is built anew from it.""",
     ),
     "inspect": Command(
         "snapshot inspect [options] FILE",

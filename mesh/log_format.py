@@ -62,7 +62,7 @@ def faults(logs: Json) -> Iterator[str]:
     known = {*KEY_OF, *extras(logs)}
     for match in _operators(logs):
         if match[1].upper() not in known:
-            yield f"{match[0][:64]} in column {match.start() + 1} cannot be logged: docs/observe.md has the operators"
+            yield f"{match[0][:64]} in column {match.start() + 1} cannot be logged: see docs/guides/observability.md"
 
 
 def filled(form: Any, line: Json, levels: int = 8) -> Any:

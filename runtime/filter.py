@@ -5,7 +5,8 @@
 
 `compiled` makes a test of an expression. `Fields` say what the objects may be asked for. Expressions come from
 strangers: length and depth are bounded, and patterns take linear time (RE2). Language and rules are those of
-https://developer.hashicorp.com/consul/api-docs/features/filtering; docs/differences.md says where they differ.
+https://developer.hashicorp.com/consul/api-docs/features/filtering; docs/reference/differences.md says where they
+differ.
 """
 
 from __future__ import annotations

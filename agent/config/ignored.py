@@ -2,8 +2,8 @@
 
 Each has a reason. A harmless key changes nothing that its user relies on; one warning lists all of them. An unsupported
 key gets a warning of its own, which `rostra doctor` repeats, whenever its value asks for something that Rostra does not
-do. `x.*` is the block `x` with anything in it, and `x_*` any key with that prefix. docs/configuration.md shows this
-table, and a test compares the two.
+do. `x.*` is the block `x` with anything in it, and `x_*` any key with that prefix. docs/reference/configuration.md
+shows this table, and a test compares the two.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ Form = Type | Table | Many | MapOf
 
 
 def fields(form: Form, names: str = "", known: Known = Known.EVERYWHERE, **helped: str) -> tuple[Field, ...]:
-    """`helped`: fields with what docs/configuration.md says of them, as it does of all that files and agents know."""
+    """Make fields of one form. `helped` maps further field names to their help in the configuration reference."""
     told = dict.fromkeys(names.split(), "") | helped
     return tuple(Field(name, api_name(name), form, known, help) for name, help in told.items())
 
@@ -294,7 +294,7 @@ WATCH = Table(
     fields(Type.TEXT, handler="the handler as a line for `$SHELL`", handler_type="`script` (default) or `http`"),
     fields(HTTP_HANDLER, http_handler_config="the handler of type `http`, see below"),
 )
-#: What docs/configuration.md explains.
+#: What docs/reference/configuration.md explains.
 EXPLAINED = {
     "service": SERVICE,
     "check": CHECK,

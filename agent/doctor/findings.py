@@ -1,6 +1,7 @@
 """Which tests there are, and what the facts say to each. Pure.
 
-A test is a sentence that is true on a healthy host. Its name is for programs and never changes; docs/doctor.md has them
+A test is a sentence that is true on a healthy host. Its name is for programs and never changes;
+docs/operate/troubleshooting.md has them
 all. One fault has one line: what only follows from another fault is not told (`because`).
 """
 

@@ -1,4 +1,4 @@
-"""The flow ledger of one host: see docs/adr/0026-flows-stay-where-they-arise.md.
+"""The flow ledger of one host: see docs/internals/adr/0026-flows-stay-where-they-arise.md.
 
 pipes       Envoy's access log, through a FIFO
 lines       a line of it → a flow and its counts

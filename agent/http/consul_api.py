@@ -1,7 +1,8 @@
 """The responses that changed between Consul 1.8 and 1.22, and the choice between them by the setting `consul_api`.
 
 Handlers and servers always answer as 1.8 does. `respond` runs a handler, looks its outcome up in `DIFFERENCES`, counts
-a match, and with "1.22" replaces the response. The table in docs/consul-api.md is generated from `DIFFERENCES`.
+a match, and with "1.22" replaces the response. The table in docs/reference/consul-api.md is generated from
+`DIFFERENCES`.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A field or parameter that nobody reads is refused where Consul refuses it. Where Consul ignores it, so does Rostra, and
 the answer says so in `X-Rostra-Warning`. An unknown field with an empty value is always ignored in that way. What a
 route does not declare, its handler does not see. `ns` is declared by the routes where Consul's own edition without
-namespaces refuses it. docs/api.md is made of these declarations.
+namespaces refuses it. docs/reference/api.md is made of these declarations.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ MODES, BLOCKING = frozenset(("stale", "consistent")), frozenset(("index", "wait"
 #: Every read may be asked with these: clients add them to all, and `read_options` looks whether they make sense.
 _OF_READS = MODES | BLOCKING | {"cached"}
 
-#: What parameters mean, for docs/api.md. Where a route means something else by a name, its handler's docstring says so.
+#: What parameters mean, for docs/reference/api.md. Where a route means something else by a name, its handler's
+#: docstring says so.
 MEANINGS = {
     "acquire": "the session that is to hold the lock on the key",
     "actor": "part of the AccessorID or node that wrote",

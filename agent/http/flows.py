@@ -1,4 +1,4 @@
-"""`/v1/connect/flows`: who has called whom, and what other intentions would make of it. See docs/observe.md."""
+"""`/v1/connect/flows`: who has called whom, and what other intentions would make of it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class _Gathered(NamedTuple):
 
 async def read(request: Request, agent: Agent) -> Response:
     """Calls between services, summed up `by` some of their fields; `service` is at either end. See
-    [observe.md](observe.md#flows).
+    [observability.md](../guides/observability.md#flows).
 
     Better: Consul has numbers only from Prometheus, and none of what was denied.
     """

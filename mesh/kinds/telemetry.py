@@ -130,7 +130,8 @@ _LOGS = Block(
 )
 TELEMETRY = Kind(
     "telemetry",
-    "Traces and access logs of the service of this name, or with the name `global` of all: see [observe](observe.md).",
+    "Traces and access logs of the service of this name, or with the name `global` of all: "
+    "see [observability](../guides/observability.md).",
     Field("Backend", _BACKEND, "Where agents send to. Only in `global`."),
     Field("Tracing", _TRACING, "A field of a service counts before that of `global`."),
     Field("AccessLogs", _ACCESS_LOGS, "In place of those of proxy-defaults. Only `global` says where to, and how."),

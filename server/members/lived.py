@@ -212,7 +212,7 @@ def noted_places(directory: Path) -> list[Place]:
 
 def _dump(lived: Lived) -> bytes:
     data = {
-        "what": "A server has lived here. Do not remove, copy or restore this file alone: see docs/operations.md",
+        "what": "A server has lived here. Do not remove, copy or restore this file alone: see docs/operate/nodes.md",
         "format": FORMAT,
         "cluster_id": lived.cluster_id,
         "node_id": lived.node_id,

@@ -1,4 +1,4 @@
-"""Tokens and gateways with real Envoys, by the examples of docs/traffic.md."""
+"""Tokens and gateways with real Envoys, by the examples of docs/guides/traffic.md."""
 
 from __future__ import annotations
 

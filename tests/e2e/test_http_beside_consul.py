@@ -7,7 +7,7 @@ makes a request of each, `<x*600>` is 600 times x. Indented lines below it say m
     keep NAME                   `$NAME` is from now on the `ID` of the answer, on each side its own
     keep NAME from FIELD        the same of another field, or of a header
     await STATUS                repeat the request until both answer with this status, and only then compare
-    differs in ASPECTS: ROW     known to differ; ROW begins a row of docs/differences.md that gives the reason
+    differs in ASPECTS: ROW     known to differ; ROW begins a row of docs/reference/differences.md that gives the reason
 
 An unknown difference fails the test, and so does a known one that is gone. So the share of equal answers follows
 from the files alone, and is the same in every run.
@@ -342,7 +342,9 @@ def test_nearly_all_answers_are_equal(beside: Beside, record_property: Callable[
 
 
 def test_every_known_difference_has_its_row_in_the_docs() -> None:
-    rows = [line[2:] for line in (REPO / "docs/differences.md").read_text().splitlines() if line.startswith("| ")]
+    rows = [
+        line[2:] for line in (REPO / "docs/reference/differences.md").read_text().splitlines() if line.startswith("| ")
+    ]
     whys = {scripted.why for file in FILES + CLOSED for scripted in requests(file.read_text()) if scripted.differs}
     assert not [why for why in {*whys, *HEADERS.values()} if not why or not any(row.startswith(why) for row in rows)]
 

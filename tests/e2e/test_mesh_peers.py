@@ -54,7 +54,7 @@ def greeting(host: str, port: int) -> str:
 
 def test_the_example_of_the_docs_answers_whom_the_intentions_allow(mesh: Mesh, module_processes: Processes) -> None:
     agent, port = mesh.agent, free_port(mesh.agent.host)
-    (example,) = re.findall(r"```python\n(.*?)```", (REPO / "docs/mesh.md").read_text(), re.DOTALL)
+    (example,) = re.findall(r"```python\n(.*?)```", (REPO / "docs/guides/mesh.md").read_text(), re.DOTALL)
     program = example.replace('"0.0.0.0", 8443', f"{agent.host!r}, {port}")
     running = module_processes.start([sys.executable, "-P", "-c", program], env={"CONSUL_HTTP_ADDR": agent.api.address})
     register_native(agent, "greeter", port)

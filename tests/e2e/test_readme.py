@@ -1,4 +1,4 @@
-"""Run the commands of docs/tour.md and compare their output with the page; run the README's demo once.
+"""Run the commands of docs/get-started/tour.md and compare their output with the page; run the README's demo once.
 
 A fenced `sh` block is run when an HTML comment that begins with `tested` stands right above it; a `text` block right
 below it is its answer, in which numbers and the width of columns may differ. Where a reader sleeps for a second, the
@@ -59,7 +59,7 @@ def test_only_tested_blocks_are_found_with_their_answers() -> None:
 def test_tour_commands_print_what_the_page_says(processes: Processes) -> None:
     # A reader uses the defaults; here they must not meet another run's, nor what this machine runs.
     mine = f"127.{192 + os.getpid() // 256 % 63}.{os.getpid() % 256}."
-    text = re.sub(r"\b127\.0\.[07]\.", mine, (REPO / "docs" / "tour.md").read_text())
+    text = re.sub(r"\b127\.0\.[07]\.", mine, (REPO / "docs/get-started/tour.md").read_text())
     found = blocks(text.replace("rostra agent -dev", f"rostra agent -dev -bind={mine}1 -client={mine}1"))
     assert found, "no block of the tour is marked as tested"
     work = processes.directory / "readme"
@@ -82,7 +82,7 @@ def test_tour_commands_print_what_the_page_says(processes: Processes) -> None:
 
 
 def test_the_units_and_the_configuration_of_the_operators_page_are_whole(processes: Processes) -> None:
-    page = (REPO / "docs" / "operations.md").read_text()
+    page = (REPO / "docs/operate/systemd.md").read_text()
     work = processes.directory / "host"
     work.mkdir()
     (hcl,) = re.findall(r"^```hcl\n(server .*?)^```", page, re.MULTILINE | re.DOTALL)

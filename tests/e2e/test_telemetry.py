@@ -375,7 +375,9 @@ def test_the_example_sends_writes_logs_and_metrics_of_a_client_and_its_server(
     cluster.wait_until_healthy()
     client = cluster.agents["c1"]
     with closing(Collector(client.host)) as collector:
-        blocks = re.findall(r'```hcl\n(Kind = "telemetry".*?)```', (REPO / "docs/observe.md").read_text(), re.DOTALL)
+        blocks = re.findall(
+            r'```hcl\n(Kind = "telemetry".*?)```', (REPO / "docs/guides/observability.md").read_text(), re.DOTALL
+        )
         for i, block in enumerate(blocks):
             (tmp_path / f"{i}.hcl").write_text(block.replace("http://127.0.0.1:4318", collector.url))
         write(client, *read_files([str(tmp_path)]).entries.values())

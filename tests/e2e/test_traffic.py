@@ -1,4 +1,4 @@
-"""Traffic through real Envoys that an agent runs: the examples of docs/traffic.md, and the commands around them."""
+"""Traffic through real Envoys that an agent runs: the examples of the traffic guides, and related commands."""
 
 from __future__ import annotations
 

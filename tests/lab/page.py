@@ -1,4 +1,4 @@
-"""docs/operate.md, as its readers follow it: each section's commands, in their order."""
+"""docs/operate/ansible.md, as its readers follow it: each section's commands, in their order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from tests.lab.conftest import Ansible
 from tests.support.processes import REPO
 
-PAGE = REPO / "docs/operate.md"
+PAGE = REPO / "docs/operate/ansible.md"
 _EXPORT = "CONSUL_HTTP_TOKEN_FILE=/etc/rostra/management-token"
 #: What the fixtures `wheelhouse` and `installed` do.
 PREPARING = ("make ", "ansible-galaxy ")

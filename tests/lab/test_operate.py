@@ -1,4 +1,4 @@
-"""docs/operate.md, command by command, on one cluster: each test goes on with what the one before has left."""
+"""docs/operate/ansible.md, command by command, on one cluster: each test goes on with what the one before has left."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The mutants: for each hazard of docs/raft.md, the rule against it switched off, and the tests that must notice.
+"""The mutants: for each hazard of docs/internals/raft.md, the rule against it switched off, and the tests that must notice.
 
 A mutant is a replacement of exact text in one file of the product; each text must be there exactly once. Where a rule
 moves, its mutant moves with it. `tests` are pytest node ids; `seeds`, where there are any, are those of the simulator,

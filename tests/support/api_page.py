@@ -1,4 +1,4 @@
-"""The tables of docs/api.md, from the routes: `make docs` writes them, and a test compares them.
+"""The tables of docs/reference/api.md, from the routes: `make docs` writes them, and a test compares them.
 
 A route has its declaration (`Route` and `parameters` in agent/http) and the docstring of its handler: what it does, and
 behind `Better: ` what Consul lacks. Meanings of parameters stand in declared.py. Rights are followed from the code.
@@ -18,7 +18,7 @@ from rostra.agent.http.declared import BLOCKING, EVERYWHERE, MEANINGS, MODES
 from rostra.agent.http.routing import Route
 from tests.support.rights import rights_of
 
-PAGE = Path(__file__).parents[2] / "docs" / "api.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/api.md"
 #: What stands above it in the page is written by hand.
 BEGIN = "<!-- Below this line `make docs` writes, from the routes. -->\n"
 

@@ -1,11 +1,11 @@
-"""The table in docs/consul-api.md. Run `python -m tests.support.consul_api_page` to write it."""
+"""The table in docs/reference/consul-api.md. Run `python -m tests.support.consul_api_page` to write it."""
 
 import re
 from pathlib import Path
 
 from rostra.agent.http.consul_api import DIFFERENCES
 
-PAGE = Path(__file__).parents[2] / "docs/consul-api.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/consul-api.md"
 HEAD = '| name | request | `"1.8"` | `"1.22"` |\n| --- | --- | --- | --- |\n'
 
 

@@ -1,4 +1,4 @@
-"""The tables of docs/config-entries.md, from those of the kinds: `make docs` writes them, and a test compares them."""
+"""The tables of docs/reference/config-entries.md: `make docs` writes them, and a test compares them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rostra.mesh.fields import Block, ByName, Field, Many, Type
 from rostra.mesh.kinds.parts import ELSEWHERE
 from tests.support.api_page import table
 
-PAGE = Path(__file__).parents[2] / "docs" / "config-entries.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/config-entries.md"
 BEGIN = "<!-- Below this line `make docs` writes, from the tables in mesh/kinds. -->\n"
 _HEAD = ("field", "type", "default", "since", "meaning")
 _NAMES: dict[type, str] = {

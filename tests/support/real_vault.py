@@ -69,7 +69,7 @@ class RealVault:
         return name
 
     def documented_policy(self, path: str) -> str:
-        """The policy that docs/ca.md gives for a mount that exists."""
+        """The policy that docs/operate/mesh-ca.md gives for a mount that exists."""
         return self.policy({f"{path}/root/sign-intermediate": "update", f"{path}/root/sign-self-issued": "update sudo"})
 
     def token(self, policy: str, period: str = "1h") -> str:

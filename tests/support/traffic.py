@@ -1,4 +1,4 @@
-"""Applications that speak HTTP, services with real Envoys before them, and the examples of docs/traffic.md."""
+"""Applications that speak HTTP, services with real Envoys before them, and the examples in docs/guides."""
 
 from __future__ import annotations
 
@@ -173,9 +173,13 @@ def write(agent: Agent, *entries: Any, only: bool = False) -> None:
     api.done("/v1/config/apply", {"Write": entries, "Delete": [*map("/".join, others)]})
 
 
+GUIDES = ("traffic", "canaries", "gateways", "transparent-proxy")
+
+
 def example(heading: str, replaced: dict[str, Any] | None = None) -> list[Any]:
-    """The entries of that section of docs/traffic.md."""
-    section = (REPO / "docs/traffic.md").read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    """The entries of that section of the traffic guides."""
+    pages = "".join((REPO / f"docs/guides/{name}.md").read_text() for name in GUIDES)
+    section = re.split(r"\n##? (?=[A-Z])", pages.split(f"\n## {heading}\n")[1])[0]
     for text, other in (replaced or {}).items():
         section = section.replace(text, str(other))
     with tempfile.TemporaryDirectory() as directory:

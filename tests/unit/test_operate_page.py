@@ -1,4 +1,4 @@
-"""docs/operate.md is run by `make lab`, all of it."""
+"""docs/operate/ansible.md is run by `make lab`, all of it."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 ---
-# docs/migrate.md says how it goes. Run it as often as you like; with `-e rostra_takes_over=true` Consul is stopped at the end.
+# docs/get-started/migrate.md says how it goes. Run it as often as you like; with `-e rostra_takes_over=true` Consul is stopped at the end.
 - name: Take over the services of each host
   hosts: rostra_servers:rostra_agents
   become: true

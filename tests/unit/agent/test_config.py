@@ -726,7 +726,7 @@ def test_remote_execution_is_off_unless_asked_for_and_then_warned_about() -> Non
 
 # ── the page ──
 
-DOCS = Path(__file__).parents[3] / "docs" / "configuration.md"
+DOCS = Path(__file__).parents[3] / "docs/reference/configuration.md"
 
 
 def rows_of_the_page() -> list[tuple[list[str], list[str], list[str]]]:

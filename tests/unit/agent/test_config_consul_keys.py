@@ -141,7 +141,7 @@ def test_doctor_repeats_each_warning_of_its_own():
 
 
 def test_docs_give_the_reason_of_every_ignored_key():
-    text = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/reference/configuration.md").read_text()
     for title, is_unsupported in (("Unsupported keys", True), ("Harmless keys", False)):
         rows = re.findall(r"^\| (`.+`) \| (.+) \|$", text.split(f"## {title}\n")[1].split("\n## ")[0], re.MULTILINE)
         assert rows == [

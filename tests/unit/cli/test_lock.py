@@ -186,7 +186,7 @@ async def test_why_names_the_holder_and_what_ended_the_last_hold(locks: Locks) -
 
 
 def test_the_example_of_fencing_in_the_docs_refuses_an_older_holder(tmp_path: Path) -> None:
-    page = (Path(__file__).parents[3] / "docs" / "locks.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/guides/locks.md").read_text()
     (program,) = re.findall(r"```sh\n(#!/bin/sh.*?)```", page, re.DOTALL)
     report = tmp_path / "report"
 

@@ -157,6 +157,6 @@ def test_what_only_follows_from_another_fault_is_not_told() -> None:
 
 
 def test_the_page_has_every_test_in_its_words() -> None:
-    page = (Path(__file__).parents[4] / "docs" / "doctor.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/operate/troubleshooting.md").read_text()
     rows = [f"| `{test.name}` | {test.holds} | {test.mend} |" for test in TESTS]
     assert [line for line in page.splitlines() if line.startswith("| `")] == rows, "\n".join(rows)

@@ -1,6 +1,7 @@
 """The same requests to our API and to a real Consul: same statuses, same bodies, but for ids, indexes and times.
 
-Runs where ROSTRA_CONSUL_BIN names a consul binary (1.8.7). What differs on purpose stands in docs/differences.md and is
+Runs where ROSTRA_CONSUL_BIN names a consul binary (1.8.7). What differs on purpose stands in
+docs/reference/differences.md and is
 not asked here. Texts are compared where clients match them: all but those of what cannot be decoded.
 """
 
@@ -51,7 +52,7 @@ def shown(value: Any) -> Any:
         left_out = {"CreateIndex", "ModifyIndex", "CreatedAt", "UpdatedAt", "Hash", "consul", "LTime", "LockIndex"}
         left_out |= {"Index", "LastContact", "KnownLeader", "ConsistencyLevel"}  # of transactions that only read
         value = {k: shown(v) for k, v in as_in_1_8(value).items() if k not in left_out}
-        for name in ("Node", "ServiceID"):  # of which ours keeps one spelling, see docs/differences.md
+        for name in ("Node", "ServiceID"):  # of which ours keeps one spelling, see docs/reference/differences.md
             if isinstance(value.get(name), str):
                 value[name] = value[name].lower()
         return {**value, "NodeChecks": value["NodeChecks"] or []} if "NodeChecks" in value else value

@@ -1,4 +1,4 @@
-"""docs/api.md is made of the routes' declarations, and routes do what they declare."""
+"""docs/reference/api.md is made of the routes' declarations, and routes do what they declare."""
 
 from __future__ import annotations
 

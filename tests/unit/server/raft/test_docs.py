@@ -1,4 +1,4 @@
-"""The table of hazards in docs/raft.md is true: what it names is there, and what is there is named."""
+"""The table of hazards in docs/internals/raft.md is true: what it names is there, and what is there is named."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Row(NamedTuple):
 
 
 def rows() -> list[Row]:
-    lines = (ROOT / "docs" / "raft.md").read_text(encoding="utf-8").splitlines()
+    lines = (ROOT / "docs/internals/raft.md").read_text(encoding="utf-8").splitlines()
     cells = [
         [cell.strip() for cell in line.strip("|").split("|")] for line in lines if re.match(r"\| [A-Z]+\d* \|", line)
     ]

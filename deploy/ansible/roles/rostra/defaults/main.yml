@@ -22,18 +22,18 @@ rostra_services: []
 rostra_checks: []
 # Which services may connect: [{source, destination, action, description, state}]. Of the cluster.
 rostra_intentions: []
-# Configuration entries, [{Kind, Name, ...}] as in docs/config-entries.md. Of the cluster.
+# Configuration entries, [{Kind, Name, ...}] as in docs/reference/config-entries.md. Of the cluster.
 rostra_config_entries: []
 # ACL policies, {name: rules}, and keys, {key: value}. Of the cluster.
 rostra_policies: {}
 rostra_kv: {}
 # What plays write for the cluster is marked with it. Where it is in the variables no more, it is removed.
 rostra_owner: rostra.rostra.site
-# The version of Consul that agents answer as, "1.8" or "1.22": see docs/consul-api.md. Empty: the agent's default.
+# The version of Consul that agents answer as, "1.8" or "1.22": see docs/reference/consul-api.md. Empty: the agent's default.
 rostra_consul_api: ""
 # Whether /usr/local/bin/consul is a link to Rostra. Nomad and many scripts run the command by that name.
 rostra_consul_command: false
-# Any other settings of docs/configuration.md, as in a JSON file.
+# Any other settings of docs/reference/configuration.md, as in a JSON file.
 rostra_config: {}
 
 rostra_user: rostra

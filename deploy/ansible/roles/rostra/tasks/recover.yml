@@ -66,7 +66,7 @@
     quiet: true
     fail_msg: >-
       None of these logs can be kept without a look, and nothing was changed but that the servers are stopped: none is
-      whole, they are of different clusters, or one was restored from an older copy. docs/recovery.md says how to go on
+      whole, they are of different clusters, or one was restored from an older copy. docs/operate/quorum-recovery.md says how to go on
   run_once: true
 
 - name: See whether a majority is left

@@ -9,7 +9,7 @@ groups:
         annotations:
           summary: "{{ $labels.dc }} has no leader: nothing can be written"
           description: Fewer than half of the servers run and reach each other. Services are still found by what agents know.
-          action: Start the servers that are down. Where a majority is lost for good, see docs/recovery.md.
+          action: Start the servers that are down. Where a majority is lost for good, see docs/operate/quorum-recovery.md.
 
       - alert: RostraQuorumAtRisk
         expr: consul_autopilot_failure_tolerance == 0 and on (instance) consul_server_raft_members > 2
@@ -211,7 +211,7 @@ groups:
         annotations:
           summary: "the ledger of {{ $labels.node }} lacks flows"
           description: "Traffic is unharmed, but `rostra intention simulate` and `suggest` may miss a caller."
-          action: "`journalctl -u rostra` names a damaged file or a full disk. docs/observe.md has the limits."
+          action: "`journalctl -u rostra` names a damaged file or a full disk. docs/guides/observability.md has the limits."
 
       - alert: RostraTelemetryLost
         expr: rate(consul_telemetry_failures[5m]) > 0

@@ -1,0 +1,42 @@
+"""Links between the Markdown pages, and the pages that source files name, lead somewhere."""
+
+import re
+from pathlib import Path
+
+REPO = Path(__file__).parents[2]
+PAGES = sorted([*REPO.glob("*.md"), *(p for top in ("docs", "deploy", "bench") for p in (REPO / top).rglob("*.md"))])
+
+
+def prose(page):
+    return re.sub(r"(?ms)^ *```.*?^ *```", "", page.read_text())
+
+
+def anchors(page):
+    headings = re.findall(r"(?m)^#+ (.*)", prose(page))
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def is_broken(page, anchor):
+    return not page.exists() or (bool(anchor) and page.suffix == ".md" and anchor not in anchors(page))
+
+
+def test_links_in_pages_lead_to_existing_files_and_headings():
+    broken = [
+        f"{page.relative_to(REPO)}: {path}#{anchor}"
+        for page in PAGES
+        for path, anchor in re.findall(r"\]\(([\w./-]*)(?:#([\w-]+))?\)", prose(page))
+        if is_broken(page.parent / path if path else page, anchor)
+    ]
+    assert not broken, "\n".join(broken)
+
+
+def test_pages_named_in_source_files_exist():
+    sources = [path for package in (REPO / "src/rostra").glob("*/") for path in package.resolve().rglob("*.py")]
+    broken = [
+        f"{source.relative_to(REPO)}: {path}#{anchor}"
+        for source in [*sources, *(REPO / "deploy").rglob("*.yml")]
+        for path, anchor in re.findall(r"(?<![\w/])(docs/[\w/-]+\.md)(?:#([\w-]+))?", source.read_text())
+        if is_broken(REPO / path, anchor)
+    ]
+    assert sources
+    assert not broken, "\n".join(broken)
