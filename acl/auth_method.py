@@ -143,7 +143,7 @@ def check_claims(settings: Settings, claims: Mapping[str, Any], now_s: float) ->
     if settings.issuer and claims.get("iss") != settings.issuer:
         wrong = "validation failed, invalid issuer claim (iss)"
     elif now_s + skew_s < begins:
-        wrong = f"validation failed, token not valid yet (nbf): it begins in {begins - now_s:.0f} s"
+        wrong = f"validation failed, token not valid yet (nbf): it becomes valid in {begins - now_s:.0f} s"
     elif now_s - skew_s > ends:
         wrong = f"validation failed, token is expired (exp): since {now_s - ends:.0f} s"
     elif now_s + skew_s < issued:
@@ -169,7 +169,7 @@ def _time(claims: Mapping[str, Any], name: str) -> float:
     if value is None:
         return 0.0
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < 1e12:
-        raise NotBelieved(f"error validating claims: {name} is no time")
+        raise NotBelieved(f"error validating claims: {name} is not a time")
     return float(value)
 
 

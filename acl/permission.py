@@ -104,13 +104,13 @@ def _misfit(permission: Json, request: HttpRequest) -> str:
         return f"the path does not begin with {match['PathPrefix']}"
     # A pattern may be written for escapes, and its `.` fits no line break.
     if "PathRegex" in match and not any(map(whole_pattern(match["PathRegex"]), (path, quote(path, "/:@!$&'()*+,;=")))):
-        return f"the path does not fit {match['PathRegex']}"
+        return f"the path does not match {match['PathRegex']}"
     if "Methods" in match and request.method.upper() not in match["Methods"]:
         return f"the method is not {' or '.join(match['Methods'])}"
     for test in match.get("Header", ()):
         lines = _lines(request, canonical_name(test["Name"]))
         if not header_matches(test, lines, permission["Action"] == "deny"):
-            return f"the header {test['Name']} does not fit"
+            return f"the header {test['Name']} does not match"
     return _token_lacks(permission["JWT"], request) if "JWT" in permission else ""
 
 
@@ -158,7 +158,7 @@ def readings(target: str) -> list[str]:
     for form in forms:
         forms += {step(form): None for step in _STEPS}.keys() - forms
         if len(forms) > _FORMS_MAX:
-            raise BadRequest("the path can be read in too many ways")
+            raise BadRequest("the path is ambiguous: it has too many possible interpretations")
     usual = _without_dots(plain_path(path))
     return [usual, *sorted(set(map(plain_path, forms)) - {usual})]
 

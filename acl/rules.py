@@ -108,7 +108,7 @@ class _Reader:
             else:
                 near = difflib.get_close_matches(entry.key.lower(), _KEYWORDS, 1, 0.6)
                 meant = f": did you mean {near[0]}?" if near else f", which are {', '.join(_KEYWORDS)}"
-                self._remark(entry, f'"{entry.key}" is no resource and grants nothing{meant}')
+                self._remark(entry, f'"{entry.key}" is not a resource and grants nothing{meant}')
         for resource, entries in singles.items():
             written = self._level(entries, f"{resource} policy", "")
             if written.lower() == "deny" or written in LEVELS:
@@ -128,7 +128,7 @@ class _Reader:
                 if field := self._keyword(entry.key, known):
                     fields[field].append(entry)
                 else:
-                    self._remark(entry, f'"{entry.key}" means nothing in the rule of {resource} "{name}"')
+                    self._remark(entry, f'"{entry.key}" has no effect in the rule of {resource} "{name}"')
             written = self._level(fields["policy"], f"{resource} policy", f' for "{name}"')
             if not written:
                 self._refuse(named, _invalid_level(f"{resource} policy", f'none is said for "{name}"'))

@@ -99,7 +99,7 @@ class Service:
         """Raises Refused unless the server at the other end is that service."""
         peer = _identity(connection)
         if peer.uri.lower() != dataclasses.replace(self._now.identity, service=upstream).uri.lower():
-            raise Refused(f"{peer.uri} has answered in place of {upstream}")
+            raise Refused(f"{peer.uri} responded instead of {upstream}")
 
     # -- with sockets ---------------------------------------------------------------------------------------------
 

@@ -268,7 +268,7 @@ def _thread_died(log: Log, args: threading.ExceptHookArgs) -> None:
     """
     name = args.thread.name if args.thread is not None else "?"
     try:
-        log.error("a thread has died, stopping at once", thread=name, error=repr(args.exc_value))
+        log.error("a thread died; exiting", thread=name, error=repr(args.exc_value))
     finally:
         os._exit(70)
 

@@ -204,7 +204,7 @@ def encode_labels(labels: Sequence[str]) -> bytes:
     for label in labels:
         raw = label.encode()
         if not 0 < len(raw) <= 63:
-            raise ValueError(f"label {label!r} cannot stand in a DNS name")
+            raise ValueError(f"label {label!r} is not valid in a DNS name")
         out += bytes((len(raw),)) + raw
     return out
 

@@ -77,7 +77,7 @@ class Recursor:
             return None
         if looping := self._probes.get(query.name):
             self._log.err(
-                "a recursor hands our questions back to us: name one in recursors that does not ask this agent",
+                "forwarding loop: a recursor sends queries back to this agent; set recursors to one that does not",
                 key=looping[0],
                 recursor=host_port(*looping),
             )
@@ -131,7 +131,9 @@ class Recursor:
                 await _ask_udp(address, secrets.token_bytes(2) + encode_query(_LOCALHOST, TYPE_A)[2:])
         except OSError:  # a timeout is one
             if address not in self._dead:
-                self._log.warn("a recursor is silent: it is asked last", key=address[0], recursor=host_port(*address))
+                self._log.warn(
+                    "recursor does not respond; trying it last", key=address[0], recursor=host_port(*address)
+                )
             self._dead.add(address)
             self._doubted.add(address)
         else:
@@ -203,7 +205,7 @@ async def _ask_tcp(address: tuple[str, int], question: bytes) -> bytes:
         writer.write(len(question).to_bytes(2, "big") + question)
         answer = await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
         if not is_answer_to(question, answer):
-            raise OSError("the recursor answered another question")
+            raise OSError("the recursor's response does not match the query")
         return answer
     finally:
         writer.close()

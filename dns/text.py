@@ -11,7 +11,7 @@ def type_of(name: str) -> int:
     """The number of `SRV`. Raises ValueError where there is no such type."""
     number = QTYPE.reverse.get(name.upper())
     if number is None:
-        raise ValueError(f"{name!r} is no type of DNS records: A, AAAA, SRV, TXT, ANY …")
+        raise ValueError(f"{name!r} is not a DNS record type; use A, AAAA, SRV, TXT, ANY …")
     return int(number)
 
 

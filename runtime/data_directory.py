@@ -55,7 +55,7 @@ class DataDirectory:
         except (FileExistsError, NotADirectoryError):
             raise BadRequest(f"data directory {directory}: is not a directory") from None
         except OSError as e:
-            raise BadRequest(f"data directory {directory}: cannot be made: {e.strerror}") from None
+            raise BadRequest(f"data directory {directory}: cannot be created: {e.strerror}") from None
         try:
             fd = os.open(directory / holder, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         except NotADirectoryError:
@@ -138,7 +138,7 @@ def _check_access(directory: Path) -> None:
             raise BadRequest(f"data directory {directory}: {path} is on a read-only file system")
         if about.st_uid != me:
             raise BadRequest(
-                f"data directory {directory}: {path} belongs to user {about.st_uid}, not to {me} who starts this:"
+                f"data directory {directory}: {path} belongs to user {about.st_uid}, but this process runs as {me}: run"
                 f" `chown -R {me} {directory}`, or start it as that user"
             )
         raise BadRequest(

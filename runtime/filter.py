@@ -97,7 +97,9 @@ class _Clock:
     def check(self) -> None:
         """Raises BadRequest."""
         if time.thread_time() > self.until:
-            raise BadRequest("the filter takes too long: write patterns with fewer repetitions, or fewer nested loops")
+            raise BadRequest(
+                "the filter takes too long: use regular expressions with fewer repetitions, or fewer nested loops"
+            )
 
 
 def conditions(expression: str, fields: Fields, unknown: Paths = frozenset()) -> list[tuple[str, Test]]:
@@ -295,7 +297,7 @@ def _names(operand: Any) -> Iterator[str]:
     elif operand.type == "TEXT" and (pointer := _text(operand)).startswith("/"):
         yield from (step.replace("~1", "/").replace("~0", "~") for step in pointer[1:].split("/"))
     else:
-        raise BadRequest(f"{_text(operand)!r} is a value: a field belongs on this side")
+        raise BadRequest(f"{_text(operand)!r} is a value, but a selector is expected on this side")
 
 
 def _text(operand: Any) -> str:
@@ -313,7 +315,7 @@ def _text(operand: Any) -> str:
     try:
         return str(orjson.loads(operand.replace("\t", "\\t")))
     except orjson.JSONDecodeError:
-        raise BadRequest(f"{operand} has an escape that texts do not know") from None
+        raise BadRequest(f"{operand} has an invalid escape sequence") from None
 
 
 @dataclass(frozen=True)

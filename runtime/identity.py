@@ -230,7 +230,7 @@ class NodeIdentity:
         if not chain:
             if not enrolment:
                 way = (
-                    "the cluster trusts `encrypt` no more, so it needs a join token; where all servers were lost,"
+                    "the cluster no longer trusts `encrypt`, so the node needs a join token; if all servers were lost,"
                     f" remove {self._directory / 'trust.json'}"
                     if self._secrets
                     else "set `encrypt` to the cluster's, or `join_token`"
@@ -270,7 +270,7 @@ class NodeIdentity:
             return "", 0.0, ""
         problem = self._problem_with(chain, "".join(cluster_pem), self.key_hash)
         if problem:
-            log.warn("certificate of the cluster CA not used", reason=problem)
+            log.warn("ignoring the certificate from the cluster CA", reason=problem)
             return "", 0.0, ""
         certificate = x509.load_pem_x509_certificate(chain.encode())
         if enrolment and certificate.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
@@ -390,7 +390,7 @@ def _node_id(path: Path, configured: str, key: ec.EllipticCurvePrivateKey) -> st
     except FileNotFoundError:
         node_id = _certified_id(path.parent / "tls" / "issued.pem", key)
         if node_id:
-            log.warn("the file node-id was lost: taken from this node's certificate", node_id=node_id)
+            log.warn("the file node-id is missing; restored it from this node's certificate", node_id=node_id)
         else:
             node_id = str(uuid.uuid4())
     except ValueError:
@@ -436,7 +436,7 @@ def _load_key(path: Path, data: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(data, None)
     except ValueError:
-        raise BadRequest(f"{path}: damaged; restore it, or remove it to make this a node with another key") from None
+        raise BadRequest(f"{path}: damaged; restore it, or remove it to give this node a new key") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise BadRequest(f"{path}: is not a P-256 key")
     return key
@@ -446,7 +446,7 @@ def _read_trust(path: Path) -> dict[str, Any]:
     try:
         trust = json.loads(path.read_bytes())
         if trust["format"] != 1:
-            raise BadRequest(f"{path}: format {trust['format']} is of a newer Rostra")
+            raise BadRequest(f"{path}: format {trust['format']} was written by a newer Rostra")
         return {"anchors_pem": [str(p) for p in trust["anchors_pem"]], "enrolment": bool(trust["enrolment"])}
     except FileNotFoundError:
         return {"anchors_pem": [], "enrolment": True}

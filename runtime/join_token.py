@@ -40,7 +40,7 @@ def parse_join_token(text: str) -> JoinToken:
     text = "".join(text.split())  # a terminal may have broken the line
     body = text.removeprefix(PREFIX)
     if body == text or len(text) > CHARS_MAX:
-        raise BadRequest(f"that is no join token: one begins with {PREFIX} and comes from `rostra join-token create`")
+        raise BadRequest(f"not a join token: join tokens begin with {PREFIX} and come from `rostra join-token create`")
     try:
         secret, ca_der, servers = unpack_first(base64.b64decode(body + "=" * (-len(body) % 4), b"-_", validate=True))
         if not (isinstance(secret, bytes) and len(secret) == SECRET_BYTES and isinstance(ca_der, bytes)):
@@ -52,4 +52,4 @@ def parse_join_token(text: str) -> JoinToken:
             raise ValueError
         return JoinToken(secret, ssl.DER_cert_to_PEM_cert(ca_der), known)
     except (binascii.Error, TypeError, ValueError, AttributeError):
-        raise BadRequest("the join token is damaged: copy the whole line, or make another one") from None
+        raise BadRequest("the join token is damaged: copy the whole line, or create a new token") from None

@@ -50,7 +50,7 @@ class LogLines:
         self._waiting_bytes = 0  # a line that a thread adds just now may not count
         lost, self._lost = self._lost, 0
         if lost:  # who follows reads this line, too
-            log.warn("who follows this log was too slow and has missed lines", lines=lost)
+            log.warn("a log reader was too slow; lines were dropped", lines=lost)
         return taken
 
 
@@ -58,7 +58,7 @@ class LogLines:
 def follow_log(level: str, *, as_json: bool) -> Iterator[LogLines]:
     """The lines of this process from now on. Raises ValueError for the level, and Conflict where too many follow."""
     if logging.followers() >= FOLLOWERS_MAX:
-        raise Conflict(f"{FOLLOWERS_MAX} others follow this log already: end one of them first")
+        raise Conflict(f"the log already has {FOLLOWERS_MAX} readers: stop one of them first")
     lines = LogLines()
     leave = logging.follow(
         lambda line: lines.add(f"{line}\n".encode("utf-8", "backslashreplace")), level, as_json=as_json

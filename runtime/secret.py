@@ -122,14 +122,14 @@ def local_secret(path: Path) -> Secret:
                 write_once(path, (generate_secret() + "\n").encode())
             except OSError as e:
                 raise BadRequest(
-                    f"{path}: the key of this user's clusters on loopback cannot be made: {e.strerror}; set `encrypt`,"
+                    f"{path}: cannot create this user's key for loopback clusters: {e.strerror}; set `encrypt`,"
                     f" or XDG_STATE_HOME to a directory of user {os.geteuid()}"
                 ) from None
         except UnicodeDecodeError:
             raise BadRequest(f"{path}: damaged; remove it to get a new one") from None
         except OSError as e:
             raise BadRequest(f"{path}: {e.strerror}") from None
-    raise Internal(f"{path}: vanishes as soon as it is made")
+    raise Internal(f"{path}: was removed right after it was created")
 
 
 def resolve_secrets(

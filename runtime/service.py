@@ -105,17 +105,17 @@ class Tasks:
             began = loop.time()
             try:
                 await work()
-                error: BaseException = Ended("it came to an end")
+                error: BaseException = Ended("it returned")
             except Exception as e:
                 error = e
             except asyncio.CancelledError:
                 if _is_wanted_end():
                     raise
-                error = Ended("something that it waited for was cancelled")
+                error = Ended("an operation that it awaited was cancelled")
             if _is_wanted_end():
                 return
             if self._on_crash is not None:
-                raise RuntimeError(f"{name} has ended, which it must not") from error
+                raise RuntimeError(f"{name} exited unexpectedly") from error
             now = loop.time()
             if now - began >= steady_s:
                 said, delays = "", new_delays()
@@ -124,7 +124,7 @@ class Tasks:
                 said, said_at = reason, now
                 is_ours = not isinstance(error, (Ended, OSError, RostraError))
                 fields = {"exc_info": error} if is_ours else {}
-                self._log.err("has ended, is started again", what=name, reason=reason, in_s=round(in_s, 2), **fields)
+                self._log.err("task exited; restarting", what=name, reason=reason, in_s=round(in_s, 2), **fields)
             await asyncio.sleep(in_s)
 
     def _ended(self, task: asyncio.Task[Any]) -> None:
@@ -147,7 +147,7 @@ def end_with_threads() -> None:
             return
         name = args.thread.name if args.thread is not None else "?"
         try:
-            _log.get("threads").err("a thread has died, stopping at once", thread=name, exc_info=args.exc_value)
+            _log.get("threads").err("a thread died; exiting", thread=name, exc_info=args.exc_value)
         finally:
             os._exit(EXIT_FAIL_STOP)
 

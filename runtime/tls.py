@@ -453,13 +453,13 @@ async def _first_record(accepted: socket.socket) -> None:
         except BlockingIOError:
             continue
         except ConnectionResetError as e:
-            raise e if wanted > 5 else Speechless("closed before a word was said") from None
+            raise e if wanted > 5 else Speechless("closed before sending any data") from None
         if head[:1] not in (b"", b"\x16") or head[1:2] not in (b"", b"\x03"):
-            raise NotTls("what came is not TLS")
+            raise NotTls("the data received is not TLS")
         if len(head) >= 5:
             length = 5 + int.from_bytes(head[3:5], "big")
             if length > RECORD_BYTES_MAX:
-                raise NotTls("what came is not TLS")
+                raise NotTls("the data received is not TLS")
             if len(head) >= length:
                 accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
                 return
@@ -467,10 +467,10 @@ async def _first_record(accepted: socket.socket) -> None:
                 wanted = length
                 continue
         elif not head:
-            raise Speechless("closed before a word was said")
+            raise Speechless("closed before sending any data")
         # Woken with less than was asked for: the peer has ended its side, or this kernel does not count for us.
         await asyncio.sleep(0.02)
-    raise ConnectionResetError("closed in the middle of a greeting")
+    raise ConnectionResetError("closed during the TLS ClientHello")
 
 
 async def _readable(sock: socket.socket) -> None:
@@ -503,7 +503,7 @@ def peer_public_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
     ends = str((ssl_object.getpeercert() or {}).get("notAfter", ""))
     if ends and (late_s := time.time() - ssl.cert_time_to_seconds(ends)) > LAPSED_S:
         raise ValueError(
-            f"the peer's certificate ended {late_s / 86_400:.0f} days ago ({ends}): it has to join again, or a clock is"
+            f"the peer's certificate expired {late_s / 86_400:.0f} days ago ({ends}): it must join again, or a clock is"
             " wrong"
         )
     return public_key_of(der)
@@ -557,13 +557,13 @@ def explain(error: BaseException) -> str:
     if "ALERT_UNKNOWN_CA" in reason or "ALERT_BAD_CERTIFICATE" in reason or "ALERT_DECRYPT_ERROR" in reason:
         return f"the peer does not trust our certificate: {_WHY_NOT}"
     if "CERTIFICATE_REQUIRED" in reason or "PEER_DID_NOT_RETURN_A_CERTIFICATE" in reason:
-        return "no client certificate was shown: not a node of a cluster"
+        return "no client certificate was presented: the peer is not a cluster node"
     if isinstance(error, ssl.SSLError):
         return f"TLS: {error.reason or text}"
     if isinstance(error, NotTls):
         return "not TLS: another program, or a scan"
     if isinstance(error, TimeoutError):
-        return "no answer in time"
+        return "timed out"
     if isinstance(error, ConnectionRefusedError):
         return "connection refused: nothing listens there"
     if isinstance(error, ConnectionResetError | BrokenPipeError) and (not text or error.errno):

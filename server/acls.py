@@ -81,7 +81,7 @@ class Acls:
         state = tables.acl.get("")
         if state is None:
             await node.own_write(BeginAcls(secrets.token_hex(32)), hold_s=2)
-            log.info("access control begins", next="rostra acl bootstrap" if not self._management else "")
+            log.info("ACL system initialized", next="rostra acl bootstrap" if not self._management else "")
             state = tables.acl.rows[""]
         if self._management and secret_hash(state.key, self._management) not in tables.accessors:
             await self._token_secrets.settle()  # the key comes first, so that this secret is sealed, too

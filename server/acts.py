@@ -156,7 +156,7 @@ class Acts:
         """A follower hears agents. {names: [str], keys?: [hash of the key of each], ages_ms?: [since each was
         heard], has_agent?: whether the node of that server lives by its agent, and not by its core}"""
         if peer.role != "server":
-            raise Denied("only servers report whom they hear")
+            raise Denied("only servers may report the nodes that they are connected to")
         names = args["names"]
         if len(names) > NAMES_HEARD_MAX:
             raise BadRequest(f"more than {NAMES_HEARD_MAX} names")
@@ -164,7 +164,7 @@ class Acts:
         if keys is None:  # it is of an older version
             keys = ("",) * len(names)
         if len(keys) != len(names):
-            raise BadRequest("a key for each name")
+            raise BadRequest("each name needs a key")
         ages_s = [max(0, age_ms) / 1000 for age_ms in args.get("ages_ms", (0,) * len(names))]
         self._leader.reported(peer.node_id, has_agent=args.get("has_agent") is True, has_witnesses="ages_ms" in args)
         self._leader.heard_ago(zip(zip(names, keys, strict=True), ages_s, strict=True), peer.node_id)
@@ -173,7 +173,7 @@ class Acts:
     async def session_held(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{name, key_hash, within_s?} -> whether that node's agent has a connection here, see `Agents.holds`."""
         if peer.role != "server":
-            raise Denied("only servers ask who is connected")
+            raise Denied("only servers may ask which nodes are connected")
         within_s = float(args.get("within_s", math.inf))
         return self._holds(text_in(args, "name", 128), text_in(args, "key_hash", 128), within_s)
 
@@ -308,7 +308,7 @@ class Acts:
                 pass
             if time.monotonic() >= deadline:
                 raise (
-                    Timeout(f"{kind}: the leader did not answer; it may or may not have been done")
+                    Timeout(f"{kind}: the leader did not respond; it may or may not have been done")
                     if is_silent
                     else NoLeader(self._why_no_leader())
                 )
@@ -317,9 +317,9 @@ class Acts:
     def _why_no_leader(self) -> str:
         raft = self._node.raft
         if raft is None:
-            return "No cluster leader: this server is in no cluster yet; ask the agent of one that is"
+            return "No cluster leader: this server has not joined a cluster yet; use the agent of a server that has"
         if not raft.suffrage:
-            return "No cluster leader: this server was removed from the cluster; ask the agent of one that is in it"
+            return "No cluster leader: this server was removed from the cluster; use the agent of a current server"
         return "No cluster leader"
 
     async def node_certificate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
@@ -337,7 +337,7 @@ class Acts:
         store = self._node.store
         cluster, key_pem = store.tables.cluster.get(""), store.secret(CLUSTER_CA_KEY)
         if cluster is None or not cluster.ca_cert_pem or not key_pem:
-            raise NoLeader("the cluster CA is not ready yet: the first leader makes it")
+            raise NoLeader("the cluster CA is not ready yet: the first leader creates it")
         address = address if is_address(address) else ""
         trust = trust_of(store.tables)
         wanted = (member.key_hash, member.name, member.node_id, member.role, address, trust)
@@ -393,10 +393,10 @@ class Acts:
     def bound(self, peer: Peer) -> MemberRow:
         """What the log says of the node whose key the peer has proved. Raises Denied."""
         if peer.local or not peer.public_key:
-            raise Denied("only for nodes that show a certificate: the agent of a server shares that of its server")
+            raise Denied("only for nodes that present a certificate: a server's agent uses its server's certificate")
         member = self._node.store.tables.members.get(peer.name)
         if member is None or member.key_hash != peer.key_hash or member.node_id != peer.node_id:
-            raise Denied(f"node {peer.name} is not bound to the key and node id that it shows; it has to enrol again")
+            raise Denied(f"node {peer.name} is not bound to the key and node id that it presents; it must enrol again")
         return member
 
     async def _sign(self, sign: Callable[..., Any], *args: Any, **fields: Any) -> Any:
@@ -445,7 +445,7 @@ class Acts:
         if not (peer.local or peer.role == "server"):
             # A server gets every secret of the cluster. A node that may only enrol must not make a server of itself.
             raise Denied(
-                f"a server is let in from the host of a server, and this was asked by the agent of {peer.name}, a"
+                f"a server can only be admitted from a server's host, but the request came from {peer.name}, a"
                 " client: run it on a server's host, or with -http-addr of the agent there"
             )
         wanted = _server_named(args)
@@ -481,11 +481,11 @@ class Acts:
     async def raft_moved(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{host, port}: the server at the other end has this address now. On the leader only."""
         if peer.role != "server":
-            raise Denied("only servers say that they have moved")
+            raise Denied("only servers may report an address change")
         host, port = text_in(args, "host", 253), args["port"]
         about_node({"address": host}, "", "")
         if type(port) is not int or not 0 < port < 65536:
-            raise BadRequest("that is not a port")
+            raise BadRequest("invalid port")
         await self._roster.moved(peer.node_id, host, port)
         return ()
 
@@ -502,13 +502,13 @@ class Acts:
         """{addresses: ["host:port" of servers' RPC]}: what this host's agent found by asking its join addresses.
         -> whether this server looks for others still, so that it is worth to ask them again."""
         if not peer.local:
-            raise Denied("only the agent of this host tells where to join")
+            raise Denied("only this host's agent may set join addresses")
         return self._learn([a for a in args["addresses"] if isinstance(a, str) and len(a) <= 300][:64])
 
     async def configure_log(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{level, as_json: bool}: the agent of this host was told to log otherwise."""
         if not peer.local:
-            raise Denied("only the agent of this host says how its server logs")
+            raise Denied("only this host's agent may configure the server's logging")
         try:
             logging.configure(text_in(args, "level", 16), as_json=args["as_json"] is True)
         except ValueError as e:
@@ -530,7 +530,7 @@ def _described(member: Member) -> dict[str, Any]:
 def text_in(args: dict[str, Any], name: str, chars_max: int) -> str:
     value = args[name]
     if type(value) is not str or not value:
-        raise BadRequest(f"{name} must be a text")
+        raise BadRequest(f"{name} must be a string")
     if len(value) > chars_max:
         raise BadRequest(f"{name} has {len(value)} characters, at most {chars_max} are allowed")
     return value

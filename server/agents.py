@@ -75,7 +75,7 @@ class Agents:
         for served, peer in list(self._of.get(name, {}).items()):
             if peer.key_hash != key_hash and not peer.local:
                 self._ended.warn(
-                    "ended the session of a node whose name belongs to another key now",
+                    "closed the connection of a node whose name now belongs to another key",
                     key=name,
                     node=name,
                     peer=peer.address,

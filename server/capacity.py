@@ -54,31 +54,32 @@ def bounds_of(use: Use) -> list[Bound]:
         Bound(
             "open_files",
             files / use.files_max,
-            f"about {files} of {use.files_max} files are open; then no further agent gets in",
+            f"about {files} of {use.files_max} files are open; at the limit, no more agents can connect",
             f"raise `LimitNOFILE` in its unit, or {_SPREAD}",
         ),
         Bound(
             "memory",
             use.memory_bytes / use.memory_bytes_max,
-            f"{memory_mb} of {most_mb} MiB of memory are used; then the kernel ends the server",
+            f"{memory_mb} of {most_mb} MiB of memory are used; at the limit, the kernel kills the server",
             "give the servers more memory: each holds the whole state",
         ),
         Bound(
             "processor",
             use.busy,
-            f"{use.busy:.0%} of the one processor that a server can use are busy; then new watches and reads wait",
+            f"the server uses {use.busy:.0%} of its one CPU core; at the limit, new watches and reads wait",
             _SPREAD,
         ),
         Bound(
             "nodes",
             use.members / use.members_max,
-            f"{use.members} of {use.members_max} nodes are members; then a repeated write may be applied twice",
+            f"{use.members} of {use.members_max} nodes are members; beyond the limit,"
+            " a retried write may be applied twice",
             "remove nodes that are gone (`rostra force-leave -prune`), or divide the fleet into two clusters",
         ),
         Bound(
             "watches_of_an_agent",
             use.streams / use.streams_max,
-            f"one agent has {use.streams} of {use.streams_max} watches open; then its next ones are refused",
+            f"one agent has {use.streams} of {use.streams_max} watches open; at the limit, new ones are refused",
             "find it by `cache_watches` in the agents' metrics, and let its programs watch prefixes",
         ),
     ]
@@ -111,7 +112,7 @@ class Capacity:
         self._bounds = bounds_of(use)
         for name, share, found, mend in self._bounds:
             if share >= NEAR:
-                self._said.warn("this server is near a bound", key=name, bound=name, found=found, hint=mend)
+                self._said.warn("this server is near a limit", key=name, bound=name, found=found, hint=mend)
 
 
 def _memory_bytes() -> tuple[int, int]:

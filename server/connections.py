@@ -69,7 +69,7 @@ class Connections:
         """{id, about, rows}"""
         told = args["about"], args["rows"]
         if any(type(part) is not bytes or len(part) > most for part, most in zip(told, CONNECTIONS_BYTES_MAX)):
-            raise BadRequest("an answer about connections has too many bytes, or none")
+            raise BadRequest("a response about connections is empty or too large")
         self._hosts.answered(peer, args["id"], told)
         return ()
 
@@ -82,7 +82,7 @@ class Connections:
         if type(ends) is not bool or any(type(one) is not str or len(one) > 255 for one in (source, destination, only)):
             raise BadRequest("source, destination and node are names of at most 255 characters")
         if self._under_way[ends] >= AT_ONCE_MAX:
-            raise Timeout("too many questions about connections are under way at the server; ask again")
+            raise Timeout("the server is handling too many queries about connections; try again")
         can, told = self._node.can(caller), _Told()
         self._under_way[ends] += 1
         try:
@@ -93,10 +93,16 @@ class Connections:
             if only and not services and not hides:
                 raise NotFound(f"no node {only!r} has a sidecar; `rostra members` lists the nodes")
             if ends and hides and not services:
-                raise Denied(f"{DENIED}: it takes service:write on a service that has a proxy")
+                raise Denied(f"{DENIED}: this needs service:write on a service that has a proxy")
             if services:
                 if ends:
-                    log.info("connections are to end", source=source, to=destination, node=only, asked_at=peer.name)
+                    log.info(
+                        "closing mesh connections on request",
+                        source=source,
+                        to=destination,
+                        node=only,
+                        asked_at=peer.name,
+                    )
                 asked = {"source": source, "destination": destination, "node": only, "ends": ends}
                 others = [self._ask_server(client, asked, caller, told) for _, client in self._servers()]
                 await asyncio.gather(self._ask_hosts(services, (source, destination, ends), told), *others)
@@ -112,7 +118,7 @@ class Connections:
     async def _services_by_host(self, can: Authorizer, only: str, ends: bool) -> tuple[dict[str, set[str]], bool]:
         """The services with a sidecar that the caller may ask about, and whether there are others."""
         if only and not can.node_read(only):
-            raise Denied(f"{DENIED}: it takes node:read on {only}")
+            raise Denied(f"{DENIED}: this needs node:read on {only}")
         tables, found, hides = self._node.tables, dict[str, set[str]](), False
         only = tables.node_name(only)
         may = can.service_write if ends else can.service_read

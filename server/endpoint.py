@@ -205,7 +205,7 @@ class Endpoint:
         for connection, peer in self._connections.items():
             if peer.role == "server" and self._server_key(peer.key_hash) is None:
                 peer.role = FORMER
-                self._loop.call_later(FAREWELL_S, connection.abort, "not a server of this cluster any more")
+                self._loop.call_later(FAREWELL_S, connection.abort, "no longer a server of this cluster")
 
     def cut_off(self, key_hash: str) -> None:
         """A node's key was revoked."""
@@ -245,7 +245,7 @@ class Endpoint:
             self._reject(address, explain(e))
             accepted.close()
         except Exception as e:
-            log.err("a connection failed in an unforeseen way", peer=address, exc_info=e)
+            log.err("unexpected error on a connection", peer=address, exc_info=e)
             accepted.close()
 
     def _reject(self, address: str, reason: str) -> None:
@@ -300,8 +300,8 @@ class Endpoint:
 
         def on_first(payload: bytes) -> None:
             if first.done():
-                self._reject(address, "sent before the hello was answered")
-                connection.abort("sent before the hello was answered")
+                self._reject(address, "sent a request before the handshake completed")
+                connection.abort("sent a request before the handshake completed")
             else:
                 first.set_result(payload)
 
@@ -324,7 +324,9 @@ class Endpoint:
             await self._serve(connection, peer, message)
         except RostraError as e:
             if isinstance(e, NoLeader):
-                self._rejects.info("a node has to wait", key=peer.name, node=peer.name, peer=where, reason=e.message)
+                self._rejects.info(
+                    "a node must wait before it can join", key=peer.name, node=peer.name, peer=where, reason=e.message
+                )
             else:
                 self._reject(where, e.message)
             connection.send(hello_error(e))
@@ -357,14 +359,14 @@ class Endpoint:
         if peer.local:
             peer.name, peer.node_id = name, node_id
         elif name != peer.name or (node_id and node_id != peer.node_id):
-            raise Denied(f"the hello speaks for node {name!r}, but the certificate is that of {peer.name!r}")
+            raise Denied(f"the handshake names node {name!r}, but the certificate belongs to {peer.name!r}")
         if not is_node_name(peer.name):
             raise BadRequest(f"the hello names no node: {NODE_NAME_RULE}")
         self._check_revoked(peer)
         if peer.ca_key and not is_trusted(self._node.store.tables, peer.ca_key):
             raise Denied(f"{OF_FORMER_CA}: without `encrypt` it needs a join token")
         if protocol != "knock" and bool(peer.join_token) != (protocol == "join"):
-            raise Denied("a join token is for joining, and for nothing else")
+            raise Denied("a join token can only be used to join")
         if protocol in ("raft", "peer"):
             server_id = self._server_key(peer.key_hash) if peer.key_hash else None
             if server_id is None and protocol == "raft" and peer.key_hash:
@@ -409,14 +411,14 @@ class Endpoint:
 
     def _check_revoked(self, peer: Peer) -> None:
         if (revoked := self._node.store.tables.revoked.get(peer.key_hash)) is not None:
-            raise Denied(f"the key of this node was revoked, when it was called {revoked.name}")
+            raise Denied(f"this node's key was revoked under the name {revoked.name}")
 
     def _no_server(self, peer: Peer) -> str:
         """What is told to one that speaks as a server of this cluster and is none."""
         row = self._node.store.tables.members.get(peer.name)
         if row is not None and row.role == "server" and row.key_hash == peer.key_hash and row.status == "left":
             return (
-                f"{peer.name} was removed from this cluster: stop it, or let it in again with"
+                f"{peer.name} was removed from this cluster: stop it, or admit it again with"
                 f" `rostra operator raft add-peer {peer.name}` on one of its servers"
             )
         return f"{peer.name} is not a server of this cluster"
@@ -514,7 +516,7 @@ class Endpoint:
 
     def _handle_join(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
         if verb != "join":
-            raise Denied("a join token is for joining, and for nothing else")
+            raise Denied("a join token can only be used to join")
         self._act(served, request_id, JOIN_ACT, {}, None)
 
     def _handle_bootstrap(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
@@ -538,7 +540,7 @@ class Endpoint:
             if kind == SetAutopilot.kind and args.get("auto_admit_servers") and not peer.local:
                 # A server gets every secret of the cluster. A node that may only enrol must not make a server of
                 # itself.
-                raise Denied("AutoAdmitServers is set from the host of a server: run the command there")
+                raise Denied("AutoAdmitServers can only be set from a server's host: run the command there")
         clients = peer.clients
         if origin[0] not in clients:
             if len(clients) >= CLIENTS_OF_A_CONNECTION_MAX:
@@ -682,7 +684,7 @@ class Endpoint:
 
     def _unknown(self, peer: Peer, error: Unknown) -> None:
         self._rejects.warn(
-            "a node asks for what this version does not know",
+            "a node sent a request that this version does not support",
             key=peer.name,
             node=peer.name,
             its_version=peer.version,
@@ -692,7 +694,7 @@ class Endpoint:
         )
 
     def _unforeseen(self, what: str, error: Exception) -> Internal:
-        self._rejects.err("a request failed in an unforeseen way", verb=what, error=repr(error))
+        self._rejects.err("unexpected error in a request", verb=what, error=repr(error))
         return Internal(f"{what}: unforeseen error")
 
 

@@ -48,7 +48,7 @@ def fetch(
     try:
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise Unreachable(f"{where!r} is no http:// or https:// address")
+            raise Unreachable(f"{where!r} is not an http:// or https:// address")
         if proxy := proxy_for(parts, os.environ):
             where += f" (through the proxy {proxy.hostname})"
         with closing(_connection(parts, proxy, trust, timeout_s)) as connection:
@@ -60,7 +60,7 @@ def fetch(
     except (OSError, ValueError, TypeError, HTTPException) as e:
         raise Unreachable(f"{where}: {e}") from None
     if len(body) > ANSWER_BYTES_MAX:
-        raise Unreachable(f"{where}: it answers with more than {ANSWER_BYTES_MAX} bytes")
+        raise Unreachable(f"{where}: the response has more than {ANSWER_BYTES_MAX} bytes")
     return answer.status, body
 
 

@@ -111,7 +111,7 @@ class Flows:
     async def answer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{id, now_ms, blocks, is_partial}"""
         if type(args["now_ms"]) is not int or args["now_ms"] >> 46:
-            raise BadRequest("now_ms is no time")
+            raise BadRequest("now_ms is not a valid time")
         self._hosts.answered(peer, args["id"], args)
         return ()
 
@@ -139,7 +139,7 @@ class Flows:
     @asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
         if self._waiting >= WAITING_MAX:
-            raise Timeout("too many questions about flows wait at the server; ask again")
+            raise Timeout("the server is handling too many flow queries; try again")
         self._waiting += 1
         try:
             async with self._room:

@@ -154,9 +154,9 @@ class Glance:
             async with asyncio.timeout(2 * ASK_S), self._dialling:
                 shown = await connection.dial(member.address, member.serf_port, self._identity.client_context())
             if peer_key_hash(shown) != member.key_hash:
-                raise Conflict(f"another node than {member.name} answers at its address")
+                raise Conflict(f"a node other than {member.name} responds at its address")
             return 1000 * ssl.cert_time_to_seconds(str((shown.getpeercert() or {}).get("notAfter")))
         except (OSError, ValueError):
-            raise Conflict(f"{member.name} shows no valid certificate at port {member.serf_port}") from None
+            raise Conflict(f"{member.name} presents no valid certificate at port {member.serf_port}") from None
         finally:
             connection.abort("its certificate was seen")

@@ -56,7 +56,7 @@ async def keep_guard(node: ServerNode) -> None:
             continue
         if tables.held:
             told.warn(
-                "too many instances of a service fail at once: some stay in answers",
+                "too many instances of a service failed at once: the health guard keeps some in results",
                 instances=len(tables.held),
                 hint="rostra operator guard status",
             )

@@ -111,7 +111,7 @@ class Providers:
             settings = replace(settings, audiences=(settings.client_id,))
         claims = self.verify(settings, str(tokens.get("id_token") or ""), wall(), deadline)
         if claims.get("nonce") != nonce:
-            raise NotBelieved("error validating claims: the token is of another login")
+            raise NotBelieved("error validating claims: the token belongs to another login")
         if not provider.get("userinfo_endpoint"):
             return User(claims)
         try:

@@ -82,7 +82,7 @@ class Joining:
         store = self._node.store
         cluster = store.tables.cluster.get("")
         if cluster is None or not cluster.ca_cert_pem:
-            raise NoLeader("the cluster CA is not ready yet: the first leader makes it")
+            raise NoLeader("the cluster CA is not ready yet: the first leader creates it")
         secret = secrets.token_bytes(SECRET_BYTES)
         certificate, _ = await asyncio.to_thread(join_authority, secret)
         token_id = certificate.subject.rfc4514_string().removeprefix(f"CN={JOIN_NAME}")

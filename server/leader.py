@@ -244,12 +244,14 @@ class LeaderDuties:
         is_up = member.role == "server" and self._is_up(member.node_id)  # also where its agent has failed
         is_heard = is_up or not self._liveness.is_silent(member, node.clock())
         if (is_up and member.voter) or (member.status == "alive" and (is_heard or await self._probe(member))):
-            how = "stop its agent first" if member.status == "alive" else "its core runs, stop that first"
+            how = (
+                "stop its agent first" if member.status == "alive" else "its server process is running; stop that first"
+            )
             if member.voter:
                 how += f", or take the server out with `rostra operator raft remove-peer -id={member.node_id}`"
             raise Conflict(f"node {name!r} ({member.address}) is alive: {how}")
         await self._take_out(member, prune=prune)
-        log.info("node was made to leave", node=name, pruned=prune)
+        log.info("node force-left", node=name, pruned=prune)
 
     async def revoke(self, name: str) -> None:
         """Cut a node off for good, alive or not, with the token that its join has made. Raises NotFound, Conflict."""
@@ -266,7 +268,7 @@ class LeaderDuties:
             await node.own_write(DeleteTokens(tuple(tokens)), hold_s=2)
         for one in names:
             await self._take_out(one, prune=True)
-        log.warn("a node was cut off for good", node=name, key=member.key_hash)
+        log.warn("node revoked permanently", node=name, key=member.key_hash)
 
     async def leave(self, name: str, key_hash: str) -> None:
         """The node itself says that it leaves, and then stops. Raises Conflict for a server that the others need.
@@ -310,10 +312,10 @@ class LeaderDuties:
             except (NoLeader, Timeout):
                 pass  # lost it meanwhile
             except RostraError as e:
-                log.err("a duty of the leader was refused", error=e.message)
+                log.err("a leader task was refused", error=e.message)
             except Exception as e:
                 # A defect in a duty breaks no promise of the log: say so, and lead on.
-                self._refused.err("a duty of the leader failed", key=repr(e), exc_info=e)
+                self._refused.err("a leader task failed", key=repr(e), exc_info=e)
                 await asyncio.sleep(1.0)
             try:
                 async with asyncio.timeout(max(TICK_S / 2, began + TICK_S - self._node.clock())):
@@ -483,7 +485,7 @@ class LeaderDuties:
             raise
         except RostraError as e:
             self._refused_until[member.name] = self._node.clock() + REFUSED_S  # each attempt is an entry of the log
-            self._refused.err("the catalog refuses what is known of a node", key=member.name, error=e.message)
+            self._refused.err("cannot record a node in the catalog", key=member.name, error=e.message)
 
     def _is_registered(self, member: MemberRow) -> bool:
         tables = self._node.store.tables
@@ -525,7 +527,7 @@ class LeaderDuties:
         servers = [one for one, (_, has_witnesses) in self._followers.items() if has_witnesses and self._is_up(one)]
         plan = self._liveness.plan(alive, [node.node_id, *servers], node.clock())
         if plan.too_many:
-            self._doubted.warn("many nodes are silent at once: each is probed twice", nodes=plan.too_many, of=alive)
+            self._doubted.warn("many nodes are unreachable at once: probing each twice", nodes=plan.too_many, of=alive)
         for round_ in plan.rounds:
             suspect = round_.member.name, round_.member.key_hash
             self._start_round(round_, partial(self._answered, suspect), partial(self._liveness.host_is_up, suspect))
@@ -538,7 +540,7 @@ class LeaderDuties:
 
     async def _fail(self, member: MemberRow, _how: None) -> None:
         if self._liveness.is_silent(member, self._node.clock()):  # else it came back while others failed
-            log.warn("node failed: no server hears it and it does not answer a probe", node=member.name)
+            log.warn("node failed: it is connected to no server and does not respond to a probe", node=member.name)
             await self._mark(member, "failed")
             self._node.counts["nodes_failed"] += 1
 
@@ -597,7 +599,7 @@ class LeaderDuties:
         await self._change_all([(member, self._forget, None) for member in due[:FORGOTTEN_AT_ONCE]])
         if due:
             self._forgotten.info(
-                "names that were enrolled and never used are forgotten", nodes=len(due), for_s=int(UNUSED_S)
+                "removed node names that were enrolled but never used", nodes=len(due), for_s=int(UNUSED_S)
             )
 
     async def _forget(self, member: MemberRow, _how: None) -> None:
@@ -628,7 +630,7 @@ class LeaderDuties:
         for name in strangers[:FORGOTTEN_AT_ONCE]:
             await self._node.own_write(Deregister(node=name), hold_s=2)
         if strangers:
-            self._forgotten.info("nodes of the state that was put back are no members, and go", nodes=len(strangers))
+            self._forgotten.info("removing restored nodes that are not members", nodes=len(strangers))
         else:
             self._replaced = replaced, math.inf
 

@@ -124,7 +124,7 @@ class Logins:
         if row.accessor == ANONYMOUS:
             raise Denied("ACL not found")
         if not row.method:
-            raise Denied("Permission denied: only a token that a login has made can log out")
+            raise Denied("Permission denied: only a token created by a login can log out")
         self._leaving.add(row.accessor)
         await self._left.join()
         return ()
@@ -144,9 +144,9 @@ class Logins:
         settings = read_settings(method.type, method.config or {})
         redirect, meta = _text(args, "redirect", 2048), args.get("meta") or {}
         if not _text(args, "nonce", 1024):
-            raise BadRequest("missing ClientNonce: without it anybody who sees the answer could use it")
+            raise BadRequest("missing ClientNonce: without it, anyone who sees the response could complete the login")
         if not _is_allowed(redirect, settings.redirects):
-            raise BadRequest(f"unauthorized redirect_uri: {redirect[:200]}: it is none of AllowedRedirectURIs")
+            raise BadRequest(f"unauthorized redirect_uri: {redirect[:200]}: it is not in AllowedRedirectURIs")
         provider = await self._claims(method, self._providers.discovery, settings)
         verifier, nonce = secrets.token_urlsafe(48), secrets.token_urlsafe(24)
         kept = [method.name, redirect, verifier, nonce, _digest(_text(args, "nonce", 1024)), _checked(meta)]
@@ -175,10 +175,10 @@ class Logins:
             state = _text(args, "state", 8192).encode()
             name, redirect, verifier, nonce, of_client, meta = json.loads(self._seal().decrypt(state, STATE_S))
         except (InvalidToken, ValueError):
-            raise Denied(f"Permission denied: the login is older than {STATE_S} s, or was not begun here") from None
+            raise Denied(f"Permission denied: the login is older than {STATE_S} s, or was not started here") from None
         method = self._method(args, "oidc")
         if method.name != name or not hmac.compare_digest(of_client, _digest(_text(args, "nonce", 1024))):
-            raise Denied("Permission denied: the login was begun by somebody else, or with another auth method")
+            raise Denied("Permission denied: the login was started by another client, or with another auth method")
         settings = read_settings(method.type, method.config or {})
         form = {
             "grant_type": "authorization_code",
@@ -221,7 +221,9 @@ class Logins:
             finally:
                 turns.release()
         except TimeoutError:
-            raise Denied(f"the identity provider of {method.name} keeps others waiting: try again later") from None
+            raise Denied(
+                f"too many logins are waiting for the identity provider of {method.name}: try again later"
+            ) from None
         except (NotBelieved, BadMethod) as e:
             self._refusals.warn("a login was refused", key=method.name, method=method.name, reason=str(e))
             raise Denied(str(e)) from None
@@ -231,10 +233,8 @@ class Logins:
             )
             raise Denied(f"the identity provider of {method.name} sent an error: {e}") from None
         except Unreachable as e:
-            self._refusals.warn(
-                "an identity provider cannot be asked", key=method.name, method=method.name, reason=str(e)
-            )
-            raise Denied(f"the identity provider of {method.name} cannot be asked: {e}") from None
+            self._refusals.warn("cannot reach an identity provider", key=method.name, method=method.name, reason=str(e))
+            raise Denied(f"the identity provider of {method.name} cannot be reached: {e}") from None
         finally:
             self._waiting[method.name] -= 1
 
@@ -256,7 +256,7 @@ class Logins:
         links = self._links(method, settings, mapped, frozenset(withheld))
         if not any(links.values()):
             why = f" (claims that did not arrive: {missing}; {reason})" if missing else ""
-            raise Denied(f"Permission denied: no binding rule of {method.name} fits what the token says{why}")
+            raise Denied(f"Permission denied: no binding rule of {method.name} matches the token's claims{why}")
         said = f": {json.dumps(_checked(meta), separators=(',', ':'))}" if meta else ""
         token = {
             "description": f"token created via login{said}",
@@ -352,7 +352,7 @@ def _bound(row: BindingRow, text: str, values: dict[str, str]) -> str:
     try:
         name = bound_name(text, values)
     except BadMethod as e:
-        raise Denied(f"the name of binding rule {row.id} cannot be made: {e}") from None
+        raise Denied(f"cannot compute the bind name of binding rule {row.id}: {e}") from None
     if row.bind_type in ("service", "node"):
         name = name.lower()
     if not is_name(row.bind_type, name):
@@ -378,14 +378,14 @@ def _digest(text: str) -> str:
 
 def _checked(meta: Any) -> dict[str, str]:
     if not isinstance(meta, dict) or len(meta) > META_MAX:
-        raise BadRequest(f"Meta is a map of at most {META_MAX} texts")
+        raise BadRequest(f"Meta must be a map of at most {META_MAX} strings")
     if not all(isinstance(one, str) and len(one) <= 256 for pair in meta.items() for one in pair):
-        raise BadRequest("Meta is a map of texts with at most 256 characters")
+        raise BadRequest("Meta must be a map of strings with at most 256 characters")
     return meta
 
 
 def _text(args: dict[str, Any], name: str, chars_max: int) -> str:
     value = args.get(name, "")
     if not isinstance(value, str) or len(value) > chars_max:
-        raise BadRequest(f"{name} is a text of at most {chars_max} characters")
+        raise BadRequest(f"{name} must be a string of at most {chars_max} characters")
     return value

@@ -134,7 +134,7 @@ class ServerNode:
             results, touches, effects = self.store.apply_all(entries)
         except UnknownEntry as e:
             log.err(
-                "this version is too old for its log: it stops and changes nothing",
+                "this version is too old for its Raft log: stopping without changing anything",
                 reason=str(e),
                 version=__version__,
                 knows_level=LEVEL,
@@ -209,8 +209,8 @@ class ServerNode:
                 self.watches.rights_changed()
             elif what == "state-differs":
                 log.err(
-                    "this server's state differs from the leader's: stop it and keep its data directory for whoever"
-                    " looks into it; a majority of the others goes on without it",
+                    "this server's state differs from the leader's: stop it and keep its data directory for"
+                    " investigation; a majority of the other servers continues without it",
                     index=effect[1],
                     leader=f"{effect[2]:016x}",
                     here=f"{effect[3]:016x}",
@@ -267,7 +267,7 @@ class ServerNode:
                 raise
             # A client that reads "ACL not found" throws a good token away.
             raise NoLeader(
-                "No cluster leader: this server cannot tell tokens yet, for it starts or waits to be let in"
+                "No cluster leader: this server cannot resolve tokens yet: it is starting or waiting to be admitted"
             ) from None
 
     def act_for(self, caller: Caller | None) -> None:
@@ -481,7 +481,7 @@ class ServerNode:
                 if call.done():
                     return call.result()
                 if self.clock() >= deadline:
-                    raise Timeout("the leader did not answer in time: a write may or may not have been done")
+                    raise Timeout("the leader did not respond in time: a write may or may not have been done")
                 if self.leader_id != leader_id:
                     raise NoLeader
         finally:

@@ -61,7 +61,7 @@ async def ask(
         async with asyncio.timeout(timeout_s):
             shown = peer_key_hash(await connection.dial(host, port, context))
             if key_hash is not None and shown != key_hash:
-                raise Denied(f"{host}:{port} showed another key than the member list names")
+                raise Denied(f"{host}:{port} presented a key that differs from the one in the member list")
             connection.send(first_frame)
             return connection, await first, shown
     except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:  # the last two: no address at all
@@ -204,7 +204,7 @@ class Peers:
             except RostraError as e:
                 pause_s = min(1.3 * pause_s, REFUSED_MOST_S) if isinstance(e, Denied) else RETRY_S
                 if told != e.message:
-                    log.warn("server is not reachable, trying again", server=member.name, error=e.message)
+                    log.warn("server is unreachable; retrying", server=member.name, error=e.message)
                     told = e.message
             await asyncio.sleep(pause_s)
 
@@ -219,7 +219,7 @@ class Peers:
                     await client.call("act", "ping", {})
                 await asyncio.sleep(PING_EVERY_S)
         except TimeoutError:
-            log.warn("server does not answer, dropping the connection", server=member.name)
+            log.warn("server does not respond; closing the connection", server=member.name)
         finally:
             if self._clients.get(member.id) is client:
                 del self._clients[member.id]

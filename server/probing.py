@@ -87,7 +87,7 @@ class Probing:
     async def ask(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{name, nonce} -> what a witness of this server has brought back from that member, b"" for nothing."""
         if peer.role != "server":
-            raise Denied("only servers have a node probed")
+            raise Denied("only servers may request a probe")
         member, nonce = self._node.store.tables.members.get(args["name"]), args["nonce"]
         if type(nonce) is not bytes or len(nonce) != NONCE_BYTES:
             raise BadRequest(f"a nonce has {NONCE_BYTES} bytes")

@@ -130,7 +130,7 @@ class TokenRights:
             raise Denied("ACL not found")
         row = tables.tokens.rows[accessor]
         if row.expires_ms and (late_ms := self._wall() * 1000 - row.expires_ms) >= 0:
-            raise Denied(f"ACL not found: the token with AccessorID '{accessor}' ended {late_ms / 1000:.0f} s ago")
+            raise Denied(f"ACL not found: the token with AccessorID '{accessor}' expired {late_ms / 1000:.0f} s ago")
         return row
 
     def accessor(self, caller: Caller) -> str:

@@ -305,8 +305,8 @@ class Core:
         s = self.settings
         for path in peers_files(directory):
             raise UnusableData(
-                f"{path}: a list of servers is not read at a start. `rostra recover apply -keep={directory}"
-                f" -peers={path}` makes it the members and removes it (`rostra recover plan {directory}` says what that"
+                f"{path}: this file is not read at startup. `rostra recover apply -keep={directory}"
+                f" -peers={path}` applies and removes it (`rostra recover plan {directory}` shows what that"
                 " costs); or remove it yourself, and the server starts as before"
             )
         raft = directory / "server" / "raft"
@@ -317,14 +317,14 @@ class Core:
         has_past = stored.committed or stored.prepared or has_journal(raft)
         if s.node_id and on_disk and s.node_id.lower() != on_disk and has_past:
             raise Conflict(
-                f"-node-id {s.node_id}: this server is {on_disk} in its cluster and stays so; remove -node-id,"
+                f"-node-id {s.node_id}: this server is {on_disk} in its cluster, which cannot change; remove -node-id,"
                 " or start with an empty data directory"
             )
         if stored.committed is not None:
             me = next((m for m in stored.committed.members if m.node_id == on_disk), None)
             if me is not None and me.name != s.node_name:
                 raise Conflict(
-                    f"node name {s.node_name!r}: this server is {me.name!r} in its cluster and stays so;"
+                    f"node name {s.node_name!r}: this server is {me.name!r} in its cluster, which cannot change;"
                     f" start it with -node={me.name}"
                 )
 
@@ -362,7 +362,7 @@ class Core:
 
     def _fail(self, reason: str) -> NoReturn:
         """A promise can no longer be kept: end at once, before anything wrong is acknowledged."""
-        log.err("stopping at once", reason=reason)
+        log.err("fatal error; stopping", reason=reason)
         self._exit(EXIT_FAIL_STOP)
         raise SystemExit(EXIT_FAIL_STOP)  # where the exit is a test's
 
@@ -397,7 +397,7 @@ class Core:
             try:
                 await asyncio.to_thread(self._life.reached, place)
             except OSError as e:  # the disk of the log decides what becomes of this server
-                self._unnoted.warn("how far the log goes could not be noted", reason=str(e))
+                self._unnoted.warn("cannot record the Raft log's position", reason=str(e))
             if self._place is place:
                 self._place = None
 
@@ -449,11 +449,11 @@ class Core:
             await raft.start()
         except RostraError as e:
             hint = way_out(self._identity.node_id, s.node_name, self._directory)
-            log.err("this server's log cannot be used, it does not start", reason=e.message, hint=hint)
+            log.err("cannot start: this server's Raft log is unusable", reason=e.message, hint=hint)
             self._exit(EXIT_DAMAGED)
             return
         except OSError as e:
-            log.err("this server's log cannot be opened, it does not start", reason=cannot(e))
+            log.err("cannot start: this server's Raft log cannot be opened", reason=cannot(e))
             self._exit(EXIT_CANNOT)
             return
         self._raft = self.node.raft = raft
@@ -485,7 +485,7 @@ class Core:
             return
         me = self._identity.node_id
         if any(m.id == me for m in self._members) and not any(m.id == me for m in members):
-            log.warn("this server was removed from the cluster; it keeps its data and takes no part any more")
+            log.warn("this server was removed from the cluster; it keeps its data and is now inactive")
         self._members = members
         self._follow_servers()
 
@@ -549,7 +549,7 @@ class Core:
             try:
                 await asyncio.to_thread(self._identity.let_knock, guests)
             except OSError as e:  # no file descriptor is left: nobody but new nodes has to wait
-                log.warn("join tokens do not count yet, trying again", reason=str(e))
+                log.warn("cannot load the join tokens yet; retrying", reason=str(e))
                 await asyncio.sleep(1.0)
                 continue
             if self._guests is guests:
@@ -691,7 +691,7 @@ def run(settings: CoreSettings, ready: Callable[[dict[str, Any]], None], watch: 
         ready({"error": [e.code, e.message]})
         return EXIT_DAMAGED if isinstance(e, UnusableData) else EXIT_CANNOT
     except OSError as e:
-        ready({"error": ["conflict", f"the core cannot start: {cannot(e)}"]})
+        ready({"error": ["conflict", f"the server process cannot start: {cannot(e)}"]})
         return EXIT_CANNOT
     return 0
 

@@ -77,7 +77,7 @@ class Streams:
     async def follow_log(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
         """{level, as_json}: this process's lines, until the agent has enough of them."""
         if not peer.local:
-            raise Denied("the log of a server is for the agent of its host")
+            raise Denied("only the agent on a server's host may read its process log")
         with follow_log(str(args["level"]), as_json=args["as_json"] is True) as lines:
             while True:
                 await stream.send_bytes(await lines.take())
@@ -87,7 +87,7 @@ class Streams:
     ) -> Any:
         """{level}: the lines of `spans.py`, and with a level those of the log, as JSON."""
         if not peer.local:
-            raise Denied("the telemetry of a server is for the agent of its host")
+            raise Denied("only the agent on a server's host may read its telemetry")
         with follow_log(str(args["level"]), as_json=True) if args["level"] else nullcontext(LogLines()) as lines:
             self._node.spans.listeners.append(lines.add)
             try:

@@ -82,7 +82,7 @@ class TokenSecrets:
         try:
             await self._settle()
         except RostraError as error:
-            self._warnings.warn("cannot apply acl.token_secrets; trying again", error=error.message)
+            self._warnings.warn("cannot apply acl.token_secrets; retrying", error=error.message)
 
     async def _settle(self) -> None:
         async with self._settling:

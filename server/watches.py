@@ -138,7 +138,7 @@ class SharedWatch:
 
     def end_followers(self) -> None:
         for subscriber in [s for s in self.subscribers if not s.once]:
-            subscriber.stream.fail(NoLeader("the state was replaced: ask again"))
+            subscriber.stream.fail(NoLeader("the state was replaced: retry the request"))
             self._unsubscribe(subscriber)
 
     async def rights_changed(self) -> None:
@@ -156,7 +156,7 @@ class SharedWatch:
         try:
             if self._hub.may_see(self.query, subscriber.caller) == subscriber.can:
                 return True
-            subscriber.stream.fail(NoLeader("its token has other rights now: ask again"))
+            subscriber.stream.fail(NoLeader("the token's permissions changed: retry the request"))
         except RostraError as e:
             subscriber.stream.fail(e)
         self._unsubscribe(subscriber)

@@ -24,7 +24,7 @@ HOLD_S = 7.0
 #: Those that wait are looked at so often: a connection to the leader may be back although the leader is the same.
 LOOK_S = 0.1
 #: What is said of a write of which nobody here will learn what became of it.
-UNKNOWN = "the leader was lost before it answered: the write may or may not have been done"
+UNKNOWN = "the leader was lost before it responded: the write may or may not have been done"
 
 #: (client id, sequence, first outstanding sequence) of a write.
 Origin = tuple[str, int, int]

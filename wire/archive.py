@@ -75,7 +75,7 @@ class ArchiveWriter:
     def end(self) -> bytes:
         """Raises Internal where the state has another size than was said."""
         if self._left:
-            raise Internal("the server sent another number of bytes than it said")
+            raise Internal("the server sent a different number of bytes than it announced")
         sums = f"{hashlib.sha256(self._meta).hexdigest()}  {_META}\n{self._state.hexdigest()}  {_STATE}\n".encode()
         last = self._packed(_padding(self._origin.size) + self._file(_SUMS, sums) + bytes(2 * _BLOCK))
         rest = self._gzip.flush() + _SEAL_HEAD
@@ -108,16 +108,18 @@ class Archive:
         ours = about.get("Rostra")
         if not isinstance(ours, dict):
             raise BadRequest(
-                "this is a snapshot of Consul, whose state Rostra does not read: `consul kv export` and"
-                " `rostra kv import` bring the keys over"
+                "this is a Consul snapshot, which Rostra cannot restore: use `consul kv export` and"
+                " `rostra kv import` to copy the keys"
             )
         if not _is_sealed(file):
-            raise BadRequest("this snapshot is damaged or not whole: its bytes are not those that were saved")
+            raise BadRequest("this snapshot is damaged or incomplete: its checksum does not match")
         self.origin = decode_row(Origin, {name: ours.get(name) for name in Origin._fields}, "this snapshot")
         if about.get("Version") != FORMAT or self.origin.level > LEVEL:
-            raise BadRequest(f"this snapshot is of Rostra {self.origin.version}: use that version, or a newer one")
+            raise BadRequest(
+                f"this snapshot was saved by Rostra {self.origin.version}: use that version, or a newer one"
+            )
         if not 0 < self.origin.size <= STATE_BYTES_MAX:
-            raise TooLarge(f"a state of {self.origin.size} bytes; at most {STATE_BYTES_MAX} are taken")
+            raise TooLarge(f"the state has {self.origin.size} bytes; the limit is {STATE_BYTES_MAX}")
 
     def state(self) -> Iterator[bytes]:
         """The state, in pieces. Raises BadRequest."""
@@ -125,11 +127,11 @@ class Archive:
         with _refusing():
             _about(unpacked)
             if _size_of(unpacked, _STATE) != left:
-                raise ValueError("it says two sizes of its state")
+                raise ValueError("it states two different sizes")
             while left:
                 piece = unpacked.read(min(left, PIECE_BYTES))
                 if not piece:
-                    raise EOFError("it ends within its state")
+                    raise EOFError("it is truncated")
                 left -= len(piece)
                 yield piece
 
@@ -146,7 +148,7 @@ def _refusing() -> Iterator[None]:
     try:
         yield
     except (gzip.BadGzipFile, EOFError, zlib.error, ValueError, RecursionError, tarfile.HeaderError) as e:
-        raise BadRequest(f"this is no snapshot, or a damaged one: {e}") from None
+        raise BadRequest(f"this is not a snapshot, or it is damaged: {e}") from None
 
 
 def _about(unpacked: gzip.GzipFile) -> dict[str, Any]:

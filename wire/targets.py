@@ -48,15 +48,15 @@ class Targets:
         try:
             ip = ip_address(address)
         except ValueError:
-            return f"{address} is no address"
+            return f"{address} is not an IP address"
         if isinstance(ip, IPv6Address):
             ip = ip.ipv4_mapped or IPv6Address(int(ip))  # without its zone
         if any(ip in network for network in METADATA):
             if any(ip in network for network in self._of_metadata):
                 return ""
-            return f"{address} is where clouds keep credentials; to allow it, name its network in check_targets"
+            return f"{address} is a cloud metadata address; to allow it, name its network in check_targets"
         if self._all and not any(ip in network for network in self._all):
-            return f"{address} is in no network of this agent's check_targets"
+            return f"{address} is outside this agent's check_targets"
         return ""
 
 

@@ -109,7 +109,7 @@ class Certificate:
                 raise BadRequest("the server's answer is no certificate") from None
             trusts_secret = answer.get("trusts_secret") is not False
             await asyncio.to_thread(identity.install_certificate, pem, anchors, trust_enrolment=trusts_secret)
-            log.info("has a new certificate of the cluster CA", renew_at=show_time(identity.renew_at))
+            log.info("renewed the certificate from the cluster CA", renew_at=show_time(identity.renew_at))
         if not self._is_proven and self._prove is not None:
             await self._prove()
             self._is_proven = True

@@ -144,7 +144,7 @@ class JoinListener:
         except (OSError, ssl.SSLError, ValueError) as e:
             self._reject(host, explain(e))
         except Exception as e:
-            log.err("a connection failed in an unforeseen way", peer=host, exc_info=e)
+            log.err("unexpected error on a connection", peer=host, exc_info=e)
         finally:
             self.connections -= 1
             session.abort("closed")

@@ -61,12 +61,12 @@ class Audit:
             try:
                 await asyncio.to_thread(self._trail.seal)
             except (OSError, ValueError, KeyError) as e:
-                log.err("the audit trail cannot be sealed, trying again", reason=str(e))
+                log.err("cannot seal the audit log; retrying", reason=str(e))
 
     async def read(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
         """{limit?, actor?, kind?, name?, verify?} -> lines of `read.py`. Raises Conflict, Internal."""
         if self._directory is None:
-            raise Conflict("a development server keeps no log that could be read")
+            raise Conflict("a development server keeps no audit log")
         raft = self._node.raft
         query: dict[str, Any] = {name: args[name] for name in _ASKED if name in args}
         query |= {"directory": str(self._directory), "committed": raft.commit_index if raft is not None else 0}
@@ -82,7 +82,7 @@ class Audit:
                 while piece := await reader.stdout.read(_PIECE_BYTES):
                     await stream.send_bytes(piece)
                 if await reader.wait():
-                    raise Internal("the audit trail could not be read: the log of this server says why")
+                    raise Internal("cannot read the audit log: see this server's process log for the reason")
             finally:
                 if reader.returncode is None:
                     reader.kill()

@@ -195,7 +195,7 @@ def check_lines(lines: Iterable[bytes]) -> tuple[int, str]:
             said = line.pop("Chain")
             signature = line.pop("Signature", "")
         except (ValueError, KeyError, AttributeError, TypeError):
-            raise ValueError(f"line {number}: it is none of an audit") from None
+            raise ValueError(f"line {number}: it is not an audit record") from None
         chain = _next_chain(chain, line)
         if said != chain:
             raise ValueError(f"line {number}: it was changed, or a line before it is missing")

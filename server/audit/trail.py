@@ -44,7 +44,7 @@ class Trail:
                 self._directory.mkdir(mode=0o700, exist_ok=True)
                 os.rename(segment, self._directory / segment.name)
             except OSError as e:
-                log.err("a part of the log is not kept for the audit trail", segment=segment.name, reason=str(e))
+                log.err("cannot keep a Raft log segment for the audit log", segment=segment.name, reason=str(e))
         segment.unlink(missing_ok=True)
 
     def seal(self) -> int:

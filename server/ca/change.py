@@ -54,7 +54,9 @@ class ClusterCa:
                 return
         is_used = bool(row.former_pem)
         await self._node.own_write(GoOnWithClusterCa(is_used), hold_s=2)
-        done = "the former cluster CA is trusted no more" if is_used else "the new cluster CA issues the certificates"
+        done = (
+            "the previous cluster CA is no longer trusted" if is_used else "the new cluster CA issues the certificates"
+        )
         log.info(done, ca=hash_of(trust_of(tables).ca_pem))
 
     async def status(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
@@ -79,13 +81,13 @@ class ClusterCa:
         """{} -> (): another CA is made known. Raises Conflict where that goes on already."""
         cert_pem, key_pem = await asyncio.to_thread(create_cluster_ca, self._node.wall_ms())
         await self._node.own_write(BeginClusterCa(cert_pem, key_pem))
-        log.info("the cluster CA is changed", to=hash_of(cert_pem))
+        log.info("cluster CA rotation started", to=hash_of(cert_pem))
         return ()
 
     async def trust_secret(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{trusts: bool} -> (): whether `encrypt` lets nodes in. Raises Conflict where some still need it."""
         if type(args["trusts"]) is not bool:
-            raise BadRequest("trusts is true or false")
+            raise BadRequest("trusts must be true or false")
         await self._node.own_write(TrustSecret(args["trusts"]))
-        log.info("`encrypt` lets nodes in" if args["trusts"] else "`encrypt` lets nobody in any more")
+        log.info("enrolment with `encrypt` is enabled" if args["trusts"] else "enrolment with `encrypt` is disabled")
         return ()

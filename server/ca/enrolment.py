@@ -134,7 +134,7 @@ class Enrolment:
             raise
         if known is not None and known.key_hash != peer.key_hash:
             log.warn(
-                "a node name goes to another key",
+                "node name reassigned to another key",
                 node=peer.name,
                 key_before=known.key_hash,
                 key_now=peer.key_hash,
@@ -208,14 +208,14 @@ class Enrolment:
             self._counted_at = now
         if self._unused >= UNUSED_MAX:
             raise Conflict(
-                f"{self._unused} node names are enrolled and unused, and {UNUSED_MAX} are allowed: each is forgotten"
+                f"{self._unused} node names are enrolled but unused (limit {UNUSED_MAX}): each is removed"
                 f" {UNUSED_S:.0f} s after its node has failed, or at once with `rostra force-leave -prune NAME`; this"
                 " node tries again by itself"
             )
         if not self._pace.takes(peer.address, now):
             raise Conflict(
                 f"{BURST} new node names have come from {peer.address} in a short time, and server {self._node.name}"
-                f" takes no more from there than {EACH_SECOND:.0f} each second: this node tries again by itself"
+                f" accepts at most {EACH_SECOND:.0f} per second from one address: this node tries again by itself"
             )
         if known is not None and (where := await self._holder(known)):
             raise Conflict(_in_use(known, where))
@@ -238,7 +238,7 @@ class Enrolment:
             return f"has a connection to server {name}" if held is True else ""
 
         async def probe() -> str:
-            return f"answers at {member.address}" if await self._probe(member) else ""
+            return f"responds at {member.address}" if await self._probe(member) else ""
 
         answers = await asyncio.gather(probe(), *(ask(name, client) for name, client in self._others()))
         return next(filter(None, answers), "")
@@ -261,7 +261,7 @@ class Enrolment:
         return (
             f"{_of(peer.name)} went to another node key ({key_hash[:16]}… at {known.address}) at {at}, while this node"
             f" ({peer.key_hash[:16]}…) was not alive: if that one is not yours, somebody else knows `encrypt`; stop it,"
-            f" run `rostra force-leave {peer.name}`, and this node is let in again"
+            f" run `rostra force-leave {peer.name}`, and this node is admitted again"
         )
 
 
@@ -273,9 +273,12 @@ def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) ->
             f"if that server is gone for good, run `rostra operator raft remove-peer -id={known.node_id}` first;"
             " else restore its node key"
             if known.voter
-            else "if this one replaces it, repeat it then (a client does so by itself); else choose another node name"
+            else (
+                "if this node replaces it, retry after that (a client retries automatically);"
+                " otherwise choose another name"
+            )
         )
-        state = "is a server" if known.voter else "counts as alive until it has been silent for some seconds"
+        state = "is a server" if known.voter else "is considered alive until it has been unreachable for a few seconds"
         return f"{_of(name)} belongs to another node key ({known.address}), and that node {state}: {gone}"
     return _clash(tables, name, node_id, key_hash) or _listed_problem(tables, name, node_id)
 
@@ -289,7 +292,7 @@ def _clash(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
             return f"{_of(name)} differs only by case from that of node {other.name} ({other.address})"
         if other.key_hash == key_hash:
             return (
-                f"{_of(name)} shows the key of node {other.name} ({other.address}), which is alive: if this data"
+                f"{_of(name)} presents the key of node {other.name} ({other.address}), which is alive: if this data"
                 " directory is a copy, remove node-id and tls/ in it; if the node was renamed, wait until its old name"
                 " has failed"
             )

@@ -64,7 +64,10 @@ async def _found_mesh(node: ServerNode, mesh_ca: MeshCa) -> None:
     else:
         fields, key_pem = await asyncio.to_thread(create_root, trust_domain, node.wall_ms(), 1)
         await node.own_write(SetRoot(root=fields, private_key_pem=key_pem, expected_active=""), hold_s=5)
-        log.warn("the mesh CA's first root is not sealed: a server is old or away", later="rostra connect ca rotate")
+        log.warn(
+            "the mesh CA's first root is not sealed: a server is outdated or unreachable",
+            later="rostra connect ca rotate",
+        )
 
 
 def _is_built_in(config: str) -> bool:
@@ -81,12 +84,12 @@ async def _write_missing(node: ServerNode, entries: str) -> None:
         if missing := tuple(entry for entry in wanted if entry_row(node.tables, key_of(entry)) is None):
             cas = dict.fromkeys(map(title, missing), 0)
             if not await node.own_write(ChangeEntries(missing, cas=cas), hold_s=5):
-                raise Timeout("an entry was written meanwhile")
+                raise Timeout("an entry was written concurrently")
             log.info("wrote the missing entries of config_entries.bootstrap", entries=len(missing))
     except (NoLeader, Timeout):
         raise
     except RostraError as error:
-        log.err("config_entries.bootstrap is refused", error=error.message, instead="rostra config apply")
+        log.err("config_entries.bootstrap was refused", error=error.message, instead="rostra config apply")
 
 
 async def _found_cluster(node: ServerNode, members: Members) -> None:
@@ -102,4 +105,4 @@ async def _found_cluster(node: ServerNode, members: Members) -> None:
         ),
         hold_s=5,
     )
-    log.info("founded the cluster", cluster=node.cluster_id, servers=len(members))
+    log.info("cluster bootstrapped", cluster=node.cluster_id, servers=len(members))

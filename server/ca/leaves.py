@@ -30,8 +30,8 @@ from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
 #: A request that would wait longer for its turn is refused.
 QUEUED_S = 5.0
 KEY_IS_LOST = (
-    "no server that can be reached has the key that opens the CA:"
-    " bring one back with its seal-keys/, or make a new root: rostra connect ca rotate"
+    "no reachable server has the key that unseals the CA:"
+    " restore a server with its seal-keys/, or create a new root: rostra connect ca rotate"
 )
 
 
@@ -39,7 +39,7 @@ async def present_ca(node: ServerNode) -> Authority:
     """With all that was written before. Raises NoLeader."""
     await node.barrier("default")
     if not node.tables.roots.rows:
-        raise NoLeader("the mesh CA is not ready yet: the leader makes its first root after its election")
+        raise NoLeader("the mesh CA is not ready yet: the leader creates the first root after its election")
     return authority_of(node.tables)
 
 

@@ -127,7 +127,7 @@ class MeshCa:
         provider = await beside(new_provider, config, handed, trust_domain, self._node.wall_ms(), self._token_dirs)
         root, key_pem = await beside(self._intermediate, provider, config, trust_domain, "")
         first = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
-        await self._write("made the mesh CA's first root", replace(first, config=config))
+        await self._write("created the mesh CA's first root", replace(first, config=config))
         _logged(warnings_of(config, root))
 
     async def _found_as_configured(self) -> None:
@@ -142,7 +142,7 @@ class MeshCa:
         except BadRequest as error:
             self._renewal_at = node.clock() + FOUNDING_AGAIN_S
             why = error.message
-            self._alarms.err("the mesh has no CA: connect.ca_config does not work; trying again", key=why, error=why)
+            self._alarms.err("the mesh has no CA: connect.ca_config does not work; retrying", key=why, error=why)
 
     async def keep(self) -> None:
         """For as long as the server runs."""
@@ -154,7 +154,7 @@ class MeshCa:
                 elif self.first_config and self._node.is_leader and self._node.store.cluster_id:
                     await self._found_as_configured()
             except RostraError as error:
-                self._alarms.warn("cannot take the next step; trying again", error=error.message)
+                self._alarms.warn("cannot advance the CA's rotation or renewal; retrying", error=error.message)
 
     async def _care(self, ca: Authority, now_ms: int) -> None:
         if ca.secrets != self._opened and len(await self._keys.opened(ca.secrets.items())) == len(ca.secrets):
@@ -165,7 +165,7 @@ class MeshCa:
             if (status := life.status(now_ms)) != "passing":
                 tell = self._alarms.err if status == "critical" else self._alarms.warn
                 ends = show_time(life.ends_ms / 1000)
-                tell(f"the mesh's {life.what} nears its end", key=status, ends=ends, see="rostra connect ca status")
+                tell(f"the mesh CA's {life.what} expires soon", key=status, ends=ends, see="rostra connect ca status")
         has_key = await self._has_key(ca)
         if len(ca.roots) > 1 and (step := await self._walk(rotation.next_step, ca, now_ms, has_key)):
             await self._write(*step)
@@ -187,7 +187,7 @@ class MeshCa:
         is_wanted = len(ca.roots) > 1 and report.edition == edition_of(ca.roots)
         if is_wanted and self._node.tables.bundles.get(name) != report.row():
             if name in self._have_reported:
-                raise Conflict("one report a second; try again")
+                raise Conflict("at most one report per second; try again")
             self._have_reported.add(name)
             asyncio.get_running_loop().call_later(LOOK_S / 2, self._have_reported.discard, name)
             await self._node.own_write(report)
@@ -218,7 +218,7 @@ class MeshCa:
             if "Provider" not in config and (present := settings_of(ca.config).provider) != "consul":
                 raise BadRequest(f'Provider is missing: the whole configuration is replaced, and it is "{present}" now')
             if not handed and _keeps_root(ca.config, config):
-                await self._write("has another configuration", rotation.configure(ca, config, self._node.wall_ms()))
+                await self._write("CA configuration changed", rotation.configure(ca, config, self._node.wall_ms()))
                 return _Outcome().response(args)
             return (await self._adopt(ca, config, await self._new_provider(ca, config, handed), forced)).response(args)
 
@@ -249,13 +249,13 @@ class MeshCa:
                 provider = await self._new_provider(ca, ca.config, {})
                 return (await self._adopt(ca, ca.config, provider, forced)).response(args)
             if step in ("pause", "resume"):
-                await self._write(f"the rotation is {step}d", rotation.hold(ca, step == "pause", forced))
+                await self._write(f"rotation {step}d", rotation.hold(ca, step == "pause", forced))
             elif step == "rollback":
-                await self._write("the rotation is rolled back", rotation.roll_back(ca, self._node.wall_ms()))
+                await self._write("rotation rolled back", rotation.roll_back(ca, self._node.wall_ms()))
             elif step == "finish":
-                await self._write("former roots are trusted no more", await self._walk(rotation.finish, ca, forced))
+                await self._write("previous roots are no longer trusted", await self._walk(rotation.finish, ca, forced))
             else:
-                raise BadRequest("the step of a rotation is begin, pause, resume, rollback or finish")
+                raise BadRequest("the rotation step must be begin, pause, resume, rollback or finish")
         return _Outcome().response(args)
 
     async def request(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
@@ -266,7 +266,7 @@ class MeshCa:
             if key_pem is None:
                 key_pem = await beside(issue.create_key, *settings_of(ca.config).key)
                 secrets = ca.secrets | {REQUEST_KEY: (await self._keys.sealer())(REQUEST_KEY, key_pem)}
-                await self._write("made a key for an external root to sign", replace(ca, secrets=secrets))
+                await self._write("created a key for an external root to sign", replace(ca, secrets=secrets))
             return await beside(issue.intermediate_request, key_pem, ca.active.trust_domain)
 
     async def take_chain(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
@@ -276,7 +276,7 @@ class MeshCa:
             ca = await self._to_change()
             key_pem = (await self._keys.opened(ca.secrets.items())).get(REQUEST_KEY)
             if key_pem is None:
-                raise Conflict("no request waits for its certificate: make one by `rostra connect ca csr`")
+                raise Conflict("no certificate request is pending: create one with `rostra connect ca csr`")
             ca = rotation.without_request(ca)
             kept = {name: value for name, value in ca.config.get("Config", {}).items() if name not in OF_A_VAULT}
             config = {"Config": kept, "Provider": "external"}
@@ -299,24 +299,24 @@ class MeshCa:
         now_ms, warnings = self._node.wall_ms(), warnings_of(config, root)
         if root.id == ca.active.id:
             renewed = rotation.with_root(ca, root, await self._sealed(root, provider, key_pem))
-            await self._write("has a new intermediate", rotation.configure(renewed, config, now_ms))
+            await self._write("intermediate renewed", rotation.configure(renewed, config, now_ms))
             return _Outcome(False, _logged(warnings))
         if not may_rotate:
-            raise Conflict("the provider has another root now: if that is meant, run `rostra connect ca rotate`")
+            raise Conflict("the provider's root has changed: if that is intended, run `rostra connect ca rotate`")
         uncrossed: tuple[str, ...] = ()
         try:
             signed = await beside((await self._provider(ca)).cross_sign, root.cert_pem, ca.active)
             cross_pem = await beside(tried_cross, signed, root, key_pem, ca.active, now_ms)
         except BadRequest as error:
             cross_pem = ""
-            log.warn("the present root cannot sign the new one", why=error.message)
+            log.warn("the active root cannot cross-sign the new one", why=error.message)
             uncrossed = (
-                f"the new root is not cross-signed by the present one ({error.message}). The rotation waits for"
+                f"the new root is not cross-signed by the active one ({error.message}). The rotation waits for"
                 " native applications and third-party proxies until their nodes are named with -force",
             )
         planned = RotationRow(root.id, config, cross_pem, forced=forced)
         secrets = await self._sealed(root, provider, key_pem)
-        await self._write("hands out a new root", await self._walk(rotation.begin, ca, root, secrets, planned))
+        await self._write("distributing a new root", await self._walk(rotation.begin, ca, root, secrets, planned))
         return _Outcome(True, _logged(warnings) + uncrossed)
 
     def _intermediate(
@@ -337,7 +337,9 @@ class MeshCa:
         elif settings_of(ca.config).provider == settings_of(config).provider == "consul" and not issue.is_made_here(
             ca.active
         ):
-            raise Conflict("the root is one of your own: give the next one by set-config, as PrivateKey and RootCert")
+            raise Conflict(
+                "you supplied the active root: supply the next one with set-config, as PrivateKey and RootCert"
+            )
         if _is_same_vault(ca.config, config) and (credential := (await self._of_active(ca)).get(PROVIDER_TOKEN)):
             handed = {"Params" if "AuthMethod" in config["Config"] else "Token": credential} | handed
         now_ms = self._node.wall_ms()
@@ -383,7 +385,7 @@ class MeshCa:
     async def _write(self, why: str, ca: Authority) -> None:
         present = self._node.tables.roots.get(ca.active.id)
         if present is not None and not present.active and not await self._has_key(ca):
-            raise Conflict(f"root {ca.active.id[:11]} cannot sign: no server that can be reached opens its key")
+            raise Conflict(f"root {ca.active.id[:11]} cannot sign: no reachable server can unseal its key")
         await self._node.own_write(ca.command(why))
         log.info(why, root=ca.rotation.next_id or ca.active.id)
 

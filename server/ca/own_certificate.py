@@ -50,7 +50,7 @@ class OwnCertificate:
                 is_done = False
             except Exception as e:
                 reason = e.message if isinstance(e, RostraError) else repr(e)
-                limited.warn("this server has no new certificate of the cluster CA yet", reason=reason)
+                limited.warn("this server has not yet renewed its certificate from the cluster CA", reason=reason)
                 is_done = False
             if not is_done or wall.now() >= self._identity.renew_at:
                 await asyncio.sleep(pause_s)
@@ -76,6 +76,6 @@ class OwnCertificate:
                 await asyncio.shield(installing)
             finally:
                 await installing  # nothing stops a thread: a server that has stopped writes no more files
-            log.info("has a new certificate of the cluster CA", renew_at=show_time(identity.renew_at))
+            log.info("renewed the certificate from the cluster CA", renew_at=show_time(identity.renew_at))
         await self._acts.report(member, identity.anchor_hashes, identity.issuer)
         return True

@@ -46,7 +46,7 @@ class BuiltIn:
 
     def sign(self, csr_pem: str, now_ms: int, ttl_s: int) -> str:
         if issue.life_of(self.root_pem)[1] <= now_ms:
-            raise BadRequest("the root has ended")
+            raise BadRequest("the root has expired")
         return issue.sign_intermediate(self.root_pem, self.key_pem, csr_pem, now_ms=now_ms, ttl_s=ttl_s) + self.root_pem
 
     def cross_sign(self, root_pem: str, present: RootRow) -> str:
@@ -65,12 +65,13 @@ class External:
     def sign(self, csr_pem: str, now_ms: int, ttl_s: int) -> str:
         if not self.chain_pem:
             raise BadRequest(
-                "the root is outside: have `rostra connect ca csr` signed, then `rostra connect ca import`"
+                "the root is external: have the output of `rostra connect ca csr` signed,"
+                " then run `rostra connect ca import`"
             )
         return self.chain_pem
 
     def cross_sign(self, root_pem: str, present: RootRow) -> str:
-        raise BadRequest("its key is outside")
+        raise BadRequest("its key is external")
 
 
 def provider_of(config: dict[str, Any], root_pem: str, secrets: dict[str, str], token_dirs: Sequence[str]) -> Provider:
@@ -98,10 +99,10 @@ def new_provider(
     try:
         made, _ = issue.create_root(trust_domain, now_ms, 1, key_pem=key_pem, ttl_s=settings.root_ttl_s)
     except Exception:  # bad ASN.1, a password, another kind of key: a dozen types
-        raise BadRequest("PrivateKey is no EC or RSA key in PEM without a password") from None
+        raise BadRequest("PrivateKey must be an unencrypted EC or RSA key in PEM format") from None
     root_pem = handed.get("RootCert", made["cert_pem"])
     if not issue.is_key_of(key_pem, root_pem) or root_pem.count("-----BEGIN") != 1:
-        raise BadRequest("RootCert has to be one certificate, and that of PrivateKey")
+        raise BadRequest("RootCert must be a single certificate that matches PrivateKey")
     return BuiltIn(root_pem, key_pem)
 
 
@@ -111,4 +112,4 @@ async def beside(work: Callable[..., _T], *args: Any) -> _T:
         async with asyncio.timeout(PROVIDER_S):
             return await asyncio.to_thread(work, *args)
     except TimeoutError:
-        raise BadRequest(f"the CA's provider was not done after {PROVIDER_S:g} seconds") from None
+        raise BadRequest(f"the CA provider timed out after {PROVIDER_S:g} seconds") from None

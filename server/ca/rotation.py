@@ -28,8 +28,8 @@ ROOTS_MAX = 4
 RENEWAL_SHARE = 2 / 3
 #: Status by the share of its life that a certificate has left.
 ALARMS = (("critical", 0.1), ("warning", 0.5))
-CANNOT_SAY = "is no built-in proxy, and cannot say what it holds"
-_HOLDS_NOTHING = "has taken no configuration from its agent: it does not run, or gets no leaf"
+CANNOT_SAY = "is not a built-in proxy, and cannot report its certificates"
+_HOLDS_NOTHING = "has not fetched its configuration from its agent: it is not running, or cannot get a leaf certificate"
 _NAMED_MAX = 32
 
 
@@ -101,9 +101,11 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
             if member.status != "alive":
                 yield Straggler(member.name, "", "cannot be reached")
             elif member.version.startswith("0.1."):
-                yield Straggler(member.name, "", f"is of version {member.version}, which cannot say: upgrade it")
+                yield Straggler(
+                    member.name, "", f"runs version {member.version}, which cannot report its certificates: upgrade it"
+                )
             elif len(ca.roots) > 1:
-                yield Straggler(member.name, "", "has not answered yet; if that lasts, it reaches no server")
+                yield Straggler(member.name, "", "has not reported yet; if this persists, it cannot reach a server")
             continue
         for holder in (Holder(*fields) for fields in said.holders):
             if not holder.can_say:
@@ -114,7 +116,7 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
             elif rotation.next_id and rotation.next_id not in holder.trusts:
                 yield Straggler(member.name, holder.name, "does not trust the new root yet")
             elif not rotation.next_id and holder.shows != active_id:
-                yield Straggler(member.name, holder.name, "has no leaf of the active root yet")
+                yield Straggler(member.name, holder.name, "has no leaf certificate from the active root yet")
 
 
 def _refuse_to_cut_off(behind: Iterator[Straggler], forced: Collection[str], why: str) -> None:
@@ -128,7 +130,9 @@ def _refuse_to_cut_off(behind: Iterator[Straggler], forced: Collection[str], why
 
 def refuse_during_rotation(ca: Authority) -> None:
     if ca.rotation.next_id:
-        raise Conflict("a rotation is under way: `rostra connect ca status` shows it, `rotate -rollback` ends it")
+        raise Conflict(
+            "a rotation is in progress: see `rostra connect ca status`, or cancel it with `rotate -rollback`"
+        )
 
 
 def configure(ca: Authority, config: dict[str, Any], now_ms: int) -> Authority:
@@ -149,14 +153,14 @@ def without_request(ca: Authority) -> Authority:
 
 def begin(ca: Authority, nodes: Nodes, root: RootRow, secrets: dict[str, str], rotation: RotationRow) -> Authority:
     refuse_during_rotation(ca)
-    finish_first = "wait until they leave, or: rostra connect ca rotate -finish"
+    finish_first = "wait until they are removed, or run: rostra connect ca rotate -finish"
     if root.id in ca.formers:
-        raise Conflict(f"that is one of the former roots: go back by `rotate -rollback`, {finish_first}")
+        raise Conflict(f"that is one of the previous roots: return to it with `rotate -rollback`, {finish_first}")
     if len(ca.roots) >= ROOTS_MAX:
-        raise Conflict(f"{len(ca.formers)} former roots are trusted still: {finish_first}")
+        raise Conflict(f"{len(ca.formers)} previous roots are still trusted: {finish_first}")
     if not rotation.cross_pem:
         away = stragglers(_without(ca, ca.formers), nodes)
-        _refuse_to_cut_off(away, rotation.forced, "the present root cannot sign the new one")
+        _refuse_to_cut_off(away, rotation.forced, "the active root cannot cross-sign the new one")
     ca = without_request(ca)  # whoever has stolen the other keys has that one, too
     return replace(with_root(ca, root, secrets), rotation=rotation._replace(leaves_end_ms=ca.rotation.leaves_end_ms))
 
@@ -164,7 +168,7 @@ def begin(ca: Authority, nodes: Nodes, root: RootRow, secrets: dict[str, str], r
 def hold(ca: Authority, is_paused: bool, forced: Collection[str] = ()) -> Authority:
     """Pause, or resume without waiting for these nodes."""
     if not ca.rotation.next_id:
-        raise Conflict("no new root waits to be used: rostra connect ca status")
+        raise Conflict("no new root is pending: see `rostra connect ca status`")
     forced = tuple(sorted({*ca.rotation.forced, *forced}))
     return replace(ca, rotation=ca.rotation._replace(is_paused=is_paused, forced=forced))
 
@@ -177,10 +181,10 @@ def roll_back(ca: Authority, now_ms: int) -> Authority:
     # One that was rolled back itself is newer: those who were forced do not know it.
     older = [one for one in ca.formers.values() if ca.roots[one.id].create_index < ca.active.create_index]
     if not older:
-        raise Conflict("there is no older root to go back to")
+        raise Conflict("there is no previous root to roll back to")
     former = max(older, key=lambda one: one.since_ms)
     if _has_ended(ca.roots[former.id], now_ms):
-        raise Conflict("the former root or its intermediate has ended: rotate to a new one")
+        raise Conflict("the previous root or its intermediate has expired: rotate to a new one")
     back = _use(ca, RotationRow(former.id, former.config), now_ms)
     return replace(back, rotation=RotationRow(leaves_end_ms=former.leaves_end_ms))
 
@@ -189,7 +193,9 @@ def finish(ca: Authority, nodes: Nodes, forced: Collection[str]) -> Authority:
     """Former roots leave now, before their time."""
     refuse_during_rotation(ca)
     _refuse_to_cut_off(
-        stragglers(ca, nodes) if ca.formers else iter(()), forced, "leaves of a former root may be in use"
+        stragglers(ca, nodes) if ca.formers else iter(()),
+        forced,
+        "leaf certificates from a previous root may be in use",
     )
     return _without(ca, ca.formers)
 
@@ -197,7 +203,7 @@ def finish(ca: Authority, nodes: Nodes, forced: Collection[str]) -> Authority:
 def next_step(ca: Authority, nodes: Nodes, now_ms: int, has_key: bool = True) -> tuple[str, Authority] | None:
     """What is due by itself, with a sentence for the log. `has_key`: that of the active root can be opened."""
     if ended := [former.id for former in ca.formers.values() if former.leaves_end_ms < now_ms]:
-        return "a former root is trusted no more", _without(ca, ended)
+        return "a previous root is no longer trusted", _without(ca, ended)
     rotation = ca.rotation
     if not rotation.next_id or rotation.is_paused:
         return None
@@ -206,8 +212,8 @@ def next_step(ca: Authority, nodes: Nodes, now_ms: int, has_key: bool = True) ->
     if any(can_sign or one.why != _HOLDS_NOTHING for one in stragglers(ca, nodes)):
         return None
     if _has_ended(ca.roots[rotation.next_id], now_ms):
-        return "the new root has waited until its intermediate ended, and is given up", roll_back(ca, now_ms)
-    return "the new root signs", _use(ca, rotation, now_ms)
+        return "rotation abandoned: the new root's intermediate expired before it was activated", roll_back(ca, now_ms)
+    return "the new root is active", _use(ca, rotation, now_ms)
 
 
 def _has_ended(root: RootRow, now_ms: int) -> bool:

@@ -54,7 +54,9 @@ class SealKeys:
         voting = voters(raft.members) if raft is not None else frozenset()
         has_it = {self._node.node_id, *await self.ask_others("seal-key.take", {"key": key})}
         if 2 * len(has_it & voting) <= len(voting):
-            raise NoLeader("too few servers have taken the key that seals the CA: rostra operator autopilot state")
+            raise NoLeader(
+                "too few servers have stored the key that seals the CA: see `rostra operator autopilot state`"
+            )
         await self._keep(key)
         return lambda name, secret: f"sealed:{_name_of(key)}:{seal(Secret(key), name, secret)}"
 

@@ -19,7 +19,7 @@ from rostra.server.state.rows import RootRow
 SHOWN_MAX = 256
 _ADVICE = {
     ("root", "consul"): "rostra connect ca rotate",
-    ("root", "vault"): "make a new one in Vault, then: rostra connect ca rotate",
+    ("root", "vault"): "create a new one in Vault, then: rostra connect ca rotate",
     ("root", "external"): "have a new root sign `rostra connect ca csr`, then: rostra connect ca import",
     ("intermediate", "external"): "have `rostra connect ca csr` signed, then: rostra connect ca import",
 }
@@ -84,13 +84,13 @@ def _alarms(ca: Authority, opened: Container[str], now_ms: int) -> Iterator[tupl
     if name not in opened:
         yield "critical", KEY_IS_LOST
     if not is_sealed(ca.secrets[name]):
-        yield "warning", "the root's key stands in the log unsealed, as version 0.1 has it: rostra connect ca rotate"
+        yield "warning", "the root's key is stored unencrypted, as version 0.1 wrote it: run `rostra connect ca rotate`"
     for life in lives(ca.active):
         if (status := life.status(now_ms)) != "passing":
             advice = _ADVICE.get(
                 (life.what, settings_of(ca.config).provider), "the leader's log says why it is not renewed"
             )
-            yield status, f"the {life.what} ends at {show_time(life.ends_ms / 1000)}: {advice}"
+            yield status, f"the {life.what} expires at {show_time(life.ends_ms / 1000)}: {advice}"
 
 
 def _root(ca: Authority, root: RootRow) -> dict[str, str]:

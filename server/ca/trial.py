@@ -28,7 +28,7 @@ def tried_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, lea
     chain = _read(chain_pem)
     if not issue.is_key_of(key_pem, pem(chain[0])):
         raise BadRequest(
-            "the first certificate is not that of the request: the intermediate comes first, the root last"
+            "the first certificate does not match the request: put the intermediate first and the root last"
         )
     if len(chain) < 2 or chain[-1].issuer != chain[-1].subject:
         raise BadRequest(f"the chain ends before its root: add the certificate of {chain[-1].issuer.rfc4514_string()}")
@@ -38,7 +38,9 @@ def tried_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, lea
         raise BadRequest("the chain cannot be read, or its root has neither an EC nor an RSA key") from None
     for life in lives(root):
         if life.ends_ms < now_ms + leaf_ttl_s * 1000:
-            raise BadRequest(f"the {life.what} ends sooner than a leaf that is signed now: it needs a longer life")
+            raise BadRequest(
+                f"the {life.what} would expire before a leaf certificate signed now: it needs a longer lifetime"
+            )
     _shake_hands(root, key_pem, "", root.cert_pem, now_ms)
     return root
 
@@ -56,7 +58,7 @@ def _read(chain_pem: str) -> list[x509.Certificate]:
         chain = x509.load_pem_x509_certificates(chain_pem.encode())
         if len(chain) <= CHAIN_MAX and sum(len(pem(one)) for one in chain) <= CHAIN_CHARS_MAX:
             return chain
-    raise BadRequest(f"that is no chain of up to {CHAIN_MAX} certificates in PEM")
+    raise BadRequest(f"expected a chain of up to {CHAIN_MAX} certificates in PEM format")
 
 
 def _shake_hands(root: RootRow, key_pem: str, cross_pem: str, trusted_pem: str, now_ms: int) -> None:

@@ -71,7 +71,7 @@ class VaultClient:
         try:
             status, response = fetch(f"{self.address}/v1/{path}", self.tls or "", headers, posted, timeout_s)
         except Unreachable as error:
-            raise BadRequest(f"Vault cannot be asked: {error}") from None
+            raise BadRequest(f"the request to Vault failed: {error}") from None
         if status not in (200, 204):
             refused = Refused(f"Vault answers {status} to {path}: {self._errors(response)}")
             refused.status = status

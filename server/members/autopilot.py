@@ -212,10 +212,10 @@ class Autopilot:
             except (NoLeader, Timeout):
                 pass  # leadership was lost, or a change is not committed yet
             except RostraError as e:
-                log.err("a duty of autopilot was refused", error=e.message)
+                log.err("an autopilot action was refused", error=e.message)
             except Exception as e:
                 # A defect in a duty breaks no promise of the log: say so, and go on.
-                self._refused.err("a duty of autopilot failed", key=repr(e), exc_info=e)
+                self._refused.err("an autopilot action failed", key=repr(e), exc_info=e)
             await asyncio.sleep(TICK_S)
 
     async def tick(self) -> None:
@@ -244,11 +244,11 @@ class Autopilot:
     async def _do(self, step: Step) -> None:
         if step.what == "promote":
             await self._roster.promote(step.node_id)
-            log.info("a server has caught up and votes from now on", server=step.name, id=step.node_id)
+            log.info("promoted a server to voter", server=step.name, id=step.node_id)
         elif step.what == "remove":
             await self._roster.remove_dead(step.node_id)
             log.warn(
-                "autopilot removed a dead server from the cluster; it is let in again if it comes back",
+                "autopilot removed a dead server from the cluster; it is admitted again if it returns",
                 server=step.name,
                 id=step.node_id,
             )

@@ -104,8 +104,8 @@ class Bootstrap:
             )
         if stored.committed is None and has_data:
             raise Conflict(
-                f"{self._path}: lost, although this server has data: it does not know its cluster any more and never"
-                " founds another; restore this file from a backup, or start with an empty data directory"
+                f"{self._path}: missing, although this server has data: it no longer knows its cluster and will not"
+                " bootstrap another; restore this file from a backup, or start with an empty data directory"
             )
         if stored.committed is not None and stored.started and not (has_data if has_log is None else has_log):
             # Its promises (votes, acknowledged entries) were in that log. Starting without it could elect a second
@@ -115,7 +115,7 @@ class Bootstrap:
                 f" ({me.node_id}), but its log in {self._path.parent / 'raft'} is gone, and without it it must never"
                 " vote again. If the log was only moved away, put it back (never an older copy of it). Else replace the"
                 f" server: on another one run `rostra operator raft remove-peer -id={me.node_id}`, empty the data"
-                f" directory here, start it again, and let it in with `rostra operator raft add-peer {me.name}`"
+                f" directory here, start it again, and admit it with `rostra operator raft add-peer {me.name}`"
             )
         founds = 0 if suffrage == REPLICA else expect
         self._founder = Founder(me, founds, stored, has_data=has_data, suffrage=suffrage, version=version)
@@ -240,7 +240,9 @@ class Bootstrap:
                 self._keep(self._founder.answered(reply, key_hash))
             line.failures = 0
             if reason := reply.get("reason"):
-                self._limited.info("a server does not agree", key=c.address, address=c.address, reason=str(reason))
+                self._limited.info(
+                    "a server rejected the bootstrap proposal", key=c.address, address=c.address, reason=str(reason)
+                )
         except Exception as e:  # a network, another program, another version: all of it means "not now"
             line.failures += 1
             delay_s = min(2.0, period_s * 2**line.failures)

@@ -153,7 +153,7 @@ class Founder:
         """
         peer = _parse_hello(said)
         if peer.info.key_hash != key_hash:
-            raise Denied(f"server {peer.info.name} speaks for a key that is not its own")
+            raise Denied(f"server {peer.info.name} claims a key that is not its own")
         if peer.instance == self.instance:
             return True
         if peer.info.node_id == self.me.node_id or key_hash == self.me.key_hash:
@@ -286,7 +286,7 @@ class Founder:
             or mine is None
             or (mine.node_id, mine.name) != (self.me.node_id, self.me.name)
         ):
-            raise BadRequest("it was let into another cluster, or under another name, than it asked for")
+            raise BadRequest("it was admitted to a different cluster, or under a different name, than it requested")
         # A server that is let in becomes a voter when its log is level. Without one, the log that its vote stands for
         # is lost.
         if mine.suffrage == VOTER:
@@ -343,11 +343,11 @@ class Founder:
             remarks.append(
                 Remark(
                     "warn",
-                    "waiting for servers that were about to found the cluster with this one",
+                    "waiting for the servers that began to bootstrap the cluster with this one",
                     {
                         "servers": names,
                         "cluster": held.cluster_id,
-                        "hint": f"if one of them is gone for ever, stop all of them and remove {FILE_NAME} on each",
+                        "hint": f"if one of them is permanently lost, stop all of them and remove {FILE_NAME} on each",
                     },
                 )
             )
@@ -419,7 +419,7 @@ class Founder:
             obstacle("another server has this server's identity", level="err", address=self.twin, hint=hint)
         if self.counted_on:
             obstacle(
-                "this server votes in a cluster, but its log is gone: it takes no part until it has been replaced",
+                "this server is a voter, but its Raft log is missing: it stays inactive until it is replaced",
                 level="err",
                 server=self.counted_on,
                 hint=f"put back the server directory if it was only moved or not mounted (never an older copy); or run"
@@ -428,7 +428,7 @@ class Founder:
             )
         elif (found := self.existing) is not None:
             obstacle(
-                "a cluster exists: this server waits to be let into it",
+                "a cluster exists: this server is waiting to be admitted",
                 cluster=found.cluster_id,
                 server=found.info.name,
                 address=found.address or found.info.host_port,
@@ -438,15 +438,15 @@ class Founder:
         for peer in fresh:
             info, where = peer.info, peer.address
             if info.datacenter != me.datacenter:
-                event = "a server of another datacenter is not counted"
+                event = "ignoring a server of another datacenter"
                 obstacle(
                     event, stops=False, server=info.name, address=where, theirs=info.datacenter, ours=me.datacenter
                 )
             elif self.expect and peer.expect not in (0, self.expect) and not peer.has_data:
-                event = "servers differ in bootstrap_expect, no cluster is founded"
+                event = "cannot bootstrap: servers differ in bootstrap_expect"
                 obstacle(event, server=info.name, address=where, theirs=peer.expect, ours=self.expect)
             elif peer.has_data and not peer.cluster_id:
-                event = "a server has data but no cluster, it is not counted"
+                event = "ignoring a server that has data but no cluster"
                 obstacle(event, stops=False, server=info.name, address=where)
         everyone = [me, *(p.info for p in fresh)]
         for what, values in (
@@ -455,7 +455,7 @@ class Founder:
             ("address", [i.host_port for i in everyone]),
         ):
             if doubled := sorted({v for v in values if values.count(v) > 1}):
-                obstacle(f"two servers have the same {what}, no cluster is founded", values=doubled)
+                obstacle(f"cannot bootstrap: two servers have the same {what}", values=doubled)
         return remarks, may_found
 
 

@@ -70,7 +70,7 @@ class ClusterLevel:
         common, before = self._common(), self.in_force
         if common > before and common >= RaiseLevel.since:
             await self._node.own_write(RaiseLevel(level=common), hold_s=2)
-            log.info("all servers know a higher level: it is in force now", now=common, before=before)
+            log.info("feature level raised", now=common, before=before)
 
     def _common(self) -> int:
         """The highest level that every server knows; 0 while one cannot be asked."""
@@ -93,13 +93,13 @@ class ClusterLevel:
     def _obstacles(self, level: int) -> str:
         """Which servers keep that level from being in force, and what to do."""
         reasons = [
-            f"{s.name} runs {_shown(s.version)}, which knows level {s.level}: upgrade it"
+            f"{s.name} runs {_shown(s.version)}, which supports feature level {s.level}: upgrade it"
             if s.level
             else f"{s.name} cannot be reached: start it, or remove it from the cluster"
             for s in self.announced()
             if s.level < level
         ]
-        return "; ".join(reasons) or "all servers know it, and the leader is about to raise the level"
+        return "; ".join(reasons) or "all servers support it, and the leader is about to raise the feature level"
 
     def refusal(self, name: str, version: str, level: int) -> str:
         """Why a server that announces this can take no part, or ""."""
@@ -112,7 +112,8 @@ class ClusterLevel:
                 " stop all servers, upgrade them, and start them together (their data is kept)"
             )
         return (
-            f"{name} runs {_shown(version)}, which knows level {level}, and this cluster is at {self.in_force}: install"
+            f"{name} runs {_shown(version)}, which supports feature level {level},"
+            f" and this cluster is at {self.in_force}: install"
             f" {__version__} or a newer version on it"
         )
 

@@ -99,8 +99,9 @@ def look(directory: Path, stored: Stored, *, has_log: bool) -> Life:
             _check_identity(directory, stored.committed)  # a version without notes ran here, or nothing did
             return Life(directory, None)
         raise UnusableData(
-            f"{beside_key} is {first_wrong} and {beside_log} {second_wrong}: nothing shows any more that what this"
-            f" server has promised is in its log. {_way_out(None, directory)}"
+            f"{beside_key} is {first_wrong} and {beside_log} {second_wrong}:"
+            " it cannot be verified that the Raft log has all that this"
+            f" server acknowledged. {_way_out(None, directory)}"
         )
     lived = first or second
     assert lived is not None
@@ -108,11 +109,12 @@ def look(directory: Path, stored: Stored, *, has_log: bool) -> Life:
         _check_parts(directory, lived, stored, has_log)  # more than the note may be gone
         wrong = first_wrong or f"older than {beside_log}"
         raise UnusableData(
-            f"{beside_key} is {wrong}: it alone shows that the log of {lived.name} is no older copy. If nothing else"
-            f" was lost here or put back from a backup, copy {beside_log} there. {_way_out(lived, directory)}"
+            f"{beside_key} is {wrong}:"
+            f" it is the only proof that the Raft log of {lived.name} is not an older copy. If nothing else"
+            f" was lost here or restored from a backup, copy {beside_log} there. {_way_out(lived, directory)}"
         )
     if second is None and second_wrong != "missing":
-        log.warn("a note of this server's former life is damaged, and written anew", path=str(beside_log))
+        log.warn("the record of this server's previous run was damaged; rewriting it", path=str(beside_log))
     if second is not None and (first.node_id, first.cluster_id) != (second.node_id, second.cluster_id):
         raise UnusableData(
             f"{beside_log} is of server {_whose(second)}, and {beside_key} of {_whose(first)}: server/ or tls/ was"
@@ -128,15 +130,15 @@ def _check_parts(directory: Path, lived: Lived, stored: Stored, has_log: bool) -
 
     def refuse(what: str, problem: str) -> UnusableData:
         return UnusableData(
-            f"{directory / what}: {problem}, and this data directory is that of server {_whose(lived)}, which has run"
-            f" and promised to remember (is a mount missing?). {_way_out(lived, directory)}"
+            f"{directory / what}: {problem}, and this data directory belongs to server {_whose(lived)}, which has"
+            f" acknowledged writes (is a mount missing?). {_way_out(lived, directory)}"
         )
 
     cluster = stored.committed
     if cluster is None and not has_log:
         raise refuse("server", f"{BOOTSTRAP} and the log in it are gone")
     if cluster is None:
-        raise refuse(f"server/{BOOTSTRAP}", "gone, or of before it had a cluster")
+        raise refuse(f"server/{BOOTSTRAP}", "missing, or from before the server joined a cluster")
     if cluster.cluster_id != lived.cluster_id:
         raise refuse(f"server/{BOOTSTRAP}", f"of cluster {cluster.cluster_id} instead of {lived.cluster_id}")
     if not has_log:
@@ -162,7 +164,10 @@ def _check_identity(directory: Path, cluster: Membership | None) -> None:
     node_id = read_node_id(directory)
     me = next((m for m in cluster.members if m.node_id == node_id), None)
     if me is None:
-        raise refuse("node-id", f"{node_id[:64] or 'nothing'}, no server's id: it was lost, or is another node's")
+        raise refuse(
+            "node-id",
+            f"{node_id[:64] or 'nothing'}, which is not a server's id: the file was lost, or is another node's",
+        )
     _check_key(directory, me.key_hash, me.name, refuse)
 
 
@@ -188,7 +193,7 @@ def way_out(node_id: str, name: str, directory: Path) -> str:
     """What an operator does about a server whose data directory has lost something."""
     return (
         "Put back what is missing, never an older copy; or replace this server: on another one run `rostra operator"
-        f" raft remove-peer -id={node_id}`, empty {directory} wholly, start it again, and let it in with `rostra"
+        f" raft remove-peer -id={node_id}`, empty {directory} completely, start it again, and admit it with `rostra"
         f" operator raft add-peer {name}`"
     )
 
@@ -212,7 +217,10 @@ def noted_places(directory: Path) -> list[Place]:
 
 def _dump(lived: Lived) -> bytes:
     data = {
-        "what": "A server has lived here. Do not remove, copy or restore this file alone: see docs/operate/nodes.md",
+        "what": (
+            "This directory belongs to a server. Do not remove, copy or restore this file alone:"
+            " see docs/operate/nodes.md"
+        ),
         "format": FORMAT,
         "cluster_id": lived.cluster_id,
         "node_id": lived.node_id,

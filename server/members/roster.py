@@ -74,7 +74,7 @@ def address_of(member: Member) -> str:
 def find(members: Collection[Member], *, node_id: str = "", name: str = "", address: str = "") -> Member:
     """The server that is meant. Raises BadRequest, NotFound and, for an address that two have, Conflict."""
     if not (node_id or name or address):
-        raise BadRequest("say which server is meant: by its id, its name or its address")
+        raise BadRequest("specify the server by its id, name or address")
     found = [
         m
         for m in members
@@ -87,7 +87,7 @@ def find(members: Collection[Member], *, node_id: str = "", name: str = "", addr
         names = ", ".join(f"{m.name} ({address_of(m)})" for m in members)
         raise NotFound(f"no server with {meant} in this cluster; its servers are {names}")
     if len(found) > 1:
-        raise Conflict(f"more than one server has the address {address}: give the id of the one that is meant")
+        raise Conflict(f"more than one server has the address {address}: specify the server by its id")
     return found[0]
 
 
@@ -97,7 +97,7 @@ def removal_problem(members: Collection[Member], reachable: Collection[str], lea
         return ""
     rest = [m for m in members if m.votes and m.id != leaving.id]
     if not rest:
-        return f"{leaving.name} is the last voting server: nobody could decide anything afterwards"
+        return f"{leaving.name} is the last voting server: the cluster could not commit anything without it"
     here = [m for m in rest if m.id in reachable]
     if len(here) >= majority(len(rest)):
         return ""
@@ -148,11 +148,11 @@ class Roster:
             )
         about_node(args, said.datacenter, "")  # its address and version are texts that others can live with
         if not said.rpc_port:
-            raise BadRequest(f"{said.name} says no port")
+            raise BadRequest(f"{said.name} did not send a valid port")
         answer: dict[str, Any] = {**self._hello(), "state": "", "leader": "", "reason": ""}
         raft = self._node.raft
         if raft is None:
-            return {**answer, "reason": f"{self._node.name} is in no cluster itself yet"}
+            return {**answer, "reason": f"{self._node.name} has not joined a cluster yet"}
         member = next((m for m in raft.members if m.key_hash == peer.key_hash), None)
         if member is not None:
             self._hint(member.id, said.address, said.rpc_port)
@@ -161,9 +161,9 @@ class Roster:
                 return {**answer, "state": MEMBER}
             # A server that the list names is told all the same: unless it hears the others, the list may never be
             # settled.
-            return {**answer, "reason": "it is being let in"}
+            return {**answer, "reason": "it is being admitted"}
         if raft.leader_id is None and raft.last_heard_age_s() > ALONE_S and self.hear(said, args, peer.key_hash):
-            return {**answer, "reason": f"{self._node.name} did not know of this server, and hears it from now on"}
+            return {**answer, "reason": f"{self._node.name} did not know this server, and now accepts its messages"}
         if not raft.is_leader:
             leader = next((m for m in raft.members if m.id == raft.leader_id), None)
             return {**answer, "state": WAITING, "leader": address_of(leader) if leader is not None else ""}
@@ -194,7 +194,7 @@ class Roster:
         """Put it on the list. Why it will not be let in as it is, or ""."""
         suffrage = args.get("suffrage")
         if suffrage not in (LEARNER, REPLICA):
-            raise BadRequest(f"a server is let in as {LEARNER} or {REPLICA}")
+            raise BadRequest(f"a server is admitted as {LEARNER} or {REPLICA}")
         now = self._now()
         self._forget_silent(now)
         old = self._waiting.get(said.key_hash)
@@ -204,13 +204,13 @@ class Roster:
             for key_hash in [k for k, w in self._waiting.items() if (w.name, w.host, w.port) == new]:
                 del self._waiting[key_hash]
             if len(self._waiting) >= WAITING_MAX:
-                return f"{WAITING_MAX} servers wait already to be let in"
+                return f"{WAITING_MAX} servers are already waiting to be admitted"
             self._announced.info(
-                "a server waits to be let into the cluster",
+                "a server is waiting to be admitted to the cluster",
                 server=said.name,
                 id=said.node_id,
                 address=said.host_port,
-                hint=f"`rostra operator raft add-peer {said.name}` lets it in",
+                hint=f"admit it with `rostra operator raft add-peer {said.name}`",
             )
         waiting = self._waiting[said.key_hash] = Waiting(
             said.node_id,
@@ -276,7 +276,7 @@ class Roster:
         """Let a waiting server in, as learner or as replica. Raises NotFound, Conflict, NoLeader, Timeout."""
         raft, until = self._leading(), self._now() + SOON_S
         if not (name or node_id):
-            raise BadRequest("say which server is to be let in: by its name or its id")
+            raise BadRequest("specify the server to admit by its name or id")
         while not (found := [w for w in self.waiting() if name in ("", w.name) and node_id in ("", w.node_id)]):
             present = next((m for m in raft.members if name in ("", m.name) and node_id in ("", m.id)), None)
             if present is not None:
@@ -287,12 +287,15 @@ class Roster:
                 continue
             others = ", ".join(w.name for w in self.waiting()) or "none"
             raise NotFound(
-                f"no server {name or node_id!r} waits to be let in (waiting: {others}): start it with the address of a"
+                f"no server {name or node_id!r} is waiting to be admitted (waiting: {others}):"
+                " start it with the address of a"
                 " server in retry_join, and look at its log"
             )
         if len(found) > 1:
             ids = ", ".join(f"{w.node_id} at {w.address}" for w in found)
-            raise Conflict(f"{len(found)} servers called {name!r} wait to be let in ({ids}): give the id of one")
+            raise Conflict(
+                f"{len(found)} servers called {name!r} are waiting to be admitted ({ids}): specify one by its id"
+            )
         new = found[0]
         if problem := self._admission_problem(new):
             raise Conflict(problem)
@@ -302,14 +305,14 @@ class Roster:
         await self._bind(member)
         await self._change_to((*raft.members, member), f"adding {member.name}")
         self._waiting.pop(new.key_hash, None)
-        log.info("let a server in", server=member.name, id=member.id, address=address_of(member), as_=member.suffrage)
+        log.info("admitted a server", server=member.name, id=member.id, address=address_of(member), as_=member.suffrage)
         return member
 
     async def promote(self, node_id: str) -> None:
         raft = self._leading()
         member = find(raft.members, node_id=node_id)
         if member.suffrage != LEARNER:
-            raise Conflict(f"{member.name} is no learner but a {member.suffrage}")
+            raise Conflict(f"{member.name} is a {member.suffrage}, not a learner")
         await self._change_to(_with(raft.members, replace(member, suffrage=VOTER)), f"promoting {member.name}")
 
     async def moved(self, node_id: str, host: str, port: int) -> None:
@@ -318,7 +321,9 @@ class Roster:
         member = find(raft.members, node_id=node_id)
         if (member.host, member.port) != (host, port):
             await self._change_to(_with(raft.members, replace(member, host=host, port=port)), f"moving {member.name}")
-            log.info("a server has moved", server=member.name, before=address_of(member), now=host_port(host, port))
+            log.info(
+                "a server's address changed", server=member.name, before=address_of(member), now=host_port(host, port)
+            )
 
     async def remove(self, *, node_id: str = "", name: str = "", address: str = "") -> Member:
         """An operator takes a server out. The leader hands leadership over and raises NoLeader: the next one does it.
@@ -333,9 +338,9 @@ class Roster:
         member = find(raft.members, node_id=node_id, name=name, address=address)
         self._check_removal(raft, member)
         if member.id == self._node.node_id:
-            log.info("hands leadership over, because it is to be removed")
+            log.info("transferring leadership before this server is removed")
             await raft.transfer()
-            raise NoLeader("leadership goes to another server first")
+            raise NoLeader("leadership is being transferred first")
         self._check_free()
         row = self._node.store.tables.members.get(member.name)
         row = row if row is not None and row.key_hash == member.key_hash else None
@@ -380,7 +385,7 @@ class Roster:
                 return member
             to = member.id
         elif len(voters(raft.members)) == 1:
-            raise Conflict(f"{self._node.name} is the only voting server: nobody else could lead")
+            raise Conflict(f"{self._node.name} is the only voting server: no other server can become leader")
         return find(raft.members, node_id=await raft.transfer(to))
 
     async def _take_out(self, raft: RaftLog, member: Member) -> None:
@@ -394,10 +399,10 @@ class Roster:
     def _check_free(self) -> None:
         """One change at a time. Raises Conflict with the one that is on its way."""
         if self._change:
-            raise Conflict(f"another change of the servers is on its way ({self._change}): try again when it is done")
+            raise Conflict(f"another change of the servers is in progress ({self._change}): try again when it is done")
         if not self._leading().members_settled:
             raise Conflict(
-                "another change of the servers is on its way, begun before this server led: try again when it is done"
+                "another change of the servers is in progress, begun by the previous leader: try again when it is done"
             )
 
     async def _change_to(self, new: Members, what: str) -> None:
@@ -446,7 +451,7 @@ class Roster:
             try:
                 await self._keep_row(member)
             except (BadRequest, Conflict) as e:  # nothing else of the leader's duties has to wait for this
-                self._refused.err("the state does not take a server", key=member.name, reason=e.message)
+                self._refused.err("cannot record a server in the state store", key=member.name, reason=e.message)
 
     async def _keep_row(self, member: Member) -> None:
         rows = self._node.store.tables.members

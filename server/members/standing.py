@@ -131,7 +131,7 @@ class Standing:
         except (NoLeader, Timeout, Conflict, TimeoutError):
             pass  # another change is on its way, or another leader: once more, soon
         except RostraError as e:
-            self._limited.warn("the leader does not take this server's new address", reason=e.message)
+            self._limited.warn("the leader refused this server's new address", reason=e.message)
 
     # -- who is there -------------------------------------------------------------------------------------------
 
@@ -168,8 +168,8 @@ class Standing:
 
     def _say_removed(self, by: Member, reason: str) -> None:
         self._limited.warn(
-            "this server was removed from the cluster and waits to be let in again",
+            "this server was removed from the cluster and is waiting to be admitted again",
             says=by.name,
-            reason=reason[:300] or "an operator or autopilot took it out of the list of servers",
+            reason=reason[:300] or "an operator or autopilot removed it",
             hint=f"`rostra operator raft add-peer {self._node.name}` on one of its servers, or stop it for good",
         )

@@ -127,5 +127,5 @@ class Applying:
     def stop(self) -> None:
         for _, _, waiter in self._waiters:
             if not waiter.done():
-                waiter.set_exception(NoLeader("this server stops"))
+                waiter.set_exception(NoLeader("this server is stopping"))
         self._waiters.clear()

@@ -28,14 +28,14 @@ class Changes:
         core, membership = self._core, self._membership
         check_change(membership.members, new)
         if new == membership.members:
-            raise Conflict("the list of servers is that already")
+            raise Conflict("the list of servers is unchanged")
         # Raft §4.1 and the erratum to it: one change at a time, and none before an entry of this term is committed.
         if not core.is_established() or self._journal.durable_index < (core.noop_index() or 0):
             raise NoLeader("the leader has only just been elected")
         if membership.index > core.commit_index():
-            raise Conflict("another change of the servers is on its way: try again when it is done")
+            raise Conflict("another change of the servers is in progress: try again when it is done")
         if self._node_id not in voters(new):
-            raise Conflict("the leader cannot take its own vote: transfer leadership first")
+            raise Conflict("the leader cannot remove its own vote: transfer leadership first")
 
     def write(self, new: Members, outcome: asyncio.Future[None]) -> None:
         """`new` into the log, where it is in force at once."""

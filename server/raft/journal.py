@@ -273,7 +273,8 @@ class Replay:
             if self.segments and self.segments[-1].end != header.previous_end:
                 raise DamagedJournal(
                     f"{disk.path}/{segment_name(number - 1)} is damaged at byte {self.segments[-1].end}: "
-                    f"{segment_name(number)} proves that it once was whole up to byte {header.previous_end}. {_REPLACE}"
+                    f"{segment_name(number)} proves that it was once intact up to byte {header.previous_end}."
+                    f" {_REPLACE}"
                 )
             self.header = header
             self._segment(path, data, header, is_last=number == numbers[-1])
@@ -308,8 +309,10 @@ class Replay:
         junk = data[segment.end :].rstrip(b"\0")
         witness = _vouched_beyond(data, segment.end, segment.end + len(junk), header.salt) if junk else None
         if witness is not None or (header.format > 1 and frame_count < len(_BEGINNING)):
-            proof = f"the record at {witness} proves" if witness is not None else "files are made such"
-            raise DamagedJournal(f"{path} is damaged at byte {segment.end}: {proof} that it once was whole. {_REPLACE}")
+            proof = f"the record at {witness} proves" if witness is not None else "the file format implies"
+            raise DamagedJournal(
+                f"{path} is damaged at byte {segment.end}: {proof} that it was once intact. {_REPLACE}"
+            )
         self.torn_bytes = len(junk)
         self.unvouched = data[vouched : segment.end]
 
@@ -558,7 +561,7 @@ class Journal(CoreJournal):  # type: ignore[misc]
             raise DamagedJournal(
                 f"{disk.path}: the journal ends at byte {found.place[1]} of {segment_name(found.place[0])}, and this"
                 f" server's had reached byte {reached[1]} of {segment_name(reached[0])}: it is an older copy, or its"
-                f" end is lost, and what this server has promised since is not in it. {_REPLACE}"
+                f" end is lost, and it lacks entries that this server acknowledged. {_REPLACE}"
             )
         for name in disk.names():
             if name.endswith(".new") and _NAME.fullmatch(name.removesuffix(".new")):
@@ -866,12 +869,13 @@ class Journal(CoreJournal):  # type: ignore[misc]
         assert self._writer is not None
         path = f"{self._disk.path}/{self._writer.name}"
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-            advice = "Make room on this disk and start the server again"
+            advice = "Free space on this disk and start the server again"
         else:
             advice = "Check this disk (the system's log says more), then start the server again or replace it"
         return (
-            f"journal: {path} cannot be written: {type(error).__name__}: {error}. The server stops, since what the "
-            f"disk has is unknown now; nothing that was acknowledged is lost. {advice}"
+            f"journal: {path} cannot be written: {type(error).__name__}: {error}. The server stops,"
+            " because the contents of the "
+            f"disk are now unknown; no acknowledged write is lost. {advice}"
         )
 
     def close(self) -> None:

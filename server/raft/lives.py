@@ -40,7 +40,7 @@ class Lives:
         problem = self._witness.problem(member.key_hash, message)
         if problem:
             log.err(
-                "a server has lost what it promised: it is not heard, and is told to stop",
+                "a server lost acknowledged entries: ignoring it and telling it to stop",
                 server=member.name,
                 reason=problem,
                 hint=f"replace it: `rostra operator raft remove-peer -id={peer_id}`, and an empty data directory there",

@@ -265,7 +265,7 @@ class RaftLog:
                 handle.cancel()
         await self._snapshots.stop()
         await self._links.stop()
-        self._abandon("this server stops")
+        self._abandon("this server is stopping")
         self._applying.stop()
         await self._storage.close()
 
@@ -396,7 +396,7 @@ class RaftLog:
         heard = self.heard
         if set(heard) != set(known) and self._is_running:
             unlisted = [f"{m.name} ({m.host}:{m.port})" for m in heard if m not in self.members]
-            log.warn("who is heard besides the listed servers has changed", servers=unlisted)
+            log.warn("the set of accepted servers outside the member list changed", servers=unlisted)
             self._members_changed()
 
     def _members_changed(self) -> None:
@@ -679,7 +679,7 @@ class RaftLog:
         self._on_outlived(reason)
 
     def _fail_with(self, error: Exception) -> None:
-        log.err("raft cannot go on", exc_info=error)
+        log.err("raft failed and cannot continue", exc_info=error)
         self._fail(f"{type(error).__name__}: {error}")
 
     def _fail(self, reason: str) -> None:

@@ -78,6 +78,6 @@ def check_change(old: Members, new: Members) -> None:
     if len(new) > MEMBERS_MAX:
         raise BadRequest(f"{len(new)} servers; at most {MEMBERS_MAX} are allowed")
     if not voters(new):
-        raise Conflict("the last voting server cannot be removed: nobody could decide anything afterwards")
+        raise Conflict("the last voting server cannot be removed: the cluster could not commit anything without it")
     if len(voters(old) ^ voters(new)) > 1:
         raise Conflict("voters change one at a time")

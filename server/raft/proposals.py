@@ -117,7 +117,7 @@ class Proposals:
                 try:
                     outcome.set_result(result)
                 except Exception as e:  # H15: who waits for a result must not disturb the applying of it
-                    log.err("the result of a write could not be told", exc_info=e)
+                    log.err("cannot deliver the result of a write", exc_info=e)
 
     def abandon(self, why: str) -> None:
         """Leadership is over: nobody here will learn what becomes of the entries on their way."""

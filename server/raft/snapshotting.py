@@ -237,7 +237,7 @@ class Snapshots:
             snapshot = await (self._take_file() if self._disk is not None else self._take_nothing())
         except OSError as e:
             log.err(
-                "no snapshot could be written: when the log has grown to its bound, this server takes no more writes",
+                "cannot write a snapshot: this server stops accepting writes when the Raft log reaches its size limit",
                 error=str(e),
                 log_bytes=self._journal.log_bytes,
                 bound=self._limits.log_bytes_max,
@@ -458,11 +458,11 @@ class Snapshots:
     def _watch_room(self, now: float) -> None:
         if self.has_room:
             if self._told_full:
-                log.warn("the log has room again", seconds=round(now - self._had_room_s, 1))
+                log.warn("the Raft log accepts entries again", seconds=round(now - self._had_room_s, 1))
             self._had_room_s, self._told_full = now, False
         elif now - self._had_room_s > FULL_NOTICE_S and not self._told_full:
             self._told_full = self._full.err(
-                "the log is full: it takes nothing more before a snapshot of what is applied has made room",
+                "the Raft log is full: it accepts no entries until a snapshot has compacted it",
                 applied=self._core.applied_index(),
                 last=self._journal.last_index,
                 log_bytes=self._journal.log_bytes,
@@ -499,7 +499,7 @@ class Snapshots:
                 )
             except OSError as e:
                 self._incoming = None
-                log.err("a snapshot from the leader cannot be kept, this server stays behind", error=str(e))
+                log.err("cannot store a snapshot from the leader; this server stays behind", error=str(e))
                 return
         if incoming.offset >= incoming.size:
             self._finish(incoming, message)
@@ -512,7 +512,7 @@ class Snapshots:
                     return
                 if error is not None:
                     why = f"cannot be written: {error}"
-                    log.err("a snapshot from the leader could not be kept, this server stays behind", reason=why)
+                    log.err("could not store a snapshot from the leader; this server stays behind", reason=why)
                     incoming.abandon()
                     self._incoming = None
                 elif incoming.offset >= incoming.size:
@@ -531,7 +531,7 @@ class Snapshots:
             self._incoming = None
             if snapshot is None:
                 self._installing = False  # the leader asks in a while, and hears that it has to begin again
-                log.warn("a received snapshot is not what was sent, it is needed again", error=str(error))
+                log.warn("a received snapshot is damaged; requesting it again", error=str(error))
             else:
                 self._start(self._install(snapshot, message))
 

@@ -50,12 +50,12 @@ class Stalls:
         if journal.is_durable or journal.durable_lsn != self._disk_lsn:
             self._disk_lsn, self._disk_moved_s = journal.durable_lsn, now
             if self._disk_hangs:
-                log.warn("the disk of the log is back", seconds=round(still_s, 1))
+                log.warn("the Raft log's disk responds again", seconds=round(still_s, 1))
             self._disk_hangs = False
         elif still_s > HUNG_DISK_S and not self._disk_hangs:
             meanwhile = " and leaves leadership to the others" if others_vote else ""
             log.err(
-                f"the disk of the log hangs: until it is back, this server acknowledges nothing{meanwhile}",
+                f"the Raft log's disk is stalled: until it responds, this server acknowledges nothing{meanwhile}",
                 seconds=round(still_s, 1),
             )
             self._disk_hangs = True

@@ -57,7 +57,9 @@ class Storage:
         )
         self._journal = open_it() if self._directory is None else await loop.run_in_executor(None, open_it)
         if self._journal.wiped_bytes:
-            log.warn("journal had a torn tail, which nobody was told of; wiped", bytes=self._journal.wiped_bytes)
+            log.warn(
+                "discarded a torn tail of the journal; it held no acknowledged entries", bytes=self._journal.wiped_bytes
+            )
         return self._journal
 
     def note_place(self) -> None:

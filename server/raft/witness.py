@@ -45,7 +45,7 @@ class Witness:
         seen_starts, seen_process = self._seen.get(key_hash, (0, ""))
         # This server may have been away for long, and have seen a process that is not named any more.
         if seen_process not in lineage and seen_starts > starts - len(lineage):
-            return f"its data count {starts} starts, without the one that was seen here as number {seen_starts}"
+            return f"its data records {starts} starts, but not the one seen here as number {seen_starts}"
         acknowledged = self._acknowledged.get(key_hash, 0)
         if said["last_index"] < acknowledged:
             return f"its log ends with entry {said['last_index']}, and it has acknowledged entry {acknowledged}"
@@ -77,7 +77,7 @@ class Witness:
             if data["format"] <= FORMAT:
                 self._seen = {str(key): (int(starts), str(process)) for key, (starts, process) in data["seen"].items()}
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
-            log.warn("what is known of the other servers' processes cannot be read, and begins anew", error=str(e))
+            log.warn("cannot read the record of other servers' restarts; starting a new one", error=str(e))
 
     def _keep(self) -> None:
         if self._disk is None:
@@ -91,6 +91,6 @@ class Witness:
     def _kept(self, _result: Any, error: Exception | None) -> None:
         self._is_writing = False
         if error is not None:
-            log.warn("what is known of the other servers' processes could not be written", error=str(error))
+            log.warn("cannot write the record of other servers' restarts", error=str(error))
         elif self._is_due:
             self._keep()

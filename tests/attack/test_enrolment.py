@@ -145,11 +145,13 @@ async def test_a_name_that_goes_to_another_key_takes_the_session_of_the_old_one_
                 with pytest.raises(Conflict, match=r"'c2' went to another node key .* run `rostra force-leave c2`"):
                     await enter(core, victim)
         said = [json.loads(line) if line.startswith("{") else line for line in capsys.readouterr().err.splitlines()]
-        audit = next(str(line) for line in said if "a node name goes to another key" in str(line))
+        audit = next(str(line) for line in said if "node name reassigned to another key" in str(line))
         assert victim.key_hash in audit
         assert thief.key_hash in audit
         assert "127.0.0.1" in audit
-        assert any("ended the session of a node whose name belongs to another key" in str(line) for line in said)
+        assert any(
+            "closed the connection of a node whose name now belongs to another key" in str(line) for line in said
+        )
 
         stolen._connection.abort("the thief is gone")
         await fails(cluster, "c2")
@@ -246,7 +248,7 @@ async def test_where_too_many_names_are_unused_the_next_one_is_told_the_bound_an
     async with Cluster(tmp_path, 1) as cluster:
         core = cluster.cores["s1"]
         sessions = [await enter(core, identity_of(cluster, f"x{n}", f"x{n}")) for n in range(2)]
-        with pytest.raises(Conflict, match=r"2 node names are enrolled and unused, and 2 are allowed: .*force-leave"):
+        with pytest.raises(Conflict, match=r"2 node names are enrolled but unused \(limit 2\): .*force-leave"):
             await enter(core, identity_of(cluster, "c1", "c1"))
         assert all(s.open for s in sessions)
         anchors = list(core._identity.anchor_hashes)

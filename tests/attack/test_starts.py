@@ -102,7 +102,9 @@ def test_what_stands_in_the_way_of_a_servers_socket_is_named(processes: Processe
     (stopped.data_dir / "server" / "core.sock").mkdir()
     status, lines = refused(processes, stopped)
     assert status == 1
-    assert lines == [f"rostra agent: the core cannot start: {stopped.data_dir}/server/core.sock: Is a directory"]
+    assert lines == [
+        f"rostra agent: the server process cannot start: {stopped.data_dir}/server/core.sock: Is a directory"
+    ]
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")

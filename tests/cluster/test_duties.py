@@ -282,7 +282,7 @@ async def test_the_last_server_leaves_nothing_and_the_agent_of_its_host_says_how
         await own.act("log.configure", {"level": "info", "as_json": False})
         with pytest.raises(BadRequest, match="log level 'loud' is not one of"):
             await own.act("log.configure", {"level": "loud", "as_json": False})
-        with pytest.raises(Denied, match="only the agent of this host"):
+        with pytest.raises(Denied, match="only this host's agent"):
             await other.act("log.configure", {"level": "info", "as_json": False})
 
 

@@ -115,7 +115,7 @@ async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path
 
         await eventually(has_lied)
         assert not any(answers)
-        with pytest.raises(Denied, match="only servers have a node probed"):
+        with pytest.raises(Denied, match="only servers may request a probe"):
             await liar.act("probe.ask", {"name": "dead", "nonce": b"n" * 16})
 
 
@@ -157,7 +157,7 @@ async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
 
         async def is_refused() -> bool:
             leader = await cluster.leading()
-            with pytest.raises(Conflict, match="its core runs"):
+            with pytest.raises(Conflict, match="its server process is running"):
                 await leader._leader.force_leave(leader.node.name, prune=False)
             return True
 
@@ -198,9 +198,9 @@ async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_a
         finally:
             await listener.stop()
         monkeypatch.setattr(core._enrolment, "_probe", never)
-        with pytest.raises(Conflict, match="counts as alive"):
+        with pytest.raises(Conflict, match="is considered alive"):
             await joins()
-        assert "counts as alive" in await knocks()
+        assert "is considered alive" in await knocks()
         assert await knocks(node="db") == ""
         assert tables.sessions.rows
         await joins(node="db")

@@ -83,7 +83,7 @@ async def test_a_server_that_waits_calls_no_token_unknown(tmp_path: Path) -> Non
     async with Cluster(tmp_path, 1) as cluster:
         waiting = await cluster.add("s2", acl_enabled=True, bootstrap_expect=0)
         await eventually(cluster.waiting)
-        with pytest.raises(NoLeader, match="cannot tell tokens yet"):
+        with pytest.raises(NoLeader, match="cannot resolve tokens yet"):
             await cluster.session(waiting).act("raft.configuration", {}, caller=Caller("of the cluster"), once=True)
 
 
@@ -193,7 +193,7 @@ async def test_who_is_not_waiting_or_is_there_already_is_not_let_in(tmp_path: Pa
             await cluster.act("raft.add-peer", {"name": "s9"})
         with pytest.raises(Conflict, match="already"):
             await cluster.act("raft.add-peer", {"name": "s1"})
-        with pytest.raises(BadRequest, match="say which"):
+        with pytest.raises(BadRequest, match="specify the server"):
             await cluster.act("raft.add-peer", {})
 
 
@@ -203,9 +203,9 @@ async def test_only_from_a_servers_host_can_a_server_be_let_in(tmp_path: Path) -
         await cluster.add("s2")
         await eventually(cluster.waiting)
         client = cluster.session(await cluster.leading(), name="c1")
-        with pytest.raises(Denied, match="host of a server"):
+        with pytest.raises(Denied, match="a server's host"):
             await client.act("raft.add-peer", {"name": "s2"})
-        with pytest.raises(Denied, match="host of a server"):
+        with pytest.raises(Denied, match="a server's host"):
             await client.write(SetAutopilot(auto_admit_servers=True))
         assert await client.write(SetAutopilot(min_quorum=1)) is True
         with pytest.raises(Denied, match="only servers"):
@@ -251,7 +251,7 @@ async def test_the_list_of_who_waits_is_bounded_and_forgets_the_silent(tmp_path:
             peer = Peer(key_hash=key, address="", name=f"n{i}", node_id=f"id-{i}")
             reply = books.answer_join({**said, "name": f"n{i}", "node_id": f"id-{i}", "key_hash": key}, peer)
             assert "membership" not in reply
-            assert ("wait already" in reply["reason"]) == (i >= roster.WAITING_MAX)
+            assert ("already waiting" in reply["reason"]) == (i >= roster.WAITING_MAX)
         assert len(books.waiting()) == roster.WAITING_MAX
         now += roster.WAITING_S + 1
         assert books.waiting() == []
@@ -786,5 +786,5 @@ async def test_while_one_change_is_on_its_way_another_is_refused_and_named(tmp_p
                 at=leader(cluster).settings.node_name,
             )
         books._change = ""
-        with pytest.raises(RostraError, match="say which server"):
+        with pytest.raises(RostraError, match="specify the server"):
             await cluster.act("raft.remove-peer", {})

@@ -467,7 +467,7 @@ async def test_members_change_one_at_a_time_and_never_the_leader_itself(cluster:
         await leader.change_members(tuple(m for m in leader.members if m.id != leader._node_id))
     one_less = tuple(m for m in leader.members if m.id != leader.peers()[0].id)
     first = leader.change_members(one_less)
-    with pytest.raises(Conflict, match="on its way"):
+    with pytest.raises(Conflict, match="in progress"):
         await leader.change_members(tuple(m for m in leader.members if m.id != leader.peers()[0].id))
     await first
     assert leader.members == one_less

@@ -49,7 +49,7 @@ async def test_a_log_alone_signs_nothing_and_a_rotation_mends_that(tmp_path: Pat
         await cluster.stop("s1")
         shutil.rmtree(tmp_path / "s1" / DIRECTORY)
         core = await cluster.start("s1")
-        with pytest.raises(RostraError, match="make a new root: rostra connect ca rotate"):
+        with pytest.raises(RostraError, match="create a new root: rostra connect ca rotate"):
             await leaf(cluster, "s1")
         assert (await cluster.act("ca.status", {}))["Health"] == "critical"
         await cluster.act("ca.rotate", {"step": "begin", "force": ["s1"]})

@@ -142,7 +142,7 @@ async def test_a_server_of_the_list_that_does_not_know_the_level_in_force_is_not
         def is_told() -> bool:
             nonlocal told
             told += capsys.readouterr().err
-            return f"{name} runs test, which knows level {LEVEL}, and this cluster is at {LEVEL + 1}" in told
+            return f"{name} runs test, which supports feature level {LEVEL}, and this cluster is at {LEVEL + 1}" in told
 
         await eventually(is_told)
         assert back.node.leader_id is None
@@ -268,5 +268,5 @@ async def test_a_name_bound_to_a_key_is_refused_with_what_to_do(tmp_path: Path) 
     async with Cluster(tmp_path, size=1) as cluster:
         core = await cluster.leading()
         await core.node.own_write(BindNode(name="x", key_hash="1" * 64, role="client", address="127.0.0.1"))
-        with pytest.raises(Conflict, match=r"repeat it then .* else choose another node name"):
+        with pytest.raises(Conflict, match=r"retry after that .* otherwise choose another name"):
             await core.node.own_write(BindNode(name="x", key_hash="2" * 64, role="client", address="127.0.0.1"))

@@ -271,7 +271,7 @@ async def test_the_log_of_a_server_is_for_the_agent_of_its_host(tmp_path: Path) 
         await eventually(is_told)
         await following
         await lines.aclose()
-        with pytest.raises(Denied, match="agent of its host"):
+        with pytest.raises(Denied, match="agent on a server's host"):
             await anext(cluster.session(core, "c1").download("server.log", {"level": "info", "as_json": False}))
 
 

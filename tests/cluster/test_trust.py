@@ -300,7 +300,7 @@ async def test_node_ids_and_names_that_clash_are_refused_with_what_to_do(tmp_pat
         async with Client(cluster, "C1") as shouting:
             await eventually(lambda: "differs only by case" in shouting.session.last_error)
         async with Client(cluster, "c9", directory="c1") as copy:
-            await eventually(lambda: "shows the key of node c1" in copy.session.last_error)
+            await eventually(lambda: "presents the key of node c1" in copy.session.last_error)
         assert set(core.node.store.tables.members.rows) == {"s1", "c1"}
         assert core.node.store.tables.nodes.get("s1") is not None
 
@@ -493,12 +493,12 @@ async def test_an_agent_that_calls_itself_a_server_may_not_say_who_is_alive(tmp_
     async with Cluster(tmp_path, size=1) as cluster:
         core = await cluster.leading()
         async with line(core, enrolled(cluster, "c1"), role="server") as caller:
-            with pytest.raises(Denied, match="only servers report"):
+            with pytest.raises(Denied, match="only servers may report"):
                 await caller.call("act", "heard", {"names": ("dead",)}, "")
-            with pytest.raises(Denied, match="only the agent of this host"):
+            with pytest.raises(Denied, match="only this host's agent"):
                 await caller.call("act", "join.found", {"addresses": ("127.0.0.1:1",)}, "")
         session = cluster.session(core)
-        with pytest.raises(Denied, match="only servers report"):
+        with pytest.raises(Denied, match="only servers may report"):
             await session.act("heard", {"names": ["dead"]})
 
 

@@ -224,17 +224,17 @@ def test_a_join_token_opens_no_other_door(founded: Founded, tmp_path: Path) -> N
 
     eventually("the token counts", may_knock)
     for protocol in ("rpc", "peer", "raft", "bootstrap"):
-        with pytest.raises(Denied, match="for joining, and for nothing else"):
+        with pytest.raises(Denied, match="can only be used to join"):
             asyncio.run(knock(protocol, "ping"))
     # OpenSSL takes an issuer's name in any case and with any spaces: it must not open more.
     name = join_authority(token.secret)[0].subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value
     assert isinstance(name, str)
     for spelled in (name.upper(), name.replace(" ", "  "), f" {name}"):
         for protocol in ("rpc", "bootstrap"):
-            with pytest.raises(Denied, match="for joining, and for nothing else"):
+            with pytest.raises(Denied, match="can only be used to join"):
                 asyncio.run(knock(protocol, "ping", issuer=spelled))
     for verb, arguments in (("act", ("ping", {}, {})), ("read", ("kv.get", {}, 0, {})), ("write", ())):
-        with pytest.raises(Denied, match="for joining, and for nothing else"):
+        with pytest.raises(Denied, match="can only be used to join"):
             asyncio.run(knock("join", verb, *arguments))
 
 
@@ -279,10 +279,10 @@ def test_a_node_whose_key_was_revoked_is_cut_off_and_does_not_come_back(
     eventually("it is no member", lambda: (now := founded.members()) and "lost" not in now)
     eventually(
         "its agent says why it is alone",
-        lambda: "the key of this node was revoked" in module_processes.logs(),
+        lambda: "this node's key was revoked" in module_processes.logs(),
         20,
     )
-    with pytest.raises(Denied, match="the key of this node was revoked"):
+    with pytest.raises(Denied, match="this node's key was revoked"):
         asyncio.run(join(parse_join_token(founded.new_token()), host.directory / "data", "other"))
     listed = founded.server.rostra("operator", "node", "list-revoked", "-format=json", token=founded.management).out
     (key,) = [one["KeyHash"] for one in json.loads(listed) if one["Node"] == "lost"]

@@ -85,7 +85,7 @@ def test_a_token_that_was_signed_elsewhere_becomes_one_of_this_cluster(agent: Ag
     assert "web (Datacenters: all)" in shown
     assert rostra(agent, "logout", token=token).status == 0
     assert "ACL not found" in rostra(agent, "acl", "token", "read", "-self", token=token).err
-    assert "only a token that a login has made" in rostra(agent, "logout").err
+    assert "only a token created by a login" in rostra(agent, "logout").err
     assert rostra(agent, *login, token=token).status == 0  # the old token, which has ended, does not count
 
 

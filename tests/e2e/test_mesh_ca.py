@@ -105,11 +105,11 @@ def test_rotate_tells_its_steps_and_ends_when_nobody_is_waited_for(agent: Agent)
 
 def test_a_root_of_ones_own_is_taken_once_and_its_key_is_never_shown(agent: Agent, tmp_path: Path) -> None:
     outside = OutsideCa(tmp_path / "ca")
-    assert "PrivateKey is no EC or RSA key" in configure(agent, PrivateKey="x").err
+    assert "PrivateKey must be an unencrypted EC or RSA key" in configure(agent, PrivateKey="x").err
     for said in ("A rotation", "updated!\n"):
         assert said in configure(agent, PrivateKey=outside.key_pem, RootCert=outside.root_pem).out
         assert active(agent)["RootCert"] == outside.root_pem
-    assert "one of your own" in ca(agent, "rotate").err
+    assert "you supplied the active root" in ca(agent, "rotate").err
     assert configure(agent, PrivateKey="x", RootCert=outside.root_pem).status == 1
     assert "PRIVATE" not in ca(agent, "get-config").out + agent.process.log
 
@@ -124,12 +124,12 @@ def test_a_root_that_nears_its_end_is_a_warning_and_then_critical(agent: Agent) 
 
 def test_an_external_root_is_tried_before_the_mesh_gets_it(agent: Agent, tmp_path: Path) -> None:
     outside, first = OutsideCa(tmp_path / "ca"), active(agent)
-    assert "make one by `rostra connect ca csr`" in ca(agent, "import", "-", given=outside.root_pem).err
+    assert "create one with `rostra connect ca csr`" in ca(agent, "import", "-", given=outside.root_pem).err
     request, root = ca(agent, "csr").out, outside.root_pem
     for chain, told in (
         ("nothing", "no chain"),
         (outside.sign(request), "add the certificate of CN=corp-1"),
-        (root + outside.sign(request), "the intermediate comes first"),
+        (root + outside.sign(request), "put the intermediate first"),
         (outside.sign(request, days=1) + root, "needs a longer life"),
         (outside.sign(request) + first["RootCert"], "proxies would refuse"),
         (outside.sign(request, "basicConstraints=CA:false") + root, "proxies would refuse"),
@@ -144,7 +144,7 @@ def test_an_external_root_is_tried_before_the_mesh_gets_it(agent: Agent, tmp_pat
         ca(agent, "import", "-", given=outside.sign(ca(agent, "csr").out) + root).out == "The new intermediate signs.\n"
     )
     assert [new_leaf_is_good_under(agent, one) for one in (first["RootCert"], root)] == [True, True]
-    assert "the root is outside" in ca(agent, "rotate").err
+    assert "the root is external" in ca(agent, "rotate").err
 
 
 def test_vault_signs_the_intermediate_and_its_token_goes_nowhere_else(agent: Agent, tmp_path: Path) -> None:
@@ -167,7 +167,7 @@ def test_vault_signs_the_intermediate_and_its_token_goes_nowhere_else(agent: Age
         assert new_leaf_is_good_under(agent, root_pem)  # Vault has cross-signed
         assert ca(agent, "rotate", "-rollback").status == 0
     assert (status(agent)["Provider"], new_leaf_is_good_under(agent, root_pem)) == ("vault", True)
-    assert "Vault cannot be asked" in ca(agent, "rotate").err
+    assert "the request to Vault failed" in ca(agent, "rotate").err
 
 
 def test_a_cluster_begins_with_the_ca_and_the_entries_of_its_files_and_keeps_vaults_token_alive(

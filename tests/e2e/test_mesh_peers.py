@@ -84,7 +84,7 @@ def test_with_sockets_each_side_knows_the_other_and_refuses_an_impostor(mesh: Me
         with job.dial("vault"), pytest.raises(Refused, match="job may not call vault"):
             accepted.result()
         register_native(agent, "bank", mesh.public[1])
-        with pytest.raises(Refused, match="svc/api has answered in place of bank"):
+        with pytest.raises(Refused, match="svc/api responded instead of bank"):
             job.dial("bank")
 
 

@@ -104,7 +104,7 @@ def house(module_processes: Processes) -> House:
         directory / "mark",
     )
     # Everyone has its certificate, so that nothing of its own is under way when the attacks begin.
-    eventually("certificates", lambda: len(house.lines("has a new certificate of the cluster CA")) >= 4, 20)
+    eventually("certificates", lambda: len(house.lines("renewed the certificate from the cluster CA")) >= 4, 20)
     return house
 
 

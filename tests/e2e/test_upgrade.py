@@ -90,9 +90,12 @@ def test_old_and_new_run_together_and_the_level_rises_with_the_last_server(proce
         fleet.cluster.lead("s1")
         assert fleet.features("s1")["Level"] == FIRST_LEVEL
         shown = agents["s1"].said("operator", "feature", "list")
-        assert "s2 runs 0.1.0, which knows level 2: upgrade it; s3 runs 0.1.0" in shown
+        assert "s2 runs 0.1.0, which supports feature level 2: upgrade it; s3 runs 0.1.0" in shown
         status, why = fleet.fire("s1")
-        assert (status, "this cluster is at 2: s2 runs 0.1.0, which knows level 2: upgrade it" in why) == (409, True)
+        assert (status, "this cluster is at 2: s2 runs 0.1.0, which supports feature level 2: upgrade it" in why) == (
+            409,
+            True,
+        )
         saved = agents["s1"].api.get("/v1/snapshot")
         put = agents["s1"].api.put("/v1/snapshot", saved.body)
         assert (saved.status, put.status, "state.stage needs level 3" in put.text) == (200, 409, True)
@@ -177,7 +180,8 @@ def test_a_server_that_does_not_know_the_level_is_not_let_in_and_is_told_why(pro
         env=release("0.1.0", processes.directory),
     )
     why = (
-        f"s2 runs 0.1.0, which knows level 2, and this cluster is at {LEVEL}: install {__version__} or a newer version"
+        f"s2 runs 0.1.0, which supports feature level 2, and this cluster is at {LEVEL}:"
+        f" install {__version__} or a newer version"
     )
     eventually("it is told", lambda: why in late.process.log)
     waiting = server.api.get("/v1/operator/raft/configuration").json()["Waiting"]

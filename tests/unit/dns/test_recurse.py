@@ -158,5 +158,5 @@ async def test_a_recursor_that_hands_questions_back_is_asked_once_and_named_in_t
         assert await recursor.ask(probes()[0], tcp=False) is None
         probing.cancel()
         await asyncio.gather(probing, return_exceptions=True)
-    await eventually(lambda: any("hands our questions back" in line and upstream.address in line for line in lines))
+    await eventually(lambda: any("forwarding loop" in line and upstream.address in line for line in lines))
     leave()

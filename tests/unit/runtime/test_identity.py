@@ -457,7 +457,7 @@ def test_what_another_user_made_in_a_data_directory_is_named_with_its_mending(pa
         finally:
             os.seteuid(0)
     assert refusal.value.message == (
-        f"data directory {root}: {root / part} belongs to user 0, not to {me} who starts this:"
+        f"data directory {root}: {root / part} belongs to user 0, but this process runs as {me}: run"
         f" `chown -R {me} {root}`, or start it as that user"
     )
 
@@ -481,7 +481,7 @@ def test_a_lost_node_id_is_taken_from_the_certificate_of_the_same_key(tmp_path, 
     again = NodeIdentity.open(tmp_path, "c1", [secret])
     assert again.node_id == first.node_id
     assert again.is_enrolled
-    assert "the file node-id was lost: taken from this node's certificate" in capsys.readouterr().err
+    assert "the file node-id is missing; restored it from this node's certificate" in capsys.readouterr().err
     (tmp_path / "node-id").unlink()
     (tmp_path / "tls" / "node.key").unlink()  # another key: the certificate says nothing of it
     assert NodeIdentity.open(tmp_path, "c1", [secret]).node_id != first.node_id

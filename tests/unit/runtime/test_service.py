@@ -112,12 +112,12 @@ async def test_kept_work_is_run_again_however_it_ends_and_the_same_end_is_said_o
         tasks.keep("journal", work, first_s=0.001, most_s=0.002)
         await eventually(lambda: len(lives) == 7)
         assert list(tasks._running.values()) == ["journal"]
-    said = [line for line in capsys.readouterr().err.splitlines() if "has ended, is started again" in line]
+    said = [line for line in capsys.readouterr().err.splitlines() if "task exited; restarting" in line]
     reasons = [line.partition("reason=")[2].partition(" in_s")[0] for line in said]
     assert reasons == [
         '"[Errno 24] Too many open files"',
         '"it came to an end"',
-        '"something that it waited for was cancelled"',
+        '"an operation that it awaited was cancelled"',
         '"a defect"',
     ]
     assert all("what=journal" in line for line in said)
@@ -155,7 +155,7 @@ async def test_an_owner_that_ends_the_process_hears_of_kept_work_that_returns():
     told = asyncio.get_running_loop().create_future()
     async with Tasks("owner", lambda name, error: told.set_result((name, str(error)))) as tasks:
         tasks.keep("duties", lambda: asyncio.sleep(0))
-        assert await asyncio.wait_for(told, 60) == ("duties", "duties has ended, which it must not")
+        assert await asyncio.wait_for(told, 60) == ("duties", "duties exited unexpectedly")
 
 
 def test_a_thread_that_dies_ends_the_process_and_is_named():
@@ -168,7 +168,7 @@ threading.Event().wait(20)
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
     assert done.returncode == 70
-    assert "a thread has died, stopping at once: thread=journal" in done.stderr
+    assert "a thread died; exiting: thread=journal" in done.stderr
 
 
 def test_a_thread_waits_for_the_interpreter_no_longer_than_one_reader_has_of_a_turn_of_the_loop():

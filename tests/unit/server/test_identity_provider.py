@@ -176,7 +176,7 @@ def test_keys_come_only_from_the_configured_http_url(provider, server):
     with pytest.raises(Unreachable, match="redirects are not followed"):
         server.check(Settings(jwks_url=f"{provider.url}/moved"))
     for url in ("file:///keys.json", "ftp://127.0.0.1/", "http://", "jwks"):
-        with pytest.raises(Unreachable, match="no http:// or https:// address"):
+        with pytest.raises(Unreachable, match="not an http:// or https:// address"):
             server.check(Settings(jwks_url=url))
 
 

@@ -412,7 +412,7 @@ async def test_a_server_whose_log_has_what_it_does_not_know_says_so_in_one_line_
     with pytest.raises(UnknownEntry):
         node.apply([encode_entry(RaiseLevel(LEVEL + 1), cluster_id=CLUSTER)])
     (line,) = capsys.readouterr().err.splitlines()
-    assert "this version is too old for its log" in line
+    assert "this version is too old for its Raft log" in line
     assert f"the cluster is at level {LEVEL + 1}, this version knows {LEVEL}" in line
     assert ended == [True]
 

@@ -82,14 +82,14 @@ def test_what_is_not_whole_or_has_more_is_refused() -> None:
 @pytest.mark.parametrize(
     ("files", "why"),
     [
-        ({"meta.json": b'{"Version": 1, "Index": 7}', "state.bin": b""}, "a snapshot of Consul"),
-        ({"meta.json": meta(level=LEVEL + 1, version="9.0")}, "of Rostra 9.0: use that version"),
-        ({"meta.json": meta(version="9.0").replace(b"101", b"102")}, "of Rostra 9.0: use that version"),
+        ({"meta.json": b'{"Version": 1, "Index": 7}', "state.bin": b""}, "a Consul snapshot"),
+        ({"meta.json": meta(level=LEVEL + 1, version="9.0")}, "by Rostra 9.0: use that version"),
+        ({"meta.json": meta(version="9.0").replace(b"101", b"102")}, "by Rostra 9.0: use that version"),
         ({"meta.json": meta(at_index="7")}, "'at_index' must be"),
         ({"meta.json": b"[" * 10_000}, "no snapshot"),
         ({"meta.json": b"x" * 100_000}, "no snapshot"),
         ({"other": b""}, "'other' in the place of meta.json"),
-        ({"meta.json": meta(), "state.bin": STATE + b"more"}, "two sizes"),
+        ({"meta.json": meta(), "state.bin": STATE + b"more"}, "two different sizes"),
         ({"meta.json": meta()}, "no snapshot"),
     ],
 )
@@ -100,7 +100,7 @@ def test_what_somebody_made_up_is_refused_with_the_reason(files: dict[str, bytes
 
 def test_other_files_are_no_snapshots() -> None:
     for data in (b"", b"hello", gzip.compress(b""), gzip.compress(b"x" * 1000)):
-        with pytest.raises(BadRequest, match="no snapshot, or a damaged one"):
+        with pytest.raises(BadRequest, match="not a snapshot, or it is damaged"):
             Archive(io.BytesIO(data))
 
 

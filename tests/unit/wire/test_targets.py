@@ -38,7 +38,7 @@ def test_with_networks_nothing_else_may_be_reached() -> None:
     assert not targets.refusal("::ffff:10.1.2.3")
     assert not targets.refusal("2001:db8::7")
     for address in ("127.0.0.1", "::1", "11.0.0.1"):
-        assert "is in no network" in targets.refusal(address)
+        assert "is outside this agent's check_targets" in targets.refusal(address)
 
 
 def test_what_is_no_address_is_none_to_connect_to() -> None:

@@ -465,7 +465,7 @@ async def test_a_redirect_does_not_lead_out_of_the_networks_that_are_allowed() -
         result = await http.run(spec(http=f"http://127.0.0.2:{port}/"), Targets(["127.0.0.2/32"]))
         listening.close()
         assert result.status == "critical"
-        assert "127.0.0.1 is in no network of this agent's check_targets" in result.output
+        assert "127.0.0.1 is outside this agent's check_targets" in result.output
         assert not asked
 
 
@@ -484,7 +484,7 @@ async def test_no_check_asks_a_clouds_metadata_service(host: str, monkeypatch: p
     with socket.create_server(("127.0.0.1", 0)) as listener:
         result = await http.run(spec(http=f"http://{host}:{listener.getsockname()[1]}/latest/meta-data/"))
     assert result.status == "critical"
-    assert "where clouds keep credentials" in result.output
+    assert "cloud metadata address" in result.output
 
 
 async def test_http_check_with_disabled_redirects_reports_the_redirect() -> None:

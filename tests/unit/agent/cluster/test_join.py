@@ -149,7 +149,7 @@ async def test_addresses_that_do_not_answer_are_told_with_a_reason_and_hurt_nobo
     assert [s.host for s in found] == ["h"]
     assert "refused" in failures["127.0.0.1:1"]
     assert "not a port" in failures["bad:port"]
-    assert "no answer in time" in failures[mute]
+    assert "timed out" in failures[mute]
     assert "is `encrypt` the same" in failures[foreign]
 
 

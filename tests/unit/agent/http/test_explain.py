@@ -327,8 +327,8 @@ async def test_what_cannot_be_explained_is_refused_in_one_line(api):
     for path, text in (
         ("health/service/web?explain=maybe", "Invalid value for ?explain"),
         ("agent/dns/", "Missing name"),
-        ("agent/dns/a..b", "label '' cannot stand in a DNS name"),
-        ("agent/dns/a?type=X", "'X' is no type of DNS records: A, AAAA, SRV, TXT, ANY …"),
+        ("agent/dns/a..b", "label '' is not valid in a DNS name"),
+        ("agent/dns/a?type=X", "'X' is not a DNS record type; use A, AAAA, SRV, TXT, ANY …"),
     ):
         reply = await api.get(f"/v1/{path}")
         assert (reply.status, reply.text) == (400, text)

@@ -65,7 +65,7 @@ async def test_an_unknown_level_is_400(api: Api) -> None:
 async def test_few_can_follow_at_once(api: Api) -> None:
     writers = [(await follow(api, ""))[1] for _ in range(FOLLOWERS_MAX)]
     reply = await api.get("/v1/agent/monitor")
-    assert (reply.status, "follow this log already" in reply.text) == (409, True)
+    assert (reply.status, "the log already has" in reply.text) == (409, True)
     for writer in writers:
         writer.close()
 

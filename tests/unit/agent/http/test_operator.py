@@ -369,7 +369,7 @@ async def test_without_a_leader_nothing_is_said_of_health(api):
 
 
 async def test_each_feature_says_whether_it_is_in_force_and_which_server_it_waits_for(api):
-    why = "s2 runs 0.1.0, which knows level 2: upgrade it"
+    why = "s2 runs 0.1.0, which supports feature level 2: upgrade it"
     api.servers.acts["feature.list"] = {
         "level": 2,
         "wanted": 3,

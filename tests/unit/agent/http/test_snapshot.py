@@ -84,9 +84,9 @@ async def test_a_restore_gives_the_servers_the_state_and_what_to_keep(api: Api) 
 @pytest.mark.parametrize(
     ("path", "body", "status", "why"),
     [
-        ("", b"", 400, "no snapshot, or a damaged one"),
-        ("", b"hello", 400, "no snapshot, or a damaged one"),
-        ("", os.urandom(3_000_000), 400, "no snapshot, or a damaged one"),
+        ("", b"", 400, "not a snapshot, or it is damaged"),
+        ("", b"hello", 400, "not a snapshot, or it is damaged"),
+        ("", os.urandom(3_000_000), 400, "not a snapshot, or it is damaged"),
         ("?keep=all", b"", 400, "keep takes acl, ca, operator, and not 'all'"),
         ("?stale", b"", 500, "stale not allowed for restore"),
     ],

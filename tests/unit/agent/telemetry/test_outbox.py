@@ -82,7 +82,7 @@ async def test_the_metadata_of_a_cloud_is_never_dialled(way: Any, monkeypatch: p
     monkeypatch.setattr("rostra.wire.targets.METADATA", (ip_network("127.0.0.0/8"),))
     way.add("a")
     assert not await way.box.flush()
-    assert "where clouds keep credentials" in way.said[0]
+    assert "cloud metadata address" in way.said[0]
 
 
 async def test_credentials_go_only_to_the_collector_that_the_host_names(

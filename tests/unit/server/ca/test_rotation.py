@@ -202,7 +202,7 @@ def test_a_rollback_that_is_repeated_does_not_go_forward_again() -> None:
     world.begin()
     world.passes(0)
     world.write(rotation.roll_back(world.ca, world.now_ms))
-    with pytest.raises(Conflict, match="no older root"):
+    with pytest.raises(Conflict, match="no previous root"):
         rotation.roll_back(world.ca, world.now_ms)
 
 

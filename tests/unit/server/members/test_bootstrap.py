@@ -309,7 +309,7 @@ def test_with_an_existing_cluster_in_sight_no_other_is_founded():
     meet(one, founder(B, 2), founder(C, 2, Stored(committed=theirs)))
     plan = one.plan(0)
     assert plan.stored == Stored()
-    assert "waits to be let into it" in plan.remarks[0].event
+    assert "is waiting to be admitted" in plan.remarks[0].event
     stored, reply = one.answer(PREPARE, proposal(A, B), B.key_hash, 0)
     assert not reply["ok"]
     assert stored.refused == ("p",)
@@ -358,7 +358,7 @@ def test_a_server_without_a_log_that_the_others_list_as_a_voter_waits_to_be_repl
     assert (remark.level, "its log is gone" in remark.event) == ("err", True)
     assert f"remove-peer -id={A.node_id}" in remark.fields["hint"]
     assert one.answered({"state": WAITING, "leader": ""}, C.key_hash) == Stored()  # it was removed
-    assert "waits to be let into it" in one.plan(0).remarks[0].event
+    assert "is waiting to be admitted" in one.plan(0).remarks[0].event
     assert one.answered(let_in(one, C), C.key_hash).committed is not None
 
 

@@ -47,8 +47,8 @@ async def test_the_level_rises_to_what_all_servers_know() -> None:
 @pytest.mark.parametrize(
     ("s3", "why"),
     [
-        (("0.1.0", FIRST_LEVEL), "s3 runs 0.1.0, which knows level 2: upgrade it"),
-        (("", 1), "s3 runs an older version, which knows level 1: upgrade it"),
+        (("0.1.0", FIRST_LEVEL), "s3 runs 0.1.0, which supports feature level 2: upgrade it"),
+        (("", 1), "s3 runs an older version, which supports feature level 1: upgrade it"),
         (None, "s3 cannot be reached: start it, or remove it from the cluster"),
     ],
 )
@@ -71,6 +71,7 @@ async def test_a_server_that_does_not_know_the_level_in_force_is_refused_with_wh
     await server.level.raise_it()
     assert server.level.refusal("s2", "0.9", LEVEL) == ""
     assert server.level.refusal("s2", "0.1.0", FIRST_LEVEL) == (
-        f"s2 runs 0.1.0, which knows level 2, and this cluster is at {LEVEL}: install {__version__} or a newer version"
+        f"s2 runs 0.1.0, which supports feature level 2, and this cluster is at {LEVEL}:"
+        f" install {__version__} or a newer version"
         " on it"
     )

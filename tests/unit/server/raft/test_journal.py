@@ -677,9 +677,9 @@ def test_wherever_the_power_goes_all_that_was_synced_is_there_and_nothing_that_n
 @pytest.mark.parametrize(
     ("number", "step", "advice"),
     [
-        (errno.ENOSPC, "write", "Make room on this disk"),
+        (errno.ENOSPC, "write", "Free space on this disk"),
         (errno.EIO, "sync", "Check this disk"),
-        (errno.ENOSPC, "name", "Make room on this disk"),  # the next segment cannot be made
+        (errno.ENOSPC, "name", "Free space on this disk"),  # the next segment cannot be made
         (errno.EIO, "directory", "Check this disk"),
         (errno.EROFS, "remove", "Check this disk"),
     ],

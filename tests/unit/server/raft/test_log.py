@@ -386,7 +386,10 @@ async def test_a_follower_whose_disk_hangs_says_so_once_and_names_no_leader_that
         release.set()
     await peer.hears("pre_vote")
     lines = [line.split("raft: ")[1] for line in told.getvalue().splitlines() if "the disk" in line]
-    assert [line.partition(":")[0] for line in lines] == ["the disk of the log hangs", "the disk of the log is back"]
+    assert [line.partition(":")[0] for line in lines] == [
+        "the Raft log's disk is stalled",
+        "the Raft log's disk responds again",
+    ]
 
 
 async def test_a_pause_of_the_process_is_no_pause_of_its_disk(machine: Machine, tmp_path: Path) -> None:

@@ -223,14 +223,14 @@ async def test_at_its_bound_the_log_takes_nothing_more_until_a_snapshot_has_made
     make_room = full_for_snapshots(raft)
     waiting = await fill(raft)
     assert raft._journal.first_index == 1
-    await eventually(lambda: "the log is full" in told.getvalue())
+    await eventually(lambda: "the Raft log is full" in told.getvalue())
     assert not waiting.done()
     assert raft._journal.log_bytes < SMALL.log_bytes_max + 2000
     make_room()
     await until_taken(raft)
     assert await waiting == len(machine.applied)
-    await eventually(lambda: "the log has room again" in told.getvalue())
-    assert told.getvalue().count("the log is full") == 1
+    await eventually(lambda: "the Raft log accepts entries again" in told.getvalue())
+    assert told.getvalue().count("the Raft log is full") == 1
 
 
 async def test_a_followers_log_is_bounded_too_and_goes_on_when_there_is_room(machine: Machine, tmp_path: Path) -> None:

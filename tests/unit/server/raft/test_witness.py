@@ -78,7 +78,7 @@ def test_what_was_seen_is_remembered_by_the_next_process(tmp_path: Path) -> None
     disk.close()
     disk = DirectoryDisk(tmp_path, inline=True)
     assert Witness(disk).problem("key", lived("ax")) == (
-        "its data count 2 starts, without the one that was seen here as number 2"
+        "its data records 2 starts, but not the one seen here as number 2"
     )
     (tmp_path / FILE_NAME).write_text("{")
     assert Witness(disk).problem("key", lived("x")) == ""
