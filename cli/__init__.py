@@ -1,7 +1,7 @@
 """The command line: an HTTP client of the agent with Consul's grammar, and the door to the three programs.
 
     main.py      the table of nouns; exit codes; nothing heavy is imported before the noun is known
-    command.py   what a command is: its flags, its arguments, its help text
+    command.py   what a command is: its flags and arguments          help.py     the text of -h
     api.py       the HTTP client (http.client)          output.py   all printing, with control characters escaped
     arguments.py  data given as @FILE, - or itself; `runtime/inputs.py` reads every file
     agent.py server.py connect.py                       programs, whose modules are imported when they run

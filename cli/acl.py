@@ -9,7 +9,7 @@ from typing import Any
 from rostra.cli import auth_method
 from rostra.cli.api import ApiError, HttpReply, path
 from rostra.cli.arguments import text_argument
-from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
+from rostra.cli.command import FORMAT, Call, Command, Flag, always, unsupported
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, columns, note, say, tabbed_json
 from rostra.cli.templated_policies import read_templated_policies
@@ -364,6 +364,12 @@ def _who_can(call: Call, kind: str) -> None:
         note(f"and {found['NotShown']} more")
 
 
+def _needs_name(permission: str) -> bool:
+    """Tell whether a name must follow a permission such as `service:write`."""
+    resource, *rest = permission.split(":")
+    return len(rest) == 1 and resource not in ("acl", "keyring", "mesh", "operator", "peering")
+
+
 def _lint(call: Call, kind: str) -> int:
     """Looks at the rules here: no agent is asked."""
     from rostra.acl.rules import BadRule, read_rules
@@ -527,7 +533,7 @@ def _commands() -> dict[str, Command]:
             takes=2,
             usage=" TYPE TOKEN|-",
             text="TYPE is default, agent, dns, config_file_service_registration, agent_recovery or replication.",
-        ),
+        )._replace(second_is_data=always),
         "explain": _command(
             "explain",
             "Says whether a token may do something, and which rule decides",
@@ -545,7 +551,7 @@ def _commands() -> dict[str, Command]:
         takes=2,
         usage=" RESOURCE:VERB [NAME]",
         text="Such as service:write web.",
-    )
+    )._replace(second_is_data=_needs_name)
     found["policy lint"] = Command(
         "acl policy lint FILE",
         "Says what is wrong with the rules in a file, and what of them does nothing",

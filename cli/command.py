@@ -7,6 +7,7 @@ every command.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -42,23 +43,32 @@ def unsupported(names: str, reason: str, kind: str = "text", *, accepts: str = "
 
 
 #: Of commands that show something: "json" is what the agent answered, for programs.
-FORMAT = Flag("format", "pretty or json. Default: pretty.", default="pretty", values=("pretty", "json"))
+FORMAT = Flag("format", "Output format.", default="pretty", values=("pretty", "json"))
 
-_AGENT_FLAGS = (
-    Flag("http-addr", "Address of the agent: host:port, http://…, https://… or unix://PATH. Also CONSUL_HTTP_ADDR."),
+AGENT_FLAGS = (
+    Flag(
+        "http-addr",
+        "Address of the agent: HOST:PORT, http://HOST:PORT, https://HOST:PORT or unix://PATH."
+        " Default: CONSUL_HTTP_ADDR, or 127.0.0.1:8500.",
+    ),
     Flag("token", "ACL token. Takes precedence over CONSUL_HTTP_TOKEN_FILE and CONSUL_HTTP_TOKEN."),
     Flag("token-file", "File that holds the ACL token. Takes precedence over -token and the environment."),
-    Flag("ca-file", "CA certificates to trust for https. Also CONSUL_CACERT."),
-    Flag("ca-path", "Directory of CA certificates to trust for https. Also CONSUL_CAPATH."),
-    Flag("client-cert", "Client certificate for https. Also CONSUL_CLIENT_CERT."),
-    Flag("client-key", "Key of the client certificate. Also CONSUL_CLIENT_KEY."),
-    Flag("tls-server-name", "Name to expect in the certificate. Also CONSUL_TLS_SERVER_NAME."),
+    Flag("ca-file", "File of CA certificates to trust for HTTPS. Default: CONSUL_CACERT."),
+    Flag("ca-path", "Directory of CA certificates to trust for HTTPS. Default: CONSUL_CAPATH."),
+    Flag("client-cert", "Client certificate file for HTTPS. Default: CONSUL_CLIENT_CERT."),
+    Flag("client-key", "Private key file of the client certificate. Default: CONSUL_CLIENT_KEY."),
+    Flag("tls-server-name", "Name to expect in the agent's certificate. Default: CONSUL_TLS_SERVER_NAME."),
     *unsupported("partition", "there are no admin partitions; omit the flag", accepts="default"),
 )
-_SERVER_FLAGS = (
-    Flag("datacenter", "Datacenter to ask; default: the agent's own."),
-    Flag("namespace", "Namespace, of Consul Enterprise; here there is one."),
-    Flag("stale", "Let any server answer, not only the leader.", "switch"),
+SERVER_FLAGS = (
+    Flag("datacenter", "Datacenter to query. Default: the agent's datacenter."),
+    Flag("namespace", "Consul Enterprise namespace. Rostra has only the default namespace."),
+    Flag("stale", "Let any server respond, not only the leader. The data may be out of date.", "switch"),
+)
+_HELP = ("h", "help")
+_TAKEN_AS_DATA = (
+    "-%s was used as the second argument, not as a flag. If you meant the flag, put it before the arguments."
+    " If not, put -- before the arguments to silence this warning."
 )
 
 
@@ -69,6 +79,7 @@ class Call:
         self.flags = flags
         self.given = given  # the names of the flags that were not left to their defaults
         self.args = list(args)
+        self.warning = ""  # about the command line itself; printed before the command runs
         self._client: Client | None = None
 
     def __getitem__(self, flag: str) -> Any:
@@ -94,6 +105,14 @@ class Command(NamedTuple):
     """`reach` says which HTTP flags it takes: "agent", "server" (with -datacenter and -stale) or "" for none.
 
     `takes` is how many arguments it has at most; None where it looks at them itself.
+    `example` has one command line per line, each starting with "rostra"; a line starting with "#" is a comment.
+
+    Flags may come before, between or after the arguments, with two exceptions:
+
+    - `child_at` is the position of the argument at which another program's command line begins. All words from there
+      on belong to that program.
+    - `second_is_data` tells, given the first argument, whether the second one is data even if it starts with a dash,
+      as the value in `kv put KEY -5` is.
     """
 
     usage: str
@@ -105,35 +124,36 @@ class Command(NamedTuple):
     takes: int | None = None
     program: Callable[[list[str]], int] | None = None  # takes its own flags: the agent, the server, the proxy
     program_help: Callable[[], str] | None = None
-    mixes: bool = False  # flags may follow its arguments
+    mixes: bool = False  # obsolete: flags may follow the arguments of every command
+    example: str = ""
+    child_at: int | None = None
+    second_is_data: Callable[[str], bool] | None = None
 
     @property
     def all_flags(self) -> tuple[Flag, ...]:
-        http = {"": (), "agent": _AGENT_FLAGS, "server": _AGENT_FLAGS + _SERVER_FLAGS}[self.reach]
+        http = {"": (), "agent": AGENT_FLAGS, "server": AGENT_FLAGS + SERVER_FLAGS}[self.reach]
         own = {flag.name for flag in self.flags}
         return (*self.flags, *(flag for flag in http if flag.name not in own))
 
 
-def parse(argv: Sequence[str], flags: Sequence[Flag], *, mixes: bool = False) -> Call:
-    """The call that these words make. Raises UsageError or HelpWanted."""
+def always(_first: str) -> bool:
+    """The `second_is_data` of a command whose second argument may be any text."""
+    return True
+
+
+def parse(argv: Sequence[str], command: Command) -> Call:
+    """Parse the words that follow the command's name. Raises UsageError or HelpWanted."""
+    flags = command.all_flags
     known = {flag.name: flag for flag in flags}
     values: dict[str, Any] = {flag.name: _default(flag) for flag in flags}
 
     def find(name: str) -> Flag | None:
         return known.get(name) or known.get(_dashed(name))
 
-    def is_switch(name: str) -> bool | None:
-        flag = find(name)
-        return None if flag is None else flag.kind in ("switch", "choice")
-
-    rest, args = list(argv), []
-    given = list(take_flags(rest, is_switch))
-    while mixes and rest:
-        args.append(rest.pop(0))
-        given += take_flags(rest, is_switch)
+    given, args, warning = _split(argv, command, find)
     for name, text in given:
         flag = find(name)
-        if name in ("h", "help"):
+        if name in _HELP:
             raise HelpWanted
         if flag is None:
             raise UsageError(f"flag provided but not defined: -{name}{did_you_mean(name, known, '-')}")
@@ -144,7 +164,46 @@ def parse(argv: Sequence[str], flags: Sequence[Flag], *, mixes: bool = False) ->
             raise UsageError(f"-{flag.name} is not supported: {flag.refusal}")
     # An accepted value of an unsupported flag asks for nothing, so it must not reach a request.
     values.update({flag.name: None for flag in flags if flag.refusal and flag.default})
-    return Call(values, args + rest, [_dashed(name) for name, _ in given])
+    call = Call(values, args, [_dashed(name) for name, _ in given])
+    call.warning = warning
+    return call
+
+
+def _split(
+    argv: Sequence[str], command: Command, find: Callable[[str], Flag | None]
+) -> tuple[list[tuple[str, str | None]], list[str], str]:
+    """Separate the flags from the arguments. The third result warns of an argument that looks like a flag."""
+
+    def is_switch(name: str) -> bool | None:
+        flag = find(name)
+        return None if flag is None else flag.kind in ("switch", "choice")
+
+    given: list[tuple[str, str | None]] = []
+    rest, args, doubtful = list(argv), list[str](), ""
+    while rest:
+        word = rest[0]
+        name = word.lstrip("-").partition("=")[0]
+        if not word.startswith("-") or word == "-":
+            if len(args) == command.child_at:
+                return given, args + rest, ""
+            args.append(rest.pop(0))
+            continue
+        if len(args) == 1 and command.second_is_data and command.second_is_data(args[0]) and not doubtful:
+            if len(rest) == 1:
+                return given, args + rest, _TAKEN_AS_DATA % name if find(name) or name in _HELP else ""
+            if name and not name[0].isalpha():  # such as a negative number
+                args.append(rest.pop(0))
+                continue
+            doubtful = name
+        if word == "--":
+            return given, args + rest[1:], ""
+        if args and command.takes is None and os.path.lexists(word):  # one of several files
+            args.append(rest.pop(0))
+        else:
+            given.append(next(take_flags(rest, is_switch)))
+    if doubtful and len(args) < 2 and not any(name in _HELP for name, _ in given):
+        raise UsageError(f"flags must come before the arguments here: -{doubtful} could also be the second argument")
+    return given, args, ""
 
 
 def _dashed(name: str) -> str:
@@ -204,34 +263,6 @@ def _seconds(flag: Flag, text: str) -> float:
     if seconds < 0:
         raise UsageError(f'invalid value "{text}" for flag -{flag.name}: it must be 0 or more')
     return seconds
-
-
-def help_text(command: Command) -> str:
-    """What `-h` prints."""
-    if command.program_help:
-        return command.program_help()
-    lines = [f"Usage: rostra {command.usage}", "", f"  {command.summary}"]
-    if command.text:
-        lines += ["", *(f"  {line}".rstrip() for line in command.text.strip().splitlines())]
-    if command.reach:
-        lines += ["", "HTTP API Options", "", *_flag_lines(command.all_flags[len(command.flags) :])][:-1]
-    if command.flags:
-        lines += ["", "Command Options", "", *_flag_lines(command.flags)]
-    return "\n".join(lines).rstrip() + "\n"
-
-
-def _flag_lines(flags: Sequence[Flag]) -> list[str]:
-    lines = []
-    shown = {
-        "switch": "",
-        "choice": "=<true|false>",
-        "whole": "=<uint>",
-        "duration": "=<duration>",
-        "pairs": "=<key=value>",
-    }
-    for flag in sorted(flags):
-        lines += [f"  -{flag.name}{shown.get(flag.kind, '=<string>')}", f"     {flag.help}", ""]
-    return lines
 
 
 def did_you_mean(word: str, known: Mapping[str, Any], prefix: str = "") -> str:

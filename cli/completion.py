@@ -10,8 +10,9 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from rostra.cli.command import Call, Command, Flag, help_text
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed
+from rostra.cli.help import help_text
 from rostra.cli.output import block, joined, say
 
 _BASH = """

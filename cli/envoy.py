@@ -198,4 +198,6 @@ _FLAGS = (
     *(Flag(name, _IDLE, "switch") for name in ("enable-config-gen-logging", "omit-deprecated-tags")),
 )
 _TEXT = "The agent runs Envoy by itself where it is needed. While this one is connected, it runs none for that proxy."
-COMMAND = Command("connect envoy [options] [-- ENVOY'S OPTIONS]", "Runs Envoy by hand", _run, _FLAGS, "server", _TEXT)
+COMMAND = Command(
+    "connect envoy [options] [-- ENVOY'S OPTIONS]", "Runs Envoy by hand", _run, _FLAGS, "server", _TEXT, child_at=0
+)

@@ -168,6 +168,7 @@ COMMANDS = {
             Flag("verbose", "Say what is done.", "switch"),
         ),
         reach="server",
+        child_at=0,
         text="""
 With - it sends stdin as a script. Only agents with disable_remote_exec = false run anything, as their
 own user. Exit status: 0, and 2 where a command failed or did not come to its end.""",

@@ -7,6 +7,7 @@ does not know the exact path and takes "exact" for an ID. Such an agent is asked
 from __future__ import annotations
 
 import json
+import re
 from datetime import datetime
 from typing import Any
 
@@ -188,6 +189,11 @@ def _knows_exact(client: Client) -> bool:
     return True
 
 
+def _is_source(first: str) -> bool:
+    """Tell whether the first argument names a service, so that the second is a destination, and not an ID or a file."""
+    return not re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|-|.*\.json", first)
+
+
 def _is_old(error: ApiError) -> bool:
     return error.code in (400, 500) and "UUID must be" in error.text
 
@@ -220,9 +226,15 @@ COMMANDS = {
             Flag("meta", "Metadata of the intention. Repeatable.", "pairs"),
         ),
         reach="server",
+        second_is_data=_is_source,
     ),
     "get": Command(
-        "intention get [options] SRC DST | ID", "Show information about an intention", _get, (FORMAT,), reach="server"
+        "intention get [options] SRC DST | ID",
+        "Show information about an intention",
+        _get,
+        (FORMAT,),
+        reach="server",
+        second_is_data=_is_source,
     ),
     "check": Command(
         "intention check [options] SRC DST",
@@ -230,6 +242,7 @@ COMMANDS = {
         _check,
         reach="server",
         text="Exit status: 0 allowed, 1 denied, 2 not known.",
+        second_is_data=_is_source,
     ),
     "match": Command(
         "intention match [options] SRC|DST",
@@ -241,7 +254,13 @@ COMMANDS = {
         ),
         reach="server",
     ),
-    "delete": Command("intention delete [options] SRC DST | ID", "Delete an intention", _delete, reach="server"),
+    "delete": Command(
+        "intention delete [options] SRC DST | ID",
+        "Delete an intention",
+        _delete,
+        reach="server",
+        second_is_data=_is_source,
+    ),
     "list": Command(
         "intention list [options]",
         "List all intentions",

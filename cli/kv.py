@@ -8,7 +8,7 @@ from typing import Any
 
 from rostra.cli.api import ApiError, key_path
 from rostra.cli.arguments import bytes_argument, json_argument, text_argument
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import Call, Command, Flag, always
 from rostra.cli.errors import Failed, failing
 from rostra.cli.kv_keys import delete_keys, list_keys, read_keys, write_key
 from rostra.cli.output import block, is_terminal, joined, progress, say, say_raw, tabbed, tabbed_json, wide_columns
@@ -205,6 +205,7 @@ COMMANDS = {
         ),
         reach="server",
         takes=2,
+        second_is_data=always,
         text="DATA is taken as it is, from a file with @FILE, or from stdin with -. Without it the value is empty.",
     ),
     "delete": Command(

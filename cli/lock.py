@@ -254,6 +254,7 @@ COMMANDS = {
             Flag("verbose", "Say what is done.", "switch"),
         ),
         reach="server",
+        child_at=1,
         text="""
 Waits for the lock below PREFIX and runs CHILD, with CONSUL_LOCK_HELD=true and a number that
 rises with each holder in ROSTRA_LOCK_INDEX. Where the lock is lost, CHILD gets SIGTERM, and

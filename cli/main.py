@@ -19,57 +19,75 @@ from rostra.runtime.inputs import InputError
 if TYPE_CHECKING:
     from rostra.cli.command import Command
 
-NOUNS = {
-    "acl": "Interact with policies, roles and tokens",
-    "agent": "Runs a Rostra agent",
-    "audit": "Shows who has written what",
-    "catalog": "Interact with the catalog",
-    "completion": "Completes command lines in your shell",
-    "config": "Interact with configuration entries",
-    "connect": "Interact with the service mesh",
-    "connections": "Shows and ends open connections of the mesh",
-    "debug": "Saves what helps to find out what is wrong",
-    "dns": "Has the resolver of this host ask the agent, and explains names",
-    "doctor": "Says what is wrong on this host, and how to mend it",
-    "event": "Fire a new event",
-    "explain": "Says why an instance is found, or is not",
-    "exec": "Runs a command on the nodes of the cluster",
-    "force-leave": "Marks a failed node as left",
-    "info": "Provides debugging information for operators",
-    "init": "Founds a closed cluster on this host, or joins one",
-    "intention": "Interact with service intentions",
-    "join": "Tells an agent where others are",
-    "join-token": "Lets new nodes into the cluster",
-    "keygen": "Generates a new cluster secret",
-    "keyring": "Manages gossip keys, of which there are none",
-    "kv": "Interact with the key-value store",
-    "leave": "Takes the node out of the cluster, and stops its agent",
-    "lock": "Execute a command holding a lock",
-    "login": "Makes a token for what another system has signed",
-    "logout": "Removes a token that a login has made",
-    "maint": "Controls node or service maintenance mode",
-    "members": "Lists the members of a cluster",
-    "mesh": "Shows who calls whom, and why a service does not reach another",
-    "migrate": "Takes over what a running Consul has",
-    "monitor": "Shows the log of an agent",
-    "operator": "Provides tools for operators of the servers",
-    "proxy": "Shows what the proxies of a host are told",
-    "query": "Interact with prepared queries",
-    "recover": "Goes on after most servers were lost",
-    "reload": "Makes an agent read its configuration anew",
-    "rtt": "Estimates network round trip time between nodes",
-    "server": "Runs a server's core alone",
-    "services": "Interact with services",
-    "session": "Interact with sessions, by which locks are held",
-    "snapshot": "Saves, restores and inspects snapshots of the servers' state",
-    "tls": "Creates a CA and certificates for HTTPS",
-    "trace": "Shows traces that a collector has written to a file",
-    "traffic": "Shifts requests to a canary, and injects faults",
-    "troubleshoot": "Diagnoses proxies, upstreams and ports",
-    "validate": "Validate config files/directories",
-    "version": "Prints the version",
-    "watch": "Runs a program whenever something changes",
+#: The top-level commands and their summaries, under the headings of `rostra -h`.
+GROUPS = {
+    "Set up and run": {
+        "init": "Bootstrap a secured cluster on this host, or join one",
+        "agent": "Run an agent",
+        "server": "Run a server process without its agent",
+        "join-token": "Manage the tokens that admit new nodes",
+        "validate": "Check agent configuration files",
+        "reload": "Reload an agent's configuration",
+        "dns": "Set up this host's resolver, and explain DNS names",
+        "migrate": "Migrate from a running Consul cluster",
+    },
+    "Services and data": {
+        "services": "Register and deregister services",
+        "catalog": "List datacenters, nodes and services",
+        "maint": "Put a node or service into maintenance mode",
+        "query": "Manage prepared queries",
+        "kv": "Read and write the key-value store",
+        "session": "Manage lock sessions",
+        "lock": "Run a command while holding a lock",
+        "watch": "Run a command whenever data changes",
+        "event": "Fire a user event",
+        "exec": "Run a command on the nodes of the cluster",
+    },
+    "Service mesh": {
+        "intention": "Allow and deny calls between services",
+        "config": "Manage configuration entries",
+        "traffic": "Shift requests to a canary, and inject faults",
+        "mesh": "Show mesh traffic, and check the path between services",
+        "connect": "Run proxies and manage the mesh CA",
+        "connections": "List and close open mesh connections",
+        "proxy": "Inspect the proxies of this host",
+    },
+    "Security": {
+        "acl": "Manage ACL tokens, policies, roles and auth methods",
+        "login": "Log in with an auth method to get an ACL token",
+        "logout": "Delete a token that was created by login",
+        "audit": "Search, export and verify the audit log",
+        "tls": "Create a CA and certificates for HTTPS",
+        "keygen": "Generate a cluster secret for the encrypt setting",
+        "keyring": "Accept Consul's keyring command (Rostra has no gossip keys)",
+    },
+    "Cluster operations": {
+        "members": "List the members of the cluster",
+        "join": "Join an agent to a cluster by address",
+        "leave": "Remove this node from the cluster and stop its agent",
+        "force-leave": "Mark a failed node as left",
+        "operator": "Manage Raft peers, autopilot and the cluster CA",
+        "snapshot": "Save, restore and inspect snapshots of the cluster's state",
+        "recover": "Recover a cluster after losing servers",
+    },
+    "Troubleshooting": {
+        "doctor": "Find problems on this host and suggest fixes",
+        "explain": "Explain why a service instance is or is not returned",
+        "troubleshoot": "Diagnose proxies, upstreams and ports",
+        "monitor": "Stream an agent's log",
+        "info": "Show an agent's runtime statistics",
+        "debug": "Collect an agent's state, metrics and logs for a bug report",
+        "trace": "Show traces from an OpenTelemetry file",
+        "rtt": "Estimate the round-trip time between nodes",
+    },
+    "Other": {
+        "completion": "Set up shell completion",
+        "version": "Print the version",
+    },
 }
+NOUNS = {noun: summary for group in GROUPS.values() for noun, summary in group.items()}
+#: Either spelling of a subcommand is accepted.
+_SYNONYMS = {"ls": "list", "list": "ls"}
 #: Consul's commands that Rostra does not have, and what to use instead.
 NOT_AVAILABLE = {
     "acl translate-rules": "there are no legacy ACL rules; translate them with Consul before you migrate",
@@ -132,6 +150,8 @@ def _run(words: list[str]) -> int:
     for name in (noun, " ".join([noun, *rest[:1]])):
         if name in NOT_AVAILABLE:
             return _fail(f"rostra {name}: not available in this version; {NOT_AVAILABLE[name]}")
+    if noun.startswith("-"):
+        return _fail(f"rostra: {_misplaced(noun, 'rostra COMMAND')}", 127)
     if noun not in NOUNS:
         from rostra.cli.command import did_you_mean
 
@@ -163,7 +183,7 @@ def commands_of(noun: str) -> dict[str, Command]:
 
 
 def _run_noun(noun: str, words: list[str]) -> int:
-    from rostra.cli.command import check_arguments, did_you_mean, help_text, parse
+    from rostra.cli.command import check_arguments, did_you_mean, parse
     from rostra.cli.errors import Failed, HelpWanted, UsageError
 
     module = _module_of(noun)
@@ -177,6 +197,8 @@ def _run_noun(noun: str, words: list[str]) -> int:
         if not rest:
             note(*_noun_overview(noun, name, module))
             return 1
+        if rest[0].startswith("-"):
+            return _fail(f"{title}: {_misplaced(rest[0], f'{title} SUBCOMMAND')}")
         known = {c.removeprefix(name).strip().split(" ")[0]: 0 for c in commands if c.startswith(name)}
         hint = did_you_mean(rest[0], known) or f"; there are {', '.join(known)}"
         return _fail(f"{title}: there is no subcommand {rest[0]!r}{hint}")
@@ -186,14 +208,18 @@ def _run_noun(noun: str, words: list[str]) -> int:
             if any(word in ("-h", "-help", "--help") for word in rest):
                 raise HelpWanted
             return command.program(rest)
-        call = parse(rest, command.all_flags, mixes=command.mixes)
+        call = parse(rest, command)
         check_arguments(call, command.takes)
         assert command.run is not None
+        if call.warning:
+            note(f"Warning: {call.warning}")
         try:
             return command.run(call) or 0
         finally:
             progress("")
     except HelpWanted:
+        from rostra.cli.help import help_text
+
         say(block(help_text(command).removesuffix("\n")))
         return 0
     except UsageError as e:
@@ -214,14 +240,26 @@ def choose(commands: Iterable[str], words: list[str]) -> tuple[str, list[str]]:
     """The command with the most words, and what is left; or a group of commands, where more words are needed."""
     groups = {" ".join(name.split()[:n]) for name in commands for n in range(1, len(name.split()) + 1)}
     name, rest = "", list(words)
-    while rest and rest[0] and f"{name} {rest[0]}".strip() in groups:
-        name = f"{name} {rest.pop(0)}".strip()
+    while rest and rest[0]:
+        spellings = (f"{name} {word}".strip() for word in (rest[0], _SYNONYMS.get(rest[0], rest[0])))
+        if not (longer := next((spelling for spelling in spellings if spelling in groups), "")):
+            break
+        name, rest = longer, rest[1:]
     return name, rest
 
 
+def _misplaced(flag: str, command: str) -> str:
+    name = flag.partition("=")[0]  # the value may be a token
+    return f"flags go after the command: {command} {name}{'=...' if '=' in flag else ''}"
+
+
 def _overview() -> list[str]:
-    lines = [f"    {noun:<{max(map(len, NOUNS))}}    {summary}" for noun, summary in NOUNS.items()]
-    return ["Usage: rostra [-version] [-help] <command> [<args>]", "", "Available commands are:", *lines]
+    lines = ["Usage: rostra [-version] [-help] <command> [<args>]"]
+    width = max(map(len, NOUNS))
+    for heading, nouns in GROUPS.items():
+        lines += ["", f"{heading}:"]
+        lines += [f"    {noun:<{width}}    {summary}" for noun, summary in nouns.items()]
+    return [*lines, "", "Run 'rostra COMMAND -h' for the options of a command and an example."]
 
 
 def _noun_overview(noun: str, name: str, module: object) -> list[str]:

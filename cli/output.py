@@ -18,6 +18,7 @@ from typing import Any
 from rostra.runtime.escape import escape, escape_block, escape_json
 
 _progress = ""
+_STYLES = {"green": 32, "yellow": 33, "red": 31, "bold": 1, "dim": 2}
 
 
 class OutputError(Exception):
@@ -28,6 +29,12 @@ class Escaped(str):
     """Text that is safe to print as it is. Any string operation on it gives a plain `str`, which is escaped again."""
 
     __slots__ = ()
+
+
+class _Painted(Escaped):
+    """Escaped text between colour codes. `width` is its length without them."""
+
+    width: int
 
 
 # -- formatting --------------------------------------------------------------------------------------------------------
@@ -48,11 +55,31 @@ def tabbed(text: str) -> Escaped:
     return joined(text.split("\t"), "\t")
 
 
+def paint(text: str, style: str) -> Escaped:
+    """Escape text, and give it a style if stdout is a terminal and NO_COLOR is not set.
+
+    `style` is "green" (good), "yellow" (warning), "red" (failure), "bold" or "dim". Pass the result to `say`, `joined`
+    or `columns`: an f-string would have its colour codes escaped.
+    """
+    code, plain = _STYLES[style], escape(text)
+    if not is_terminal() or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
+        return Escaped(plain)
+    painted = _Painted(f"\x1b[{code}m{plain}\x1b[0m")
+    painted.width = len(plain)
+    return painted
+
+
 def columns(rows: Sequence[Sequence[str]]) -> Escaped:
-    """Format a table: two spaces between columns, the last one not padded."""
-    cells = [[escape(cell) for cell in row] for row in rows]
-    widths = [max(len(row[i]) for row in cells) for i in range(len(cells[0]))]
-    return joined("  ".join([*(c.ljust(w) for c, w in zip(row[:-1], widths)), row[-1]]) for row in cells)
+    """Format a table: two spaces between columns, the last one not padded. A cell may come from `paint`."""
+    cells = [[cell if isinstance(cell, _Painted) else escape(cell) for cell in row] for row in rows]
+    widths = [max(_width(row[i]) for row in cells) for i in range(len(cells[0]))]
+    return Escaped(
+        "\n".join("  ".join([*(c + " " * (w - _width(c)) for c, w in zip(row[:-1], widths)), row[-1]]) for row in cells)
+    )
+
+
+def _width(cell: str) -> int:
+    return cell.width if isinstance(cell, _Painted) else len(cell)
 
 
 def wide_columns(rows: Sequence[tuple[str, str]]) -> Escaped:
@@ -107,10 +134,17 @@ def say_raw(data: bytes) -> None:
 def progress(text: str) -> None:
     """Show one line of progress on stderr, if that is a terminal, until anything else is printed. "" removes it."""
     global _progress
-    if text != _progress and sys.stderr.isatty():
+    if text != _progress and sys.stderr.isatty() and os.environ.get("TERM") != "dumb":
         _progress = text
-        sys.stderr.write(f"\r\033[K{escape(text)}")
+        sys.stderr.write(f"\r\033[K{escape(text)[: _terminal_width() - 1]}")  # a wrapped line could not be erased
         sys.stderr.flush()
+
+
+def _terminal_width() -> int:
+    try:
+        return os.get_terminal_size(sys.stderr.fileno()).columns or 80
+    except (OSError, ValueError):
+        return 80
 
 
 def clear_screen() -> None:

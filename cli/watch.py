@@ -80,6 +80,7 @@ COMMANDS = {
             Flag("shell", "Run CHILD by $SHELL, or /bin/sh. Default: true.", "choice", True),
         ),
         reach="server",
+        child_at=0,
         text=f"""
 Types: {", ".join(TYPES)}.
 

@@ -1,0 +1,80 @@
+"""The text that `rostra COMMAND -h` prints: usage, description, examples, the command's own options, HTTP options.
+
+Defaults and allowed values are taken from each `Flag`, so its help text does not have to repeat them.
+The CLI reference in the manual is generated with the same functions.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Sequence
+
+from rostra.cli.command import Command, Flag
+
+_WIDTH = 100
+_PLACEHOLDERS = {
+    "switch": "",
+    "choice": "=<true|false>",
+    "whole": "=<uint>",
+    "duration": "=<duration>",
+    "pairs": "=<key=value>",
+}
+
+
+def help_text(command: Command) -> str:
+    """Return the help of a command."""
+    examples = ["Examples", "", *(f"  {line}" for line in example_lines(command)), ""] if command.example else []
+    if command.program_help:
+        return "\n".join([command.program_help().rstrip(), "", *examples]).rstrip() + "\n"
+    lines = [f"Usage: rostra {command.usage}", "", f"  {command.summary}", ""]
+    if command.text:
+        lines += [*(f"  {line}".rstrip() for line in command.text.strip().splitlines()), ""]
+    lines += examples
+    if command.flags:
+        lines += ["Command Options", "", *_flag_lines(command.flags)]
+    if command.reach:
+        lines += ["HTTP API Options", "", *_flag_lines(command.all_flags[len(command.flags) :])]
+    return "\n".join(lines).rstrip() + "\n"
+
+
+def example_lines(command: Command) -> list[str]:
+    """Return the lines of a command's examples, including comments."""
+    return [line.strip() for line in command.example.strip().splitlines()]
+
+
+def in_order(flags: Sequence[Flag]) -> list[Flag]:
+    """Sort flags by name, with the unsupported ones last."""
+    return sorted(flags, key=lambda flag: (bool(flag.refusal), flag.name))
+
+
+def synopsis(flag: Flag) -> str:
+    """Return a flag with the form of its value, such as `-ttl=<duration>`."""
+    value = f"=<{'|'.join(flag.values)}>" if flag.values else _PLACEHOLDERS.get(flag.kind, "=<string>")
+    return f"-{flag.name}{value}"
+
+
+def description(flag: Flag) -> str:
+    """Return a flag's help, and add whether it can be repeated and its default, unless the help mentions them."""
+    text = flag.help
+    if flag.refusal:
+        return text
+    if flag.kind in ("texts", "pairs") and "repeat" not in text.lower():
+        text += " Can be repeated."
+    if flag.default and "default" not in text.lower():
+        text += f" Default: {_duration(flag.default) if flag.kind == 'duration' else flag.default}."
+    return text
+
+
+def _duration(seconds: float) -> str:
+    for unit, size in (("h", 3600), ("m", 60), ("s", 1)):
+        if seconds % size == 0:
+            return f"{int(seconds // size)}{unit}"
+    return f"{seconds * 1000:g}ms"
+
+
+def _flag_lines(flags: Sequence[Flag]) -> list[str]:
+    lines = []
+    for flag in in_order(flags):
+        wrapped = textwrap.wrap(description(flag), _WIDTH, break_on_hyphens=False, break_long_words=False)
+        lines += [f"  {synopsis(flag)}", *(f"     {line}" for line in wrapped), ""]
+    return lines
