@@ -99,7 +99,7 @@ def _problem(query: QueryRow) -> str:
     if not (query.name or query.template or query.session):
         return "Must be bound to a session"
     if len(query.name) > NAME_CHARS_MAX:
-        return f"Name has more than {NAME_CHARS_MAX} characters, and nobody could ask for it"
+        return f"Name has more than {NAME_CHARS_MAX} characters, which is too long to be queried"
     if not query.service:
         return "Must provide a Service name to query"
     if query.nearest_datacenters < 0:

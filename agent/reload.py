@@ -76,7 +76,7 @@ class Reload:
                 log.warn(warning)
         if config.needs_restart and config.needs_restart != before.needs_restart:
             log.warn("these settings do not apply until the agent restarts", settings=", ".join(config.needs_restart))
-        log.info("read the configuration anew", needs_restart=", ".join(config.needs_restart) or "nothing")
+        log.info("configuration reloaded", needs_restart=", ".join(config.needs_restart) or "nothing")
         return config
 
     async def at_each(self, hang_up: asyncio.Event) -> None:
@@ -87,7 +87,7 @@ class Reload:
             try:
                 await self()
             except RostraError as e:
-                log.err("the configuration cannot be read anew, all stays as it was", reason=e.message)
+                log.err("cannot reload the configuration; nothing was applied", reason=e.message)
 
     async def when_files_change(self) -> None:
         """Poll the files of the configuration while `auto_reload_config` is on.

@@ -54,7 +54,7 @@ class AgentRights:
         except (NoLeader, TimeoutError):
             has_leader = False
             if self._down_policy == "deny":
-                raise Denied(f'{DENIED}: no server can be asked, and acl.down_policy is "deny"') from None
+                raise Denied(f'{DENIED}: no server is reachable, and acl.down_policy is "deny"') from None
             if self._down_policy == "allow":
                 return Known(EVERYTHING, "provided token")
         if self._is_old:

@@ -124,7 +124,7 @@ def _check_bind(host: str) -> None:
         except OSError as e:
             if e.errno == errno.EADDRNOTAVAIL:
                 raise BadRequest(
-                    f"-bind: {host} is no address of this host: choose one that `ip address` shows"
+                    f"-bind: {host} is not an address of this host: choose one that `ip address` shows"
                 ) from None
 
 
@@ -184,7 +184,7 @@ def _join(config: Config) -> None:
             return
         wanted = {"node_id": config.node_id, "datacenter": config.datacenter, "address": config.advertise_addr}
         answer = asyncio.run(join(parsed, Path(directory), config.node_name, **wanted))
-    log.info("has joined the cluster", role=answer["role"])
+    log.info("joined the cluster", role=answer["role"])
 
 
 def _raise_fd_limit() -> None:
@@ -194,12 +194,12 @@ def _raise_fd_limit() -> None:
         soft = hard
     if soft < FDS_LEAST:
         raise BadRequest(
-            f"{soft} file descriptors are too few to start, {FDS_LEAST} are the least:"
+            f"{soft} file descriptors are too few to start; the minimum is {FDS_LEAST}:"
             " ulimit -n, or LimitNOFILE= in the unit"
         )
     if soft < FDS_NEEDED:
         log.warn(
-            "few file descriptors: watches and proxies will be refused when they run out",
+            "low file descriptor limit: watches and proxies will be refused when it is reached",
             limit=soft,
             wanted=FDS_NEEDED,
             change="ulimit -n, or LimitNOFILE= in the unit",

@@ -326,7 +326,7 @@ class RunningAgent:
                     why = f"{host}:{port}: {_in_the_way(e, f'ports.{name}', f'addresses.{name}')}"
                     if not (config.dev and port == GRPC_PORT):  # nobody has asked for that one
                         raise Conflict(f"cannot listen for gRPC on {why}") from None
-                    log.info("no Envoy can be started by hand", reason=why)
+                    log.info("the xDS port for manually started Envoys is not available", reason=why)
 
     def _meet_the_cluster(self, tokens: Tokens) -> None:
         session = self._session
@@ -473,7 +473,7 @@ class RunningAgent:
         elif self._joining_since is None:
             self._joining_since = now
         elif now - self._joining_since >= config.retry_max * config.retry_interval_s:
-            log.err("no server could be joined, giving up", attempts=config.retry_max, change="-retry-max")
+            log.err("cannot join any server; giving up", attempts=config.retry_max, change="-retry-max")
             self.status = 1
             self._give_up()
 
@@ -492,7 +492,7 @@ class RunningAgent:
             raise NoLeader(f"cannot join: {'; '.join(reasons)} (-retry-join would keep trying)")
 
     def _not_joined(self, address: str, reason: str) -> None:
-        self._unreachable.warn("cannot join there, trying again", key=address, address=address, reason=reason)
+        self._unreachable.warn("cannot join; retrying", key=address, address=address, reason=reason)
 
     def _connected(self) -> None:
         self._tasks.start("learn the servers", self._known.learn())
@@ -534,7 +534,7 @@ class RunningAgent:
     async def _join_at(self, address: str) -> None:
         """Ask that agent for servers now, and later as if it were in `retry_join`. Raises Conflict, NoLeader."""
         if self.config.dev:
-            raise Conflict("a development server stays alone: start the agent without -dev")
+            raise Conflict("a development server cannot join others: start the agent without -dev")
         reasons: list[str] = []
         found = await discover(
             [address],
@@ -546,7 +546,7 @@ class RunningAgent:
             raise NoLeader("; ".join(reasons))
         own = {server.key_hash for server in self._known.now}
         if found and own and self._session.connected and own.isdisjoint(server.key_hash for server in found):
-            raise Conflict("it is in another cluster: this agent has to leave its own first (rostra leave)")
+            raise Conflict("it belongs to another cluster: this agent must leave its own first (rostra leave)")
         self._search_at = 0.0
         if address not in self._joined:
             self._joined = (*self._joined, address)[-JOINED_MAX:]
@@ -560,9 +560,9 @@ class RunningAgent:
             sync.writing.release()
             raise
         if self.config.leave_drain_s:
-            log.info("the node has left, and serves what is under way", seconds=self.config.leave_drain_s)
+            log.info("left the cluster; draining requests", seconds=self.config.leave_drain_s)
             await asyncio.sleep(self.config.leave_drain_s)
-        log.info("the node has left, the agent ends")
+        log.info("left the cluster; exiting")
         self._give_up()
 
     def leaves_at(self, signals: set[int]) -> bool:
@@ -578,7 +578,7 @@ class RunningAgent:
         try:
             await self._leave(self._sync)
         except RostraError as e:
-            log.warn("the node stops and has not left the cluster", reason=e.message)
+            log.warn("stopping without having left the cluster", reason=e.message)
 
     async def announce_restart(self) -> None:
         """Ask the leader to wait for this node. Says why where that cannot be."""
@@ -587,7 +587,9 @@ class RunningAgent:
         try:
             await self._session.act("member.restart", {}, timeout_s=ANNOUNCE_S)
         except RostraError as e:
-            log.warn("the servers do not know of this restart: a slow one fails the node", reason=e.message)
+            log.warn(
+                "cannot announce this restart to the servers: the node fails if the restart is slow", reason=e.message
+            )
 
     async def _to_its_end(self, name: str, work: Coroutine[Any, Any, T]) -> T:
         """Its result or refusal; it is done whole, also where the client that asks for it goes away."""
@@ -649,7 +651,9 @@ class RunningAgent:
         try:
             await http.listen_unix(str(path), mode=0o600)
         except OSError as e:  # the path may be too long for a socket
-            log.warn("proxies and plays reach this agent by its port alone", socket=str(path), error=str(e))
+            log.warn(
+                "cannot open the local socket; proxies and plays must use the HTTP port", socket=str(path), error=str(e)
+            )
             return ""
         return f"unix://{path}"
 

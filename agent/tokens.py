@@ -67,7 +67,7 @@ class Tokens:
         """Where an operator finds one of these tokens, for messages. Several slots may have the same."""
         slots = [f"acl.tokens.{name}" for name, value in (self._configured | self._given).items() if value == token]
         if not token or not slots:
-            return "a former token of this agent" if token else "no token is set for it, so the anonymous one"
+            return "a previous token of this agent" if token else "no token is set for it, so the anonymous token"
         return f"this agent's {' or '.join(slots)}"
 
     def named(self, error: RostraError, token: str, *, of: str = "") -> RostraError:
@@ -113,5 +113,5 @@ def _read(path: Path) -> dict[str, str]:
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, AttributeError) as e:
-        why = e.strerror if isinstance(e, OSError) else "it is no map of tokens by name"
-        raise BadRequest(f"cannot read the tokens in {path}: {why}; mend or remove it") from None
+        why = e.strerror if isinstance(e, OSError) else "it is not a map of tokens by name"
+        raise BadRequest(f"cannot read the tokens in {path}: {why}; fix or remove it") from None

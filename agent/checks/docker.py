@@ -50,7 +50,7 @@ async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
     except OSError as error:
         return Result(CRITICAL, f"cannot reach the Docker engine at {socket}: {error.strerror or error}")
     except (Malformed, ValueError, KeyError, TypeError) as error:
-        return Result(CRITICAL, f"{socket} does not answer as a Docker engine: {error!r}")
+        return Result(CRITICAL, f"{socket} does not respond as a Docker engine: {error!r}")
     except _Refused as error:
         return Result(CRITICAL, str(error))
     return Result(status, said.tail.decode(errors="replace").replace("\r\n", "\n"))

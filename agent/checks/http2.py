@@ -47,7 +47,7 @@ async def ping(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
         async for event in events:
             if isinstance(event, PingAckReceived) and event.ping_data == _PING:
                 return "HTTP2 ping was successful"
-        raise _Failed("the connection ended before the answer")
+        raise _Failed("the connection closed before the response")
 
     return await _ask(spec, spec.h2ping, spec.h2ping_use_tls, targets, asked)
 
@@ -117,7 +117,7 @@ async def _ask(spec: CheckSpec, address: str, use_tls: bool, targets: Targets, a
     except (OSError, TimeoutError) as error:
         return Result(CRITICAL, tcp.describe(error, host, port))
     except ProtocolError as error:
-        return Result(CRITICAL, f"{address} speaks no HTTP/2: {error}"[:500])
+        return Result(CRITICAL, f"{address} does not speak HTTP/2: {error}"[:500])
     except (_Failed, Refused, ValueError) as error:
         return Result(CRITICAL, str(error))
 
@@ -139,7 +139,7 @@ async def _events(
             piece, data = frames.cut(data)
             for event in connection.receive_data(piece):
                 yield event
-    raise _Failed("more comes than any answer has")
+    raise _Failed("the response is too large")
 
 
 def _varint(number: int) -> bytes:

@@ -36,7 +36,7 @@ class Kind:
 
 
 async def _refuse(spec: CheckSpec, _targets: Targets) -> Result:
-    raise ValueError(f"this version runs no check of type {spec.type!r}")
+    raise ValueError(f"this version does not support checks of type {spec.type!r}")
 
 
 TTL = Kind("ttl", ("ttl",))

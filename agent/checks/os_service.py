@@ -17,7 +17,7 @@ _NAME = re.compile(r"[A-Za-z0-9:_.\\@-]{1,255}")
 async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     """Asks `systemctl`, which nothing but the name of a unit is given."""
     if not _NAME.fullmatch(spec.os_service) or spec.os_service.startswith("-"):
-        return Result(CRITICAL, f"{spec.os_service[:64]!r} is no name of a service")
+        return Result(CRITICAL, f"{spec.os_service[:64]!r} is not a valid service name")
     found = await script.run(replace(spec, args=("systemctl", "is-active", spec.os_service)), targets)
     said = found.output.strip() or "unknown"
     if found.status == PASSING:

@@ -65,7 +65,7 @@ def _start(spec: CheckSpec, theirs: socket.socket) -> subprocess.Popen[bytes]:
 def _result(answer: bytes, spec: CheckSpec) -> Result:
     head, newline, tail = answer.partition(b"\n")
     if not newline:
-        return Result(CRITICAL, "the script's wrapper ended without an answer")
+        return Result(CRITICAL, "the script's wrapper exited without a result")
     code, timed_out, total = (int(part) for part in head.split())
     output = cap_captured(tail, total)
     if timed_out:

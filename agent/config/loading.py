@@ -176,7 +176,7 @@ class Loading(Found):
             self.problem(f"{e.file}:{e.line}:{e.column}", "", e.message)
             return
         for container, key in document.repeated:
-            self.warnings.append(f"{document.where(container, key)}: {key}: given more than once; the last one counts")
+            self.warnings.append(f"{document.where(container, key)}: {key}: given more than once; the last one applies")
         self.take_settings(document, document.value, _tree(), "")
 
     def known(
@@ -211,7 +211,7 @@ class Loading(Found):
             return
         before = self.given.get(key)
         if before and not kind.combine and before.value != value and _file_of(before.where) == _file_of(where):
-            self.warnings.append(f"{where}: {key}: given more than once; the last one counts")
+            self.warnings.append(f"{where}: {key}: given more than once; the last one applies")
         self.put(key, kind, Given(value, where, key))
 
     def blocks(self, item: Any, where: str, key: str) -> list[dict[str, Any]]:

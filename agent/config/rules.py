@@ -63,7 +63,7 @@ def _settle_names(found: Found) -> None:
 
     v["node_name"] = str(v["node_name"]).strip() or socket.gethostname()
     if not is_node_name(v["node_name"]):
-        found.complain("node_name", f'"{v["node_name"]}" is no name for a node: {NODE_NAME_RULE}')
+        found.complain("node_name", f'"{v["node_name"]}" is not a valid node name: {NODE_NAME_RULE}')
     elif not re.fullmatch(r"[A-Za-z0-9-]+", v["node_name"]):
         found.warnings.append(
             f'node name "{v["node_name"]}" will not be found by DNS: it has other characters than a-z, 0-9 and -'
@@ -116,9 +116,9 @@ def _settle_servers(found: Found) -> None:
         elif v["dev"] or v["bootstrap"]:
             found.complain("non_voting_server", "a server that never votes cannot form a cluster by itself")
         elif v["bootstrap_expect"] > 0:
-            found.warnings.append("bootstrap_expect does not count here: a server that never votes founds no cluster")
+            found.warnings.append("bootstrap_expect has no effect: a non-voting server does not bootstrap a cluster")
     if v["dev"] and v["data_dir"]:
-        found.warnings.append("data_dir is not used with -dev: the state is in memory and ends with the agent")
+        found.warnings.append("data_dir is not used with -dev: the state is in memory and is lost when the agent stops")
     elif not v["dev"] and not v["data_dir"] and not found.is_incomplete and not found.named("data_dir"):
         found.problem("", "", "data_dir cannot be empty: give -data-dir=PATH, or -dev to try things out")
     if v["data_dir"]:
@@ -232,9 +232,9 @@ def _settle_recursor(found: Found, recursor: str) -> list[str]:
         hosts = list(dict.fromkeys(str(answer[4][0]) for answer in answers))[:RECURSORS_PER_NAME_MAX]
     addresses = [host_port(one, port) for one in hosts] if is_name else [recursor]
     if set(hosts) & set(ANY_ADDRESS):
-        found.complain("recursors", f'"{recursor}" is no address of a server: it cannot be 0.0.0.0, :: or [::]')
+        found.complain("recursors", f'"{recursor}" is not the address of a server: it cannot be 0.0.0.0, :: or [::]')
     elif any(_is_own_dns(one, found.values["dns_addrs"], found.values["dns_port"]) for one in addresses):
-        found.complain("recursors", f'"{recursor}" is this agent\'s own DNS: name a server that knows other names')
+        found.complain("recursors", f'"{recursor}" is this agent\'s own DNS: name an upstream DNS server')
     return addresses
 
 
@@ -316,7 +316,7 @@ def _settle_rest(found: Found) -> None:
     v["recursors"] = tuple(one for given in v["recursors"] for one in _settle_recursor(found, given))
     for name, value in v["http_response_headers"].items():
         if not _HEADER.fullmatch(f"{name}: {value}"):
-            found.complain("http_response_headers", f"{name!a} and its value make no line of HTTP")
+            found.complain("http_response_headers", f"{name!a} and its value are not a valid HTTP header")
 
 
 def _check_own_network(found: Found) -> None:
@@ -335,7 +335,7 @@ def _settle_unix_mode(found: Found) -> None:
     v["unix_mode"] = v["unix_mode"] or DEFAULTS["unix_mode"]
     if re.fullmatch(r"0*[0-7]{1,4}", v["unix_mode"]):
         return
-    message = f'"{v["unix_mode"]}" is no mode such as 0660'
+    message = f'"{v["unix_mode"]}" is not a file mode such as 0660'
     if any(a.startswith("unix://") for name in ("http_addrs", "grpc_addrs", "grpc_tls_addrs") for a in v[name]):
         found.complain("unix_mode", message)
     else:  # Consul, too, reads it only for a socket
@@ -441,7 +441,7 @@ def pick_address(addresses: Sequence[str], *, ipv6: bool) -> str:
     if not family:
         raise ValueError("no address to advertise was found on this host: give one with -advertise or -bind")
     raise ValueError(
-        f"which of {', '.join(private or family)} shall other nodes use? Give one with -advertise or -bind"
+        f"cannot choose an address to advertise among {', '.join(private or family)}. Give one with -advertise or -bind"
     )
 
 

@@ -58,7 +58,7 @@ def read_watch(given: Mapping[str, Any]) -> Watch:
     if not name:
         raise ValueError("Watch type must be specified")
     if name not in TYPES:
-        raise ValueError(f"Unsupported watch type: {name}; there are {', '.join(TYPES)}")
+        raise ValueError(f"Unsupported watch type: {name}; the types are {', '.join(TYPES)}")
     path, needs, takes = TYPES[name]
     said = {key for key, value in given.items() if value}
     if unknown := sorted(said - _OF_ALL - {needs, *takes}):

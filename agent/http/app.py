@@ -336,7 +336,7 @@ class HttpServer:
             return other_method(method, match), "unknown"
         if "Transfer-Encoding" in base.headers and base.content is EMPTY_PAYLOAD:
             # What follows is a body to others.
-            raise _CloseAfter(400, "400 Bad Request: Transfer-Encoding says nothing")
+            raise _CloseAfter(400, "400 Bad Request: Transfer-Encoding is empty")
         # A body that broke before anybody read of it is at its end, too.
         has_body = base.can_read_body or base.content.exception() is not None
         is_streamed = route.streams == "body"

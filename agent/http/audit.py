@@ -23,7 +23,7 @@ async def audit(request: Request, agent: Agent) -> Response:
     """
     limit = request.query.get("limit") or str(LIMIT)
     if not limit.isdecimal() or len(limit) > 9:
-        raise BadRequest(f"limit is a number, not {limit[:32]!r}")
+        raise BadRequest(f"limit must be a number, not {limit[:32]!r}")
     asked: dict[str, Any] = {name: request.query.get(name) for name in ("actor", "kind", "name")}
     asked |= {"limit": int(limit), "verify": request.query.has("verify")}
     return Response(headers={"Content-Type": "application/x-ndjson"}, pieces=_lines(agent, asked, request.caller))

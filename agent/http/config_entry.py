@@ -243,7 +243,7 @@ def as_header(warnings: Sequence[str]) -> dict[str, str]:
 
 async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> list[str]:
     idle = sorted({entry["Kind"] for entry in written if not KINDS[entry["Kind"]].is_obeyed})
-    found = [f"{kind} is kept, but no proxy acts on it yet" for kind in idle]
+    found = [f"{kind} is stored, but has no effect on proxies" for kind in idle]
     with suppress(TimeoutError, RostraError):
         async with asyncio.timeout(_WARNINGS_S):
             for entry in written:
@@ -278,11 +278,11 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
     if asks_http and not agent.proxies.has_envoy:
         yield ONLY_TCP
     if KINDS[entry["Kind"]].is_obeyed and (idle := _idle(entry)):
-        yield f"{', '.join(idle)}: kept, but no proxy acts on that yet"
+        yield f"{', '.join(idle)}: stored, but without effect on proxies"
     if foreign := sorted(datacenters_of(entry) - {agent.datacenter}):
         yield f"no connection can be made to {', '.join(foreign)}: there is only the datacenter {agent.datacenter}"
     if "Until" in entry and datetime.fromisoformat(entry["Until"]) < datetime.now(UTC):
-        yield "Until: that time is over"
+        yield "Until: that time is in the past"
     subsets = [(f"Subsets.{name}", entry["Name"], subset) for name, subset in entry.get("Subsets", {}).items()]
     for service, name in legs:
         resolver = known.get(("service-resolver", service.lower()), {})
@@ -295,7 +295,7 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
             if Subset(subset.get("Filter", "")).selects(row):
                 break
         else:
-            yield f"{label}: it selects none of the {len(instances[service])} instances that the mesh has today"
+            yield f"{label}: it selects none of the {len(instances[service])} instances that are in the mesh now"
 
 
 # -- discovery chains -------------------------------------------------------------------------------------------------
@@ -344,7 +344,7 @@ async def chain(request: Request, agent: Agent) -> Response:
     if roots is None:
         roots = await agent.results.fetch(Roots(), mode="stale" if how.cached else how.mode, token=request.token)
     if "" not in roots.rows:
-        raise HttpError(500, "no cluster ca config setup: the first leader makes it, so ask again")
+        raise HttpError(500, "no cluster ca config setup: the first leader creates it; try again")
     options = Options(
         request.query.get("compile-dc") or agent.datacenter,
         roots.rows[""][0],

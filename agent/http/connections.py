@@ -29,7 +29,9 @@ async def read(request: Request, agent: Agent) -> Response:
 async def end(request: Request, agent: Agent) -> Response:
     """Ends those of a `source`, a `destination` or both, at the proxies whose services the caller may write."""
     if not request.query.get("source") and not request.query.get("destination"):
-        raise BadRequest("say whose connections are to end: ?source=, ?destination= or both; * is every service")
+        raise BadRequest(
+            "specify the connections to close with ?source=, ?destination= or both; * matches every service"
+        )
     return await _ask(request, agent, request.can.service_write, ends=True)
 
 
@@ -40,7 +42,7 @@ async def _ask(request: Request, agent: Agent, may: _May, *, ends: bool) -> Resp
     if not request.query.flag("local"):
         hosts, hides = await _of_all_hosts(request, agent, source, destination, node, ends)
     elif node:
-        raise BadRequest("local means this host: leave it out, or the name of the node")
+        raise BadRequest("local selects this host: give either local or a node name, not both")
     else:
         hosts, hides = await _of_this_host(request, agent, source, destination, ends, may)
     headers = {"Content-Type": JSON_TYPE} | (not_all(request, hides) or {})
@@ -54,7 +56,9 @@ async def _of_all_hosts(
     try:
         told = await agent.servers.act("connections.gather", args, caller=request.caller, timeout_s=GATHER_S, once=ends)
     except BadRequest:  # the question was right
-        raise BadRequest("this agent's server is too old to ask all hosts: upgrade it, or ask each by ?local") from None
+        raise BadRequest(
+            "this agent's server is too old to query all hosts: upgrade it, or query each host with ?local"
+        ) from None
     return ((name, read_host(about, rows)) for name, about, rows, *_ in told["hosts"]), told["hides"]
 
 
@@ -64,7 +68,7 @@ async def _of_this_host(
     can, name = request.can, agent.node_name
     allowed = [may(service_of(row)) for row in sidecars(agent)]
     if ends and allowed and not any(allowed):
-        raise Denied(f"{DENIED}: it takes service:write on a service that has a proxy on this host")
+        raise Denied(f"{DENIED}: this needs service:write on a service that has a proxy on this host")
     host = await ask_proxies(agent, source, destination, ends, may)
     return [(name if can.node_read(name) else "…", host)], not all(allowed)
 

@@ -36,16 +36,16 @@ LINES_MAX, LINE_CHARS_MAX = 200, 255
 
 _MEANINGS = {
     Kind.SERVICE: "instances of the service {0.name}",
-    Kind.CONNECT: "what accepts connections of the mesh for the service {0.name}",
+    Kind.CONNECT: "the mesh endpoints of the service {0.name}",
     Kind.NODE: "the node {0.name}, whatever its health",
-    Kind.ADDRESS: "the address that the name itself says",
-    Kind.QUERY: "what the prepared query {0.name} chooses",
+    Kind.ADDRESS: "the address encoded in the name",
+    Kind.QUERY: "the results of the prepared query {0.name}",
     Kind.APEX: "the domain itself",
     Kind.SERVERS: "the servers of the cluster",
     Kind.EMPTY: "no records of its own, only names below it",
     Kind.UNKNOWN: "no such name: the domain has NAME.service, TAG.NAME.service, NAME.connect, NAME.query and NAME.node",
     Kind.REVERSE: "the node or service that has this address",
-    Kind.OUTSIDE: "outside the domain, where recursors are asked if there are any",
+    Kind.OUTSIDE: "outside the domain: forwarded to the recursors, if any are configured",
 }
 
 
@@ -67,7 +67,7 @@ async def in_lines(agent: Agent, name: bytes) -> list[str]:
     head = f"{told['Rcode']}: {told['Meaning']}" + (f"; {count} in, {len(found) - count} out" if found else "")
     lines = [head, f"from {told['Source']['Text']}"]
     if agent.config.acl_enabled:
-        lines.append(f"{agent.tokens.slot_of(agent.tokens.dns)} decides what DNS may know")
+        lines.append(f"{agent.tokens.slot_of(agent.tokens.dns)} determines what DNS may see")
     for one in found[:LINES_MAX]:
         # Behind a colon stands what a check or an operator said, which is not for those who ask without a token.
         why = "; ".join(reason["Text"].partition(": ")[0] for reason in one["Why"])
@@ -181,8 +181,10 @@ async def _candidates(asked: _Asked, datacenter: str) -> list[dict[str, Any]]:
     return told
 
 
-_OTHERS_HAVE_ADDRESSES = "its address is a host name, and others have addresses: DNS allows no alias beside them"
-_NO_SUCH_RECORD = "its address makes no record of this type"
+_OTHERS_HAVE_ADDRESSES = (
+    "its address is a host name, and other instances have IP addresses: DNS allows no CNAME beside them"
+)
+_NO_SUCH_RECORD = "its address does not yield a record of this type"
 
 
 def _objections(row: Row, wants: str, is_chosen: Callable[[Row], bool]) -> list[Reason]:
@@ -195,7 +197,7 @@ def _objections(row: Row, wants: str, is_chosen: Callable[[Row], bool]) -> list[
 
 def _consent(row: Row) -> list[Reason]:
     is_passing = not Passing().against("", row)
-    return [Passing().consent(row) if is_passing else Reason("passing", "none of its checks keeps it out")]
+    return [Passing().consent(row) if is_passing else Reason("passing", "none of its checks excludes it")]
 
 
 ROUTES = (Route("GET", "/v1/agent/dns/{name}", explain, at_servers, query=parameters("type"), datacenter=False),)

@@ -51,7 +51,7 @@ async def log_level(request: Request, agent: Agent) -> Response:
     """Sets the level of the log of a proxy's Envoy, until that restarts. It counts for all that share this Envoy."""
     directory, level = _directory(agent, _proxy_id(request, agent)), request.query.get("loglevel")
     if level not in _LEVELS:
-        raise BadRequest(f"Envoy has no level {level[:32]!r}; it has {', '.join(_LEVELS)}")
+        raise BadRequest(f"{level[:32]!r} is not an Envoy log level; use one of {', '.join(_LEVELS)}")
     await ask_admin(directory, "logging", "POST", level=level)
     return Response()
 
@@ -88,7 +88,7 @@ def _proxy_id(request: Request, agent: Agent) -> str:
 
 def _directory(agent: Agent, proxy_id: str) -> Path:
     if not (name := agent.envoys.name_of(proxy_id)):
-        raise NotFound(f"this agent runs no Envoy for {proxy_id}; `rostra proxy status` says who serves it")
+        raise NotFound(f"this agent runs no Envoy for {proxy_id}; `rostra proxy status` shows which proxy serves it")
     return agent.envoys.directory / name
 
 

@@ -56,15 +56,17 @@ def with_source(candidates: bytes, mode: Mode, barrier: Barrier, age_s: float | 
         heard = f"heard from the leader {barrier.last_contact_ms} ms ago" if barrier.known_leader else "knows no leader"
         source = _source("stale", not barrier.known_leader or barrier.last_contact_ms > 0, f"a server that {heard}")
     else:
-        source = _source("leader" if mode == "default" else mode, False, "as new as the leader was when it was asked")
+        source = _source(
+            "leader" if mode == "default" else mode, False, "as current as the leader was at the time of the request"
+        )
     return b'{"Source":%s,"Candidates":%s}' % (dump_json(source), candidates)
 
 
 def about_watch(age_s: float) -> dict[str, Any]:
     """The `Source` of what this agent knows by a watch. `age_s`: since the servers are away."""
     if age_s <= 0:
-        return _source("cached", False, "this agent's memory, which the servers keep up to date")
-    return _source("cached", True, f"what this agent knew when it lost the servers, {age_s:.0f} s ago")
+        return _source("cached", False, "this agent's cache, which the servers keep up to date")
+    return _source("cached", True, f"this agent's cache from when it lost the servers, {age_s:.0f} s ago")
 
 
 def _source(mode: str, is_stale: bool, text: str) -> dict[str, Any]:

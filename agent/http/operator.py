@@ -62,7 +62,9 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
     if not stale:
         known = await agent.servers.barrier("stale")
         if not known.known_leader and known.last_contact_ms > LEADERLESS_MS:
-            raise NoLeader("No cluster leader: ask with ?stale for what is known here")  # not after seconds of waiting
+            raise NoLeader(
+                "No cluster leader: use ?stale for this server's last known list"
+            )  # not after seconds of waiting
     answer = await agent.servers.act("raft.configuration", {"stale": stale}, caller=request.caller)
     waiting = () if stale else await agent.servers.act("raft.waiting", {}, caller=request.caller)
     last_index: dict[str, int] = {}  # only the leader knows them
@@ -127,7 +129,7 @@ async def add_peer(request: Request, agent: Agent) -> Response:
 
     Better: Consul takes whoever joins, and here a server gets every secret.
     """
-    args = _one_of(request, "name", "id", what="the waiting server to let in")
+    args = _one_of(request, "name", "id", what="the waiting server to admit")
     ((name, value),) = args.items()
     row = await _change(
         request, agent, "raft.add-peer", args, lambda members: next((m for m in members if m[name] == value), None)
@@ -365,7 +367,7 @@ async def features(request: Request, agent: Agent) -> Response:
     try:
         answer = await agent.servers.act("feature.list", {}, caller=request.caller)
     except BadRequest:  # it takes no arguments: the server does not know the question
-        raise Conflict("the server that this agent speaks to is older than this list: upgrade the servers") from None
+        raise Conflict("this agent's server is too old for this request: upgrade the servers") from None
     return json_response(
         {
             "Level": answer["level"],

@@ -29,7 +29,9 @@ async def explain(request: Request, agent: Agent) -> Response:
     asked = [request.query.get(name) for name in ("source", "destination", "method", "path")]
     source, destination, method, path = asked
     if not source or not destination or max(map(len, asked)) > _CHARS_MAX:
-        raise BadRequest(f"name the call by ?source= and ?destination=; a parameter has up to {_CHARS_MAX} characters")
+        raise BadRequest(
+            f"specify the call with ?source= and ?destination=; a parameter has up to {_CHARS_MAX} characters"
+        )
     entries = await _entries(request, agent, destination)
     if request.method == "POST":
         draft = await _draft(request)

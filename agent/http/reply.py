@@ -146,7 +146,7 @@ class Reply:
             except StopAsyncIteration:
                 transport.write(b"0\r\n\r\n" if is_chunked else b"")
             except RostraError as e:  # the client sees that the end is missing
-                log.warn("an answer was cut off", path=base.path, reason=e.message)
+                log.warn("a response was cut off", path=base.path, reason=e.message)
                 raise ConnectionResetError(e.message) from None
 
     async def _write_large(self, body: memoryview, transport: asyncio.Transport) -> None:

@@ -91,7 +91,10 @@ class Passing(NamedTuple):
         if held := guarded(row[2]):
             check = read_row(CheckRow, held[0])
             failing = about_check(check._replace(status=check.definition[GUARDED])).text
-            return Reason("guard", f"the guard holds it in, for too many instances have failed at once, but {failing}")
+            return Reason(
+                "guard",
+                f"the health guard keeps it in results because too many instances failed at once, but {failing}",
+            )
         many = len(row[2])
         return Reason("passing", f"its {many} checks pass" if many > 1 else "its check passes" if many else "no checks")
 
@@ -112,7 +115,7 @@ def about_check(row: Row) -> Reason:
         return Reason("node", f"node {check.node} has failed{said}")
     whose = "" if check.service_id else f" of node {check.node}"
     if score := flap_score(check.definition):
-        held = f"is held {check.status} until it is calm"
+        held = f"is held {check.status} until it is stable"
         return Reason("flapping", f"check {check.id}{whose} flaps (score {score}), and {held}{said}")
     return Reason("check", f"check {check.id}{whose} is {check.status}{said}")
 

@@ -66,7 +66,7 @@ async def restore(request: Request, agent: Agent) -> Response:
         raise HttpError(500, "stale not allowed for restore")
     keep = parts(request.query.get("keep"))
     if agent.restoring.locked():
-        raise Conflict("another snapshot is being restored through this agent: wait for its end")
+        raise Conflict("another snapshot is being restored through this agent: wait until that finishes")
     async with agent.restoring:
         try:
             with tempfile.TemporaryFile(dir=data_dir(agent.config) or None) as file:

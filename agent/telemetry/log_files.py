@@ -40,7 +40,7 @@ def _to_stream(fd: int, lines: Iterable[bytes]) -> None:
     for line in lines:
         while line:
             if not ready.poll(_READER_MS):
-                raise Refused("nobody reads the agent's output")
+                raise Refused("the agent's standard output is not being read")
             line = line[os.write(fd, line[: select.PIPE_BUF]) :]
 
 

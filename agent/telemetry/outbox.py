@@ -197,7 +197,7 @@ class Collector:
                 except asyncio.IncompleteReadError as end:
                     content = end.partial
         except TimeoutError:
-            raise OSError(f"{url} gives no answer within {ANSWER_S:g} s") from None
+            raise OSError(f"{url} did not respond within {ANSWER_S:g} s") from None
         except (OSError, ValueError, TypeError, ClientError) as error:
             why = error if isinstance(error, OSError) else type(error).__name__
             raise OSError(f"{url}: {why}; see Backend of telemetry/global") from None

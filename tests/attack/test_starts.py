@@ -79,7 +79,7 @@ def few_descriptors() -> None:
 def test_too_few_descriptors_to_start_are_told_in_one_line(processes: Processes) -> None:
     agent = processes.agent("few", "-dev", preexec_fn=few_descriptors)
     assert agent.process.wait(60) == 1
-    assert agent.process.log.startswith("rostra agent: 8 file descriptors are too few to start, 64 are the least")
+    assert agent.process.log.startswith("rostra agent: 8 file descriptors are too few to start; the minimum is 64")
     assert agent.process.log.count("\n") == 1
 
 

@@ -76,7 +76,7 @@ def test_every_problem_of_a_configuration_is_told_at_once(processes: Processes, 
         [f"{file}:1:1", "datacentre"],
         [f"{file}:2:1", "server"],
         [f"{file}:3:1", "retry_interval"],
-        ["-node", '"a b" is no name for a node'],
+        ["-node", '"a b" is not a valid node name'],
     ]
 
 
@@ -91,7 +91,7 @@ def test_every_problem_of_a_configuration_is_told_at_once(processes: Processes, 
         (["-server"], "data_dir cannot be empty: give -data-dir=PATH, or -dev to try things out"),
         (["-dev", "extra"], "unexpected extra arguments: extra"),
         (["-dev", "-bind=nowhere"], "-bind: invalid ip address: nowhere"),
-        (["-dev", "-bind=192.0.2.1"], "-bind: 192.0.2.1 is no address of this host"),
+        (["-dev", "-bind=192.0.2.1"], "-bind: 192.0.2.1 is not an address of this host"),
     ],
 )
 def test_a_wrong_flag_is_one_line(processes: Processes, flags: list[str], message: str) -> None:
@@ -139,7 +139,7 @@ def test_an_unreachable_join_address_is_told_once_per_interval_and_tried_again(p
     lines, elapsed = agent.process.lines, time.monotonic() - began
     assert len(lines) <= elapsed + 2, lines
     assert "connection refused" in lines[0]
-    assert "trying again" in lines[0]
+    assert "retrying" in lines[0]
     tries = sum(int(m[1]) for line in lines for m in re.finditer(r"held_back=(\d+)", line))
     assert tries <= 6 * elapsed + 10, "it must not hammer an address that does not answer"
     assert set(lines) <= set(_warnings(agent, f"address={nobody}")), agent.process.log
@@ -304,7 +304,7 @@ def test_too_few_file_descriptors_are_raised_to_what_is_allowed(processes: Proce
     eventually("its sidecar runs", agent.proxy_pids, 5)
     for pid in (agent.process.pid, *descendants(agent.process.pid)):
         eventually(f"{pid} raised its limit", partial(_has_limit, pid, hard), 5)
-    assert "few file descriptors" not in agent.process.log
+    assert "low file descriptor limit" not in agent.process.log
 
 
 def test_too_few_file_descriptors_that_cannot_be_raised_are_one_warning(processes: Processes) -> None:

@@ -38,7 +38,7 @@ def test_a_reload_takes_over_what_the_files_say_now(processes: Processes, tmp_pa
     refused = agent.rostra("reload")
     assert (refused.status, f"{file}:1:25: expected '}}'" in refused.err) == (1, True), refused.err
     agent.process.send(signal.SIGHUP)
-    eventually("the fault is in the log", lambda: "all stays as it was" in agent.process.log)
+    eventually("the fault is in the log", lambda: "nothing was applied" in agent.process.log)
     assert agent.api.passing("three") == ["three"]
 
 
@@ -58,7 +58,7 @@ def test_a_reload_takes_over_tokens_limits_watches_and_the_log(processes: Proces
     eventually("the token counts", lambda: agent.api.put("/v1/kv/a", b"1").status == 200)
     assert agent.api.put("/v1/kv/a", b"12345").status == 413
     eventually("the watch runs", seen.exists)
-    eventually("the log is JSON", lambda: '"read the configuration anew"' in agent.process.log)
+    eventually("the log is JSON", lambda: '"configuration reloaded"' in agent.process.log)
 
 
 def test_an_agent_that_knows_no_server_is_told_where_one_is(cluster: Cluster, module_processes: Processes) -> None:

@@ -274,7 +274,7 @@ def test_a_pid_file_that_cannot_be_written_is_one_line(processes: Processes) -> 
 
 def test_an_address_that_this_host_does_not_have_is_named_with_its_flag(processes: Processes) -> None:
     host = new_host()
-    for flag, said in (("-bind", "192.0.2.1 is no address of this host"), ("-client", "change it with -client")):
+    for flag, said in (("-bind", "192.0.2.1 is not an address of this host"), ("-client", "change it with -client")):
         flags = [*Ports.free(host).flags, f"-bind={host}", f"-client={host}", f"-encrypt={generate_secret()}"]
         done = processes.rostra("agent", "-dev", "-log-level=error", *flags, f"{flag}=192.0.2.1")
         assert done.status == 1

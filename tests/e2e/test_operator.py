@@ -204,7 +204,7 @@ def test_without_a_majority_only_a_stale_question_is_answered(cluster: Cluster) 
 
     eventually("the lead is given up", leaderless)
     eventually("the list of members says how old it is", members_are_old)
-    eventually("?stale is advised", lambda: "ask with ?stale" in left.api.get(RAFT, timeout_s=40).text, 40)
+    eventually("?stale is advised", lambda: "use ?stale" in left.api.get(RAFT, timeout_s=40).text, 40)
     assert (set(servers(left, "?stale")), left.api.get(RAFT, timeout_s=40).status) == ({"s1", "s2", "s3"}, 500)
     done = left.rostra("operator", "raft", "list-peers")
     assert (done.status, "No cluster leader" in done.err) == (1, True)

@@ -172,7 +172,7 @@ def test_a_node_that_drains_is_in_no_answer_and_still_serves(processes: Processe
     eventually("it is found", lambda: server.api.get("/v1/catalog/service/web").json(), 10)
 
     os.kill(client.process.pid, signal.SIGTERM)
-    eventually("it drains", lambda: "serves what is under way" in client.process.log, 20)
+    eventually("it drains", lambda: "draining requests" in client.process.log, 20)
     assert server.api.get("/v1/catalog/service/web").json() == []
     assert list(client.api.get("/v1/agent/services").json()) == ["web"]
     for agent in (client, server):

@@ -124,7 +124,7 @@ def test_dev_says_that_it_is_open_when_others_can_reach_it() -> None:
 
 def test_dev_with_a_data_directory_keeps_its_state_in_memory_and_says_so() -> None:
     assert load(["-dev", "-data-dir=/nonexistent/x"]).warnings == (
-        "data_dir is not used with -dev: the state is in memory and ends with the agent",
+        "data_dir is not used with -dev: the state is in memory and is lost when the agent stops",
     )
 
 
@@ -177,9 +177,9 @@ def test_a_wrong_flag_is_one_line(argv: list[str], message: str) -> None:
         ([*BASE, "-server", "-bootstrap", "-bootstrap-expect=3"],
          "-bootstrap-expect: 'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive"),
         (["-dev", "-node=a b"],
-         """-node: "a b" is no name for a node: 1 to 64 letters, digits, '-', '_' or '.'"""),
+         """-node: "a b" is not a valid node name: 1 to 64 letters, digits, '-', '_' or '.'"""),
         (["-dev", "-node=" + 65 * "a"],
-         f"""-node: "{65 * 'a'}" is no name for a node: 1 to 64 letters, digits, '-', '_' or '.'"""),
+         f"""-node: "{65 * 'a'}" is not a valid node name: 1 to 64 letters, digits, '-', '_' or '.'"""),
         (["-dev", "-bootstrap-expect=3"], "-bootstrap-expect: 'bootstrap_expect > 0' not allowed in dev mode"),
         ([*BASE, "-advertise=0.0.0.0"], "-advertise: advertise address cannot be 0.0.0.0, :: or [::]"),
         ([*BASE, "-bind=127.0.0.1 127.0.0.2"],
@@ -192,7 +192,7 @@ def test_a_wrong_flag_is_one_line(argv: list[str], message: str) -> None:
          '-recursor: "1.2.3.4:70000" is not an address or a host name, with an optional port'),
         ([*BASE, "-domain=" + 64 * "a"], f'-domain: "{64 * "a"}" is not a DNS domain'),
         ([*BASE, '-hcl=http_config { response_headers { "X-A" = "1\\r\\nX-B: 2" } }'],
-         "-hcl:1:15: http_config.response_headers: 'X-A' and its value make no line of HTTP"),
+         "-hcl:1:15: http_config.response_headers: 'X-A' and its value are not a valid HTTP header"),
         ([*BASE, "-data-dir=/dev/null"], "-data-dir: /dev/null is not a directory"),
     ],
 )  # fmt: skip
@@ -244,7 +244,7 @@ def test_one_private_address_is_advertised_and_several_are_asked_about() -> None
     assert pick_address(["127.0.0.1", "10.1.2.3", "198.51.100.7"], ipv6=False) == "10.1.2.3"
     assert pick_address(["127.0.0.1", "198.51.100.7", "fd00::1"], ipv6=False) == "198.51.100.7"
     assert pick_address(["10.1.2.3", "fd00::1"], ipv6=True) == "fd00::1"
-    with pytest.raises(ValueError, match=r"which of 10\.1\.2\.3, 192\.168\.1\.1 shall other nodes use"):
+    with pytest.raises(ValueError, match=r"advertise among 10\.1\.2\.3, 192\.168\.1\.1\. Give one"):
         pick_address(["10.1.2.3", "192.168.1.1"], ipv6=False)
     with pytest.raises(ValueError, match="no address to advertise was found"):
         pick_address(["127.0.0.1"], ipv6=False)
@@ -319,7 +319,7 @@ def test_a_wrong_value_in_a_fragment_names_the_flag() -> None:
 
 def test_a_key_given_twice_is_warned_about() -> None:
     assert from_hcl('log_level = "warn"\nlog_level = "info"').warnings == (
-        "-hcl:2:1: log_level: given more than once; the last one counts",
+        "-hcl:2:1: log_level: given more than once; the last one applies",
     )
 
 
@@ -376,7 +376,7 @@ def test_a_server_can_be_one_that_never_votes_under_both_of_its_names(write: Any
         assert load([*argv, flag]).non_voting_server
     for key in ("non_voting_server", "read_replica"):
         assert load([*argv, f"-config-file={write('x.hcl', f'{key} = true')}"]).non_voting_server
-    assert "founds no cluster" in load([*argv, "-read-replica", "-bootstrap-expect=3"]).warnings[-1]
+    assert "does not bootstrap a cluster" in load([*argv, "-read-replica", "-bootstrap-expect=3"]).warnings[-1]
     for more in (["-bootstrap"], ["-bootstrap-expect=1"]):
         assert "by itself" in problems(*argv, "-read-replica", *more)[0]
     assert "requires 'server = true'" in problems(*BASE, "-read-replica")[0]

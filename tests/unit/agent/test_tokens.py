@@ -40,7 +40,9 @@ def test_services_of_files_may_be_registered_with_the_agents_own_token() -> None
 
 async def test_a_refusal_names_where_the_agent_has_the_token_from() -> None:
     tokens = Tokens()
-    assert tokens.named(Denied("no"), tokens.dns).message == "no (no token is set for it, so the anonymous one decided)"
+    assert (
+        tokens.named(Denied("no"), tokens.dns).message == "no (no token is set for it, so the anonymous token decided)"
+    )
     tokens.follow(CONFIG)
     assert tokens.named(Denied("no"), tokens.dns).message == "no (this agent's acl.tokens.default decided)"
     await tokens.give("dns", "given")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-FRESH = {"Mode": "leader", "Stale": False, "Text": "as new as the leader was when it was asked"}
+FRESH = {"Mode": "leader", "Stale": False, "Text": "as current as the leader was at the time of the request"}
 
 
 def candidate(node: str, is_in: bool, *why: str) -> dict[str, Any]:

@@ -112,4 +112,4 @@ async def test_a_unit_passes_while_systemd_calls_it_active(tmp_path: Path, monke
     assert (await os_service.run(spec(os_service="web.service"))).status == "passing"
     assert "inactive" in (await os_service.run(spec(os_service="db.service"))).output
     for name in ("-H evil", "a b", ""):
-        assert "no name of a service" in (await os_service.run(spec(os_service=name))).output
+        assert "not a valid service name" in (await os_service.run(spec(os_service=name))).output

@@ -38,5 +38,5 @@ async def test_a_leg_to_a_subset_without_instances_is_warned_of_once(api, monkey
     reply = await api.put("/v1/config", {"Kind": kind, "Name": name, **fields})
     assert reply.json is True
     assert [text for text in json.loads(reply.headers["X-Rostra-Warnings"] or "[]") if "selects" in text] == [
-        f"{kind}/{name}: the subset v2 of api: it selects none of the 1 instances that the mesh has today"
+        f"{kind}/{name}: the subset v2 of api: it selects none of the 1 instances that are in the mesh now"
     ]

@@ -254,7 +254,7 @@ async def test_txt_records_say_what_is_out_and_why_but_not_what_checks_have_put_
         api.servers.apply(Register(node, f"10.0.0.{node[1]}", service={"id": "w", "name": "web"}, checks=checks))
     assert await dns.in_lines(api.agent, encode_host("web.service.consul")) == [
         "NOERROR: instances of the service web; 1 in, 1 out",
-        "from this agent's memory, which the servers keep up to date",
+        "from this agent's cache, which the servers keep up to date",
         "out n2/w: check c is critical",
         "in n1/w: its check passes",
     ]

@@ -14,7 +14,7 @@ from rostra.server.state.health import ServiceInstances
 from tests.unit.agent.http.conftest import Api
 
 PASSING = "/v1/health/service/web?passing"
-WHY = "the guard holds it in, for too many instances have failed at once, but check c is critical: refused"
+WHY = "the health guard keeps it in results because too many instances failed at once, but check c is critical: refused"
 
 
 def report(api: Api, status: str, *numbers: int, **more: Any) -> None:

@@ -129,7 +129,7 @@ async def test_one_snapshot_is_restored_at_a_time(api: Api) -> None:
     data = snapshot_of(api.servers.store)
     async with api.agent.restoring:
         reply = await api.put("/v1/snapshot", data)
-    assert (reply.status, "wait for its end" in reply.text) == (409, True)
+    assert (reply.status, "wait until that finishes" in reply.text) == (409, True)
 
 
 async def test_who_stops_reading_an_archive_frees_the_server(api: Api) -> None:

@@ -64,7 +64,7 @@ async def test_failures_are_all_counted_and_said_once_a_minute(way: Any) -> None
 async def test_a_collector_that_hangs_is_given_up(way: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outbox, "ANSWER_S", 0.05)
     way.collector.status, client = lambda: None, outbox.Collector(lambda: ANYWHERE, "")
-    with pytest.raises(OSError, match="no answer"):
+    with pytest.raises(OSError, match="did not respond"):
         await client.post(way.url, b"")
     await client.close()
 
