@@ -77,6 +77,7 @@ _SUM_MAX = 1 << 56
 _TEXT_BYTES_MAX = 2300
 _KINDS = [*map(type, Flow("", "", ""))]
 _FAILURES = ("5xx", "failed")
+_BY_PATH = {"method", "route"}
 
 
 class Question(NamedTuple):
@@ -95,11 +96,11 @@ class Question(NamedTuple):
         """Raises BadRequest."""
         found = cls(*fields[: len(cls._fields)])
         if [*map(type, found)] != [*map(type, cls())] or max(map(len, found[2:5])) > NAME_CHARS_MAX:
-            raise BadRequest(f"a question about flows names services by at most {NAME_CHARS_MAX} characters")
+            raise BadRequest(f"a service name in a flow query may have at most {NAME_CHARS_MAX} characters")
         if not 0 < found.since_s <= KEPT_S[DAY]:
             raise BadRequest("since must be from 1s to 14d: older flows are not kept")
         if len(found.by) > len(DIMENSIONS) or not all(word in DIMENSIONS for word in found.by):
-            raise BadRequest(f"by takes these words, with commas between them: {', '.join(DIMENSIONS)}")
+            raise BadRequest(f"by must be a comma-separated list of: {', '.join(DIMENSIONS)}")
         return found
 
     @property
@@ -192,45 +193,51 @@ def read_row(row: Any) -> tuple[Flow, Tally]:
 
 
 class _Sum:
-    """Of several flows. `refused`: those that were denied with an answer, which is no failure to their source."""
+    """The sum of several flows. A denied request is not a failed one."""
 
     def __init__(self) -> None:
         self.tally: Tally = []
-        self.failed = self.denied = self.refused = 0
-        self.flows: list[Flow] = []
+        self.failed = self.denied = self.denied_tries = 0
+        self.flows: Tallies = {}
 
     def take(self, flow: Flow, tally: Tally) -> None:
         self.tally = joined(tally, self.tally)
-        self.flows.append(flow)
-        is_denied, has_failed = flow.decision == DENIED, flow.outcome in _FAILURES
-        self.failed += tally[COUNT] * (is_denied or has_failed)
-        self.denied += tally[COUNT] * is_denied
-        self.refused += tally[COUNT] * (is_denied and not has_failed)
+        self.flows[flow] = tally
+        if flow.decision == DENIED:
+            self.denied += tally[COUNT]
+            self.denied_tries += max(tally[TRIES], tally[COUNT])
+        elif flow.outcome in _FAILURES:
+            self.failed += tally[COUNT]
 
     def take_ends(self, source: _Sum | None, destination: _Sum | None) -> None:
-        """What both ends of one pair have counted."""
+        """Add what both ends of one pair have counted."""
         if source and destination and destination.tally[COUNT] > 2 * source.tally[TRIES]:
             source = None  # most calls come from where nobody counts, perhaps with a stolen certificate
         own = source or destination
         assert own is not None
-        failed = own.failed
+        failed, denied = own.failed, own.denied
         if source and destination:
-            # A source of TCP learns of a deny only by the end of its connection.
-            failed += destination.failed if own.flows[0].protocol == "tcp" else destination.refused
-            self.flows += destination.flows
+            self.flows |= destination.flows
+            if next(iter(own.flows)).protocol == "tcp":  # its source does not learn that the application is down
+                failed += destination.failed
         self.tally = joined(own.tally, self.tally)
-        self.flows += own.flows
-        self.failed += min(failed, own.tally[COUNT])
-        self.denied += destination.denied if destination else 0
+        self.flows |= own.flows
+        self.failed += min(failed, own.tally[COUNT] - denied)
+        self.denied += denied
+        self.denied_tries += own.denied_tries
 
 
 def figures(tallies: Tallies, question: Question, now_s: float) -> Iterator[dict[str, Any]]:
     """The rows of `GET /v1/connect/flows`, in order; times are Unix milliseconds."""
     fields = [Flow._fields.index(DIMENSIONS[word][0]) for word in question.by]
+    end, blocked = _end_for(question), _blocked_pairs(tallies)
+    if not question.is_live:
+        tallies = _with_denials_matched(tallies, keeps_handshakes=end == DESTINATION or not _BY_PATH & {*question.by})
     pairs: dict[tuple[Any, ...], dict[str, _Sum]] = {}
-    for flow, tally in of_one_end(tallies, _end_for(question)):
-        ends = pairs.setdefault((*(flow[i] for i in fields), flow.source, flow.destination), {})
-        ends.setdefault(flow.reporter, _Sum()).take(flow, tally)
+    for flow, tally in of_one_end(tallies, end):
+        if flow.decision == DENIED or not question.only_denied:
+            ends = pairs.setdefault((*(flow[i] for i in fields), flow.source, flow.destination), {})
+            ends.setdefault(flow.reporter, _Sum()).take(flow, tally)
     rows: dict[tuple[Any, ...], _Sum] = {}
     for key, ends in pairs.items():
         rows.setdefault(key[:-2], _Sum()).take_ends(ends.get(SOURCE), ends.get(DESTINATION))
@@ -239,7 +246,91 @@ def figures(tallies: Tallies, question: Question, now_s: float) -> Iterator[dict
         seconds = now_s - question.begins(now_s)
         if "Time" in named:
             seconds = min(question.span_s, now_s - named["Time"] / 1000)
-        yield named | _shown(rows[key], max(seconds, 1.0), int(now_s * 1000))
+        is_blocked = all(_pair_of(flow) in blocked for flow in rows[key].flows)
+        yield named | _shown(rows[key], max(seconds, 1.0), int(now_s * 1000)) | {"Blocked": is_blocked}
+
+
+def _pair_of(flow: Flow) -> tuple[str, str, int]:
+    return flow.source, flow.destination, flow.time_ms
+
+
+def _blocked_pairs(tallies: Tallies) -> set[tuple[str, str, int]]:
+    """The pairs whose destination has allowed nothing, or last denied the source as a whole and not one request."""
+    allowed_ms: dict[tuple[str, str, int], int] = {}
+    for flow, tally in tallies.items():
+        if flow.decision == ALLOWED:
+            allowed_ms[_pair_of(flow)] = max(tally[LAST], allowed_ms.get(_pair_of(flow), 0))
+    return {
+        pair
+        for flow, tally in tallies.items()
+        if flow.decision == DENIED
+        # The rule of an L7 permission has a suffix, as in "web => api: Permissions[0]".
+        and ((pair := _pair_of(flow)) not in allowed_ms or (": " not in flow.rule and tally[LAST] > allowed_ms[pair]))
+    }
+
+
+def _with_denials_matched(tallies: Tallies, *, keeps_handshakes: bool) -> Tallies:
+    """Match the denials that destinations counted with the requests that their sources counted.
+
+    A source sees a denial as a 403, as a 503 after several refused handshakes, or as a TCP connection that ends. Those
+    requests become denied flows of the source, and the destination's tries are scaled down to requests. A refused
+    handshake has no path, so without `keeps_handshakes` the matched ones are left out.
+    """
+    denied = {_pair_of(flow) for flow in tallies if flow.decision == DENIED}
+    found, of_pair = dict(tallies), dict[tuple[str, str, int], list[Flow]]()
+    for flow in tallies:
+        if _pair_of(flow) in denied:
+            of_pair.setdefault(_pair_of(flow), []).append(flow)
+    for flows in of_pair.values():
+        sent = [flow for flow in flows if flow.reporter == SOURCE]
+        allows_none = not any(flow.decision == ALLOWED for flow in flows)
+        # By method and route. Refused connections have neither.
+        denials: dict[tuple[str, str] | None, list[Flow]] = {}
+        answered: dict[tuple[str, str] | None, list[Flow]] = {None: []}
+        for flow in flows:
+            if flow.decision == DENIED:
+                denials.setdefault(None if flow.outcome == "failed" else (flow.method, flow.route), []).append(flow)
+        for flow in sent:
+            if flow.outcome == "4xx":
+                answered.setdefault((flow.method, flow.route), []).append(flow)
+            elif flow.protocol == "tcp" or flow.outcome in _FAILURES:
+                answered[None].append(flow)
+        for key, those in denials.items():
+            if _match(found, those, answered.get(key, []), allows_none) and key is None and not keeps_handshakes:
+                for flow in those:
+                    del found[flow]
+    return found
+
+
+def _match(tallies: Tallies, denials: list[Flow], candidates: list[Flow], allows_none: bool) -> bool:
+    """Mark as many requests of `candidates` as denied as `denials` account for. False if they do not fit together."""
+
+    def tries_each(flow: Flow) -> float:
+        return max(1.0, tallies[flow][TRIES] / max(1, tallies[flow][COUNT]))
+
+    denied_tries = sum(tallies[flow][COUNT] for flow in denials)
+    tries = sum(tallies[flow][COUNT] * tries_each(flow) for flow in candidates)
+    if not 0 < denied_tries <= 2 * tries:
+        return False
+    # The two ends report at different moments. If nothing was allowed, the source's surplus was denied as well.
+    left, requests = tries if allows_none else float(denied_tries), 0
+    rule = max(denials, key=lambda flow: tallies[flow][LAST]).rule
+    # Refused handshakes are retried and an application's errors usually are not. A denied TCP connection looks "ok".
+    for flow in sorted(candidates, key=lambda flow: (flow.outcome != "ok", -tries_each(flow))):
+        whole, each = tallies[flow], tries_each(flow)
+        if (n := min(whole[COUNT], round(left / each))) <= 0:
+            continue
+        left, requests, its_tries = left - n * each, requests + n, round(n * each)
+        marked = flow._replace(decision=DENIED, rule=rule)
+        tallies[marked] = joined([whole[FIRST], whole[LAST], n, its_tries, 0, 0, 0], tallies.get(marked))
+        if n == whole[COUNT]:
+            del tallies[flow]
+        else:
+            tallies[flow] = [*whole[:COUNT], whole[COUNT] - n, max(0, whole[TRIES] - its_tries), *whole[SENT:]]
+    for flow in denials if 0 < requests < denied_tries else ():
+        whole = tallies[flow]
+        tallies[flow] = [*whole[:COUNT], -(-whole[COUNT] * requests // denied_tries), *whole[TRIES:]]
+    return requests > 0
 
 
 def of_one_end(tallies: Tallies, end: str) -> Iterable[tuple[Flow, Tally]]:
@@ -269,22 +360,26 @@ def _end_for(question: Question) -> str:
 def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, Any]:
     tally, reporters = row.tally, {flow.reporter for flow in row.flows}
     requests, tries = tally[COUNT], max(tally[TRIES], tally[COUNT])
+    allowed, allowed_tries = requests - row.denied, tries - row.denied_tries
+    denials = [flow for flow in row.flows if flow.decision == DENIED]
+    timed_by = [flow for flow in denials if flow.reporter == DESTINATION] or denials
     return {
         "Protocol": min(flow.protocol for flow in row.flows),
         "Requests": requests,
         "Rate": requests / seconds,
         "Failed": row.failed,
         "Denied": row.denied,
-        "Success": 1 - row.failed / requests if requests else None,
+        "Success": 1 - row.failed / allowed if allowed else None,
         "Tries": tries,
         "ActualRate": tries / seconds,
-        "ActualSuccess": (requests - row.failed) / tries if tries else None,
+        "ActualSuccess": (allowed - row.failed) / max(allowed, allowed_tries) if allowed else None,
         **{f"P{p}Ms": latency_ms(tally, p / 100) for p in (50, 95, 99)},
         "MeanMs": round(tally[TOOK_US] / timed / 1000, 3) if (timed := sum(tally[BUCKETS:])) else None,
         "BytesSent": tally[SENT],
         "BytesReceived": tally[RECEIVED],
         "Secured": all(flow.tls for flow in row.flows),
-        "DeniedBy": sorted({flow.rule for flow in row.flows if flow.decision == DENIED and flow.rule}),
+        "DeniedBy": sorted({flow.rule for flow in denials if flow.rule}),
+        "LastDenied": min(max(row.flows[flow][LAST] for flow in timed_by), now_ms) if denials else None,
         "First": min(tally[FIRST], tally[LAST], now_ms),
         "Last": min(tally[LAST], now_ms),
         "CountedBy": "both" if len(reporters) > 1 else min(reporters),

@@ -30,7 +30,7 @@ from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest, NotFound
 
 GATHER_S = 40.0
-_TIMES = ("Time", "First", "Last")
+_TIMES = ("Time", "First", "Last", "LastDenied")
 
 
 class _Gathered(NamedTuple):
@@ -43,23 +43,25 @@ class _Gathered(NamedTuple):
 
 
 async def read(request: Request, agent: Agent) -> Response:
-    """Calls between services, summed up `by` some of their fields; `service` is at either end. See
+    """Calls between services, grouped `by` some of their fields. `service` matches either end. See
     [observability.md](../guides/observability.md#flows).
 
-    Better: Consul has numbers only from Prometheus, and none of what was denied.
+    Better: Consul gets traffic metrics only from Prometheus, and does not show denials.
     """
     query = request.query
     by = tuple(dict.fromkeys(query.get("by", "source,destination").split(",")))
     names = (query.get(name) for name in ("source", "destination", "service"))
     question = Question.read((_since_s(request, "5m"), by, *names, query.flag("denied"), query.flag("live")))
-    found = await (_of_this_host if query.flag("local") else _of_all_hosts)(request, agent, question)
+    # Counting a denied request once takes the source's flows too, and those have no decision.
+    asked = question if question.is_live else question._replace(only_denied=False)
+    found = await (_of_this_host if query.flag("local") else _of_all_hosts)(request, agent, asked)
     return await _answer(request, found, "Flows", flows.figures(found.tallies, question, found.now_s))
 
 
 async def simulate(request: Request, agent: Agent) -> Response:
-    """Which flows would be decided otherwise after this body went to `/v1/config/apply`. It writes nothing.
+    """Lists the flows whose decision would change if this body were sent to `/v1/config/apply`. Writes nothing.
 
-    Better: Consul has none.
+    Better: Consul has no equivalent.
     """
     question, command = Question.read((_since_s(request, "14d"), replay.BY)), await changes_in(request)
     kinds = INTENTIONS, "service-defaults", GLOBAL[0]
@@ -81,7 +83,7 @@ async def simulate(request: Request, agent: Agent) -> Response:
 
 
 async def report(request: Request, agent: Agent) -> Response:
-    """What a built-in proxy has counted since its last report."""
+    """Receives the flows that a built-in proxy has counted since its last report."""
     proxy, body = agent.envoys.proxy(request.params["id"]), request.json_object()
     rows = body.get("Flows")
     if proxy is None:
@@ -126,7 +128,7 @@ async def _of_all_hosts(request: Request, agent: Agent, question: Question) -> _
         )
     except BadRequest:  # the question was right
         raise BadRequest(
-            "this agent's server is too old to gather flows: upgrade it, or ask one host by ?local"
+            "this agent's server is too old to gather flows: upgrade it, or query this host alone with ?local"
         ) from None
     tallies = await asyncio.to_thread(dict, (flows.read_row(row) for block in told["blocks"] for row in rows_in(block)))
     now_s, skews = told["now_ms"] / 1000, {node: skew_ms / 1000 for node, skew_ms in told["hosts"].items()}
@@ -149,7 +151,9 @@ async def _answer(request: Request, found: _Gathered, name: str, rows: Iterable[
     """`rows` are made in a thread, and encoded one by one: the encoder lets no other thread run."""
 
     def body() -> bytes:
-        parts = [dump_json(row | {key: rfc3339(row[key]) for key in _TIMES if key in row}) for row in rows]
+        parts = [
+            dump_json(row | {key: rfc3339(row[key]) for key in _TIMES if row.get(key) is not None}) for row in rows
+        ]
         return b'%s,"%s":[%s]}' % (
             dump_json(found.about | {"FilteredByACLs": found.hides})[:-1],
             name.encode(),

@@ -123,7 +123,7 @@ def test_retries_show_as_actual_against_effective(mesh: Mesh, monkeypatch: pytes
 
 def test_each_kind_of_denial_is_an_edge_with_its_rule(mesh: Mesh) -> None:
     assert ask(mesh.of["web"][0], "/admin/7").status == 403
-    mesh.row("source=web&by=route", Route="/admin/*", Denied=1, Success=0, DeniedBy=["web => api: Permissions[0]"])
+    mesh.row("source=web&by=route", Route="/admin/*", Denied=1, Failed=0, DeniedBy=["web => api: Permissions[0]"])
 
     def denied() -> bool:
         assert (ask(mesh.of["batch"][0]).status, heard(mesh.of["batch"][1])) == (503, b"")
