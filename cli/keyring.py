@@ -17,7 +17,7 @@ _ACTIONS = {
 }
 
 
-_HINT = "Nodes speak TLS, not gossip: `encrypt` is changed in their files (docs/operate/nodes.md, Changing the secret)"
+_HINT = "Nodes speak TLS, not gossip: `encrypt` is changed in their files (docs/operate/shared-secret.md)"
 
 
 def _keyring(call: Call) -> None:

@@ -1,7 +1,7 @@
 """`/v1/operator/keyring`: what Consul's servers answer where no gossip is encrypted, for here is none.
 
 Nodes speak TLS with certificates of their own. What `encrypt` is for, and how it is changed, stands in
-docs/operate/nodes.md.
+docs/operate/shared-secret.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What does a fleet cost three servers, and what happens to it at a fault? See docs/operate/sizing.md.
+"""What does a fleet cost three servers, and what happens to it at a fault? See bench/README.md.
 
     python bench/fleet rest [--agents 2000] [--seconds 20] [--virtual]
 

@@ -85,7 +85,8 @@ def test_the_units_and_the_configuration_of_the_operators_page_are_whole(process
     page = (REPO / "docs/operate/systemd.md").read_text()
     work = processes.directory / "host"
     work.mkdir()
-    (hcl,) = re.findall(r"^```hcl\n(server .*?)^```", page, re.MULTILINE | re.DOTALL)
+    shared_secret = (REPO / "docs/operate/shared-secret.md").read_text()
+    (hcl,) = re.findall(r"^```hcl\n(server .*?)^```", shared_secret, re.MULTILINE | re.DOTALL)
     (work / "rostra.hcl").write_text(hcl.replace("…", "U5nMDtFY3HYnsmEwLDyg1p7ZMDPM3bRSS9BKpFwqdbU="))
     done = processes.rostra("validate", str(work))
     assert (done.status, done.out) == (0, "Configuration is valid!\n"), done

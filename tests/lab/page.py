@@ -20,7 +20,7 @@ def sections() -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
     for part in PAGE.read_text().split("\n## ")[1:]:
         text = re.sub(r"```.*?```", "", part, flags=re.DOTALL)
-        found[part.splitlines()[0]] = re.findall(r"^    (\S.*)$", text, re.MULTILINE)
+        found[part.splitlines()[0]] = re.findall(r"^(?: {4}| {7})(\S.*)$", text, re.MULTILINE)  # 7: in a numbered step
     return found
 
 

@@ -156,7 +156,7 @@ def test_a_cluster_goes_on_from_one_server_of_three(ansible: Ansible) -> None:
     for name in ("s1", "s2", "s3"):
         host[name].boot()
 
-    (said,) = follow(ansible, "Lose most servers")
+    (said,) = follow(ansible, "Recover from quorum loss")
     assert "The cluster goes on from s1" in said
     assert "s2, s3 may have" in said
     assert voters(host["s3"]) == ["s1", "s2", "s3"]
@@ -173,7 +173,7 @@ def test_the_first_server_is_replaced_while_it_is_off(ansible: Ansible) -> None:
     assert not (host["s4"].directory / "root/var/lib/rostra").exists()
     host["s1"].cut_power()
     in_groups(ansible, "s2 s3 s4", "web-1")
-    list(follow(ansible, "Lose a server"))
+    list(follow(ansible, "Replace a lost server"))
     assert voters(host["s4"]) == ["s2", "s3", "s4"]
     assert host["s4"].said("rostra", "kv", "get", TOKEN, "last") == "word\n"
     assert changes(ansible, "scale") == 0
@@ -183,7 +183,7 @@ def test_the_first_server_is_replaced_while_it_is_off(ansible: Ansible) -> None:
     # The one that is to go leads, and its firewall does not know s1.
     host["s3"].said("rostra", "operator", "raft", "transfer-leader", TOKEN, "-id=s3")
     in_groups(ansible, "s1 s2 s4", "web-1")
-    list(follow(ansible, "Lose a server"))
+    list(follow(ansible, "Replace a lost server"))
     assert voters(host["s4"]) == ["s1", "s2", "s4"]
     assert ansible.play("destroy", "-e", "rostra_destroy=s3").returncode == 0
 
