@@ -88,6 +88,8 @@ class Agent:
     core_numbers: CoreNumbers = field(default_factory=CoreNumbers)
     #: Anybody may have the services summed up, and a session has few streams: snapshots need theirs.
     summing: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))
+    #: Held from the creation of a service's token until the service is registered with it.
+    creating_token: asyncio.Lock = field(default_factory=asyncio.Lock)
     #: Held while a snapshot is restored through this agent, whose disk has it meanwhile.
     restoring: asyncio.Lock = field(default_factory=asyncio.Lock)
 

@@ -61,6 +61,7 @@ from rostra.agent.metrics.proxies import serve_pages
 from rostra.agent.metrics.statsd import push_to_statsd
 from rostra.agent.node_settings import api_socket, data_dir, keeps_tokens, secrets
 from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.refusals import report_refusals
 from rostra.agent.registration.sync import NodeIdentity as AboutNode
 from rostra.agent.registration.sync import Sync
 from rostra.agent.reload import Reload
@@ -154,6 +155,7 @@ class RunningAgent:
         await sync.start()
         self._sync = sync
         self._ends.append(("sync", sync.stop))
+        self._tasks.keep("report refused registrations", partial(report_refusals, sync))
         dns_port = await self._serve_dns(agent, reload)
         await self._serve_mesh(agent, reload, own_url)
         handlers = Handlers(http_url or own_url)

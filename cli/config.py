@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import difflib
 import hashlib
+import json
 
-from rostra.cli.api import path
+from rostra.cli.api import HttpReply, Query, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.entry_files import OWNERSHIP, applied, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError, failing
@@ -21,9 +22,9 @@ DIFFERS = 2  # exit status
 def _write(call: Call) -> None:
     entry = _single(call.args)
     with failing(f"Error writing config entry {title(entry)}"):
-        answer = call.client.put(path("config"), show(entry), _cas(call))
+        answer = _send(call, "PUT", path("config"), show(entry), _cas(call))
     if answer.text != "true":
-        raise Failed(f"Config entry not updated: {title(entry)}: its ModifyIndex is another one")
+        raise Failed(f"Config entry not updated: {title(entry)}: its ModifyIndex does not match -modify-index")
     say(f"Config entry written: {title(entry)}")
     for warning in answer.warnings:
         note(f"Warning: {warning}")
@@ -48,9 +49,9 @@ def _delete(call: Call) -> None:
     else:
         entry = {"Kind": _needed(call, "kind"), "Name": _needed(call, "name")}
     with failing(f"Error deleting config entry {title(entry)}"):
-        answer = call.client.put(path("config", entry["Kind"], entry["Name"]), None, _cas(call), method="DELETE")
+        answer = _send(call, "DELETE", path("config", entry["Kind"], entry["Name"]), None, _cas(call))
     if answer.text == "false":
-        raise Failed(f"Config entry not deleted: {title(entry)}: its ModifyIndex is another one")
+        raise Failed(f"Config entry not deleted: {title(entry)}: its ModifyIndex does not match -modify-index")
     say(f"Config entry deleted: {title(entry)}")
 
 
@@ -70,12 +71,21 @@ def _apply(call: Call) -> None:
     if not changes["CAS"]:
         return
     with failing("Error applying the entries"):
-        told = call.client.decoded(call.client.put(path("config", "apply"), changes))
+        told = call.client.decoded(_send(call, "PUT", path("config", "apply"), changes))
     if not told["Applied"]:
-        raise Failed("Nothing was changed: somebody has written one of these entries meanwhile. Run it again")
+        raise Failed("Nothing was changed: one of these entries was modified in the meantime. Run the command again")
     say(f"Applied: {len(changes['Write'])} written, {len(changes['Delete'])} deleted")
     for warning in told["Warnings"]:
         note(f"Warning: {warning}")
+
+
+def _send(call: Call, method: str, where: str, body: Json | None, query: Query | None = None) -> HttpReply:
+    """Make a change. A validation error is shown by its text alone: the API sends it as 500, as Consul does."""
+    answer = call.client.request(method, where, query, b"" if body is None else json.dumps(body).encode())
+    if answer.status in (400, 500) and answer.headers.get("X-Rostra-Outcome") == "refused":
+        raise Failed(joined(answer.text.splitlines(), "\n  "))
+    call.client.decoded(answer)  # raises for any other error
+    return answer
 
 
 def _changes(call: Call) -> Json:
@@ -120,7 +130,7 @@ def _schema(call: Call) -> None:
 def _single(names: list[str]) -> Json:
     entries = list(read_files(names).entries.values())
     if len(entries) != 1:
-        raise UsageError("this takes one file; `rostra config apply` takes many")
+        raise UsageError("this command takes one file; use `rostra config apply` for several")
     return entries[0]
 
 
@@ -132,17 +142,17 @@ def _needed(call: Call, flag: str) -> str:
 
 def _cas(call: Call) -> dict[str, int]:
     if call["modify-index"] is not None and not call["cas"]:
-        raise UsageError("-modify-index counts only with -cas")
+        raise UsageError("-modify-index requires -cas")
     return {"cas": call["modify-index"] or 0} if call["cas"] else {}
 
 
 _KIND = Flag("kind", "Kind of the entry; `rostra config schema` lists them.")
 _NAME = Flag("name", "Name of the entry.")
 _CAS = (
-    Flag("cas", "Only if the entry still has -modify-index.", "switch"),
-    Flag("modify-index", "The ModifyIndex that it must have; 0: there must be none.", "whole"),
+    Flag("cas", "Change the entry only if its ModifyIndex equals -modify-index.", "switch"),
+    Flag("modify-index", "Expected ModifyIndex for -cas. With 0, the entry must not exist.", "whole"),
 )
-_COMPLETE = Flag("complete", "These are all entries that there are: see whether they fit together, too.", "switch")
+_COMPLETE = Flag("complete", "Treat the files as the complete set, and check references between entries.", "switch")
 
 COMMANDS = {
     "write": Command("config write [options] FILE|-", "Create or update an entry", _write, _CAS, "server", takes=1),
@@ -159,12 +169,12 @@ COMMANDS = {
         "config delete -kind=KIND -name=NAME | -filename=FILE",
         "Delete an entry",
         _delete,
-        (_KIND, _NAME, Flag("filename", "File with the entry that is meant."), *_CAS),
+        (_KIND, _NAME, Flag("filename", "File that defines the entry to delete."), *_CAS),
         "server",
         takes=0,
     ),
     "validate": Command(
-        "config validate [options] FILE|DIR...", "Name all faults of files, without a cluster", _validate, (_COMPLETE,)
+        "config validate [options] FILE|DIR...", "Check files for errors, without a cluster", _validate, (_COMPLETE,)
     ),
     "diff": Command(
         "config diff [options] FILE|DIR...",
@@ -172,7 +182,7 @@ COMMANDS = {
         _diff,
         OWNERSHIP,
         "server",
-        text="Exit status: 0 nothing, 2 something, 1 it did not work.",
+        text="Exit status: 0 if there are no changes, 2 if there are changes, 1 on an error.",
     ),
     "apply": Command(
         "config apply [options] FILE|DIR...",
@@ -180,7 +190,7 @@ COMMANDS = {
         _apply,
         OWNERSHIP,
         "server",
-        text="It shows the changes first, and makes exactly those or none. The order of the files does not matter.",
+        text="Prints the changes, then applies all of them or none. The order of the files does not matter.",
     ),
     "schema": Command("config schema [KIND]", "List the kinds, or show the JSON Schema of one", _schema, takes=1),
 }

@@ -10,7 +10,7 @@ from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, note, say
 
 
-def _service(call: Call) -> None:
+def _service(call: Call) -> int:
     name = _name(call, "the name of a service, such as web")
     query = {
         "explain": "1",
@@ -21,16 +21,38 @@ def _service(call: Call) -> None:
     }
     with failing(f"Error explaining service {name!r}"):
         told = call.client.get(path("health", "connect" if call["connect"] else "service", name), query)
-        if not told["Candidates"]:
+        refused = _refused(call, name)
+        if not told["Candidates"] and not refused:
             raise Failed(_why_none(call, name))
-    if not call.said_as_json(told):
+    if not call.said_as_json(told | {"Refused": refused} if refused else told):
         _show_candidates(told)
+        _show_refused(refused)
+    return 0 if told["Candidates"] else 1
+
+
+def _refused(call: Call, name: str) -> list[dict[str, str]]:
+    """Return the instances that agents have registered and the servers refuse. Older agents do not report them."""
+    names = [name, f"{name}-sidecar-proxy"] if call["connect"] else [name]
+    where = path("internal", "refused-registrations")
+    return [one for each in names for one in call.client.find(where, {"name": each}) or ()]
+
+
+def _show_refused(refused: list[dict[str, str]]) -> None:
+    for one in refused:
+        say(f"The servers refuse to register {one['ServiceID']} on node {one['Node']}: {one['Reason']}")
+    if any("Permission denied" in one["Reason"] or "ACL not found" in one["Reason"] for one in refused):
+        say(
+            "To fix it, give the service a token with service:write. On its node, do one of these:",
+            "  - Run `rostra services register -create-token FILE`, with FILE outside the configuration directory.",
+            f"  - Run `rostra acl token create -service-identity={refused[0]['ServiceName']}`, set `token` in the"
+            " definition, and run `rostra reload`.",
+        )
 
 
 def _why_none(call: Call, name: str) -> str:
     known = call.client.get(path("catalog", "services"))
     if call["connect"] and name in known:
-        return "it has no sidecar, and accepts no connections of the mesh by itself"
+        return "it has no sidecar, and is not a native mesh service"
     return f"nothing is registered under this name{did_you_mean(name, known)}"
 
 
@@ -41,11 +63,11 @@ def _dns(call: Call) -> None:
     if call.said_as_json(told):
         return
     say(f"{told['Name']} {told['Type']}: {told['Meaning']}")
-    say(told["Rcode"] or "Recursors are asked")
+    say(told["Rcode"] or "The query is forwarded to the recursors")
     if told["Answer"]:
         say(columns([[r["Name"], str(r["TTL"]), r["Type"], r["Data"]] for r in told["Answer"]]))
     if 0 < told["AtOnce"] < sum(one["In"] for one in told["Candidates"]):
-        say(f"A client without EDNS gets {told['AtOnce']} of them at a time, in turns")
+        say(f"A client without EDNS gets {told['AtOnce']} of these records per response, in rotation")
     if told["Candidates"]:
         say()
     _show_candidates(told)
@@ -59,12 +81,12 @@ def _name(call: Call, what: str) -> str:
 
 def _show_candidates(told: dict[str, Any]) -> None:
     if told["Source"]["Stale"]:
-        note(f"This may be old: it is from {told['Source']['Text']}")
+        note(f"This result may be stale: it is from {told['Source']['Text']}")
     if not told["Candidates"]:
         return
     table = [["Node", "Service ID", "Status", "Found", "Why"]]
     for one in told["Candidates"]:
-        why = "; ".join(reason["Text"] for reason in one["Why"]) or "nothing but its name is asked for"
+        why = "; ".join(reason["Text"] for reason in one["Why"]) or "the query has no conditions"
         table.append([one["Node"], one["ServiceID"], one["Status"], "yes" if one["In"] else "no", why])
     say(columns(table))
 
@@ -72,29 +94,28 @@ def _show_candidates(told: dict[str, Any]) -> None:
 COMMANDS = {
     "service": Command(
         "explain service [options] NAME",
-        "Says for each instance of a service whether clients find it, and why",
+        "Show why each instance of a service is or is not returned to clients",
         _service,
         (
-            Flag(
-                "connect", "What accepts connections of the mesh for the service, instead of its instances.", "switch"
-            ),
+            Flag("connect", "Explain the service's mesh endpoints instead of its instances.", "switch"),
             Flag("filter", "Filter expression that the client uses."),
             FORMAT,
-            Flag("node-meta", "Metadata of nodes that the client asks for. Repeatable.", "pairs"),
+            Flag("node-meta", "Node metadata that the client filters by. Repeatable.", "pairs"),
             Flag("passing", "Whether the client asks for healthy instances only. Default: true.", "choice", True),
-            Flag("tag", "Tag that the client asks for. Repeatable.", "texts"),
+            Flag("tag", "Tag that the client filters by. Repeatable.", "texts"),
         ),
         reach="server",
-        text="Without flags it explains /v1/health/service/NAME?passing, which most clients ask.",
+        text="Without flags, it explains /v1/health/service/NAME?passing, the query that most clients use.\n"
+        "It also lists instances whose registration the servers refuse, with the reason.",
         takes=1,
     ),
     "dns": Command(
         "explain dns [options] NAME",
-        "Says what the agent's DNS answers to a name, and why",
+        "Show the agent's DNS response for a name, and the reasons for it",
         _dns,
-        (FORMAT, Flag("type", "Type of the records that the client asks for: A, AAAA, SRV, ANY …", default="A")),
+        (FORMAT, Flag("type", "Record type, such as A, AAAA, SRV or ANY.", default="A")),
         reach="agent",
-        text="Recursors are not asked: it ends where a name leads out of the domain.",
+        text="Names outside the agent's domain are not followed to the recursors.",
         takes=1,
     ),
 }

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
+import time
 from collections.abc import Mapping
 from typing import Any
 
-from rostra.cli.api import is_port, path
+from rostra.cli.api import ApiError, is_port, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import joined, note, say
@@ -23,12 +25,62 @@ def _register(call: Call) -> None:
     if not call.args and not given:
         raise Failed("Service registration requires at least one argument or flags.")
     services = _from_files(call.args) if call.args else [_from_flags(call)]
+    query = {"create-token": "1" if call["create-token"] else None}
+    for service in services if call["create-token"] else ():
+        _check_token_can_be_created(call, service)
     for service in services:
         with failing(f"Error registering service {service['Name']!r}"):
-            done = call.client.put(path("agent", "service", "register"), service)
+            done = call.client.put(path("agent", "service", "register"), service, query)
         for warning in done.warnings:
             note(f"Warning: {warning}")
-        say(f"Registered service: {service['Name']}")
+        if reason := done.headers.get("X-Rostra-Sync-Error"):
+            note(f"Warning: {service['Name']} is not in the catalog yet, and the agent keeps trying: {reason}")
+        outcome, _, accessor = done.headers.get("X-Rostra-Token", "").partition(" ")
+        say(f"Registered service: {service['Name']}" + (f" ({outcome} token {accessor})" if outcome else ""))
+    deadline = time.monotonic() + call["wait"]
+    for service in services if call["wait"] else ():
+        with failing(f"Service {service['Name']!r} is registered, but not healthy"):
+            _wait_until_healthy(call, service, deadline)
+
+
+def _wait_until_healthy(call: Call, service: dict[str, Any], deadline: float) -> None:
+    own_id = service.get("ID") or service["Name"]
+    has_sidecar = "SidecarService" in service.get("Connect", {})
+    for service_id in (own_id, f"{own_id}-sidecar-proxy") if has_sidecar else (own_id,):
+        while problem := _why_unhealthy(call, service_id):
+            if time.monotonic() >= deadline:
+                raise Failed(problem)
+            time.sleep(0.2)
+
+
+def _why_unhealthy(call: Call, service_id: str) -> str:
+    """Return "" if the instance passes its checks at the agent, and the catalog shows that too."""
+    answer = call.client.request("GET", path("agent", "health", "service", "id", service_id))
+    local = json.loads(answer.body) if answer.status in (429, 503) else call.client.decoded(answer)
+    for check in local["Checks"]:
+        if check["Status"] != "passing":
+            return f"check {check['CheckID']} is {check['Status']}: {check['Output'].strip() or 'it has not run yet'}"
+    name = local["Service"]["Service"]
+    listed = call.client.get(path("health", "service", name), {"passing": "1"})
+    if not any(one["Service"]["ID"] == service_id for one in listed):
+        return f"the catalog does not list {service_id} as passing; see `rostra explain service {name}`"
+    return ""
+
+
+def _check_token_can_be_created(call: Call, service: dict[str, Any]) -> None:
+    """Fail before anything is changed. An older agent would ignore the request and store the caller's own token."""
+    with failing(f"Error registering service {service['Name']!r}"):
+        try:
+            answer = call.client.put(path("agent", "service", "register", "preview"), service, {"create-token": "1"})
+        except ApiError as error:
+            if error.code == 400:
+                raise Failed(joined(error.text.splitlines(), "\n  ")) from None
+            if error.code not in (404, 405):
+                raise
+        else:
+            if "CreatesToken" in call.client.decoded(answer):
+                return
+        raise Failed("this agent does not support -create-token: upgrade it, or put a token in the definition")
 
 
 def _deregister(call: Call) -> None:
@@ -40,7 +92,7 @@ def _deregister(call: Call) -> None:
     for service_id in ids:
         with failing(f"Error deregistering service {service_id!r}"):
             if call.client.find(path("agent", "service", service_id)) is None:  # deregistering itself would not say
-                raise Failed("this agent has no service with that ID; /v1/agent/services lists what it has")
+                raise Failed("this agent has no service with that ID; /v1/agent/services lists its services")
             call.client.put(path("agent", "service", "deregister", service_id))
         say(f"Deregistered service: {service_id}")
 
@@ -113,6 +165,11 @@ COMMANDS = {
         "Register services with the local agent",
         _register,
         (
+            Flag(
+                "create-token",
+                "Give each service its own ACL token, instead of storing yours with it. Needs acl:write.",
+                "switch",
+            ),
             Flag("name", "Name of the service."),
             Flag("id", "ID of the service. Default: its name."),
             Flag("address", "Address of the service. Default: the node's."),
@@ -121,10 +178,12 @@ COMMANDS = {
             Flag("tag", "Tag of the service. Repeatable.", "texts"),
             Flag("meta", "Metadata of the service. Repeatable.", "pairs"),
             Flag("tagged-address", "NAME=ADDRESS[:PORT]. Repeatable.", "pairs"),
-            Flag("kind", "Kind of the service."),
+            Flag("kind", "Kind of the service, such as api-gateway. Default: an ordinary service."),
+            Flag("wait", "Wait up to this long until the services and their sidecars are healthy.", "duration", 0.0),
         ),
         reach="server",
-        text="FILE is a JSON or HCL file with service definitions; without it the flags describe one service.",
+        text="FILE is a JSON or HCL file with service definitions. Without a file, the flags describe one service.\n"
+        "With -create-token, the agent keeps the token's secret, and a repeated registration reuses the token.",
     ),
     "deregister": Command(
         "services deregister [options] [FILE...]",

@@ -26,6 +26,7 @@ from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.roster import Roster, address_of, find
 from rostra.server.node import ServerNode
 from rostra.server.raft.members import Member
+from rostra.server.refusals import Refusals
 from rostra.server.requests import Peer, about_node, coordinate_in
 from rostra.server.state.cluster import CLUSTER_CA_KEY, NodeReports
 from rostra.server.state.cluster_ca import trust_of
@@ -33,6 +34,7 @@ from rostra.server.state.rows import MemberRow
 from rostra.server.state.tables import Tables
 from rostra.server.state.txn import Looks, denied_parts
 from rostra.server.writes import HOLD_S, on_behalf_of
+from rostra.wire import refusals
 from rostra.wire.address import is_address
 from rostra.wire.bounds import NAME_CHARS_MAX
 from rostra.wire.caller import Caller
@@ -113,6 +115,7 @@ class Acts:
         self._learn, self._servers, self._holds, self._metrics = learn_candidates, servers, holds, metrics
         self._signing = 0
         self._figures = figures.Figures()
+        self._refusals = Refusals()
         #: what the certificate is for -> (when, the answer)
         self._certificates: OrderedDict[tuple[Any, ...], tuple[float, dict[str, Any]]] = OrderedDict()
         #: What each may be asked by: the only place where that is said.
@@ -133,6 +136,8 @@ class Acts:
             "node.report": Act(self.node_report, by_its_key),
             "traffic.report": Act(self.report_figures, by_its_key),
             "traffic.figures": Act(self.show_figures, _reads_the_service),
+            "refusals.report": Act(self.report_refusals, by_its_key),
+            "refusals.list": Act(self.list_refusals, _part_by_part),
             "status.leader": Act(self.status_leader, _anybody),
             "status.peers": Act(self.status_peers, _anybody),
             "server.metrics": Act(self.server_metrics, by_its_key),
@@ -265,6 +270,18 @@ class Acts:
         """{service} -> [(node, subset, process, counters)]"""
         show = partial(self._figures.of, text_in(args, "service", 255), time.monotonic())
         return await self._at_leader("traffic.figures", args, caller, show, answer_s=2.0)
+
+    async def report_refusals(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{rows}: the refused registrations of the node that asks, see refusals.py."""
+        whose, rows = self._whose(peer, args), refusals.checked(args.get("rows"))
+        take = partial(self._refusals.take, whose["name"], rows, time.monotonic())
+        return await self._at_leader("refusals.report", {**whose, "rows": rows}, caller, take, answer_s=2.0)
+
+    async def list_refusals(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{service} -> [(node, service ID, service name, reason)] that the caller may read. "" is any service."""
+        service = "" if args.get("service") == "" else text_in(args, "service", refusals.TEXT_CHARS_MAX)
+        show = partial(self._refusals.listed, self._node.can(caller), service, time.monotonic())
+        return await self._at_leader("refusals.list", args, caller, show, answer_s=2.0)
 
     def _whose(self, peer: Peer, args: dict[str, Any]) -> dict[str, str]:
         """An agent speaks for its own node, whatever it says. A server names the node that asked it."""

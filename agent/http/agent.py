@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from rostra.acl.authorizer import DENIED
 from rostra.agent.checks.check import CRITICAL, MAINTENANCE, PASSING, WARNING, aggregate
 from rostra.agent.context import Agent
-from rostra.agent.definitions.definition import SIDECAR_SUFFIX, ScriptsDisabled
+from rostra.agent.definitions.definition import SIDECAR_SUFFIX, ScriptsDisabled, parse_service
 from rostra.agent.definitions.fields import DecodeError
 from rostra.agent.definitions.schema import CHECK, SERVICE, Table, Type, fields
 from rostra.agent.http import permissions
@@ -32,6 +32,7 @@ from rostra.agent.mesh.division import PROXIES, SIDECAR, settings_of
 from rostra.agent.mesh.upstreams import with_defaults
 from rostra.agent.mesh.watched import Watched
 from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.service_token import ServiceToken
 from rostra.mesh.proxy_config import warnings
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.given import STATUSES
@@ -42,6 +43,7 @@ T = TypeVar("T")
 Json = dict[str, Any]
 
 SYNC_ERROR_CHARS_MAX = 300
+TOKEN_HEADER = "X-Rostra-Token"  # noqa: S105
 #: After so long without an answer of the servers, a proxy is shown as it was registered.
 _DEFAULTS_S = 1.0
 _WITH_PROXY = frozenset(("connect-proxy", "mesh-gateway", "ingress-gateway", "terminating-gateway", "api-gateway"))
@@ -54,34 +56,46 @@ _HEALTH_STATUS = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
 async def register_service(request: Request, agent: Agent) -> Response:
     """Registers a service with this agent, which runs its checks. Fields are those of a definition.
 
-    Better: answers when the catalog has it, or says in `X-Rostra-Synced` and `X-Rostra-Sync-Error` why not.
+    Better: answers when the catalog has it, or says in `X-Rostra-Synced` and `X-Rostra-Sync-Error` why not. With
+    `?create-token`, `X-Rostra-Token` has `created` or `kept`, and the token's AccessorID.
     """
-    service_id = await _changed(
-        agent.local.register_service(
-            _service_in(request, agent),
-            replace_existing_checks=request.query.flag("replace-existing-checks"),
-            token=request.own_token,
-            can=request.can,
-        )
-    )
+    definition, headers = _service_in(request, agent), {}
+    replace = request.query.flag("replace-existing-checks")
+    register = partial(agent.local.register_service, definition, replace_existing_checks=replace, can=request.can)
+    if request.query.flag("create-token"):
+        async with agent.creating_token:
+            await _changed(agent.local.preview_service(definition, can=request.can))  # no token for a bad definition
+            token = _token_for(request, agent, definition)
+            kept = await token.present_secret(agent.local, agent.servers)
+            service_id = await _changed(register(token=kept or await token.create(agent.servers, request.caller)))
+        headers[TOKEN_HEADER] = f"{'kept' if kept else 'created'} {token.accessor}"
+    else:
+        service_id = await _changed(register(token=request.own_token))
     those = filter(None, map(agent.local.services.get, (service_id, service_id + SIDECAR_SUFFIX)))
     found = [text for one in those if one.row.proxy for text in warnings(one.row.proxy)]
     response = await settled(agent, service_id)
-    response.headers = {**response.headers, **as_header(found)}
+    response.headers = {**response.headers, **as_header(found), **headers}
     return response
 
 
 async def preview_service(request: Request, agent: Agent) -> Response:
     """What registering a service so would change, or why it is refused; nothing is done. Better: Consul cannot say."""
-    changes = await _changed(
-        agent.local.preview_service(
-            _service_in(request, agent),
-            replace_existing_checks=request.query.flag("replace-existing-checks"),
-            token=request.own_token,
-            can=request.can,
-        )
-    )
-    return json_response({"Changes": changes})
+    definition, replace = _service_in(request, agent), request.query.flag("replace-existing-checks")
+    preview = partial(agent.local.preview_service, definition, replace_existing_checks=replace, can=request.can)
+    changes = await _changed(preview(token=request.own_token))
+    if not request.query.flag("create-token"):
+        return json_response({"Changes": changes})
+    kept = await _token_for(request, agent, definition).present_secret(agent.local, agent.servers)
+    return json_response({"Changes": await _changed(preview(token=kept)), "CreatesToken": not kept})
+
+
+def _token_for(request: Request, agent: Agent, definition: Json) -> ServiceToken:
+    """Return the token that `?create-token` asks for. Raises BadRequest and Denied."""
+    if agent.authorize is None:
+        raise BadRequest("ACLs are disabled, so the service needs no token: omit -create-token")
+    if not request.can.acl_write():
+        raise Denied(f"{DENIED}: Missing acl:write, which creating the service's token needs")
+    return ServiceToken.of(parse_service(definition, node=agent.local.node), agent.local)
 
 
 def _service_in(request: Request, agent: Agent) -> Json:
@@ -362,8 +376,13 @@ _TABLE: Mapping[str, tuple[str, Callable[[Request, Agent], Awaitable[Response]],
     "checks": ("GET", checks, "filter ns", permissions.row_by_row),
     "health/service/id/{id}": ("GET", health_by_id, "format ns", permissions.row_by_row),
     "health/service/name/{name}": ("GET", health_by_name, "format ns", permissions.row_by_row),
-    "service/register": ("PUT", register_service, "replace-existing-checks ns", permissions.once_read),
-    "service/register/preview": ("PUT", preview_service, "replace-existing-checks ns", permissions.once_read),
+    "service/register": ("PUT", register_service, "create-token replace-existing-checks ns", permissions.once_read),
+    "service/register/preview": (
+        "PUT",
+        preview_service,
+        "create-token replace-existing-checks ns",
+        permissions.once_read,
+    ),
     "service/deregister/{id}": ("PUT", deregister_service, "ns", permissions.writes_service),
     "service/maintenance/{id}": ("PUT", service_maintenance, "enable reason ns", permissions.writes_service),
     "maintenance": ("PUT", node_maintenance, "enable reason", permissions.node_write),

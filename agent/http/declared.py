@@ -48,6 +48,7 @@ MEANINGS = {
     "destination": "name of a service, or `*`",
     "enable": "`true` or `false`",
     "expanded": "also show the token's policies and roles in full, and the agent's ACL settings",
+    "create-token": "register the service with its own token, which the agent creates or reuses; takes `acl:write`",
     "explain": "see [above](#explanations)",
     "filter": "an expression of Consul's filter language",
     "flags": "a number that is kept with the value",

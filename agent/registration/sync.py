@@ -425,6 +425,8 @@ class Sync:
         self._scope = Scope()  # of the next round
         #: By service ID in lower case ("": the node): the steps that were refused when it was last compared, and why.
         self._refusals: dict[str, list[tuple[Step, str]]] = {}
+        #: Set when `refused_services` may have changed.
+        self.refusals_changed = asyncio.Event()
         self._retry_at: float | None = None  # monotonic; set while there are refusals
         self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change that has to be through
         self._failing_since: float | None = None
@@ -481,6 +483,16 @@ class Sync:
                     self._failing_since = began
                 return self._failure or "the servers did not answer in time"
         return next((why for i in service_ids for _, why in self._refusals.get(i.lower(), ())), "")
+
+    def refused_services(self) -> list[tuple[ServiceRow, str]]:
+        """Return this node's services whose registration the servers refused last time, each with the reason."""
+        return [
+            (service.row, why)
+            for folded, refused in sorted(self._refusals.items())
+            for step, why in refused[:1]
+            if isinstance(step.command, Register)
+            for service in self.local.inventory.services_like(folded)
+        ]
 
     async def _wait_through(self, change: int, within_s: float) -> bool:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -616,6 +628,8 @@ class Sync:
         for what in before - {step.what for refused in refusals.values() for step, _ in refused}:
             self._refused.pop(what, None)  # it is wanted no longer
         self._refusals |= refusals
+        if before or refusals:
+            self.refusals_changed.set()
         for service in new:
             service.is_new = service.row.id.lower() in refusals
         self._settle(change)

@@ -25,6 +25,7 @@ PUBLIC = {Roots.kind, Trust.kind}
 OPEN_ACTS = {"ping", "status.leader", "status.peers"}
 #: Everybody may ask, and the answer has only what the caller may see.
 FILTERED_ACTS = {"connections.gather", "flows.gather", "glance.changes", "glance.services", "txn.read", "txn.denied"}
+FILTERED_ACTS |= {"refusals.list"}
 #: What one act or another takes.
 ARGUMENTS: dict[str, Any] = {
     "name": "s1",
@@ -59,6 +60,7 @@ ACTS_OF_NODES = {
         "connect.sign-agent",
         "member.leave",
         "member.restart",
+        "refusals.report",
         "traffic.report",
         "raft.moved",
     )

@@ -327,6 +327,7 @@ def test_every_route_says_what_it_asks_of_its_caller() -> None:
         "/v1/connect/flows",
         "/v1/connect/flows/simulate",
         "/v1/agent/connect/proxies",
+        "/v1/internal/refused-registrations",
         "/v1/agent/members",
         "/v1/agent/services",
         "/v1/agent/service/{id}",

@@ -20,14 +20,14 @@ def test_a_service_is_explained_as_most_clients_ask_for_it(rostra_cli: Any, agen
     assert rostra_cli("explain", "service", "web") == (
         0,
         "Node  Service ID  Status    Found  Why\n"
-        "n1    web-n1      passing   yes    nothing but its name is asked for\n"
+        "n1    web-n1      passing   yes    the query has no conditions\n"
         "n2    web-n2      critical  no     check c is critical; x\n",
         "",
     )
-    assert agent.asked[-1].query == {"explain": "1", "passing": "1"}
+    assert agent.asked[-2].query == {"explain": "1", "passing": "1"}
     done = rostra_cli("explain", "service", "-format=json", "-passing=false", "-tag=a", "-node-meta=b=c", "web")
     assert json.loads(done.out) == told
-    assert agent.asked[-1].query == {"explain": "1", "tag": "a", "node-meta": "b:c"}
+    assert agent.asked[-2].query == {"explain": "1", "tag": "a", "node-meta": "b:c"}
 
 
 def test_a_name_that_nobody_registered_is_told_with_the_one_that_was_meant(rostra_cli: Any, agent: Any) -> None:
@@ -61,11 +61,11 @@ def test_a_name_of_dns_is_explained_with_its_records_and_the_age_of_what_is_know
         "NOERROR\n"
         "web.service.consul.  0  A  10.0.0.1\n"
         "web.service.consul.  0  A  10.0.0.2\n"
-        "A client without EDNS gets 1 of them at a time, in turns\n"
+        "A client without EDNS gets 1 of these records per response, in rotation\n"
         "\n"
         "Node  Service ID  Status   Found  Why\n"
         "n1    web-n1      passing  yes    its check passes\n"
         "n2    web-n2      passing  yes    its check passes\n",
-        "This may be old: it is from what this agent knew\n",
+        "This result may be stale: it is from what this agent knew\n",
     )
     assert agent.asked[-1].query == {"type": "A"}

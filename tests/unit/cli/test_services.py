@@ -124,3 +124,10 @@ def test_the_datacenter_is_passed_on_by_every_command_that_has_it_in_consul(
     group = [first, rest.pop(0)] if first != "connect" else [first, rest.pop(0), rest.pop(0)]
     rostra_cli(*group, "-datacenter=dc9", *rest)
     assert agent.asked[0].query["dc"] == "dc9"
+
+
+def test_create_token_registers_nothing_at_an_agent_that_would_ignore_it(rostra_cli, agent):
+    agent.on("PUT", "/v1/agent/service/register/preview", {"Changes": []})
+    done = rostra_cli("services", "register", "-create-token", "-name=web")
+    assert (done.status, "does not support -create-token" in done.err) == (1, True)
+    assert [one.path for one in agent.asked] == ["/v1/agent/service/register/preview"]

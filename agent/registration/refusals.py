@@ -1,0 +1,33 @@
+"""Reports this node's refused registrations to the leader, so that any agent can show them (`server/refusals.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from rostra.agent.registration.sync import Sync
+from rostra.wire.errors import RostraError
+from rostra.wire.refusals import OF_NODE_MAX, REPORT_EVERY_S, TEXT_CHARS_MAX, Row
+
+
+def refused_rows(sync: Sync) -> list[Row]:
+    """Return the refused services of this node, cut to the limits of a report."""
+    end = TEXT_CHARS_MAX
+    return [(row.id[:end], row.name[:end], why[:end]) for row, why in sync.refused_services()[:OF_NODE_MAX]]
+
+
+async def report_refusals(sync: Sync) -> None:
+    """Report each change, and repeat the report while anything is refused. Ends only by cancellation."""
+    while True:
+        await sync.refusals_changed.wait()
+        sync.refusals_changed.clear()
+        while True:
+            rows = refused_rows(sync)
+            with suppress(RostraError):  # an older server, or no leader: the previous report expires by itself
+                await sync.servers.act("refusals.report", {"rows": rows})
+            if not rows:
+                break
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REPORT_EVERY_S):
+                    await sync.refusals_changed.wait()
+            sync.refusals_changed.clear()

@@ -1,0 +1,76 @@
+"""The ACL token that `rostra services register -create-token` gives to a service instance.
+
+Its AccessorID is derived from the node name and the service ID, so an instance never has more than one such token. The
+agent keeps the secret with the registration and never shows it. A token that still fits is kept, because deleting it
+would interrupt the instance's proxy.
+"""
+
+from __future__ import annotations
+
+import uuid
+from dataclasses import dataclass
+
+from rostra.acl.templates import NAME
+from rostra.agent.cluster.servers_port import Servers
+from rostra.agent.definitions.definition import ServiceDefinition
+from rostra.agent.registration.local import LocalAgent
+from rostra.server.state.acl import DeleteToken, SetToken, TokenRow
+from rostra.server.state.catalog import mesh_destination
+from rostra.server.state.rows import read_row
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied
+
+#: Never change it: instances would get a second token.
+_ACCESSORS = uuid.UUID("5b0c8a52-7c1e-4f0b-9d53-2e6f41a7c9d8")
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceToken:
+    """The token that one instance should have. `names` are those of its service identities."""
+
+    accessor: str
+    description: str
+    service_id: str
+    names: tuple[str, ...]
+
+    @classmethod
+    def of(cls, wanted: ServiceDefinition, local: LocalAgent) -> ServiceToken:
+        """Raises BadRequest if the definition cannot have one."""
+        row, node = wanted.row, local.node
+        if wanted.token:
+            raise BadRequest("the definition has a token already: remove it, or omit -create-token")
+        names = tuple(sorted({row.name, mesh_destination(row) or row.name}))
+        for other in local.inventory.services_like(row.id):  # replacing it would take service:write on its name, too
+            if not {other.row.name, mesh_destination(other.row) or other.row.name} <= set(names):
+                raise BadRequest(f"the ID {row.id!r} is in use by service {other.row.name}: deregister it first")
+        for name in names:
+            if not NAME.fullmatch(name):
+                raise BadRequest(
+                    f"cannot create a token for {name!r}: a service identity's name has only lower-case letters,"
+                    " digits, - and _. Create a token with a policy, and put it in the definition"
+                )
+        accessor = uuid.uuid5(_ACCESSORS, f"{node}/{row.id}".lower())
+        return cls(str(accessor), f"service {row.id} on node {node}", row.id, names)
+
+    async def present_secret(self, local: LocalAgent, servers: Servers) -> str:
+        """Return the secret that the instance is registered with if it is this token's and still fits, or ""."""
+        service = local.services.get(self.service_id)
+        if service is None or not service.token:
+            return ""
+        await servers.barrier("default")  # a follower may not have heard of a new or deleted token yet
+        try:
+            found = await servers.act("acl.token", {}, caller=Caller(service.token))
+        except Denied:
+            return ""
+        row = read_row(TokenRow, found["token"])
+        has_names = {one[1] for one in row.identities if one[0] == "service"} >= set(self.names)
+        return service.token if row.accessor == self.accessor and has_names else ""
+
+    async def create(self, servers: Servers, caller: Caller) -> str:
+        """Create the token, replacing an earlier one of this instance, and return its secret. Takes `acl:write`."""
+        secret = str(uuid.uuid4())
+        token = {"description": self.description, "identities": tuple(("service", name, ()) for name in self.names)}
+        await servers.write(DeleteToken(self.accessor), caller=caller)
+        await servers.write(SetToken(self.accessor, token, secret=secret), caller=caller)
+        await servers.barrier("default")
+        return secret

@@ -1,0 +1,24 @@
+"""An agent's report of the service registrations that the servers refuse: its rows and its limits."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rostra.wire.errors import BadRequest
+
+REPORT_EVERY_S = 10.0
+OF_NODE_MAX, TEXT_CHARS_MAX = 64, 512
+
+#: The service's ID, its name, and the reason.
+Row = tuple[str, str, str]
+
+
+def checked(rows: Any) -> tuple[Row, ...]:
+    """Validate the rows of a report. Raises BadRequest."""
+    if type(rows) is not tuple or len(rows) > OF_NODE_MAX or not all(map(_is_row, rows)):
+        raise BadRequest(f"a report has at most {OF_NODE_MAX} rows of three texts of {TEXT_CHARS_MAX} characters")
+    return rows
+
+
+def _is_row(row: Any) -> bool:
+    return type(row) is tuple and len(row) == 3 and all(type(s) is str and len(s) <= TEXT_CHARS_MAX for s in row)
