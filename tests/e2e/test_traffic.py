@@ -157,7 +157,7 @@ def test_a_redirect_leads_to_another_service(shop: Shop) -> None:
 
 
 def test_instances_take_turns_where_the_policy_says_so(shop: Shop) -> None:
-    shop.show("Balancing")
+    shop.show("Load balancing")
     shop.told("ROUND_ROBIN")
     eventually("each has a third", lambda: counted(shop.web, 60) == {"a": 20, "b": 20, "new": 20})
 
@@ -324,7 +324,7 @@ def test_a_mirror_gets_copies_and_its_answers_count_for_nothing(shop: Shop) -> N
 
 
 def test_a_fault_meets_only_whom_it_names_and_ends_by_itself(shop: Shop) -> None:
-    shop.show("Faults")
+    shop.show("Fault injection")
     reaches(shop.web, 418, path="/pay", x_rostra_now="9999999999")
     assert (ask(shop.web).status, ask(shop.batch, "/pay").status) == (200, 200)
     fault = partial(shop.agent.said, "traffic", "fault", "api", "-delay", "200ms", "-abort=409", "-for", "4s")
@@ -438,7 +438,7 @@ def test_the_check_names_the_first_broken_link(shop: Shop) -> None:
 
     assert "answered with 200 by the application" in shop.agent.said("mesh", "check", "web")
     assert broken("wep") == ["registration"]
-    write(shop.agent, *example("Faults", {"/pay": "/"}))
+    write(shop.agent, *example("Fault injection", {"/pay": "/"}))
     reaches(shop.web, 418)
     eventually("the request fails", lambda: broken() == ["request to api"])
     shop.health("fail", "a", "b")

@@ -129,7 +129,7 @@ def test_permissive_lets_strangers_in_and_names_them_and_undo_leaves_nothing(pai
     (unit,) = pair.units.glob("*.wants/*")
     assert pair.on(HOST, *unit.read_text().partition("ExecStart=")[2].partition("\n")[0].split()).status == 0
     assert pair.get(HOST, STRANGER) == ""
-    pair.put("config/apply", {"Write": example("Transparent mode")})
+    pair.put("config/apply", {"Write": example("Permissive mutual TLS")})
     eventually("the stranger is let in", lambda: pair.get(HOST, STRANGER) == "web")
     assert f"{STRANGER} connected without the mesh" in pair.redirect("-status")
     strangers = ["curl", "-s", "127.0.0.1:8500/v1/connect/flows?source=(unknown)"]

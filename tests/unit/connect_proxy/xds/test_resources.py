@@ -42,7 +42,7 @@ def upstream(name: str, port: int, *headings: str) -> Outbound:
 
 
 def traffic_of(kind: str) -> Traffic:
-    api, policy = upstream("api", 1, "Begin"), entries("Permissions and tokens", "Faults", "Rate limits")
+    api, policy = upstream("api", 1, "Begin"), entries("Permissions and tokens", "Fault injection", "Rate limits")
     if kind == "connect-proxy":
         own = Inbound("api", {"protocol": "http"}, tuple(intentions_of(policy["service-intentions", "api"])), policy)
         return Traffic(kind, own, (upstream("api", 1, "Begin", "Canary"), upstream("db", 2)))
