@@ -1,4 +1,4 @@
-"""`/v1/connect/connections`: the open connections of the mesh, by who is at their ends. See docs/guides/intentions.md."""
+"""`/v1/connect/connections`: the open connections of the mesh, by service. See docs/guides/intentions.md."""
 
 from __future__ import annotations
 
