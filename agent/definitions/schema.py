@@ -115,62 +115,62 @@ def _fold(name: str) -> str:
 CHECK = Table(
     fields(
         Type.TEXT,
-        id="default: `name`, and `service:ID` in a service",
-        check_id="the same",
-        name="required for a check of its own that has no id",
-        notes="for people",
-        service_id="the service that it is of; default: the node",
-        token="ACL token for the catalog",  # noqa: S106 - it says what a token is for
-        partition="without effect",
+        id="unique ID on the node; default: `name`, or `service:ID` for a check inside a service",
+        check_id="alias of `id`",
+        name="display name; required for a standalone check without an `id`",
+        notes="free text for operators",
+        service_id="ID of the service that the check belongs to; default: the check belongs to the node",
+        token="ACL token used to register it in the catalog",  # noqa: S106 - it says what a token is for
+        partition="accepted, but has no effect",
     ),
     fields(Type.TEXT, "type output proxy_http proxy_grpc", Known.IN_BODIES),  # what an agent shows may be sent back
-    fields(Type.NAMESPACE, namespace="`default`, the only one"),
-    fields(Type.STATUS, status="until the first result: `passing`, `warning`, `critical` (default)"),
+    fields(Type.NAMESPACE, namespace="only `default` is supported"),
+    fields(Type.STATUS, status="status before the first result: `passing`, `warning` or `critical` (default)"),
     fields(
         Type.DURATION,
-        interval="how often it is run; 1s at least",
-        timeout="of one run; default 10s, of a program 30s",
-        deregister_critical_service_after="the service goes when it was critical for so long; 1m at least",
+        interval="time between runs; at least 1s",
+        timeout="timeout of one run; default 10s, or 30s for a script check",
+        deregister_critical_service_after="deregister the service after being critical this long; at least 1m",
     ),
     fields(
         Type.WHOLE,
-        success_before_passing="good results in a row until it passes",
-        failures_before_warning="bad results in a row until it warns; default: as below",
-        failures_before_critical="bad results in a row until it is critical",
-        output_max_size="bytes of output that are kept; at most 4096",
+        success_before_passing="consecutive successes before the status becomes `passing`",
+        failures_before_warning="consecutive failures before `warning`; default: `failures_before_critical`",
+        failures_before_critical="consecutive failures before the status becomes `critical`",
+        output_max_size="maximum stored output in bytes; at most 4096",
     ),
-    fields(Type.SWITCH, disable_flap_damping="every change counts at once, however often it flaps"),
+    fields(Type.SWITCH, disable_flap_damping="apply every status change immediately, even if the check flaps"),
     fields(
         Type.TEXT,
-        http="URL that is asked: 2xx passes, 429 warns, all else is critical",
-        method="of the request; default `GET`",
-        body="of the request",
-        tls_server_name="name that the certificate must have",
+        http="URL to request: 2xx passes, 429 is a warning, and anything else is critical",
+        method="method of the HTTP request; default `GET`",
+        body="body of the HTTP request",
+        tls_server_name="server name to verify in the certificate",
     ),
-    fields(Type.HEADER, header="of the request: lists of values by name"),
-    fields(Type.SWITCH, tls_skip_verify="take any certificate"),
+    fields(Type.HEADER, header="headers of the HTTP request: a list of values for each name"),
+    fields(Type.SWITCH, tls_skip_verify="do not verify the server's certificate"),
     fields(Type.SWITCH, disable_redirects="do not follow redirects: a 3xx response is critical"),
     fields(Type.TEXT, tcp="`host:port` that must accept a connection"),
     fields(Type.SWITCH, tcp_use_tls="the TCP check must also complete a TLS handshake"),
     fields(
         Type.TEXTS,
-        args="program and arguments: exit status 0 passes, 1 warns, all else is critical",
-        script_args="the same",
+        args="program and arguments: exit status 0 passes, 1 is a warning, and anything else is critical",
+        script_args="alias of `args`",
     ),
-    fields(Type.DURATION, ttl="the service reports by itself, at least so often"),
+    fields(Type.DURATION, ttl="the application must report its status at least this often"),
     fields(  # noqa: S604 - a field called shell
         Type.TEXT,
-        alias_node="copies the state of this node",
-        alias_service="copies the state of the service with this id",
-        grpc="`host:port`, or `host:port/service`, that must say SERVING, with at most 4 KiB of headers",
+        alias_node="mirror the health of this node",
+        alias_service="mirror the health of the service with this ID",
+        grpc="`host:port` or `host:port/service` that must report SERVING, with at most 4 KiB of headers",
         udp="`host:port` that must not refuse a datagram",
-        h2ping="`host:port` that must answer a ping over HTTP/2",
-        os_service="unit of systemd that must be active",
-        docker_container_id="the container where `args` runs; the agent's user needs the group of the engine's socket",
-        shell="without effect: `args` is run as it is",
+        h2ping="`host:port` that must respond to an HTTP/2 ping",
+        os_service="systemd unit that must be active",
+        docker_container_id="container in which `args` runs; the agent's user must be in the Docker socket's group",
+        shell="has no effect: `args` runs without a shell",
     ),
-    fields(Type.SWITCH, grpc_use_tls="ask it over TLS"),
-    fields(Type.ON_SWITCH, h2ping_use_tls="the same of a ping; default true"),
+    fields(Type.SWITCH, grpc_use_tls="use TLS for the gRPC check"),
+    fields(Type.ON_SWITCH, h2ping_use_tls="use TLS for the HTTP/2 ping; default `true`"),
 )
 ADDRESS = Table(fields(Type.TEXT, "address"), fields(Type.WHOLE, "port"))
 WEIGHTS = Table(fields(Type.WHOLE, "passing warning"))
@@ -179,22 +179,22 @@ UPSTREAM = Table(
     fields(
         Type.TEXT,
         destination_type="`service` (default) or `prepared_query`",
-        destination_namespace="without effect",
+        destination_namespace="accepted, but has no effect",
         destination_name="the service to reach, or the name or ID of the query; required",
-        datacenter="default: the agent's own; no other is reached",
-        local_bind_address="where the application connects; default `127.0.0.1`",
+        datacenter="default: the agent's datacenter; other datacenters are not supported",
+        local_bind_address="address to which the application connects; default `127.0.0.1`",
     ),
-    fields(Type.WHOLE, local_bind_port="the same; required, unless there is a socket"),
-    fields(Type.MAP, config="settings of the proxy for it"),
-    fields(_GATEWAY, mesh_gateway="without effect"),
-    fields(Type.PARTITION, destination_partition="`default`, the only one"),
+    fields(Type.WHOLE, local_bind_port="port to which the application connects; required without a Unix socket"),
+    fields(Type.MAP, config="proxy settings for this upstream"),
+    fields(_GATEWAY, mesh_gateway="accepted, but has no effect"),
+    fields(Type.PARTITION, destination_partition="only `default` is supported"),
     fields(Type.PEER, destination_peer="must be empty: there is no cluster peering"),
     fields(Type.TEXT, destination_port="the name of one of the service's `ports`; default: its default port"),
     fields(Type.SWITCH, "centrally_configured", Known.IN_BODIES),
     fields(
         Type.TEXT,
-        local_bind_socket_path="a Unix socket where the application connects, instead of an address and port",
-        local_bind_socket_mode="its permissions in octal, such as `0660`; default `0600`",
+        local_bind_socket_path="Unix socket to which the application connects, instead of an address and port",
+        local_bind_socket_mode="permissions of that socket in octal, such as `0660`; default `0600`",
     ),
     has_snake=True,
 )
@@ -210,89 +210,100 @@ _PORT = Table(fields(Type.TEXT, "name"), fields(Type.WHOLE, "port"), fields(Type
 PROXY = Table(
     fields(
         Type.TEXT,
-        destination_service_name="the service that it stands for; a sidecar knows it",
-        destination_service_id="its id",
-        local_service_address="where that listens; default `127.0.0.1`",
+        destination_service_name="name of the service behind the proxy; set automatically for a sidecar",
+        destination_service_id="ID of that service instance",
+        local_service_address="address on which the application listens; default `127.0.0.1`",
     ),
-    fields(Type.WHOLE, local_service_port="the same; default of a sidecar: the service's port"),
+    fields(
+        Type.WHOLE,
+        local_service_port="port on which the application listens; default for a sidecar: the service's port",
+    ),
     fields(Type.TEXT, mode="`direct` (default) or `transparent`"),
     fields(
         Table(fields(Type.WHOLE, "outbound_listener_port"), fields(Type.SWITCH, "dialed_directly")),
-        transparent_proxy="`outbound_listener_port`: to where connections are redirected; default 15001",
+        transparent_proxy="`outbound_listener_port`: the port that receives redirected connections; default 15001",
     ),
-    fields(Type.MAP, config="settings of the proxy"),
-    fields(Many(UPSTREAM), upstreams="services that the application reaches through it, see below"),
-    fields(_GATEWAY, mesh_gateway="without effect"),
+    fields(Type.MAP, config="proxy settings"),
+    fields(Many(UPSTREAM), upstreams="services that the application calls through the proxy; see below"),
+    fields(_GATEWAY, mesh_gateway="accepted, but has no effect"),
     fields(
         Table(fields(Type.SWITCH, "checks"), fields(Many(_EXPOSED), "paths")),
         expose="`paths` that Envoy serves without TLS; `checks`: HTTP and gRPC checks run through Envoy",
     ),
-    fields(Type.TEXT, local_service_socket_path="the service's Unix socket; default of a sidecar: its `socket_path`"),
-    fields(Many(_PORT), local_service_ports="named ports that the mesh may reach; default of a sidecar: all `ports`"),
+    fields(Type.TEXT, local_service_socket_path="the service's Unix socket; default for a sidecar: its `socket_path`"),
+    fields(Many(_PORT), local_service_ports="named ports open to the mesh; default for a sidecar: all `ports`"),
     fields(Type.ACCESS_LOGS, access_logs="must be empty: set `AccessLogs` in `proxy-defaults`"),
     fields(Type.EXTENSIONS, envoy_extensions="must be empty: there are no Envoy extensions"),
     has_snake=True,
 )
 LOCALITY = Table(fields(Type.TEXT, "region zone"))
 _COMMON = (
-    *fields(Type.TEXT, id="unique on the node; default: `name`", name="required"),
+    *fields(Type.TEXT, id="unique ID on the node; default: `name`", name="service name; required"),
     *fields(Type.TEXT, "service", Known.IN_BODIES),  # as the catalog calls a name
     *fields(
         Type.TEXT,
         kind="`connect-proxy`, `api-gateway`, `ingress-gateway` or `terminating-gateway`",
-        address="default: the node's",
-        token="ACL token for the catalog",  # noqa: S106
-        partition="without effect",
+        address="address of the instance; default: the node's address",
+        token="ACL token used to register it in the catalog",  # noqa: S106
+        partition="accepted, but has no effect",
     ),
-    *fields(Type.TEXT, socket_path="the Unix socket where it listens, instead of `address` and `port`"),
-    *fields(Type.NAMESPACE, namespace="`default`, the only one"),
-    *fields(Type.TEXTS, tags="for filters, and names in DNS"),
-    *fields(Type.WHOLE, port="where it listens"),
+    *fields(Type.TEXT, socket_path="Unix socket on which the service listens, instead of `address` and `port`"),
+    *fields(Type.NAMESPACE, namespace="only `default` is supported"),
+    *fields(Type.TEXTS, tags="labels for filtering and for DNS queries"),
+    *fields(Type.WHOLE, port="port on which the service listens"),
     *fields(Many(_PORT), ports="up to 64 named ports, each with `name` and `port`; one has `default = true`"),
     *fields(Type.PEER, "peer_name", Known.IN_BODIES),
-    *fields(MapOf(ADDRESS), tagged_addresses="further `address` and `port` by name"),
-    *fields(Type.TEXT_MAP, meta="texts by name; at most 64"),
-    *fields(WEIGHTS, weights="`passing` and `warning`, for SRV answers; default 1"),
-    *fields(Type.SWITCH, enable_tag_override="tags that others write into the catalog stay"),
+    *fields(MapOf(ADDRESS), tagged_addresses="additional named addresses, each with `address` and `port`"),
+    *fields(Type.TEXT_MAP, meta="up to 64 key/value pairs of metadata"),
+    *fields(WEIGHTS, weights="SRV weights for the statuses `passing` and `warning`; default 1"),
+    *fields(Type.SWITCH, enable_tag_override="keep tags that others change in the catalog"),
     *fields(LOCALITY, locality="`region` and `zone` of this instance; default: those of its node"),
-    *fields(CHECK, check="a check, see below"),
-    *fields(Many(CHECK), checks="several"),
-    *fields(PROXY, proxy="of a proxy, see below"),
+    *fields(CHECK, check="a health check; see below"),
+    *fields(Many(CHECK), checks="a list of health checks"),
+    *fields(PROXY, proxy="settings of a proxy or gateway; see below"),
 )
 
 
 def _with_connect(sidecar: Table) -> Table:
     connect = Table(fields(Type.SWITCH, "native"), fields(sidecar, "sidecar_service"))
-    return Table(_COMMON, fields(connect, connect="`native`: it is its own proxy; `sidecar_service`: it gets one"))
+    return Table(
+        _COMMON,
+        fields(
+            connect,
+            connect="`native`: the application joins the mesh itself; `sidecar_service`: it gets a sidecar proxy",
+        ),
+    )
 
 
 SERVICE = _with_connect(_with_connect(Table(_COMMON)))  # a sidecar of a sidecar is refused, but in Consul's words
 HTTP_HANDLER = Table(
-    fields(Type.TEXT, path="URL that the answer is sent to; required", method="default `POST`"),
-    fields(Type.HEADER, header="lists of values by name"),
-    fields(Type.DURATION, timeout="default 10s"),
-    fields(Type.SWITCH, tls_skip_verify="take any certificate"),
+    fields(Type.TEXT, path="URL to which the data is sent; required", method="HTTP method; default `POST`"),
+    fields(Type.HEADER, header="request headers: a list of values for each name"),
+    fields(Type.DURATION, timeout="request timeout; default 10s"),
+    fields(Type.SWITCH, tls_skip_verify="do not verify the server's certificate"),
 )
 WATCH = Table(
     fields(
         Type.TEXT,
         type="`key`, `keyprefix`, `services`, `nodes`, `service`, `checks`, `event`, `connect_roots`, `connect_leaf`,"
         " `agent_service`; required",
-        key="of `key`",
-        prefix="of `keyprefix`",
-        service="name for `service` and `connect_leaf`; may be given for `checks`",
-        service_id="of `agent_service`",
-        state="may be given for `checks`: only those with this status",
-        name="may be given for `event`",
-        filter="may be given for `services`, `nodes`, `service` and `checks`: an expression as in `?filter=`",
+        key="the key to watch, for the type `key`",
+        prefix="the prefix to watch, for the type `keyprefix`",
+        service="service name, for the types `service` and `connect_leaf`; optional for `checks`",
+        service_id="service ID, for the type `agent_service`",
+        state="optional for `checks`: only checks with this status",
+        name="optional for `event`: only events with this name",
+        filter="optional for `services`, `nodes`, `service` and `checks`: an expression as in `?filter=`",
     ),
-    fields(Type.A_FEW, tag="may be given for `service`: only instances with all of these"),
-    fields(Type.SWITCH, passingonly="may be given for `service`: only instances whose checks all pass"),
-    fields(Type.TEXT, datacenter="default: the agent's own", token="ACL token for the question"),  # noqa: S106
-    fields(Type.SWITCH, stale="any server may answer"),
-    fields(Type.A_FEW, args="the handler: program and arguments, without a shell"),
-    fields(Type.TEXT, handler="the handler as a line for `$SHELL`", handler_type="`script` (default) or `http`"),
-    fields(HTTP_HANDLER, http_handler_config="the handler of type `http`, see below"),
+    fields(Type.A_FEW, tag="optional for `service`: only instances with all of these tags"),
+    fields(Type.SWITCH, passingonly="optional for `service`: only instances whose checks all pass"),
+    fields(Type.TEXT, datacenter="default: the agent's datacenter", token="ACL token for the query"),  # noqa: S106
+    fields(Type.SWITCH, stale="allow any server to respond, not only the leader"),
+    fields(Type.A_FEW, args="the handler as a program and its arguments, run without a shell"),
+    fields(
+        Type.TEXT, handler="the handler as a command line, run by `$SHELL`", handler_type="`script` (default) or `http`"
+    ),
+    fields(HTTP_HANDLER, http_handler_config="settings of a handler of type `http`; see below"),
 )
 #: What docs/reference/configuration.md explains.
 EXPLAINED = {

@@ -734,7 +734,7 @@ def rows_of_the_page() -> list[tuple[list[str], list[str], list[str]]]:
     rows = []
     for line in DOCS.read_text().split("## Reload")[0].splitlines():
         cells = [cell.strip() for cell in line.split("|")[1:-1]]
-        if len(cells) == 4 and cells[0] not in ("key", "---"):
+        if len(cells) == 4 and cells[0] not in ("Key", "---"):
             keys, flags = (re.findall(r"`-?([^`=]+)[^`]*`", cell) for cell in cells[:2])
             rows.append((keys, flags, [part.strip("`") for part in re.split(r",\s*", cells[2])]))
     return rows
@@ -766,7 +766,7 @@ def test_the_page_on_configuration_says_the_defaults() -> None:
 
 
 def test_the_page_on_configuration_names_what_a_reload_takes_over() -> None:
-    told = DOCS.read_text().split("taken\nover:\n")[1].split("\n\nOf all others")[0]
+    told = DOCS.read_text().split("applies these settings:\n")[1].split("\n\nAll other settings")[0]
     assert re.findall(r"`([^`]+)`", told) == [s.name for s in config.SETTINGS.values() if s.reloadable]
 
 
