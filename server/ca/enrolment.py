@@ -275,7 +275,7 @@ def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) ->
             if known.voter
             else (
                 "if this node replaces it, retry after that (a client retries automatically);"
-                " otherwise choose another name"
+                " otherwise choose another node name"
             )
         )
         state = "is a server" if known.voter else "is considered alive until it has been unreachable for a few seconds"

@@ -68,7 +68,7 @@ def test_a_home_that_is_not_there_is_told_where_its_key_is_needed(processes: Pro
     )
     assert done.status == 1
     assert done.err.count("\n") == 1
-    assert "local.key: the key of this user's clusters on loopback cannot be made" in done.err
+    assert "local.key: cannot create this user's key for loopback clusters" in done.err
     assert "set `encrypt`, or XDG_STATE_HOME" in done.err
 
 

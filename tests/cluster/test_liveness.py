@@ -192,9 +192,9 @@ async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_a
 
         monkeypatch.setattr(core._enrolment, "_probe", lambda member: core._probing.answers(member, 60.0))
         try:
-            with pytest.raises(Conflict, match=r"and that node answers at 127\.0\.0\.1"):
+            with pytest.raises(Conflict, match=r"and that node responds at 127\.0\.0\.1"):
                 await joins(node="db")
-            assert "and that node answers at" in await knocks(node="db")
+            assert "and that node responds at" in await knocks(node="db")
         finally:
             await listener.stop()
         monkeypatch.setattr(core._enrolment, "_probe", never)

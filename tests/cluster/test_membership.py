@@ -189,7 +189,7 @@ async def test_a_replica_gets_everything_and_never_votes(tmp_path: Path) -> None
 
 async def test_who_is_not_waiting_or_is_there_already_is_not_let_in(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
-        with pytest.raises(NotFound, match="no server 's9' waits"):
+        with pytest.raises(NotFound, match="no server 's9' is waiting"):
             await cluster.act("raft.add-peer", {"name": "s9"})
         with pytest.raises(Conflict, match="already"):
             await cluster.act("raft.add-peer", {"name": "s1"})

@@ -156,7 +156,7 @@ async def test_a_peer_that_asks_for_what_is_not_known_here_is_answered_and_named
         core = await cluster.leading()
         with pytest.raises(BadRequest, match="unknown act"):
             await cluster.session(core).act("of tomorrow", {})
-        line = next(x for x in capsys.readouterr().err.splitlines() if "does not know" in x)
+        line = next(x for x in capsys.readouterr().err.splitlines() if "does not support" in x)
         assert "its_version=" in line
         assert f"its_level={LEVEL}" in line
 
@@ -268,5 +268,5 @@ async def test_a_name_bound_to_a_key_is_refused_with_what_to_do(tmp_path: Path) 
     async with Cluster(tmp_path, size=1) as cluster:
         core = await cluster.leading()
         await core.node.own_write(BindNode(name="x", key_hash="1" * 64, role="client", address="127.0.0.1"))
-        with pytest.raises(Conflict, match=r"retry after that .* otherwise choose another name"):
+        with pytest.raises(Conflict, match=r"repeat it then .* else choose another node name"):
             await core.node.own_write(BindNode(name="x", key_hash="2" * 64, role="client", address="127.0.0.1"))

@@ -340,7 +340,7 @@ async def test_a_server_with_another_key_than_expected_leaves_no_unseen_exceptio
         core = cluster.cores["s1"]
         unseen: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda loop, about: unseen.append(about))
-        with pytest.raises(Denied, match="another key"):
+        with pytest.raises(Denied, match="a key that differs"):
             await dial("127.0.0.1", core.rpc_port, core._identity.client_context(), hello("peer"), key_hash="0" * 64)
         gc.collect()
         await asyncio.sleep(0)

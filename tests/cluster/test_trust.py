@@ -361,7 +361,7 @@ async def test_a_server_whose_founding_was_lost_refuses_its_data(tmp_path: Path)
         founding = tmp_path / "s1" / "server" / "bootstrap.json"
         kept = founding.read_bytes()
         founding.unlink()
-        with pytest.raises(UnusableData, match=r"bootstrap\.json: gone, .*server s1"):
+        with pytest.raises(UnusableData, match=r"bootstrap\.json: missing, .*server s1"):
             await started(settings(cluster, "s1"))
         founding.write_text("{")
         with pytest.raises(UnusableData, match="damaged"):
@@ -437,8 +437,8 @@ async def test_what_the_hello_says_must_be_what_the_certificate_says(tmp_path: P
         core = await cluster.leading()
         identity = enrolled(cluster, "c1")
         for about, message in (
-            ({"name": "s1"}, "certificate is that of 'c1'"),
-            ({"node_id": core._identity.node_id}, "certificate is that of 'c1'"),
+            ({"name": "s1"}, "certificate belongs to 'c1'"),
+            ({"node_id": core._identity.node_id}, "certificate belongs to 'c1'"),
             ({"name": 7}, "name is not a text"),
             ({"name": "x" * 65}, "name is not a text"),
             ({"serf_port": "x"}, "serf_port is not a port"),

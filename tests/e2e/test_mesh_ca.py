@@ -127,7 +127,7 @@ def test_an_external_root_is_tried_before_the_mesh_gets_it(agent: Agent, tmp_pat
     assert "create one with `rostra connect ca csr`" in ca(agent, "import", "-", given=outside.root_pem).err
     request, root = ca(agent, "csr").out, outside.root_pem
     for chain, told in (
-        ("nothing", "no chain"),
+        ("nothing", "expected a chain"),
         (outside.sign(request), "add the certificate of CN=corp-1"),
         (root + outside.sign(request), "put the intermediate first"),
         (outside.sign(request, days=1) + root, "needs a longer life"),

@@ -112,7 +112,7 @@ class Cluster:
                 if is_repeated and "is a server of this cluster already" in e.message:
                     return ()
                 if not re.search(
-                    rf"another change of the servers is on its way \((promoting|removing|adding {args.get('name')}\))",
+                    rf"another change of the servers is in progress \((promoting|removing|adding {args.get('name')}\))",
                     e.message,
                 ):
                     raise

@@ -31,10 +31,10 @@ NOW = 1_800_000_000
         ({"iat": NOW - 150 - 61}, "expired"),
         ({"iat": NOW - 150 - 59}, ""),
         ({"iat": NOW + 100, "nbf": NOW, "exp": NOW + 200}, "are the clocks right"),
-        ({"exp": "soon"}, "exp is no time"),
-        ({"exp": True}, "exp is no time"),
-        ({"exp": float("nan")}, "exp is no time"),
-        ({"exp": 1e300}, "exp is no time"),
+        ({"exp": "soon"}, "exp is not a time"),
+        ({"exp": True}, "exp is not a time"),
+        ({"exp": float("nan")}, "exp is not a time"),
+        ({"exp": 1e300}, "exp is not a time"),
     ],
 )
 def test_a_token_counts_in_its_time_alone(claims: dict[str, Any], why: str) -> None:

@@ -85,7 +85,7 @@ async def test_without_a_directory_nothing_is_kept_and_listeners_are_told() -> N
 
 async def test_a_file_that_cannot_be_read_or_written_is_named(tmp_path: Path) -> None:
     (tmp_path / FILE_NAME).write_text("[]")
-    with pytest.raises(BadRequest, match=f"{FILE_NAME}: it is no map of tokens by name; mend or remove it"):
+    with pytest.raises(BadRequest, match=f"{FILE_NAME}: it is not a map of tokens by name; fix or remove it"):
         Tokens(tmp_path)
     tokens = Tokens(tmp_path / "not-there")
     with pytest.raises(Internal, match="cannot keep the token in"):

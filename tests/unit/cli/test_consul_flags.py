@@ -136,7 +136,7 @@ def test_decode_prints_a_line_for_each_record(rostra_cli, snapshot):
     assert (first["Type"], set(first["Data"])) == ("SnapshotHeader", {"ID", "Size", "Index", "Term", "Version"})
     keys = {one["Data"]["Key"]: base64.b64decode(one["Data"]["Value"] or "") for one in records if one["Type"] == "KVS"}
     assert keys == {"app/a/1": b"\xff", "app/a/2": b"22", "app/b": b"", "other": b"x"}
-    snapshot.write_bytes(b"no snapshot")
+    snapshot.write_bytes(b"not a snapshot")
     assert rostra_cli("snapshot", "decode", str(snapshot))[:2] == (1, "")
 
 

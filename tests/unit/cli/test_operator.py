@@ -70,7 +70,7 @@ def test_of_two_that_wait_under_one_name_each_is_named_by_its_id(rostra_cli: Any
 
 def test_without_a_leader_the_list_names_the_flag_that_shows_it_all_the_same(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", RAFT, b"No cluster leader: use ?stale for this server's last known list", status=500)
-    assert rostra_cli("operator", "raft", "list-peers").err.endswith("what is known here) (try -stale)\n")
+    assert rostra_cli("operator", "raft", "list-peers").err.endswith("this server's last known list) (try -stale)\n")
 
 
 def test_a_server_is_removed_by_its_name(rostra_cli: Any, agent: Any) -> None:

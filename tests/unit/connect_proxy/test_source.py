@@ -296,7 +296,7 @@ def test_a_proxy_connects_only_where_its_agent_allows_it(mesh):
     assert len(refused) == 2
     refused.clear()
     found = with_addresses(snapshot, lambda host: host, refused.append)  # nobody may resolve it later
-    assert "metadata.example is no address" in refused
+    assert "metadata.example is not an IP address" in refused
     limited = dataclasses.replace(snapshot, targets=("10.0.0.0/8",))
     found = with_addresses(limited, lambda host: "10.0.0.3", refused.append)
     assert [e.address for e in found.upstreams[0].endpoints] == ["10.0.0.1", "10.0.0.3"]

@@ -184,7 +184,7 @@ async def test_who_follows_too_slowly_loses_lines_and_is_told_how_many(lines):
         for i in range(LINES_MAX + 5):
             log.get("x").info("line", n=i)
         assert (await following.take()).count(b"\n") == LINES_MAX
-        assert b"has missed lines: lines=5" in await following.take()
+        assert b"lines were dropped: lines=5" in await following.take()
 
 
 async def test_lines_of_a_thread_reach_who_follows(lines):

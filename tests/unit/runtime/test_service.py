@@ -116,7 +116,7 @@ async def test_kept_work_is_run_again_however_it_ends_and_the_same_end_is_said_o
     reasons = [line.partition("reason=")[2].partition(" in_s")[0] for line in said]
     assert reasons == [
         '"[Errno 24] Too many open files"',
-        '"it came to an end"',
+        '"it returned"',
         '"an operation that it awaited was cancelled"',
         '"a defect"',
     ]

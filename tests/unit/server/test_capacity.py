@@ -14,7 +14,7 @@ WELL = Use(2000, 65_536, 1 << 30, 8 << 30, busy=0.2, members=6000, members_max=1
     [
         ("open_files", "about 2064 of 2400 files", {"files_max": 2400}),
         ("memory", "7168 of 8192 MiB", {"memory_bytes": 7 << 30}),
-        ("processor", "85% of the one processor", {"busy": 0.85}),
+        ("processor", "85% of its one CPU core", {"busy": 0.85}),
         ("nodes", "14000 of 16384 nodes", {"members": 14_000}),
         ("watches_of_an_agent", "7000 of 8192 watches", {"streams": 7000}),
     ],

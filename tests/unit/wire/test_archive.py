@@ -86,11 +86,11 @@ def test_what_is_not_whole_or_has_more_is_refused() -> None:
         ({"meta.json": meta(level=LEVEL + 1, version="9.0")}, "by Rostra 9.0: use that version"),
         ({"meta.json": meta(version="9.0").replace(b"101", b"102")}, "by Rostra 9.0: use that version"),
         ({"meta.json": meta(at_index="7")}, "'at_index' must be"),
-        ({"meta.json": b"[" * 10_000}, "no snapshot"),
-        ({"meta.json": b"x" * 100_000}, "no snapshot"),
+        ({"meta.json": b"[" * 10_000}, "not a snapshot"),
+        ({"meta.json": b"x" * 100_000}, "not a snapshot"),
         ({"other": b""}, "'other' in the place of meta.json"),
         ({"meta.json": meta(), "state.bin": STATE + b"more"}, "two different sizes"),
-        ({"meta.json": meta()}, "no snapshot"),
+        ({"meta.json": meta()}, "not a snapshot"),
     ],
 )
 def test_what_somebody_made_up_is_refused_with_the_reason(files: dict[str, bytes], why: str) -> None:

@@ -41,7 +41,7 @@ def test_every_type_is_asked_and_documented() -> None:
     ("given", "problem"),
     [
         ({}, "Watch type must be specified"),
-        ({"type": "keys"}, "Unsupported watch type: keys; there are key, keyprefix"),
+        ({"type": "keys"}, "Unsupported watch type: keys; the types are key, keyprefix"),
         ({"type": "key"}, "Must specify a single key to watch"),
         ({"type": "service", "service": ""}, "Must specify a single service to watch"),
         (

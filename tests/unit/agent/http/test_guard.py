@@ -75,7 +75,7 @@ async def test_a_check_that_flaps_shows_its_score(api: Api) -> None:
     for path in ("/v1/health/checks/web", "/v1/internal/page/problems"):
         assert [(one["FlapScore"], one.get("Definition", {})) for one in (await api.get(path)).json] == [(5.5, {})]
     ((why,),) = [one["Why"] for one in (await api.get(PASSING + "&explain")).json["Candidates"]]
-    text = "check c flaps (score 5.5), and is held critical until it is calm: refused"
+    text = "check c flaps (score 5.5), and is held critical until it is stable: refused"
     assert why == {"Rule": "flapping", "Text": text}
 
 

@@ -105,7 +105,7 @@ def test_proxies_that_share_an_envoy_name_only_their_own_resources() -> None:
 
 def test_a_clouds_metadata_is_no_application() -> None:
     made = Compiler().compile(replace(SNAPSHOT, local=Address("169.254.169.254", 80)), traffic_of("connect-proxy"))
-    assert ("169.254" in str(made.resources), "credentials" in made.notes[0]) == (False, True)
+    assert ("169.254" in str(made.resources), "cloud metadata" in made.notes[0]) == (False, True)
 
 
 def test_a_header_cannot_ask_for_envoys_environment() -> None:

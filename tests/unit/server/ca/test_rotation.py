@@ -265,7 +265,7 @@ def test_an_intermediate_is_due_before_its_alarms_at_a_half_and_a_tenth(hours: i
     then_ms = world.now_ms + hours * HOUR
     told = status_of(world.ca, world.nodes, world.ca.secrets, then_ms)
     assert rotation.needs_intermediate(world.ca, then_ms) == is_due
-    assert sum("the intermediate ends" in alarm for alarm in told["Alarms"]) == alarms
+    assert sum("the intermediate expires" in alarm for alarm in told["Alarms"]) == alarms
     assert (told["Health"] == "critical") == (hours > 900)
 
 

@@ -355,7 +355,7 @@ def test_a_server_without_a_log_that_the_others_list_as_a_voter_waits_to_be_repl
     lost = {**let_in(one, C), "membership": dump_membership(Membership("old", "dc1", (A, C)))}
     assert one.answered(lost, C.key_hash) == Stored()
     remark = one.plan(0).remarks[0]
-    assert (remark.level, "its log is gone" in remark.event) == ("err", True)
+    assert (remark.level, "log is missing" in remark.event) == ("err", True)
     assert f"remove-peer -id={A.node_id}" in remark.fields["hint"]
     assert one.answered({"state": WAITING, "leader": ""}, C.key_hash) == Stored()  # it was removed
     assert "is waiting to be admitted" in one.plan(0).remarks[0].event
@@ -397,10 +397,10 @@ def test_a_server_that_holds_a_proposal_or_has_a_cluster_is_let_into_no_other():
 @pytest.mark.parametrize(
     ("other", "expect", "event"),
     [
-        (B, 3, "servers differ in bootstrap_expect"),
-        (replace(B, datacenter="dc2"), 2, "a server of another datacenter"),
-        (replace(B, name=A.name), 2, "two servers have the same name"),
-        (replace(B, address=A.address), 2, "two servers have the same address"),
+        (B, 3, "cannot bootstrap: servers differ in bootstrap_expect"),
+        (replace(B, datacenter="dc2"), 2, "ignoring a server of another datacenter"),
+        (replace(B, name=A.name), 2, "cannot bootstrap: two servers have the same name"),
+        (replace(B, address=A.address), 2, "cannot bootstrap: two servers have the same address"),
         (replace(B, node_id=A.node_id), 2, "another server has this server's identity"),
     ],
 )

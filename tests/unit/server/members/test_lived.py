@@ -140,7 +140,7 @@ def test_an_older_note_beside_the_key_shows_nothing_any_more(tmp_path: Path) -> 
 def test_each_part_that_the_notes_name_must_be_there(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
     assert "server: bootstrap.json and the log in it are gone" in refusal(directory, Stored(), has_log=False)
-    assert "server/bootstrap.json: gone" in refusal(directory, Stored())
+    assert "server/bootstrap.json: missing" in refusal(directory, Stored())
     assert "server/raft: its log is gone" in refusal(directory, has_log=False)
     assert directory.stored.committed is not None
     other = Membership("another", "dc1", directory.stored.committed.members)

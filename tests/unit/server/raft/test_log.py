@@ -385,7 +385,7 @@ async def test_a_follower_whose_disk_hangs_says_so_once_and_names_no_leader_that
     finally:
         release.set()
     await peer.hears("pre_vote")
-    lines = [line.split("raft: ")[1] for line in told.getvalue().splitlines() if "the disk" in line]
+    lines = [line.split("raft: ")[1] for line in told.getvalue().splitlines() if "log's disk" in line]
     assert [line.partition(":")[0] for line in lines] == [
         "the Raft log's disk is stalled",
         "the Raft log's disk responds again",

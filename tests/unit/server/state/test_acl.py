@@ -166,7 +166,7 @@ def test_a_token_whose_time_is_over_says_since_when(acls):
     of = rights(acls, wall=lambda: now)
     of(Caller("a1"))
     now = 7.0
-    with pytest.raises(Denied, match="ACL not found: the token with AccessorID 'a1' ended 2 s ago"):
+    with pytest.raises(Denied, match="ACL not found: the token with AccessorID 'a1' expired 2 s ago"):
         of(Caller("a1"))
     assert list(acls.store.tables.ends) == [(5_000, "a1")]
 
