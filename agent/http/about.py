@@ -41,7 +41,7 @@ _NO_DATE = "0001-01-01T00:00:00Z"
 
 
 async def self_(request: Request, agent: Agent) -> Response:
-    """What this agent is and how it is set up."""
+    """Returns this agent's configuration and member information."""
     config = agent.config
     is_server = config.server or config.dev
     known, places, leader, core = await asyncio.gather(
@@ -78,7 +78,7 @@ async def self_(request: Request, agent: Agent) -> Response:
 
 
 async def version(request: Request, agent: Agent) -> Response:
-    """The version of Consul whose API this is, and that of Rostra."""
+    """Returns the Consul version that the agent announces, and Rostra's version."""
     shown: dict[str, Any] = {"SHA": "", "BuildDate": _NO_DATE, "HumanVersion": _announced(agent)}
     shown["Rostra"] = __version__
     if not from_elsewhere(request.remote):  # for `rostra doctor`, which may have no token
@@ -88,7 +88,7 @@ async def version(request: Request, agent: Agent) -> Response:
 
 
 async def host(request: Request, agent: Agent) -> Response:
-    """The machine: memory, disk, kernel."""
+    """Returns information about the host: memory, disk and kernel."""
     return json_response(await asyncio.to_thread(describe, agent.config.data_dir or "/"))
 
 

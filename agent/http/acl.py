@@ -323,18 +323,18 @@ def uuid_in(request: Request, what: str) -> str:
 
 
 async def policies(request: Request, agent: Agent) -> Response:
-    """All policies, without their rules."""
+    """Lists the policies, without their rules."""
     rows = await rows_of(request, agent, Policies())
     return json_response([_policy_json(read_row(PolicyRow, row), is_listed=True) for row in rows.values()])
 
 
 async def policy(request: Request, agent: Agent) -> Response:
-    """One policy."""
+    """Reads a policy."""
     return _policy_shown(await row_of(request, agent, Policies, uuid_in(request, "policy")))
 
 
 async def policy_by_name(request: Request, agent: Agent) -> Response:
-    """One policy, by its name."""
+    """Reads a policy by its name."""
     return _policy_shown(
         await _named(request, agent, Policies, request.require("name", "Bad request: Missing policy Name"))
     )
@@ -347,7 +347,7 @@ def _policy_shown(row: Any) -> Response:
 
 
 async def set_policy(request: Request, agent: Agent) -> Response:
-    """Makes or replaces a policy. Rules that mean nothing are named in a warning."""
+    """Creates or replaces a policy. A warning names any rules that have no effect."""
     body = as_declared(request, _POLICY, "Policy")
     policy_id = _id(request, body["id"], "Policy")
     remarks, needs_new_parser = _check_rules(body["rules"])
@@ -365,7 +365,7 @@ async def set_policy(request: Request, agent: Agent) -> Response:
 
 
 async def delete_policy(request: Request, agent: Agent) -> Response:
-    """Removes a policy; who had it is named in a warning."""
+    """Deletes a policy. A warning names the tokens and roles that used it."""
     policy_id = uuid_in(request, "policy")
     tokens = await rows_of(request, agent, Tokens(linked_to=policy_id, limit=_REMARKS_MAX + 1))
     roles = await rows_of(request, agent, Roles(linked_to=policy_id, limit=_REMARKS_MAX + 1))
@@ -392,7 +392,7 @@ def _warning(response: Response, text: str) -> Response:
 
 
 async def roles(request: Request, agent: Agent) -> Response:
-    """All roles."""
+    """Lists the roles."""
     wanted = request.query.get("policy")
     rows = [read_row(RoleRow, row) for row in (await rows_of(request, agent, Roles(linked_to=wanted))).values()]
     known = await _for_list(request, agent, Policies, {one for row in rows for one in row.policies})
@@ -405,12 +405,12 @@ async def _for_list(request: Request, agent: Agent, of: Any, linked: set[str]) -
 
 
 async def role(request: Request, agent: Agent) -> Response:
-    """One role."""
+    """Reads a role."""
     return await _role_shown(request, agent, await row_of(request, agent, Roles, uuid_in(request, "role")))
 
 
 async def role_by_name(request: Request, agent: Agent) -> Response:
-    """One role, by its name."""
+    """Reads a role by its name."""
     return await _role_shown(
         request, agent, await _named(request, agent, Roles, request.require("name", "Bad request: Missing role Name"))
     )
@@ -424,7 +424,7 @@ async def _role_shown(request: Request, agent: Agent, row: Any) -> Response:
 
 
 async def set_role(request: Request, agent: Agent) -> Response:
-    """Makes or replaces a role."""
+    """Creates or replaces a role."""
     body = as_declared(request, _ROLE, "Role")
     role_id = _id(request, body["id"], "Role")
     given = {
@@ -439,7 +439,7 @@ async def set_role(request: Request, agent: Agent) -> Response:
 
 
 async def delete_role(request: Request, agent: Agent) -> Response:
-    """Removes a role; who had it is named in a warning."""
+    """Deletes a role. A warning names the tokens that used it."""
     role_id = uuid_in(request, "role")
     tokens = await rows_of(request, agent, Tokens(linked_to=role_id, limit=_REMARKS_MAX + 1))
     users = [f"token {row[0]}" for row in tokens.values() if role_id in read_row(TokenRow, row).roles]
@@ -450,7 +450,7 @@ async def delete_role(request: Request, agent: Agent) -> Response:
 
 
 async def tokens(request: Request, agent: Agent) -> Response:
-    """All tokens. With `acl.token_secrets = "sealed"`, `acl:write` also gets their secrets."""
+    """Lists the tokens. With `acl.token_secrets = "sealed"`, `acl:write` also gets their secrets."""
     policy_id, role_id = request.query.get("policy"), request.query.get("role")
     found = await rows_of(request, agent, Tokens(linked_to=policy_id or role_id))
     rows = [read_row(TokenRow, row) for row in found.values()]
@@ -489,7 +489,10 @@ async def _secrets(request: Request, agent: Agent, accessors: list[str]) -> dict
 
 
 async def token(request: Request, agent: Agent) -> Response:
-    """One token, by its AccessorID. Its secret is shown only with `acl.token_secrets = "sealed"`, to `acl:write`."""
+    """Reads a token by its AccessorID.
+
+    Its secret is shown only with `acl.token_secrets = "sealed"`, and only to `acl:write`.
+    """
     row = await row_of(request, agent, Tokens, uuid_in(request, "token"))
     if row is None:
         raise HttpError(403, _NOT_FOUND)
@@ -526,7 +529,7 @@ def _synthetic_policy(template: str, name: str, datacenters: Iterable[str] = ())
 
 
 async def own_token(request: Request, agent: Agent) -> Response:
-    """The token of the request itself, which needs no right."""
+    """Reads the request's own token. It needs no permission."""
     options = read_options(request, agent)
     until = time.monotonic() + options.wait_s
     while True:
@@ -568,7 +571,7 @@ async def token_shown(request: Request, agent: Agent, row: Any, secret: str, **m
 
 
 async def set_token(request: Request, agent: Agent) -> Response:
-    """Makes or changes a token. By default, only the response that creates it has its secret."""
+    """Creates or updates a token. By default, only the response that creates it contains its secret."""
     body = as_declared(request, _TOKEN, "Token")
     accessor = request.params.get("id", "").lower()
     if accessor and body["accessor_id"].lower() not in ("", accessor):
@@ -679,7 +682,7 @@ async def _accessor_of(agent: Agent, secret: str) -> str:
 
 
 async def clone_token(request: Request, agent: Agent) -> Response:
-    """Makes another token with the rights of this one, and a secret of its own."""
+    """Creates a token with the same permissions and a new secret."""
     row = await row_of(request, agent, Tokens, uuid_in(request, "token"))
     if row is None:
         raise HttpError(403, _NOT_FOUND)
@@ -696,7 +699,7 @@ async def clone_token(request: Request, agent: Agent) -> Response:
 
 
 async def delete_token(request: Request, agent: Agent) -> Response:
-    """Removes a token: from then on its secret is unknown."""
+    """Deletes a token. Its secret stops working immediately."""
     accessor = request.require("id", "Bad request: Missing token ID")
     # Earlier versions accepted any text as an AccessorID, and such tokens must stay revocable.
     if len(accessor) != 36 and await row_of(request, agent, Tokens, accessor.lower()) is None:
@@ -705,7 +708,7 @@ async def delete_token(request: Request, agent: Agent) -> Response:
 
 
 async def bootstrap(request: Request, agent: Agent) -> Response:
-    """Makes the first token that may do everything, once."""
+    """Creates the initial management token. It works only once."""
     secret = read_body(request, Table(fields(Type.TEXT, "bootstrap_secret")), empty=True)["bootstrap_secret"]
     _check_chosen_ids("", secret)
     command = BootstrapAcls(str(uuid.uuid4()), secret or str(uuid.uuid4()))
@@ -717,7 +720,7 @@ async def bootstrap(request: Request, agent: Agent) -> Response:
 
 
 async def authorize(request: Request, agent: Agent) -> Response:
-    """Which of these questions the caller's rights answer with yes: `[{"Resource", "Access", "Segment"}]`."""
+    """Reports which of the listed permissions the caller has. The body is `[{"Resource", "Access", "Segment"}]`."""
     asked = load_json(request.body)
     if not isinstance(asked, list) or len(asked) > _QUESTIONS_MAX:
         raise BadRequest(f"Bad request: Failed to decode request body: a list of at most {_QUESTIONS_MAX} questions")
@@ -734,13 +737,19 @@ async def authorize(request: Request, agent: Agent) -> Response:
 
 
 async def explain(request: Request, agent: Agent) -> Response:
-    """Whether a token may do something, and each rule that speaks of it. Better: Consul only says whether."""
+    """Reports whether a token has a permission, and lists every rule that applies.
+
+    Better: Consul reports only the result.
+    """
     asked = {name: request.query.get(name) for name in ("accessor", "resource", "verb", "name")}
     return json_response(await agent.servers.act("acl.explain", asked, caller=request.caller))
 
 
 async def who_can(request: Request, agent: Agent) -> Response:
-    """The tokens and roles that may do something, and why. Better: Consul does not know."""
+    """Lists the tokens and roles that have a permission, and the rules that grant it.
+
+    Better: Consul has no equivalent.
+    """
     asked = {name: request.query.get(name) for name in ("resource", "verb", "name")}
     found = await agent.servers.act("acl.who-can", asked, caller=request.caller, timeout_s=30.0)
     tokens = [{"AccessorID": i, "Description": text, "Source": source} for i, text, source in found["tokens"]]
@@ -749,12 +758,12 @@ async def who_can(request: Request, agent: Agent) -> Response:
 
 
 async def templates(request: Request, agent: Agent) -> Response:
-    """All templated policies."""
+    """Lists the templated policies."""
     return json_response({name: _template_json(name) for name in TEMPLATES})
 
 
 async def template(request: Request, agent: Agent) -> Response:
-    """One templated policy."""
+    """Reads a templated policy."""
     name = request.params["name"]
     if name not in TEMPLATES:
         raise HttpError(404, f'Invalid templated policy Name: "{name}"')
@@ -762,7 +771,7 @@ async def template(request: Request, agent: Agent) -> Response:
 
 
 async def preview_template(request: Request, agent: Agent) -> Response:
-    """The policy that a templated policy gives with the `Name` in the body."""
+    """Renders a templated policy with the `Name` in the body."""
     template_name = request.params["name"]
     name = read_body(request, Table(fields(Type.TEXT, "name")), empty=True)["name"]
     if why := problem(template_name, name):
@@ -776,7 +785,7 @@ def _template_json(name: str) -> Json:
 
 
 async def replication(request: Request, agent: Agent) -> Response:
-    """There is one datacenter, so nothing is replicated."""
+    """Reports that ACL replication is disabled, because there is only one datacenter."""
     never = "0001-01-01T00:00:00Z"
     counts = dict.fromkeys(("ReplicatedIndex", "ReplicatedRoleIndex", "ReplicatedTokenIndex"), 0)
     shown = {"Enabled": False, "Running": False, "SourceDatacenter": "", "ReplicationType": "", **counts}
@@ -784,7 +793,7 @@ async def replication(request: Request, agent: Agent) -> Response:
 
 
 async def former(request: Request, agent: Agent) -> Response:
-    """410: tokens of Consul before 1.4 are not known here."""
+    """Always 410: legacy tokens from before Consul 1.4 are not supported."""
     raise HttpError(410, "ACL tokens of Consul before 1.4 are not supported: use /v1/acl/token and /v1/acl/policy")
 
 

@@ -54,10 +54,10 @@ _HEALTH_STATUS = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
 
 
 async def register_service(request: Request, agent: Agent) -> Response:
-    """Registers a service with this agent, which runs its checks. Fields are those of a definition.
+    """Registers a service with this agent, which runs its checks. The body is a service definition.
 
-    Better: answers when the catalog has it, or says in `X-Rostra-Synced` and `X-Rostra-Sync-Error` why not. With
-    `?create-token`, `X-Rostra-Token` has `created` or `kept`, and the token's AccessorID.
+    Better: it responds when the catalog has the service, or gives the reason in `X-Rostra-Synced` and
+    `X-Rostra-Sync-Error`. With `?create-token`, `X-Rostra-Token` has `created` or `kept`, and the token's AccessorID.
     """
     definition, headers = _service_in(request, agent), {}
     replace = request.query.flag("replace-existing-checks")
@@ -79,7 +79,10 @@ async def register_service(request: Request, agent: Agent) -> Response:
 
 
 async def preview_service(request: Request, agent: Agent) -> Response:
-    """What registering a service so would change, or why it is refused; nothing is done. Better: Consul cannot say."""
+    """Reports what this registration would change, or why it would be refused. It changes nothing.
+
+    Better: Consul has no equivalent.
+    """
     definition, replace = _service_in(request, agent), request.query.flag("replace-existing-checks")
     preview = partial(agent.local.preview_service, definition, replace_existing_checks=replace, can=request.can)
     changes = await _changed(preview(token=request.own_token))
@@ -107,7 +110,7 @@ def _service_in(request: Request, agent: Agent) -> Json:
 
 
 async def deregister_service(request: Request, agent: Agent) -> Response:
-    """Removes a service of this agent, and its checks."""
+    """Deregisters a service and its checks from this agent."""
     service_id = request.params["id"]
     if not service_id:
         raise HttpError(500, "ServiceID missing")
@@ -125,7 +128,7 @@ async def register_check(request: Request, agent: Agent) -> Response:
 
 
 async def deregister_check(request: Request, agent: Agent) -> Response:
-    """Removes a check of this agent."""
+    """Deregisters a check from this agent."""
     check_id = request.params["id"]
     if not check_id:
         raise HttpError(500, "CheckID missing")
@@ -136,7 +139,7 @@ async def deregister_check(request: Request, agent: Agent) -> Response:
 
 
 async def report_check(status: str, request: Request, agent: Agent) -> Response:
-    """Sets the status of a TTL check, whose time begins anew."""
+    """Sets the status of a TTL check and resets its TTL."""
     return await _set_ttl(agent, request.params["id"], status, request.query.get("note"))
 
 
@@ -144,7 +147,7 @@ _UPDATE = Table(fields(Type.TEXT, "status output"))
 
 
 async def update_check(request: Request, agent: Agent) -> Response:
-    """Sets `Status` and `Output` of a TTL check, whose time begins anew."""
+    """Sets the `Status` and `Output` of a TTL check and resets its TTL."""
     body = read_body(request, _UPDATE)
     status = body["status"]
     if status not in STATUSES:
@@ -161,7 +164,7 @@ async def _set_ttl(agent: Agent, check_id: str, status: str, output: str) -> Res
 
 
 async def service_maintenance(request: Request, agent: Agent) -> Response:
-    """Takes a service out of health queries and DNS, or lets it in again."""
+    """Enables or disables maintenance mode, which removes the service from health queries and DNS."""
     service_id = request.require("id", "Missing service ID")
     enable = _enable(request)
     await agent.local.service_maintenance(service_id, enable, request.query.get("reason"), token=request.own_token)
@@ -169,7 +172,7 @@ async def service_maintenance(request: Request, agent: Agent) -> Response:
 
 
 async def node_maintenance(request: Request, agent: Agent) -> Response:
-    """Takes the node with all its services out of health queries and DNS, or lets it in again."""
+    """Enables or disables maintenance mode, which removes the node's services from health queries and DNS."""
     await agent.local.node_maintenance(_enable(request), request.query.get("reason"), token=request.own_token)
     return await settled(agent, "")
 
@@ -211,7 +214,7 @@ def _service_of(agent: Agent, check_id: str) -> str:
 
 
 async def services(request: Request, agent: Agent) -> Response:
-    """The services of this agent, by id."""
+    """Lists this agent's services by ID."""
     local, is_meant = agent.local, meant(request, SERVICE_FIELDS)
     rows = (local.services[i].row for i in sorted(local.services))
     shown = {row.id: service_json(row, agent.datacenter) for row in rows if request.can.service_read(row.name)}
@@ -220,7 +223,7 @@ async def services(request: Request, agent: Agent) -> Response:
 
 
 async def service(request: Request, agent: Agent) -> Response:
-    """One service, a proxy with its central defaults; with `?hash=` it waits for another hash than that."""
+    """Reads a local service. A proxy includes its central defaults. With `?hash=`, it waits for a change."""
     changed = asyncio.Event()
     watched = Watched(agent.results, changed.set, token=request.token)
 
@@ -259,7 +262,7 @@ async def service(request: Request, agent: Agent) -> Response:
 
 
 async def checks(request: Request, agent: Agent) -> Response:
-    """The checks of this agent, by id."""
+    """Lists this agent's checks by ID."""
     local, is_meant = agent.local, meant(request, CHECK_FIELDS)
     now = asyncio.get_running_loop().time()
     rows = (local.checks[i].shown(now) for i in sorted(local.checks))
@@ -274,7 +277,7 @@ async def checks(request: Request, agent: Agent) -> Response:
 
 
 async def health_by_id(request: Request, agent: Agent) -> Response:
-    """The health of a service of this agent, also as its status: 200, 429 for a warning, 503, or 404."""
+    """Returns the health of a local service, with the status 200 (passing), 429 (warning), 503 or 404."""
     local = agent.local
     service_id = request.params["id"]
     if not service_id:
@@ -290,7 +293,7 @@ async def health_by_id(request: Request, agent: Agent) -> Response:
 
 
 async def health_by_name(request: Request, agent: Agent) -> Response:
-    """The health of all services of this agent that have this name: the worst counts."""
+    """Returns the health of all local services with this name. The worst health sets the HTTP status."""
     local = agent.local
     name = request.params["name"]
     if not name:

@@ -16,10 +16,10 @@ LIMIT = 100
 
 
 async def audit(request: Request, agent: Agent) -> Response:
-    """Entries of the log, a JSON object a line, oldest first: the last `limit` (100; 0 is all) that fit. Values of keys
-    and secrets are in none. Each line is bound to those before, and the last one is signed.
+    """Returns the last `limit` matching entries of the audit log (default 100; 0 for all), as JSON lines, oldest first.
 
-    `name`: part of what it was done on. `verify`: whether each kept part of the log is as it was written, instead.
+    Entries never contain KV values or secrets. They form a hash chain whose last line is signed. `name` matches part of
+    the changed object's name. `verify` instead reports whether each retained part of the log is unmodified.
     """
     limit = request.query.get("limit") or str(LIMIT)
     if not limit.isdecimal() or len(limit) > 9:

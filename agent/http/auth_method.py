@@ -68,14 +68,14 @@ def _method_json(row: MethodRow, *, is_listed: bool = False) -> Json:
 
 
 async def methods(request: Request, agent: Agent) -> Response:
-    """All auth methods, without their configurations."""
+    """Lists the auth methods, without their configurations."""
     rows = [read_row(MethodRow, row) for row in (await rows_of(request, agent, Methods())).values()]
     shown = [_method_json(row, is_listed=True) for row in rows]
     return json_response([{k: v for k, v in one.items() if k not in ("MaxTokenTTL", "TokenLocality")} for one in shown])
 
 
 async def method(request: Request, agent: Agent) -> Response:
-    """One auth method. Its client secret is not shown."""
+    """Reads an auth method, without its client secret."""
     return await _show_method(request, agent, request.require("name", _MISSING_NAME))
 
 
@@ -87,7 +87,7 @@ async def _show_method(request: Request, agent: Agent, name: str) -> Response:
 
 
 async def set_method(request: Request, agent: Agent) -> Response:
-    """Makes or replaces an auth method, once its keys could be had."""
+    """Creates or replaces an auth method, after checking that its keys can be fetched."""
     body = as_declared(request, _METHOD, "AuthMethod")
     name = request.params.get("name") or body["name"]
     if body["name"] not in ("", name):
@@ -120,7 +120,7 @@ async def set_method(request: Request, agent: Agent) -> Response:
 
 
 async def delete_method(request: Request, agent: Agent) -> Response:
-    """Removes an auth method, its binding rules, and all tokens of its logins."""
+    """Deletes an auth method, its binding rules, and all tokens created by its logins."""
     return deleted(await write(agent.servers, DeleteMethod(request.require("name", _MISSING_NAME)), request.caller))
 
 
@@ -142,14 +142,14 @@ def _binding_json(row: BindingRow) -> Json:
 
 
 async def bindings(request: Request, agent: Agent) -> Response:
-    """All binding rules."""
+    """Lists the binding rules."""
     rows = [read_row(BindingRow, row) for row in (await rows_of(request, agent, Bindings())).values()]
     wanted = request.query.get("authmethod")
     return json_response([_binding_json(row) for row in rows if not wanted or row.method == wanted])
 
 
 async def binding(request: Request, agent: Agent) -> Response:
-    """One binding rule."""
+    """Reads a binding rule."""
     return await _show_binding(request, agent, uuid_in(request, "binding rule"))
 
 
@@ -161,7 +161,7 @@ async def _show_binding(request: Request, agent: Agent, binding_id: str) -> Resp
 
 
 async def set_binding(request: Request, agent: Agent) -> Response:
-    """Makes or replaces a binding rule: what a login gets whose token `Selector` fits."""
+    """Creates or replaces a binding rule, which grants permissions to logins that match its `Selector`."""
     body = as_declared(request, _BINDING, "BindingRule")
     wanted = request.params.get("id", "")
     if body["id"] not in ("", wanted):
@@ -184,7 +184,7 @@ async def set_binding(request: Request, agent: Agent) -> Response:
 
 
 async def delete_binding(request: Request, agent: Agent) -> Response:
-    """Removes a binding rule. Tokens that it has given stay until they end."""
+    """Deletes a binding rule. Tokens that were issued through it stay valid until they expire."""
     return deleted(await write(agent.servers, DeleteBinding(uuid_in(request, "binding rule")), request.caller))
 
 
@@ -200,9 +200,9 @@ def _asked(request: Request, table: Table) -> Json:
 
 
 async def login(request: Request, agent: Agent) -> Response:
-    """Makes a token for what an identity provider has signed, with the rights that the binding rules say.
+    """Exchanges a JWT from an identity provider for a token, with the permissions that the binding rules grant.
 
-    A token of before, which may have ended, does not count.
+    A token sent with the request is ignored, because it may have expired.
     """
     body = _asked(request, _LOGIN)
     asked = {"method": body["auth_method"], "bearer": body["bearer_token"], "meta": dict(body["meta"] or {})}
@@ -211,7 +211,7 @@ async def login(request: Request, agent: Agent) -> Response:
 
 
 async def logout(request: Request, agent: Agent) -> Response:
-    """Removes the token of the request itself, which a login has made."""
+    """Deletes the request's own token, which must have been created by a login."""
     if not request.own_token:  # the agent's is not the caller's to end
         raise HttpError(403, "Permission denied")
     await agent.servers.act("acl.logout", {}, caller=request.caller)
@@ -219,7 +219,7 @@ async def logout(request: Request, agent: Agent) -> Response:
 
 
 async def auth_url(request: Request, agent: Agent) -> Response:
-    """Where a browser goes to log in."""
+    """Returns the identity provider's URL at which a browser starts an OIDC login."""
     body = _asked(request, _AUTH_URL)
     asked = {"method": body["auth_method"], "redirect": body["redirect_uri"], "nonce": body["client_nonce"]}
     asked["meta"] = dict(body["meta"] or {})
@@ -227,7 +227,7 @@ async def auth_url(request: Request, agent: Agent) -> Response:
 
 
 async def callback(request: Request, agent: Agent) -> Response:
-    """Makes a token for what the browser came back with."""
+    """Completes an OIDC login: exchanges the authorization code for a token."""
     body = _asked(request, _CALLBACK)
     asked = {"method": body["auth_method"], "nonce": body["client_nonce"]}
     asked |= {"state": body["state"], "code": body["code"]}

@@ -95,14 +95,14 @@ _BEHIND = Shape(lambda key, row: row, dump=lambda key, shown: b"\n".join(map(dum
 
 
 async def nodes(request: Request, agent: Agent) -> Response:
-    """All nodes."""
+    """Lists the nodes."""
     metas = request.query.all("node-meta")
     view = _NODE.view(*metas, rules=(NodeWith(pairs(metas)),)) if metas else _NODE.all
     return await answer(request, agent, Nodes(), view)
 
 
 async def services(request: Request, agent: Agent) -> Response:
-    """The names of all services, each with the tags that its instances have.
+    """Lists the names of all services, with the tags of their instances.
 
     `filter` selects instances by the fields of `/v1/catalog/service`.
     """
@@ -151,12 +151,12 @@ async def _filtered_services(request: Request, agent: Agent, metas: list[str]) -
 
 
 async def service(request: Request, agent: Agent) -> Response:
-    """The instances of a service, each with its node, whatever their health."""
+    """Lists the instances of a service with their nodes, regardless of health."""
     return await _answer_instances(ServiceInstances, request, agent)
 
 
 async def connect(request: Request, agent: Agent) -> Response:
-    """What accepts connections of the mesh for a service, whatever its health."""
+    """Lists the sidecars and native instances that accept mesh connections for a service, regardless of health."""
     return await _answer_instances(ConnectInstances, request, agent)
 
 
@@ -174,12 +174,12 @@ def _instances(tags: tuple[str, ...], metas: tuple[str, ...]) -> Rendering:
 
 
 async def node(request: Request, agent: Agent) -> Response:
-    """A node and its services, by id."""
+    """Returns a node and its services, by ID."""
     return await answer(request, agent, NodeServices(request.require("node", "Missing node name")), _ON_NODE.all)
 
 
 async def node_services(request: Request, agent: Agent) -> Response:
-    """A node and its services, as a list."""
+    """Returns a node and its services, as a list."""
     view = _ON_NODE_LIST.all
     if request.query.get("filter"):  # which may leave none, and that is an empty list
         view = _ON_NODE_LIST.view("filter", join=partial(_join_node_list, nothing=b"[]"))
@@ -188,12 +188,12 @@ async def node_services(request: Request, agent: Agent) -> Response:
 
 
 async def gateway_services(request: Request, agent: Agent) -> Response:
-    """The services behind a gateway. A wildcard is shown as `*`."""
+    """Lists the services behind a gateway. A wildcard is shown as `*`."""
     return await answer(request, agent, GatewayServices(request.require("gateway", "Missing gateway name")), _BEHIND)
 
 
 async def datacenters(request: Request, agent: Agent) -> Response:
-    """The datacenters, of which there is one."""
+    """Lists the datacenters. There is always exactly one."""
     return json_response([agent.datacenter])
 
 
@@ -250,9 +250,9 @@ _DEREGISTRATION = Table(
 
 
 async def register(request: Request, agent: Agent) -> Response:
-    """Registers a node, and with it a service and checks, from outside: no agent looks after them.
+    """Registers a node, and optionally a service and checks, directly in the catalog. No agent maintains them.
 
-    Better: refuses what would break readers, and a node keeps its ID where none is given.
+    Better: it rejects invalid values that would break clients, and a node keeps its ID if the request has none.
     """
     body = read_body(request, _REGISTRATION)
     node_name, service = _node_of(body, agent), body["service"]
@@ -285,7 +285,7 @@ async def register(request: Request, agent: Agent) -> Response:
 
 
 async def deregister(request: Request, agent: Agent) -> Response:
-    """Removes a check, a service, or a node with all that is on it."""
+    """Deregisters a check, a service, or a node with all its services and checks."""
     body = read_body(request, _DEREGISTRATION)
     command = Deregister(_node_of(body, agent), body["service_id"] or None, body["check_id"] or None)
     await write(agent.servers, command, request.caller)

@@ -10,9 +10,9 @@ from rostra.runtime.wall import show_time
 
 
 async def status(request: Request, agent: Agent) -> Response:
-    """Which CA issues the nodes' certificates, and for whom a change of it waits.
+    """Reports which CA issues the nodes' certificates, and which nodes a rotation is waiting for.
 
-    Better: Consul's agents get theirs from files or from the servers' mesh CA, and nobody can say who has one.
+    Better: Consul's agents get their certificates from files or from the mesh CA, and Consul does not track them.
     """
     found = await agent.servers.act("cluster-ca.status", {}, caller=request.caller)
     return json_response(
@@ -31,19 +31,19 @@ async def status(request: Request, agent: Agent) -> Response:
 
 
 async def rotate(request: Request, agent: Agent) -> Response:
-    """Begins to exchange the CA. It goes on by itself, see `GET`."""
+    """Starts a rotation of the cluster CA, which then continues automatically. `GET` shows its progress."""
     await agent.servers.act("cluster-ca.rotate", {}, caller=request.caller, once=True)
     return json_response(True)
 
 
 async def drop_secret(request: Request, agent: Agent) -> Response:
-    """From now on `encrypt` lets no node in: only join tokens do."""
+    """Stops admitting nodes with `encrypt`, so that only join tokens work."""
     await agent.servers.act("cluster-ca.trust-secret", {"trusts": False}, caller=request.caller)
     return json_response(True)
 
 
 async def take_secret(request: Request, agent: Agent) -> Response:
-    """`encrypt` lets nodes in again."""
+    """Admits nodes with `encrypt` again."""
     await agent.servers.act("cluster-ca.trust-secret", {"trusts": True}, caller=request.caller)
     return json_response(True)
 

@@ -107,7 +107,7 @@ def _entries_of(kind: str) -> Shape:
 
 
 async def read(request: Request, agent: Agent) -> Response:
-    """With `KIND` all entries of that kind, with `KIND/NAME` one."""
+    """Lists the entries of `KIND`, or reads the entry `KIND/NAME`."""
     kind, _, name = request.params["entry"].partition("/")
     try:
         query = ConfigEntries(kind_named(kind).name, name)
@@ -128,9 +128,9 @@ async def read(request: Request, agent: Agent) -> Response:
 
 
 async def put(request: Request, agent: Agent) -> Response:
-    """Makes or replaces an entry, see [config-entries.md](config-entries.md).
+    """Creates or replaces a [configuration entry](config-entries.md).
 
-    Better: a refusal has all faults, each with its path; `X-Rostra-Warnings` says what is probably not meant.
+    Better: a rejection lists all errors with their field paths, and `X-Rostra-Warnings` reports likely mistakes.
     """
     entry, faults = await entry_in(request, _body(request))
     _refuse(faults)
@@ -139,7 +139,7 @@ async def put(request: Request, agent: Agent) -> Response:
 
 
 async def delete(request: Request, agent: Agent) -> Response:
-    """Deletes `KIND/NAME`, unless another entry needs it."""
+    """Deletes `KIND/NAME`, unless another entry depends on it."""
     named = request.params["entry"]
     kind, _, name = named.partition("/")
     if not name:
@@ -157,9 +157,10 @@ _BESIDE_WRITES = Block(
 
 
 async def apply(request: Request, agent: Agent) -> Response:
-    """Writes the entries of `Write` and deletes each `KIND/NAME` of `Delete`, where those of `CAS` have that index.
+    """Writes the entries in `Write` and deletes each `KIND/NAME` in `Delete`, if the entries in `CAS` have the given
+    indexes.
 
-    Better: one transaction, in any order. Consul takes entries one by one, and only in the order of their needs.
+    Better: it is one transaction, in any order. Consul accepts entries one at a time, in dependency order.
     """
     command = await changes_in(request)
     check_arguments(encode_value(command)[1])  # a server ends the session of an agent that sends far too much
@@ -181,7 +182,10 @@ async def changes_in(request: Request) -> ChangeEntries:
 
 
 async def schema(request: Request, agent: Agent) -> Response:
-    """The JSON Schema of a kind of entries; without a kind, their names. Better: Consul has none."""
+    """Returns the JSON Schema of a kind of entry. Without a kind, it lists the kinds.
+
+    Better: Consul has no equivalent.
+    """
     kind = request.params["kind"]
     return json_response(entries.schema(kind_named(kind)) if kind else list(KINDS))
 
@@ -330,9 +334,9 @@ def _chain_json(service: str, chain: Json, find: entries.Find, options: Options)
 
 
 async def chain(request: Request, agent: Agent) -> Response:
-    """What routers, splitters and resolvers make of a service. A body may override protocol, timeout and gateway.
+    """Returns a service's compiled routers, splitters and resolvers. A body may override protocol, timeout and gateway.
 
-    Better: `?explain` says for each node which entry made it so.
+    Better: `?explain` names the entry behind each node of the chain.
     """
     service = request.require("service", "Bad request: Missing chain name")
     overrides = _read(request, _OVERRIDES, _body(request)) if request.method == "POST" else {}

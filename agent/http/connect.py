@@ -59,14 +59,14 @@ _ROOT_PEM = Shape(
 
 
 async def roots(request: Request, agent: Agent) -> Response:
-    """The certificates of the mesh's CA, which proxies trust; with `?pem` as one chain."""
+    """Returns the mesh CA certificates that proxies trust. With `?pem`, it returns them as one PEM chain."""
     if request.query.flag("pem"):
         return await answer(request, agent, Roots(), _ROOT_PEM.all, content_type="application/pem-certificate-chain")
     return await _answer_roots(request, agent)
 
 
 async def agent_roots(request: Request, agent: Agent) -> Response:
-    """The roots as this host knows them: proxies poll it, so it never leaves the host once it is warm."""
+    """Returns the mesh CA's roots from this agent's cache, so that polling proxies put no load on the servers."""
     return await _answer_roots(request, agent, always_cached=True)
 
 
@@ -110,7 +110,7 @@ _CONFIG = Shape(_show_config, join=lambda parts: parts[0] if parts else dump_jso
 
 
 async def ca_configuration(request: Request, agent: Agent) -> Response:
-    """How the mesh's CA is set up."""
+    """Returns the configuration of the mesh CA."""
     return await answer(request, agent, CaConfig(), _CONFIG)
 
 
@@ -137,14 +137,14 @@ _RANKED = Shape(
 
 
 async def list_intentions(request: Request, agent: Agent) -> Response:
-    """All intentions, the strongest first."""
+    """Lists the intentions, highest precedence first."""
     return await answer(request, agent, Intentions(), _RANKED.all)
 
 
 async def create(request: Request, agent: Agent) -> Response:
-    """Makes an intention: whether one service may connect to another.
+    """Creates an intention, which allows or denies connections from one service to another.
 
-    Better: a deny ends open connections, too.
+    Better: a deny also closes open connections.
     """
     try:
         given, named = await _parse(request)
@@ -157,7 +157,7 @@ async def create(request: Request, agent: Agent) -> Response:
 
 
 async def read_by_id(request: Request, agent: Agent) -> Response:
-    """One intention, by the ID that older clients know."""
+    """Reads an intention by its ID, as older clients do."""
     wanted = request.params["intention"]
     if len(wanted) != 36:
         raise BadRequest("Bad request: failed intention lookup: index error: UUID must be 36 characters")
@@ -169,7 +169,7 @@ async def read_by_id(request: Request, agent: Agent) -> Response:
 
 
 async def update_by_id(request: Request, agent: Agent) -> Response:
-    """Changes an intention, or the services that it is about."""
+    """Updates an intention by its ID, including its source or destination."""
     wanted = _intention_id(request)
     try:
         given, _ = await _parse(request)
@@ -192,7 +192,7 @@ async def delete_by_id(request: Request, agent: Agent) -> Response:
 
 
 async def read_exact(request: Request, agent: Agent) -> Response:
-    """The intention about these two services and no others."""
+    """Reads the intention with exactly this source and destination."""
     source, destination = _pair(request)
     pair = (source.lower(), destination.lower())
     view = _RANKED.view(
@@ -208,7 +208,7 @@ async def read_exact(request: Request, agent: Agent) -> Response:
 
 
 async def put_exact(request: Request, agent: Agent) -> Response:
-    """Makes or replaces the intention about these two services."""
+    """Creates or replaces the intention with this source and destination."""
     pair = _pair(request)
     try:
         given, _ = await _parse(request)
@@ -232,7 +232,7 @@ async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict
 
 
 async def delete_exact(request: Request, agent: Agent) -> Response:
-    """Deletes the intention about these two services."""
+    """Deletes the intention with exactly this source and destination."""
     pair = _pair(request)
     there = await _of_pair(request, agent, pair)
     return await _delete(request, agent, [(row.source, row.destination) for row in there] or [pair])
@@ -259,7 +259,7 @@ async def _delete(request: Request, agent: Agent, pairs: list[tuple[str, str]]) 
 
 
 async def match(request: Request, agent: Agent) -> Response:
-    """Per name, the intentions that can decide about it, the strongest first."""
+    """Lists the intentions that can apply to each name, highest precedence first."""
     query = request.query
     by = query.get("by")
     if not query.has("by"):
@@ -301,7 +301,7 @@ def _matched(names: list[str], by: str) -> Rendering:
 
 
 async def check(request: Request, agent: Agent) -> Response:
-    """Whether one service may connect to another."""
+    """Reports whether one service may connect to another."""
     source, destination = _pair(request)
     source_type = request.query.get("source-type", "consul") or "consul"
     if source_type != "consul":

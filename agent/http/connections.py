@@ -22,12 +22,17 @@ _Hosts = Iterable[tuple[str, Host | None]]
 
 
 async def read(request: Request, agent: Agent) -> Response:
-    """The open connections of the built-in proxies of all hosts, or of one `host`. Better: Consul cannot say."""
+    """Lists the open connections of the built-in proxies on all hosts, or on one `host`.
+
+    Better: Consul has no equivalent.
+    """
     return await _ask(request, agent, request.can.service_read, ends=False)
 
 
 async def end(request: Request, agent: Agent) -> Response:
-    """Ends those of a `source`, a `destination` or both, at the proxies whose services the caller may write."""
+    """Closes the connections of a `source`, a `destination` or both, at the proxies whose services the caller may
+    write.
+    """
     if not request.query.get("source") and not request.query.get("destination"):
         raise BadRequest(
             "specify the connections to close with ?source=, ?destination= or both; * matches every service"

@@ -31,21 +31,21 @@ _COORDINATES = Shape(lambda key, row: coordinate_json(row))
 
 
 async def nodes(request: Request, agent: Agent) -> Response:
-    """Where all nodes lie, in a space in which distances are round-trip times."""
+    """Lists the network coordinates of all nodes. Their distances estimate round-trip times."""
     segment = request.query.get("segment")  # there are none, so whoever asks for one gets nothing
     view = _COORDINATES.view("segment", keep=lambda key, row: False) if segment else _COORDINATES.all
     return await answer(request, agent, Coordinates(), view)
 
 
 async def node(request: Request, agent: Agent) -> Response:
-    """Where one node lies."""
+    """Returns the network coordinate of a node."""
     wanted = "" if request.query.get("segment") else request.params["node"].lower()
     view = _COORDINATES.view(wanted, keep=lambda key, row: key == wanted)
     return await answer(request, agent, Coordinates(), view, missing_is_404=True)
 
 
 async def datacenters(request: Request, agent: Agent) -> Response:
-    """Where the servers lie, which are what other datacenters would measure."""
+    """Returns the network coordinates of the servers."""
     servers = await agent.results.fetch(ServiceInstances("consul"), token=request.token)
     names = {node_of(key).lower() for key in servers.keys}
     known = await agent.results.fetch(Coordinates(), token=request.token)
@@ -58,7 +58,7 @@ _UPDATE = Table(fields(Type.TEXT, "datacenter node"), fields(Type.UNREAD, "segme
 
 
 async def update(request: Request, agent: Agent) -> Response:
-    """Says where a node lies: for tools that measure by themselves, as agents do. It is seen some seconds later."""
+    """Sets a node's network coordinate, for tools that measure it. The change appears after a few seconds."""
     body = read_body(request, _UPDATE)
     if body["datacenter"] not in ("", agent.datacenter):
         raise HttpError(500, "No path to datacenter")

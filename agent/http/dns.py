@@ -50,9 +50,9 @@ _MEANINGS = {
 
 
 async def explain(request: Request, agent: Agent) -> Response:
-    """What the agent's DNS answers to a name, and why an instance is in the answer or not.
+    """Returns the agent's DNS response for a name, and why each instance is included or excluded.
 
-    Better: Consul has no such answer.
+    Better: Consul has no equivalent.
     """
     text = request.require("name", "Missing name").lower().rstrip(".")
     return json_response(await _explained(agent, text, request.query.get("type") or "A", request.token))

@@ -23,7 +23,10 @@ _LEVELS = ("info", "warning", "error", "critical", "off", "debug", "trace")
 
 
 async def proxies(request: Request, agent: Agent) -> Response:
-    """The sidecars and gateways of this host: who serves them, and what Envoy refuses. Better: Consul cannot say."""
+    """Lists this host's sidecars and gateways, the process that serves each, and any configuration that Envoy rejected.
+
+    Better: Consul has no equivalent.
+    """
     rows = [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind in PROXIES]
     shown = [status_of(agent.envoys, row) for row in rows if request.can.service_read(service_of(row))]
     for one in shown:
@@ -32,13 +35,13 @@ async def proxies(request: Request, agent: Agent) -> Response:
 
 
 async def resources(request: Request, agent: Agent) -> Response:
-    """The listeners, routes, clusters and endpoints of a proxy as Envoy gets them, without keys."""
+    """Returns the listeners, routes, clusters and endpoints that a proxy's Envoy receives, without private keys."""
     proxy_id = _proxy_id(request, agent)
     return json_response(await (await load_ads()).resources_of(agent.envoys, proxy_id))
 
 
 async def clusters(request: Request, agent: Agent) -> Response:
-    """Each endpoint of a proxy as its Envoy sees it now: ejected or not, and with its counters."""
+    """Lists a proxy's upstream endpoints as its Envoy sees them, with their ejection state and counters."""
     proxy_id = _proxy_id(request, agent)
     directory, feed = _directory(agent, proxy_id), agent.envoys.feed_of(proxy_id)
     fed = feed.proxies[proxy_id] if feed else None
@@ -48,7 +51,7 @@ async def clusters(request: Request, agent: Agent) -> Response:
 
 
 async def log_level(request: Request, agent: Agent) -> Response:
-    """Sets the level of the log of a proxy's Envoy, until that restarts. It counts for all that share this Envoy."""
+    """Sets the log level of a proxy's Envoy until it restarts. It applies to all proxies that share this Envoy."""
     directory, level = _directory(agent, _proxy_id(request, agent)), request.query.get("loglevel")
     if level not in _LEVELS:
         raise BadRequest(f"{level[:32]!r} is not an Envoy log level; use one of {', '.join(_LEVELS)}")

@@ -32,7 +32,7 @@ Services = tuple[tuple[str, tuple[str, ...]], ...]
 
 
 async def fire(request: Request, agent: Agent) -> Response:
-    """Fires an event with the body as its payload. Regular expressions say for which nodes, services and tags."""
+    """Fires an event with the body as its payload. Regular expressions select the nodes, services and tags."""
     name = request.require("name", "Missing name")
     node, service, tag = (_filter(request, which) for which in ("node", "service", "tag"))
     if tag and not service:
@@ -43,11 +43,11 @@ async def fire(request: Request, agent: Agent) -> Response:
 
 
 async def every(request: Request, agent: Agent) -> Response:
-    """The last 256 events that are meant for this node.
+    """Lists the last 256 events for this node.
 
     As in Consul, `X-Consul-Index` is computed from the newest event's ID, so it may also decrease.
 
-    Better: those from before the agent's start, too.
+    Better: it includes events from before the agent started.
     """
     name, node = request.query.get("name"), agent.node_name
     services = tuple(sorted((service_id, service.row.tags) for service_id, service in agent.local.services.items()))

@@ -19,9 +19,9 @@ _SETTINGS = Table(fields(Type.WHOLE, "percent at_least"), fields(Type.DURATION, 
 
 
 async def status(request: Request, agent: Agent) -> Response:
-    """The guard's `Percent`, `AtLeast` and `Window`, and the instances that it holds in answers though they fail.
+    """Returns the health guard's `Percent`, `AtLeast` and `Window`, and the failing instances that it is holding.
 
-    Better: Consul lets one fault empty a service at once.
+    Better: in Consul, one wrong check can remove all instances of a service at once.
     """
     rows = (await agent.results.fetch(GuardState(), token=request.token)).rows
     settings = read_row(GuardRow, rows[SETTINGS_KEY])
@@ -37,7 +37,7 @@ async def status(request: Request, agent: Agent) -> Response:
 
 
 async def configure(request: Request, agent: Agent) -> Response:
-    """Changes those of `Percent`, `AtLeast` and `Window` that the body has."""
+    """Updates the health guard's `Percent`, `AtLeast` and `Window`. Omitted fields keep their values."""
     body = read_body(request, _SETTINGS)
     named = (_SETTINGS.in_json(name) for name, value in request.json_object().items() if value is not None)
     given = {field.name: body[field.name] or 0 for field in named if field is not None}
@@ -49,7 +49,10 @@ async def configure(request: Request, agent: Agent) -> Response:
 
 
 async def release(request: Request, agent: Agent) -> Response:
-    """Takes the instances that the guard holds out of answers now. Here `service` is a name: it and its sidecars."""
+    """Removes the instances that the health guard is holding from responses now.
+
+    Here, `service` is a service name, and includes its sidecars.
+    """
     released = await write(agent.servers, ReleaseGuard(request.query.get("service")), request.caller)
     return json_response({"Released": released})
 

@@ -54,12 +54,12 @@ _CHECKS = Shape(
 
 
 async def service(request: Request, agent: Agent) -> Response:
-    """The instances of a service, each with its node and the checks of both."""
+    """Lists the instances of a service, each with its node and the checks of both."""
     return await _answer_instances(ServiceInstances, request, agent)
 
 
 async def connect(request: Request, agent: Agent) -> Response:
-    """What accepts connections of the mesh for a service: its sidecars, and instances that speak for themselves."""
+    """Lists the sidecars and native instances that accept mesh connections for a service, with their checks."""
     return await _answer_instances(ConnectInstances, request, agent)
 
 
@@ -72,17 +72,17 @@ async def _answer_instances(of: Callable[[str], Any], request: Request, agent: A
 
 
 async def ingress(request: Request, agent: Agent) -> Response:
-    """The instances of the ingress gateways and API gateways that lead to a service."""
+    """Lists the instances of the ingress gateways and API gateways that route to a service."""
     return await _answer_instances(partial(GatewayInstances, is_ingress=True), request, agent)
 
 
 async def node(request: Request, agent: Agent) -> Response:
-    """The checks of a node and of its services."""
+    """Lists the checks of a node and of its services."""
     return await answer(request, agent, NodeChecks(request.require("node", "Missing node name")), _CHECK.all)
 
 
 async def checks(request: Request, agent: Agent) -> Response:
-    """The checks of all instances of a service."""
+    """Lists the checks of all instances of a service."""
     name = request.require("service", "Missing service name")
     metas = request.query.all("node-meta")
     view = _CHECKS.view(*metas, rules=rules_for(metas=metas))
@@ -90,7 +90,7 @@ async def checks(request: Request, agent: Agent) -> Response:
 
 
 async def state(request: Request, agent: Agent) -> Response:
-    """All checks in a state: `passing`, `warning`, `critical` or `any`."""
+    """Lists the checks with a status: `passing`, `warning`, `critical` or `any`."""
     wanted = request.require("state", "Missing check state")
     metas = request.query.all("node-meta")
     if metas:

@@ -25,7 +25,10 @@ _WANTED = Table(
 
 
 async def create(request: Request, agent: Agent) -> Response:
-    """Makes a join token: `Role` is `client` (default) or `server`, `TTL` an hour, `Uses` 1. It is shown this once."""
+    """Creates a join token, whose secret is shown only in this response.
+
+    `Role` is `client` (default) or `server`. `TTL` defaults to one hour, and `Uses` to 1.
+    """
     body = read_body(request, _WANTED, empty=True)
     asked = {"role": body["role"], "node": body["node"], "uses": body["uses"]}
     asked["ttl_ms"] = (body["ttl"] or 0) // MILLISECOND or TTL_MS
@@ -35,7 +38,7 @@ async def create(request: Request, agent: Agent) -> Response:
 
 
 async def tokens(request: Request, agent: Agent) -> Response:
-    """All join tokens, without what they are, and the nodes that each has let in."""
+    """Lists the join tokens without their secrets, and the nodes that joined with each."""
     answer = await agent.results.fetch(JoinTokens(), token=request.token)
     rows = [read_row(JoinTokenRow, row) for row in answer.rows.values()]
     return json_response(
@@ -54,12 +57,12 @@ async def tokens(request: Request, agent: Agent) -> Response:
 
 
 async def revoke(request: Request, agent: Agent) -> Response:
-    """Forgets a join token. Nodes that it has let in stay."""
+    """Deletes a join token. Nodes that joined with it remain members."""
     return json_response(await write(agent.servers, RevokeJoinToken(request.params["id"]), request.caller))
 
 
 async def attempts(request: Request, agent: Agent) -> Response:
-    """What became of a node's attempts to join by a token."""
+    """Reports the result of a node's attempts to join with a join token."""
     found = await agent.servers.act("join.attempts", {"node": request.params["node"]}, caller=request.caller)
     return json_response(
         [

@@ -27,12 +27,12 @@ _KEY = Table(fields(Type.TEXT, "key"))
 
 
 async def keys(request: Request, agent: Agent) -> Response:
-    """500, as Consul answers where gossip is not encrypted: there is none."""
+    """Always 500, as in a Consul cluster without gossip encryption: Rostra has no gossip."""
     raise await _refusal(request, agent, "Keyring is empty (encryption not enabled)", is_local=_is_local(request))
 
 
 async def change(request: Request, agent: Agent) -> Response:
-    """500, too: there is no key to change."""
+    """Always 500: there is no gossip key to change."""
     if _is_local(request):
         raise BadRequest("Bad request: Invalid use of local-only: local-only can only be set for list requests")
     try:

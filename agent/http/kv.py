@@ -29,9 +29,9 @@ _UUID_LENGTH = 36
 
 
 async def read(request: Request, agent: Agent) -> Response:
-    """The entry of a key. `?recurse` gives all below a prefix, `?keys` their names, `?raw` the bare value.
+    """Reads a key. `?recurse` returns all keys with that prefix, `?keys` only their names, and `?raw` only the value.
 
-    Better: who waits for a key is woken by that key alone.
+    Better: a blocking query on a key is woken only by changes to that key.
     """
     prefix, query = request.params["key"], request.query
     if query.has("keys"):
@@ -51,9 +51,9 @@ async def read(request: Request, agent: Agent) -> Response:
 
 
 async def put(request: Request, agent: Agent) -> Response:
-    """Writes the value in the body: true, or false where `?cas`, `?acquire` or `?release` did not allow it.
+    """Writes the body as the key's value. Returns false if `?cas`, `?acquire` or `?release` prevented the write.
 
-    Better: a lock's index never falls, also where the key is written without the lock. So it is a fencing token.
+    Better: `LockIndex` never decreases, even if the key is written without the lock, so it is a fencing token.
     """
     key = request.require("key", "Missing key name")
     query = request.query
@@ -72,7 +72,7 @@ async def put(request: Request, agent: Agent) -> Response:
 
 
 async def delete(request: Request, agent: Agent) -> Response:
-    """Deletes a key, or with `?recurse` all below a prefix. False where `?cas` did not allow it."""
+    """Deletes a key, or with `?recurse` all keys with that prefix. Returns false if `?cas` does not match."""
     query = request.query
     if query.has("recurse"):
         _refuse_together(request, "cas", "recurse")

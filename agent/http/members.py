@@ -29,9 +29,9 @@ _FIELDS = Fields(Name=Kind.TEXT, Addr=Kind.TEXT, Tags=ByName(Kind.TEXT), **dict.
 
 
 async def members(request: Request, agent: Agent) -> Response:
-    """The nodes of the cluster, also those that have failed.
+    """Lists the nodes of the cluster, including failed ones.
 
-    Better: says how old the list is, where there is no leader to ask.
+    Better: if there is no leader, the response gives the age of the list.
     """
     segment, is_meant = request.query.get("segment"), meant(request, _FIELDS)
     if segment and request.query.get("wan"):
@@ -121,15 +121,15 @@ async def join(request: Request, agent: Agent) -> Response:
 
 
 async def leave(request: Request, agent: Agent) -> Response:
-    """Takes this node out of the cluster, then stops the agent. Answered in between."""
+    """Removes this node from the cluster, responds, and then stops the agent."""
     await agent.leave()
     return Response()
 
 
 async def force_leave(request: Request, agent: Agent) -> Response:
-    """Takes a failed node out of the cluster; `?prune` forgets it.
+    """Marks a failed node as left. `?prune` also removes it from the member list.
 
-    Better: a living node cannot be made to leave from outside.
+    Better: a live node cannot be forced to leave.
     """
     name = request.params["node"]
     try:

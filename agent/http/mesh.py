@@ -25,7 +25,7 @@ from rostra.wire.errors import BadRequest, Denied
 
 
 async def leaf(request: Request, agent: Agent) -> Response:
-    """The certificate and key of a service, made anew before they expire."""
+    """Returns a service's leaf certificate and private key. The agent renews them before they expire."""
     name = request.require("service", "Missing service name")
     index, wait_s = seen_index(request), how_long(request, agent)
     held = await agent.leaves.wait(name, index, wait_s if index else 10.0, token=request.token)
@@ -47,7 +47,7 @@ _AUTHORIZE = Table(fields(Type.TEXT, "target client_cert_uri"), fields(Type.UNRE
 
 
 async def authorize(request: Request, agent: Agent) -> Response:
-    """Whether the holder of a certificate may connect to `Target`: for services that do their own TLS."""
+    """Reports whether the holder of a certificate may connect to `Target`, for services without a sidecar."""
     try:
         body = read_body(request, _AUTHORIZE)
         target, uri = body["target"], body["client_cert_uri"]
@@ -85,7 +85,10 @@ async def authorize(request: Request, agent: Agent) -> Response:
 
 
 async def proxy(request: Request, agent: Agent) -> Response:
-    """A proxy's snapshot; with `?hash=` it waits for another one, with `?order=` also for an order."""
+    """Returns a built-in proxy's configuration snapshot.
+
+    With `?hash=` it waits for a change, and with `?order=` also for the agent's next command.
+    """
     known, last_order = request.query.get("hash"), next(iter(request.query.all("order")), None)
     proxy_id = request.require("id", "Missing proxy ID")
     if last_order is not None:
@@ -115,7 +118,7 @@ _REPORT = Table(fields(Many(_CONNECTIONS), "connections"), fields(Type.TEXT, "nu
 
 
 async def report(request: Request, agent: Agent) -> Response:
-    """What a proxy has to say to an order."""
+    """Receives a built-in proxy's response to a command from the agent."""
     if orders := agent.proxies.orders(request.params["id"]):
         orders.report(request.query.get("order"), read_body(request, _REPORT))
     return Response()

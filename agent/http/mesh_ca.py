@@ -19,15 +19,18 @@ _CHAIN = Table(fields(Type.TEXT, "chain"))
 
 
 async def status(request: Request, agent: Agent) -> Response:
-    """The roots, who holds which of them, for whom a rotation waits, and what nears its end.
+    """Reports the roots, which nodes have each, which nodes a rotation is waiting for, and what expires soon.
 
-    Better: Consul cannot say who has a root.
+    Better: Consul does not track which nodes have a root.
     """
     return json_response(await agent.servers.act("ca.status", {}, caller=request.caller))
 
 
 async def health(request: Request, agent: Agent) -> Response:
-    """For an HTTP check: 429 once half the life of the root or the intermediate is left, 503 at a tenth."""
+    """Reports the CA's health for an HTTP check.
+
+    The status is 429 when the root or intermediate has half of its lifetime left, and 503 at a tenth.
+    """
     found = await agent.servers.act("ca.status", {"only_health": True}, caller=request.caller)
     return Response(
         _STATUSES[found["Health"]],
@@ -37,25 +40,25 @@ async def health(request: Request, agent: Agent) -> Response:
 
 
 async def configure(request: Request, agent: Agent) -> Response:
-    """Sets the CA up. Another provider or type of key begins a rotation, and is in force once the new root signs.
+    """Configures the mesh CA. A new provider or key type starts a rotation, and takes effect when the new root signs.
 
-    Better: the new root is tried first, and used only when all trust it.
+    Better: the new root is tested first, and is used only when all proxies trust it.
     """
     return await _change(request, agent, "ca.configure", config=request.json_object())
 
 
 async def rotate(request: Request, agent: Agent) -> Response:
-    """Begins a rotation of the root, which goes on by itself; or takes another `step` of it."""
+    """Starts a root rotation, which then continues automatically, or performs another `step` of it."""
     return await _change(request, agent, "ca.rotate", step=request.query.get("step", "begin"))
 
 
 async def make_request(request: Request, agent: Agent) -> Response:
-    """A certificate request for an intermediate, which a root outside is to sign."""
+    """Creates a certificate signing request for an intermediate, to be signed by an external root."""
     return json_response({"CSR": await agent.servers.act("ca.request", {}, caller=request.caller, timeout_s=CHANGE_S)})
 
 
 async def take_chain(request: Request, agent: Agent) -> Response:
-    """Takes the `Chain` from that intermediate up to its root. A root that is new begins a rotation."""
+    """Installs the `Chain` from an externally signed intermediate up to its root. A new root starts a rotation."""
     return await _change(request, agent, "ca.import", chain_pem=read_body(request, _CHAIN)["chain"])
 
 

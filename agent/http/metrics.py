@@ -21,7 +21,7 @@ _NOT_ACCEPTABLE = re.compile(r"q=0(\.0*)?")
 
 
 async def metrics(request: Request, agent: Agent) -> Response:
-    """The numbers of this agent, and those of the server on its host."""
+    """Returns the metrics of this agent, and of the server on its host."""
     if request.query.get("format") == "prometheus" or accepts_prometheus(request.headers.get("Accept", "")):
         text = await as_prometheus(agent)
         return Response(200, text.encode(), {"Content-Type": CONTENT_TYPE})
@@ -29,21 +29,21 @@ async def metrics(request: Request, agent: Agent) -> Response:
 
 
 async def proxies(request: Request, agent: Agent) -> Response:
-    """The numbers of all proxies of this host for Prometheus, under Envoy's names.
+    """Returns the metrics of all proxies on this host in Prometheus format, with Envoy's metric names.
 
-    Better: Consul needs a port for each proxy, which takes no token.
+    Better: Consul needs an unauthenticated port for each proxy.
     """
     text = await text_of(agent.envoys, agent.local.services) if agent.envoys else b""
     return Response(200, text, {"Content-Type": CONTENT_TYPE})
 
 
 async def certificates(request: Request, agent: Agent) -> Response:
-    """When the certificates of this host and of the mesh's CA end, the most urgent first."""
+    """Lists when the certificates of this host and of the mesh CA expire, the most urgent first."""
     return json_response(await certificates_of(agent))
 
 
 async def stream(request: Request, agent: Agent) -> Response:
-    """The numbers of this agent as JSON, a line now and every ten seconds."""
+    """Streams this agent's metrics as JSON: one line immediately, and then one every ten seconds."""
     return Response(headers={"Content-Type": JSON_TYPE}, pieces=_lines(agent))
 
 

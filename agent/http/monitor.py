@@ -20,9 +20,9 @@ log = get("monitor")
 
 
 async def monitor(request: Request, agent: Agent) -> Response:
-    """The log, line by line as it is written, until the client goes.
+    """Streams the process log until the client disconnects.
 
-    Better: with that of the server on this host.
+    Better: it includes the log of the server on this host.
     """
     level = request.query.get("loglevel") or "info"
     try:

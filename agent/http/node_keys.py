@@ -13,20 +13,20 @@ from rostra.server.state.rows import read_row
 
 
 async def revoke(request: Request, agent: Agent) -> Response:
-    """Cuts a node off at all servers at once, takes it out of the cluster, and never lets its key in again."""
+    """Disconnects a node from all servers, removes it from the cluster, and refuses its key from now on."""
     await agent.servers.act("member.revoke", {"name": request.params["node"]}, caller=request.caller)
     return json_response(True)
 
 
 async def revoked(request: Request, agent: Agent) -> Response:
-    """The keys that were revoked."""
+    """Lists the revoked node keys."""
     answer = await agent.results.fetch(RevokedKeys(), token=request.token)
     rows = [read_row(RevokedRow, row) for row in answer.rows.values()]
     return json_response([{"KeyHash": r.key_hash, "Node": r.name, "At": show_time(r.at_ms / 1000)} for r in rows])
 
 
 async def restore(request: Request, agent: Agent) -> Response:
-    """Lets the node with this key in again."""
+    """Cancels a revocation, so that the node with this key can join again."""
     return json_response(await write(agent.servers, RestoreKey(request.params["key"]), request.caller))
 
 

@@ -42,21 +42,21 @@ _DIGITS = re.compile(r"[0-9]{1,20}")
 
 
 async def leader(request: Request, agent: Agent) -> Response:
-    """The leader's address, "" where there is none: the probe of monitors."""
+    """Returns the leader's address, or an empty string if there is no leader."""
     read_options(request, agent)
     return json_response(await agent.servers.act("status.leader", {}, caller=request.caller) or "")
 
 
 async def peers(request: Request, agent: Agent) -> Response:
-    """The addresses of the servers."""
+    """Lists the addresses of the servers."""
     read_options(request, agent)
     return json_response(list(await agent.servers.act("status.peers", {}, caller=request.caller) or ()))
 
 
 async def raft_configuration(request: Request, agent: Agent) -> Response:
-    """Who the servers are. With `?stale` as the asked one has it, also where no leader can be found.
+    """Lists the servers. With `?stale`, it returns the queried server's list, even if there is no leader.
 
-    Better: shows who votes, and who waits to be let in, which only a leader knows.
+    Better: it shows which servers vote and, if the leader responds, which are waiting to be admitted.
     """
     stale = read_options(request, agent).mode == "stale"
     if not stale:
@@ -96,9 +96,9 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
 
 
 async def remove_peer(request: Request, agent: Agent) -> Response:
-    """Takes a server out of the cluster, by its ID or address.
+    """Removes a server from the cluster, by its ID or address.
 
-    Better: its answer says whether it was done, also where the leader changes meanwhile.
+    Better: the response says whether the server was removed, even if the leader changes meanwhile.
     """
     given = {name: value for name in ("id", "address") if (value := request.query.get(name))}
     if not given:
@@ -125,9 +125,9 @@ async def remove_peer(request: Request, agent: Agent) -> Response:
 
 
 async def add_peer(request: Request, agent: Agent) -> Response:
-    """Lets a server in that waits for it.
+    """Admits a server that is waiting to join.
 
-    Better: Consul takes whoever joins, and here a server gets every secret.
+    Better: Consul admits every server that joins. Rostra asks for approval, because a server receives all secrets.
     """
     args = _one_of(request, "name", "id", what="the waiting server to admit")
     ((name, value),) = args.items()
@@ -138,7 +138,7 @@ async def add_peer(request: Request, agent: Agent) -> Response:
 
 
 async def transfer_leader(request: Request, agent: Agent) -> Response:
-    """Hands leadership over, to the server of this ID where one is named."""
+    """Transfers leadership to another server, or to the server with the given ID."""
     wanted = request.query.get("id")
 
     def done(members: Members) -> Any:
@@ -195,7 +195,7 @@ def _server(row: dict[str, Any]) -> dict[str, Any]:
 
 
 async def health(request: Request, agent: Agent) -> Response:
-    """Whether the servers are well: 200, else 429 with the same body, for probes that look at the status alone."""
+    """Reports the health of the servers. If they are unhealthy, the status is 429 with the same body."""
     answer = await _health(request, agent)
     servers = [
         {
@@ -216,7 +216,7 @@ async def health(request: Request, agent: Agent) -> Response:
 
 
 async def state(request: Request, agent: Agent) -> Response:
-    """Whether the servers are well, in the form that Consul has since 1.9: servers by id, always 200."""
+    """Reports the health of the servers by ID, in the format of Consul 1.9 and later. The status is always 200."""
     answer = await _health(request, agent)
     nodes = (await agent.results.fetch(Nodes(), token=request.token)).rows
     metas = {name: read_row(NodeRow, row).meta for name, row in nodes.items()}
@@ -270,7 +270,7 @@ def _status(row: dict[str, Any]) -> str:
 
 
 async def configuration(request: Request, agent: Agent) -> Response:
-    """How the leader cares for the servers."""
+    """Returns the autopilot configuration."""
     options = read_options(request, agent)
     entry = await agent.results.fetch(Autopilot(), mode=options.mode, token=request.token)
     row = read_row(AutopilotRow, entry.rows[""])
@@ -290,9 +290,9 @@ async def configuration(request: Request, agent: Agent) -> Response:
 
 
 async def set_configuration(request: Request, agent: Agent) -> Response:
-    """Changes how the leader cares for the servers: false where `?cas` is not the present ModifyIndex.
+    """Replaces the autopilot configuration. Omitted fields get their defaults.
 
-    What is not given gets its default.
+    Returns false if `?cas` is not the current ModifyIndex.
     """
     command = _configuration_of(request, _cas(request))
     return json_response(bool(await write(agent.servers, command, request.caller)))
@@ -359,9 +359,9 @@ def _cas(request: Request) -> int | None:
 
 
 async def features(request: Request, agent: Agent) -> Response:
-    """What is newer than the first release, and which server it waits for.
+    """Lists the features added since the first release, and the servers that must be upgraded to enable each.
 
-    Better: Consul has no such list. Use the path below `/v1/rostra/`: Consul may give the other one a meaning.
+    Better: Consul has no such list. Use the path below `/v1/rostra/`, because Consul may give the other one a meaning.
     """
     read_options(request, agent)
     try:

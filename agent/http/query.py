@@ -58,12 +58,12 @@ _QUERY = Table(
 
 
 async def every(request: Request, agent: Agent) -> Response:
-    """All prepared queries."""
+    """Lists the prepared queries."""
     return await answer(request, agent, Queries(), _QUERIES.all)
 
 
 async def one(request: Request, agent: Agent) -> Response:
-    """One prepared query."""
+    """Reads a prepared query."""
     query_id = _id(request, "")
     view = _QUERIES.view(query_id, keep=lambda key, row: key == query_id)
     response = await answer(request, agent, Queries(), view, missing_is_404=True)
@@ -73,7 +73,7 @@ async def one(request: Request, agent: Agent) -> Response:
 
 
 async def create(request: Request, agent: Agent) -> Response:
-    """Makes a prepared query."""
+    """Creates a prepared query."""
     body = read_body(request, _QUERY, by=_given)
     if body.get("id"):
         raise HttpError(500, "ID must be empty when creating a new prepared query")
@@ -176,7 +176,7 @@ _QUERIES = Shape(lambda key, row: _query_json(read_row(QueryRow, row)))
 
 
 async def execute(request: Request, agent: Agent) -> Response:
-    """Runs the prepared query of this ID or name: the instances that it chooses."""
+    """Runs the prepared query with this ID or name, and returns the instances that it selects."""
     options, limit, is_connect = read_options(request, agent), _limit(request), _connect(request)
     definitions, _, _ = await _rows(request, agent, QueriesToRun(), options)
     query = _find(request, definitions)
@@ -209,7 +209,7 @@ async def execute(request: Request, agent: Agent) -> Response:
 
 
 async def explain(request: Request, agent: Agent) -> Response:
-    """The prepared query that a name finds, filled in."""
+    """Returns the prepared query that matches a name, with its template rendered."""
     options, _ = read_options(request, agent), _limit(request)
     definitions, barrier, _ = await _rows(request, agent, Queries(), options)
     shown = {"Query": _query_json(_find(request, definitions)), **_about(options, barrier)}

@@ -21,10 +21,11 @@ _CHARS_MAX = 2048
 
 
 async def explain(request: Request, agent: Agent) -> Response:
-    """Which intention decides about a call, and what would change that. A body is a draft of a service-intentions
-    entry, which counts in the place of the stored one.
+    """Reports which intention applies to a request, and what would change the result.
 
-    Better: Consul only says whether.
+    The body may be a draft service-intentions entry, which is used instead of the stored one.
+
+    Better: Consul reports only the result.
     """
     asked = [request.query.get(name) for name in ("source", "destination", "method", "path")]
     source, destination, method, path = asked
@@ -42,7 +43,7 @@ async def explain(request: Request, agent: Agent) -> Response:
 
 
 async def lint(request: Request, agent: Agent) -> Response:
-    """What is unreachable or wide open in a draft of a service-intentions entry; 400 with its faults."""
+    """Reports unreachable or overly permissive rules in a draft service-intentions entry. An invalid draft gets 400."""
     draft = await _draft(request)
     entries = await _entries(request, agent, draft["Name"])
     found = zip(range(FAULTS_MAX), remarks(draft, entries.get, agent.config.intentions_default_allow))

@@ -38,7 +38,7 @@ _SESSIONS = Shape(lambda key, row: session_json(row)).all
 
 
 async def create(request: Request, agent: Agent) -> Response:
-    """Begins a session, for locks to be held by. Its body may name a node, checks, a TTL and what becomes of locks."""
+    """Creates a session for holding locks. The body may set its node, checks, TTL and invalidation `Behavior`."""
     body = read_body(request, _SESSION, empty=True, by=given)
     if body.get("datacenter") not in (None, "", agent.datacenter):
         raise HttpError(500, "No path to datacenter")
@@ -78,13 +78,13 @@ def _checks(body: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 
 async def destroy(request: Request, agent: Agent) -> Response:
-    """Ends a session, and with it its locks."""
+    """Destroys a session and releases its locks."""
     command = DestroySession(_session_id(request))
     return json_response(bool(await write(agent.servers, command, request.caller)))
 
 
 async def renew(request: Request, agent: Agent) -> Response:
-    """Lets the TTL of a session begin anew."""
+    """Resets the TTL of a session."""
     session_id = _session_id(request)
     row = await agent.servers.act("session.renew", {"id": session_id}, caller=request.caller)
     if row is None:
@@ -93,17 +93,17 @@ async def renew(request: Request, agent: Agent) -> Response:
 
 
 async def info(request: Request, agent: Agent) -> Response:
-    """One session, in a list that is empty where there is none."""
+    """Returns a list with this session, or an empty list if it does not exist."""
     return await answer(request, agent, SessionInfo(_session_id(request)), _SESSIONS)
 
 
 async def node(request: Request, agent: Agent) -> Response:
-    """The sessions of a node."""
+    """Lists the sessions of a node."""
     return await answer(request, agent, NodeSessions(request.require("node", "Missing node name")), _SESSIONS)
 
 
 async def every(request: Request, agent: Agent) -> Response:
-    """All sessions."""
+    """Lists the sessions."""
     return await answer(request, agent, Sessions(), _SESSIONS)
 
 

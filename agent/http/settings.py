@@ -14,7 +14,7 @@ from rostra.wire.errors import RostraError
 
 
 async def reload(request: Request, agent: Agent) -> Response:
-    """Reads the configuration anew. What needs a restart is named in the header for what was ignored."""
+    """Reloads the configuration. `X-Rostra-Warning` names the changed settings that need a restart."""
     try:
         config = await agent.reload()
     except RostraError as e:
@@ -27,7 +27,7 @@ _TOKEN = Table(fields(Type.TEXT, "token"))
 
 
 async def set_token(request: Request, agent: Agent) -> Response:
-    """Gives the agent another token for its own requests."""
+    """Replaces one of the tokens that the agent uses for its own requests."""
     if not agent.config.acl_enabled:
         raise HttpError(401, "ACL support disabled")
     token, name = read_body(request, _TOKEN)["token"], request.params["name"]

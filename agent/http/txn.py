@@ -54,11 +54,11 @@ _OPERATION = Table(
 
 
 async def transaction(request: Request, agent: Agent) -> Response:
-    """Does up to 128 operations on keys, nodes, services and checks: all of them, or none.
+    """Applies up to 128 operations on keys, nodes, services and checks atomically.
 
-    Each needs the permission of its own route; see [acl.md](acl.md#transactions).
+    Each operation needs the permission of its own route; see [acl.md](acl.md#transactions).
 
-    Better: a write is one entry of the log, and each refused operation says why.
+    Better: a write is one entry in the Raft log, and each refused operation has its own reason.
     """
     operations = _operations(request, agent.config.kv_max_value_bytes)
     parts: dict[int, Any] = {}  # by the position of the operation

@@ -58,7 +58,7 @@ class Lists(NamedTuple):
 
 
 async def nodes(request: Request, agent: Agent) -> Response:
-    """Every node with its services and checks, for a page in the browser."""
+    """Lists the nodes with their services and checks, for a web UI."""
     is_meant = meant(request, _NODE_FIELDS)
     found = await read_lists(request, agent, Nodes(), Services(), Checks())
     of_nodes, of_services, of_checks = (entry.rows for entry in found.entries)
@@ -69,7 +69,7 @@ async def nodes(request: Request, agent: Agent) -> Response:
 
 
 async def node(request: Request, agent: Agent) -> Response:
-    """One node with its services and checks, for a page in the browser."""
+    """Returns a node with its services and checks, for a web UI."""
     name = request.require("node", "Missing node name")
     found = await read_lists(request, agent, NodeServices(name), NodeChecks(name))
     of_node, of_checks = (entry.rows for entry in found.entries)
@@ -81,7 +81,7 @@ async def node(request: Request, agent: Agent) -> Response:
 
 
 async def services(request: Request, agent: Agent) -> Response:
-    """Every service at a glance: where it runs, and how many checks pass."""
+    """Lists a summary of each service: its nodes, and the number of checks with each status."""
     is_meant, is_filtered = meant(request, INSTANCE_FIELDS), bool(request.query.get("filter"))
     found = await read_lists(request, agent, Services(), Checks(), Nodes())
     of_services, _, of_nodes = (entry.rows for entry in found.entries)
@@ -106,7 +106,7 @@ async def gateway_services(request: Request, agent: Agent) -> Response:
 
 
 async def overview(request: Request, agent: Agent) -> Response:
-    """How many nodes, instances of each service and checks of each name are passing, warning and critical."""
+    """Counts the passing, warning and critical nodes, instances of each service, and checks of each name."""
     found = await read_lists(request, agent, Nodes(), Services(), Checks())
     of_nodes, of_services, of_checks = (entry.rows for entry in found.entries)
     counts: dict[str, defaultdict[str, Counter[str]]] = {

@@ -18,9 +18,9 @@ _KINDS = (_NATIVE, "connect-proxy", "ingress-gateway", "mesh-gateway", "terminat
 
 
 async def usage(request: Request, agent: Agent) -> Response:
-    """How many nodes, services and instances there are.
+    """Counts the nodes, services and instances.
 
-    Better: Consul has it since 1.14.
+    Better: Consul has it only since 1.14.
     """
     found = await read_lists(request, agent, Nodes(), Services())
     nodes, services = (entry.rows for entry in found.entries)

@@ -42,12 +42,12 @@ def tables(routes: Iterable[Route]) -> str:
     used = {name for route in routes for name in route.query or ()}
     parts += [
         "## Parameters",
-        table(("parameter", "meaning"), [(f"`{n}`", MEANINGS.get(n, "")) for n in sorted(used)]),
+        table(("Parameter", "Meaning"), [(f"`{n}`", MEANINGS.get(n, "")) for n in sorted(used)]),
     ]
     return "\n\n".join(parts) + "\n"
 
 
-_HEAD = ("route", "what it does", "parameters", "waits for", "modes", "rights", "better than Consul's")
+_HEAD = ("Route", "Description", "Parameters", "Blocks on", "Modes", "Permissions", "Compared with Consul")
 
 
 def _resource(route: Route) -> str:
