@@ -12,37 +12,52 @@ from rostra.mesh.kinds.kind import OF_MESH, OF_SERVICE, PUBLIC, Kind
 from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, PORT, PROTOCOL, SWITCH, TEXT, needed
 
 _EXPOSED = Block(
-    Field("ListenerPort", PORT, "Where it can be asked without a certificate."),
-    Field("Path", TEXT, "The whole path.", rule=parts.absolute("Path")),
-    Field("LocalPathPort", PORT, "Where the application answers it."),
-    Field("Protocol", Text("http http2", case=str.lower), "Of that listener.", default="http"),
-    Field("ParsedFromCheck", SWITCH, "It comes from a check.", always=True),
+    Field("ListenerPort", PORT, "Port on which the path is served without TLS."),
+    Field("Path", TEXT, "The exact path.", rule=parts.absolute("Path")),
+    Field("LocalPathPort", PORT, "Port on which the application serves the path."),
+    Field("Protocol", Text("http http2", case=str.lower), "Protocol of the listener.", default="http"),
+    Field("ParsedFromCheck", SWITCH, "The path was generated from a check.", always=True),
 )
 _EXPOSE = Block(
-    Field("Checks", SWITCH, "The paths of the service's HTTP and gRPC checks."),
-    Field("Paths", Many(_EXPOSED), "Further paths."),
+    Field("Checks", SWITCH, "Expose the paths of the service's HTTP and gRPC checks."),
+    Field("Paths", Many(_EXPOSED), "Other paths to expose."),
     title="Exposed paths",
 )
 _TRANSPARENT = Block(
-    Field("OutboundListenerPort", PORT, "To where connections are redirected.", default=15001),
-    Field("DialedDirectly", SWITCH, "Others may dial single instances."),
+    Field("OutboundListenerPort", PORT, "Port to which outbound connections are redirected.", default=15001),
+    Field("DialedDirectly", SWITCH, "Callers may dial individual instances. Rostra does not support this."),
     title="Transparent proxy",
 )
 _EXTENSION = Block(
     needed("Name", NAME, "Such as `builtin/lua`."),
-    Field("Required", SWITCH, "A proxy gets no update to which it cannot be applied."),
-    Field("Arguments", Opaque(), "Its settings."),
+    Field("Required", SWITCH, "Withhold a proxy's update if the extension cannot be applied."),
+    Field("Arguments", Opaque(), "Settings of the extension."),
     Field("ConsulVersion", TEXT, "Only with these versions."),
     Field("EnvoyVersion", TEXT, "Only with these versions."),
     title="Envoy extension",
 )
 _OF_PROXIES = (
     Field("Mode", Text("direct transparent", 'Invalid Proxy Mode: "{}"'), "How traffic reaches the proxy.", "1.10"),
-    Field("TransparentProxy", _TRANSPARENT, "For the mode `transparent`.", "1.10"),
-    Field("MutualTLSMode", Text("strict permissive", 'Invalid MutualTLSMode "{}".'), "Whether TLS is a must.", "1.16"),
-    Field("MeshGateway", parts.MESH_GATEWAY, "The way to other datacenters.", always=True),
-    Field("Expose", _EXPOSE, "What can be asked from outside of the mesh.", always=True),
-    Field("EnvoyExtensions", Many(_EXTENSION), "Changes to what Envoy is given.", "1.15"),
+    Field("TransparentProxy", _TRANSPARENT, "Settings for the mode `transparent`.", "1.10"),
+    Field(
+        "MutualTLSMode",
+        Text("strict permissive", 'Invalid MutualTLSMode "{}".'),
+        "`strict` requires mutual TLS; `permissive` also accepts plain connections.",
+        "1.16",
+    ),
+    Field(
+        "MeshGateway",
+        parts.MESH_GATEWAY,
+        "Mesh gateway mode. It has no effect, because there is only one datacenter.",
+        always=True,
+    ),
+    Field("Expose", _EXPOSE, "HTTP paths that are available without mutual TLS.", always=True),
+    Field(
+        "EnvoyExtensions",
+        Many(_EXTENSION),
+        "Extensions that modify Envoy's configuration. Rostra does not support them.",
+        "1.15",
+    ),
 )
 
 # -- service-defaults -------------------------------------------------------------------------------------------------
@@ -53,16 +68,21 @@ def _balance(name: str) -> Text:
 
 
 UPSTREAM = Block(
-    Field("Name", NAME, "The upstream; in Overrides only."),
+    Field("Name", NAME, "Name of the upstream. Only in Overrides."),
     *parts.ELSEWHERE,
     Field("EnvoyListenerJSON", LONG_TEXT, "Replaces Envoy's listener."),
     Field("EnvoyClusterJSON", LONG_TEXT, "Replaces Envoy's cluster."),
-    Field("Protocol", PROTOCOL, "In place of the upstream's own."),
-    Field("ConnectTimeoutMs", COUNT, "In place of the resolver's ConnectTimeout."),
-    Field("Limits", Block(*parts.LIMITS), "What is above them is refused."),
+    Field("Protocol", PROTOCOL, "Overrides the upstream's protocol."),
+    Field("ConnectTimeoutMs", COUNT, "Overrides the resolver's ConnectTimeout."),
+    Field("Limits", Block(*parts.LIMITS), "Traffic over these limits is refused."),
     parts.PASSIVE_HEALTH,
-    Field("MeshGateway", parts.MESH_GATEWAY, "The way to other datacenters.", always=True),
-    Field("BalanceOutboundConnections", _balance("outbound"), "Among Envoy's threads."),
+    Field(
+        "MeshGateway",
+        parts.MESH_GATEWAY,
+        "Mesh gateway mode. It has no effect, because there is only one datacenter.",
+        always=True,
+    ),
+    Field("BalanceOutboundConnections", _balance("outbound"), "Balance connections evenly across Envoy's threads."),
     title="Upstream settings",
 )
 
@@ -93,29 +113,35 @@ def _service_defaults(entry: Json) -> Iterator[str]:
 
 
 _UPSTREAMS = Block(
-    Field("Overrides", Many(UPSTREAM), "For single upstreams."),
-    Field("Defaults", UPSTREAM, "For all."),
+    Field("Overrides", Many(UPSTREAM), "Settings for individual upstreams."),
+    Field("Defaults", UPSTREAM, "Settings for all upstreams."),
     rule=_upstreams,
 )
 _NO_ADDRESS = "Destination must contain at least one valid address"
 _DESTINATION = Block(
     Field("Addresses", Many(NAME), "IP addresses or host names.", rule=_addresses, required=_NO_ADDRESS),
-    Field("Port", Number(0, 65535, "Invalid Port number {}"), "Its port.", required="Invalid Port number 0"),
+    Field(
+        "Port", Number(0, 65535, "Invalid Port number {}"), "Port of the destination.", required="Invalid Port number 0"
+    ),
 )
 SERVICE_DEFAULTS = Kind(
     "service-defaults",
-    "What a service speaks, and how its proxies behave.",
-    Field("Protocol", PROTOCOL, "Without it, that of proxy-defaults, or tcp.", always=True),
+    "A service's protocol, and the settings of its proxies.",
+    Field("Protocol", PROTOCOL, "The service's protocol. Default: that of proxy-defaults, or tcp.", always=True),
     *_OF_PROXIES,
-    Field("ExternalSNI", NAME, "The name by which a service outside of the mesh is asked for."),
-    Field("UpstreamConfig", _UPSTREAMS, "How this service calls others.", "1.10"),
-    Field("Destination", _DESTINATION, "Where a service outside of the catalog is.", "1.13"),
-    Field("MaxInboundConnections", COUNT, "For each instance; 0: no limit.", "1.12"),
-    Field("MaxRequestHeadersKB", Number(0, 8192), "Of one request.", "2.0", 60),
-    Field("LocalConnectTimeoutMs", COUNT, "From the proxy to its application.", "1.13", 5000),
-    Field("LocalRequestTimeoutMs", COUNT, "For the application's answer; by default the caller decides.", "1.13"),
-    Field("BalanceInboundConnections", _balance("inbound"), "Among Envoy's threads.", "1.14"),
-    Field("RateLimits", Block(parts.INSTANCE_LEVEL), "See also the kind rate-limit.", "1.17"),
+    Field("ExternalSNI", NAME, "TLS server name (SNI) for a service outside the mesh."),
+    Field("UpstreamConfig", _UPSTREAMS, "Settings for this service's upstreams.", "1.10"),
+    Field("Destination", _DESTINATION, "Location of a service that is not in the catalog.", "1.13"),
+    Field("MaxInboundConnections", COUNT, "Maximum inbound connections per instance; 0: no limit.", "1.12"),
+    Field("MaxRequestHeadersKB", Number(0, 8192), "Maximum size of a request's headers, in KiB.", "2.0", 60),
+    Field("LocalConnectTimeoutMs", COUNT, "Timeout for connecting from the proxy to its application.", "1.13", 5000),
+    Field(
+        "LocalRequestTimeoutMs", COUNT, "Timeout for the application's response. Default: the caller's timeout.", "1.13"
+    ),
+    Field(
+        "BalanceInboundConnections", _balance("inbound"), "Balance connections evenly across Envoy's threads.", "1.14"
+    ),
+    Field("RateLimits", Block(parts.INSTANCE_LEVEL), "Rate limits. See also the kind rate-limit.", "1.17"),
     since="1.5",
     rights=OF_SERVICE,
     rule=_service_defaults,
@@ -148,22 +174,24 @@ def _config(config: Json) -> Iterator[str]:
 
 
 ACCESS_LOGS = Block(
-    Field("Enabled", SWITCH, "A line for each request or connection."),
-    Field("DisableListenerLogs", SWITCH, "None for connections that are refused at once."),
-    Field("Type", Text("stdout stderr file", "invalid access log type: {}"), "Where to.", default="stdout"),
-    Field("Path", TEXT, "The file. Only its name counts: it is in the agent's `access_log_dir`."),
-    Field("JSONFormat", TEXT, "An object of Envoy's format strings."),
-    Field("TextFormat", TEXT, "A format string of Envoy."),
+    Field("Enabled", SWITCH, "Log a line for each request or connection."),
+    Field("DisableListenerLogs", SWITCH, "Do not log connections that the listener refuses immediately."),
+    Field(
+        "Type", Text("stdout stderr file", "invalid access log type: {}"), "Destination of the log.", default="stdout"
+    ),
+    Field("Path", TEXT, "Log file. Only its base name is used, inside the agent's `access_log_dir`."),
+    Field("JSONFormat", TEXT, "A JSON object of Envoy format strings."),
+    Field("TextFormat", TEXT, "An Envoy format string."),
     rule=access_log_faults,
     title="Access logs",
 )
 PROXY_DEFAULTS = Kind(
     "proxy-defaults",
-    "What holds for all proxies, unless a service or a registration says otherwise.",
+    "Defaults for all proxies. A service-defaults entry or a service definition overrides them.",
     Field("Config", Opaque(), "Keys of `proxy.config`, such as `protocol`.", rule=_config, always=True),
     *_OF_PROXIES,
-    Field("AccessLogs", ACCESS_LOGS, "See also the kind telemetry.", "1.15"),
-    Field("FailoverPolicy", parts.FAILOVER_POLICY, "For resolvers that name none.", "1.17"),
+    Field("AccessLogs", ACCESS_LOGS, "Access logs. See also the kind telemetry.", "1.15"),
+    Field("FailoverPolicy", parts.FAILOVER_POLICY, "Default for resolvers that set none.", "1.17"),
     parts.LOCALITY,
     since="1.5",
     rights=PUBLIC,
@@ -173,36 +201,52 @@ PROXY_DEFAULTS = Kind(
 # -- mesh, exported-services ------------------------------------------------------------------------------------------
 
 _TLS = parts.tls_block(
-    Field("ECDHCurves", Many(Text("X25519MLKEM768 X25519 P-256 P-384 P-521")), "For the exchange of keys.", "2.1"),
+    Field("ECDHCurves", Many(Text("X25519MLKEM768 X25519 P-256 P-384 P-521")), "Key-exchange groups.", "2.1"),
     title="TLS of the mesh",
 )
 _SLASHES = "IMPLEMENTATION_SPECIFIC_DEFAULT KEEP_UNCHANGED REJECT_REQUEST UNESCAPE_AND_REDIRECT UNESCAPE_AND_FORWARD"
 _NORMALIZATION = Block(
-    Field("InsecureDisablePathNormalization", SWITCH, "Paths reach the application as they came."),
+    Field("InsecureDisablePathNormalization", SWITCH, "Pass paths to the application without normalizing them."),
     Field("MergeSlashes", SWITCH, "`//` becomes `/`."),
-    Field("PathWithEscapedSlashesAction", Text(_SLASHES), "For `%2F` and `%5C`."),
-    Field("HeadersWithUnderscoresAction", Text("ALLOW REJECT_REQUEST DROP_HEADER"), "For such names."),
+    Field("PathWithEscapedSlashesAction", Text(_SLASHES), "How to handle `%2F` and `%5C` in paths."),
+    Field(
+        "HeadersWithUnderscoresAction", Text("ALLOW REJECT_REQUEST DROP_HEADER"), "How to handle header names with `_`."
+    ),
 )
 _HTTP = Block(
-    Field("SanitizeXForwardedClientCert", SWITCH, "Applications are not told their caller's certificate."),
+    Field("SanitizeXForwardedClientCert", SWITCH, "Do not send `x-forwarded-client-cert` to applications."),
     Field(
-        "Incoming", Block(Field("RequestNormalization", _NORMALIZATION, "Of paths and headers.")), "Inbound.", "1.20"
+        "Incoming",
+        Block(Field("RequestNormalization", _NORMALIZATION, "Normalization of paths and headers.")),
+        "For inbound traffic.",
+        "1.20",
     ),
 )
 MESH = Kind(
     "mesh",
-    "What holds for the whole mesh, and no service can change.",
+    "Mesh-wide settings that no service can override.",
     Field(
         "TransparentProxy",
-        Block(Field("MeshDestinationsOnly", SWITCH, "Nothing else can be reached.", always=True)),
+        Block(
+            Field("MeshDestinationsOnly", SWITCH, "Block connections to destinations outside the mesh.", always=True)
+        ),
         "For proxies in the mode `transparent`.",
         always=True,
     ),
     Field("AllowEnablingPermissiveMutualTLS", SWITCH, "Entries may set MutualTLSMode to `permissive`.", "1.16"),
     Field("ValidateClusters", SWITCH, "Envoy refuses routes to clusters that it does not know.", "1.17"),
-    Field("TLS", Block(Field("Incoming", _TLS, "Inbound."), Field("Outgoing", _TLS, "Outbound.")), "Of proxies."),
-    Field("HTTP", _HTTP, "For services that speak HTTP.", "1.12"),
-    Field("Peering", Block(Field("PeerThroughMeshGateways", SWITCH, "Also the servers.")), "For peers.", "1.14"),
+    Field(
+        "TLS",
+        Block(Field("Incoming", _TLS, "For inbound traffic."), Field("Outgoing", _TLS, "For outbound traffic.")),
+        "TLS settings of the proxies.",
+    ),
+    Field("HTTP", _HTTP, "Settings for HTTP services.", "1.12"),
+    Field(
+        "Peering",
+        Block(Field("PeerThroughMeshGateways", SWITCH, "Route server traffic through mesh gateways.")),
+        "Cluster peering settings. They have no effect.",
+        "1.14",
+    ),
     since="1.10",
     rights=PUBLIC,
     only_name="mesh",
@@ -217,17 +261,19 @@ def _consumer(consumer: Json) -> Iterator[str]:
 
 _CONSUMER = Block(
     Field("Peer", NAME, "Another cluster.", alias="PeerName"),
-    Field("Partition", NAME, "Of Consul Enterprise."),
-    Field("SamenessGroup", NAME, "Of Consul Enterprise."),
+    Field("Partition", NAME, "Consul Enterprise only."),
+    Field("SamenessGroup", NAME, "Consul Enterprise only."),
     rule=_consumer,
 )
 _EXPORTED = Block(
-    needed("Name", NAME, "A service, or `*`."), *parts.TENANCY, needed("Consumers", Many(_CONSUMER), "Who may see it.")
+    needed("Name", NAME, "A service, or `*`."),
+    *parts.TENANCY,
+    needed("Consumers", Many(_CONSUMER), "Who may see the service."),
 )
 EXPORTED_SERVICES = Kind(
     "exported-services",
     "Which services other clusters may see.",
-    Field("Services", Many(_EXPORTED, count_max=1024), "Each with its consumers."),
+    Field("Services", Many(_EXPORTED, count_max=1024), "The exported services."),
     since="1.13",
     rights=OF_MESH,
     only_name="default",

@@ -15,13 +15,13 @@ _LABEL = re.compile(r"[A-Za-z0-9_-]{1,63}")
 _SDS = Field(
     "SDS",
     Block(
-        Field("ClusterName", NAME, "The cluster of Envoy that serves it."),
-        Field("CertResource", NAME, "Its name there."),
+        Field("ClusterName", NAME, "Envoy cluster of the SDS server."),
+        Field("CertResource", NAME, "Name of the certificate on that server."),
         title="Secret discovery",
     ),
-    "A certificate from a service of the operator's.",
+    "A certificate from your own SDS server.",
 )
-_SERVICE_TLS = Field("TLS", Block(_SDS), "A certificate for its hosts.")
+_SERVICE_TLS = Field("TLS", Block(_SDS), "A certificate for the service's host names.")
 
 
 def _host(host: str) -> Iterator[str]:
@@ -81,14 +81,16 @@ def _ingress(entry: Json) -> Iterator[str]:
 
 
 _INGRESS_TLS = parts.tls_block(
-    Field("Enabled", SWITCH, "With a certificate of the mesh's CA.", always=True), _SDS, title="TLS of an ingress"
+    Field("Enabled", SWITCH, "Serve TLS with a certificate from the mesh CA.", always=True),
+    _SDS,
+    title="TLS of an ingress",
 )
 _INGRESS_SERVICE = Block(
-    Field("Name", NAME, "A service, or `*` for all of that protocol."),
+    Field("Name", NAME, "A service, or `*` for all services with that protocol."),
     Field(
         "Hosts",
         Many(NAME),
-        "By default `NAME.ingress.*`.",
+        "Host names to match. Default: `NAME.ingress.*`.",
         rule=lambda hosts: (problem for host in hosts for problem in _host(host)),
         always=True,
     ),
@@ -100,18 +102,25 @@ _INGRESS_SERVICE = Block(
 )
 _UNSUPPORTED = "protocol must be 'tcp', 'http', 'http2', or 'grpc'. '{}' is an unsupported protocol"
 _INGRESS_LISTENER = Block(
-    needed("Port", PORT, "Where it listens."),
-    Field("Protocol", Text(parts.PROTOCOL.words, _UNSUPPORTED, str.lower), "Of its services.", "", "tcp", always=True),
-    Field("TLS", _INGRESS_TLS, "In place of the gateway's.", "1.11"),
-    Field("Services", Many(_INGRESS_SERVICE), "What is reached there; with tcp one."),
+    needed("Port", PORT, "Port to listen on."),
+    Field(
+        "Protocol",
+        Text(parts.PROTOCOL.words, _UNSUPPORTED, str.lower),
+        "Protocol of the listener's services.",
+        "",
+        "tcp",
+        always=True,
+    ),
+    Field("TLS", _INGRESS_TLS, "Overrides the gateway's TLS settings.", "1.11"),
+    Field("Services", Many(_INGRESS_SERVICE), "Services behind the listener. A tcp listener has one."),
     rule=_ingress_listener,
 )
 INGRESS = Kind(
     "ingress-gateway",
-    "Lets callers from outside reach services of the mesh.",
-    Field("TLS", _INGRESS_TLS, "For all listeners.", always=True),
-    Field("Defaults", Block(*parts.LIMITS, parts.PASSIVE_HEALTH), "For all services.", "1.13"),
-    Field("Listeners", Many(_INGRESS_LISTENER), "One for each port.", always=True),
+    "Lets clients outside the mesh reach services in it.",
+    Field("TLS", _INGRESS_TLS, "TLS settings for all listeners.", always=True),
+    Field("Defaults", Block(*parts.LIMITS, parts.PASSIVE_HEALTH), "Default limits for all services.", "1.13"),
+    Field("Listeners", Many(_INGRESS_LISTENER), "One listener for each port.", always=True),
     since="1.8",
     rights=OF_GATEWAY,
     rule=_ingress,
@@ -134,17 +143,17 @@ def _linked_once(services: tuple[Json, ...]) -> Iterator[str]:
 _LINKED = Block(
     Field("Name", NAME, "A service, or `*`.", required="Service name cannot be blank."),
     *TENANCY,
-    Field("CAFile", TEXT, "Whom to trust; with it, the service is called over TLS."),
-    Field("CertFile", TEXT, "The certificate that the gateway shows."),
-    Field("KeyFile", TEXT, "Its key."),
-    Field("SNI", NAME, "The name that is asked for and verified."),
-    Field("DisableAutoHostRewrite", SWITCH, "The header Host stays as it came.", "1.19"),
+    Field("CAFile", TEXT, "CA file that verifies the service. Setting it enables TLS."),
+    Field("CertFile", TEXT, "Client certificate that the gateway presents."),
+    Field("KeyFile", TEXT, "Private key of that certificate."),
+    Field("SNI", NAME, "Server name to send and to verify."),
+    Field("DisableAutoHostRewrite", SWITCH, "Do not rewrite the Host header.", "1.19"),
     rule=_linked,
 )
 TERMINATING = Kind(
     "terminating-gateway",
-    "Lets services of the mesh reach those that have no proxy.",
-    Field("Services", Many(_LINKED), "For which it stands.", rule=_linked_once, always=True),
+    "Lets services in the mesh reach services that have no proxy.",
+    Field("Services", Many(_LINKED), "Services behind the gateway.", rule=_linked_once, always=True),
     since="1.8",
     rights=OF_GATEWAY,
 )
@@ -190,24 +199,32 @@ def _api_listeners(listeners: tuple[Json, ...]) -> Iterator[str]:
 def _reference(kinds: str, what: str) -> Block:
     kind = Text(kinds, f'unsupported {what} kind: "{{}}"')
     return Block(
-        Field("Kind", kind, "Of that entry.", default=kinds.split()[0], always=True),
-        Field("Name", NAME, "Its name.", required=f"{what} reference must have a name"),
-        Field("SectionName", NAME, "One listener of a gateway; by default all."),
+        Field("Kind", kind, "Kind of the referenced entry.", default=kinds.split()[0], always=True),
+        Field("Name", NAME, "Name of the referenced entry.", required=f"{what} reference must have a name"),
+        Field("SectionName", NAME, "Name of one listener of a gateway. Default: all."),
         *TENANCY,
     )
 
 
 _CERTIFICATES = Many(_reference("inline-certificate file-system-certificate", "certificate"))
-_POLICY = Block(Field("JWT", JWT, "Requests need such a token."))
+_POLICY = Block(Field("JWT", JWT, "Requests need such a JWT."))
 _API_LISTENER = Block(
-    Field("Name", NAME, "For routes to name it."),
+    Field("Name", NAME, "Name by which routes refer to the listener."),
     Field("Hostname", NAME, "Only requests for this host; it may begin with `*.`.", rule=_host),
-    needed("Port", Number(0, 65535, "listener port {} not in the range 1-65535"), "Where it listens."),
-    needed("Protocol", Text(parts.PROTOCOL.words, 'unsupported listener protocol "{}"', str.lower), "Of its routes."),
-    Field("MaxRequestHeadersKB", Number(0, 8192), "Of one request.", "2.0", 60),
-    Field("TLS", parts.tls_block(Field("Certificates", _CERTIFICATES, "To show."), _SDS, prefix=""), "To callers."),
-    Field("Default", _POLICY, "For routes that say nothing.", "1.17"),
-    Field("Override", _POLICY, "Whatever routes say.", "1.17"),
+    needed("Port", Number(0, 65535, "listener port {} not in the range 1-65535"), "Port to listen on."),
+    needed(
+        "Protocol",
+        Text(parts.PROTOCOL.words, 'unsupported listener protocol "{}"', str.lower),
+        "Protocol of the listener's routes.",
+    ),
+    Field("MaxRequestHeadersKB", Number(0, 8192), "Maximum size of a request's headers, in KiB.", "2.0", 60),
+    Field(
+        "TLS",
+        parts.tls_block(Field("Certificates", _CERTIFICATES, "Certificates to present."), _SDS, prefix=""),
+        "TLS toward clients.",
+    ),
+    Field("Default", _POLICY, "Policy for routes that set none.", "1.17"),
+    Field("Override", _POLICY, "Policy that routes cannot override.", "1.17"),
     rule=_api_listener,
 )
 _API_TLS = parts.tls_block(Field("Enabled", SWITCH, "Refuse a listener that has no certificate."), _SDS)
@@ -215,8 +232,8 @@ _LIMITS = Block(*parts.LIMITS, parts.PASSIVE_HEALTH)
 _NO_LISTENER = "api gateway must have at least one listener"
 API_GATEWAY = Kind(
     "api-gateway",
-    "Listens for callers from outside; routes say where their requests go.",
-    Field("Listeners", Many(_API_LISTENER), "Its ports.", rule=_api_listeners, required=_NO_LISTENER),
+    "Accepts clients from outside the mesh. http-route and tcp-route entries route their traffic.",
+    Field("Listeners", Many(_API_LISTENER), "The gateway's listeners.", rule=_api_listeners, required=_NO_LISTENER),
     Field("TLS", _API_TLS, "Defaults for all listeners. With an `SDS.CertResource`, all of them use TLS.", "2.0"),
     Field("Defaults", _LIMITS, "Limits of each service, unless its route sets them.", "2.0"),
     since="1.15",
@@ -229,8 +246,8 @@ class _Test(Block):
     """`Match` says how `Value` is meant."""
 
     def __init__(self, ways: str, *more: Field) -> None:
-        way = Field("Match", Text(ways, 'match type "{}" is not supported'), "How it is compared.")
-        super().__init__(way, *more, Field("Value", TEXT, "With what."))
+        way = Field("Match", Text(ways, 'match type "{}" is not supported'), "Type of comparison.")
+        super().__init__(way, *more, Field("Value", TEXT, "Value to compare with."))
         self._is_of_path = not more
 
     def read(self, given: object, at: Place) -> Json | None:
@@ -254,40 +271,48 @@ def _hostnames(hosts: tuple[str, ...]) -> Iterator[str]:
 _PARENTS = Field(
     "Parents",
     Many(_reference("api-gateway", "parent")),
-    "The gateways that have this route.",
+    "The gateways to which the route is attached.",
     rule=lambda parents: ("route parents must be unique" for _ in repeated(tuple(p.items()) for p in parents)),
 )
-_HEADER = _Test("present exact prefix suffix regex", parts.NAMED, Field("Invert", SWITCH, "The opposite.", "2.1"))
-_MATCH = Block(
-    Field("Method", Text(parts.METHODS, 'Method contains an invalid method "{}"', str.upper), "By default any."),
-    Field("Path", _Test("exact prefix regex"), "By default any."),
-    Field("Headers", Many(_HEADER, "Headers[{}], "), "Each has to fit."),
-    Field("Query", Many(_Test("present exact regex", parts.NAMED), "Query[{}], "), "Each has to fit."),
+_HEADER = _Test(
+    "present exact prefix suffix regex", parts.NAMED, Field("Invert", SWITCH, "Invert the condition.", "2.1")
 )
-_HEADER_FILTERS = Field("Headers", Many(parts.HEADER_CHANGES), "Changes, in this order.")
+_MATCH = Block(
+    Field(
+        "Method",
+        Text(parts.METHODS, 'Method contains an invalid method "{}"', str.upper),
+        "Default: any value matches.",
+    ),
+    Field("Path", _Test("exact prefix regex"), "Default: any value matches."),
+    Field("Headers", Many(_HEADER, "Headers[{}], "), "All of these conditions must match."),
+    Field(
+        "Query", Many(_Test("present exact regex", parts.NAMED), "Query[{}], "), "All of these conditions must match."
+    ),
+)
+_HEADER_FILTERS = Field("Headers", Many(parts.HEADER_CHANGES), "Header changes, applied in order.")
 _REQUEST_FILTERS = Block(
     _HEADER_FILTERS,
     Field(
         "URLRewrite",
-        Block(Field("Path", TEXT, "Replaces the prefix that fitted.", rule=parts.new_path)),
-        "Another path.",
+        Block(Field("Path", TEXT, "Replaces the matched prefix.", rule=parts.new_path)),
+        "Rewrites the path.",
     ),
     Field("RetryFilter", Block(*parts.RETRIES), "Retries.", "1.17"),
     Field("TimeoutFilter", Block(*parts.TIMEOUTS), "Timeouts.", "1.17"),
-    Field("JWT", JWT, "Requests need such a token.", "1.17"),
+    Field("JWT", JWT, "Requests need such a JWT.", "1.17"),
     rule=lambda filters: parts.tries_fit(filters.get("RetryFilter", {}), filters.get("TimeoutFilter", {})),
     title="Request filters",
 )
 _FILTERS = (
-    Field("Filters", _REQUEST_FILTERS, "What is done to requests."),
-    Field("ResponseFilters", Block(_HEADER_FILTERS), "What is done to responses.", "1.18"),
+    Field("Filters", _REQUEST_FILTERS, "Filters for requests."),
+    Field("ResponseFilters", Block(_HEADER_FILTERS), "Filters for responses.", "1.18"),
 )
 _BACKEND = (needed("Name", NAME, "A service."), *TENANCY)
 _HTTP_BACKEND = Block(
     *_BACKEND,
-    Field("Weight", COUNT, "Its share, beside the others'.", default=1, always=True, keeps_zero=True),
+    Field("Weight", COUNT, "Weight relative to the rule's other services.", default=1, always=True, keeps_zero=True),
     *_FILTERS,
-    Field("Limits", _LIMITS, "What is above them is refused.", "2.1"),
+    Field("Limits", _LIMITS, "Traffic over these limits is refused.", "2.1"),
     _SERVICE_TLS,
 )
 
@@ -299,16 +324,16 @@ def _backends(services: tuple[Json, ...]) -> Iterator[str]:
 
 
 _RULE = Block(
-    Field("Matches", Many(_MATCH, "Match[{}], "), "One is enough; none: all requests."),
+    Field("Matches", Many(_MATCH, "Match[{}], "), "The rule applies if any of these matches. Default: all requests."),
     *_FILTERS,
-    Field("Services", Many(_HTTP_BACKEND), "Where they go.", rule=_backends),
+    Field("Services", Many(_HTTP_BACKEND), "Where matching requests are sent.", rule=_backends),
 )
 HTTP_ROUTE = Kind(
     "http-route",
     "Sends requests from an api-gateway to services.",
     _PARENTS,
-    Field("Hostnames", Many(NAME), "By default that of the listener.", rule=_hostnames),
-    Field("Rules", Many(_RULE, "Rule[{}], "), "Which requests go where."),
+    Field("Hostnames", Many(NAME), "Host names to match. Default: the listener's.", rule=_hostnames),
+    Field("Rules", Many(_RULE, "Rule[{}], "), "Routing rules."),
     since="1.15",
     rights=OF_MESH,
     services=lambda entry: (service["Name"] for rule in entry.get("Rules", ()) for service in rule.get("Services", ())),
@@ -316,28 +341,29 @@ HTTP_ROUTE = Kind(
 _TCP_BACKEND = Block(
     *_BACKEND,
     Field("Limits", _LIMITS, "They override the gateway's `Defaults`.", "2.0"),
-    Field("TLS", Block(_SDS), "The listener uses TLS with this certificate in place of its own.", "2.0"),
+    Field("TLS", Block(_SDS), "The listener uses TLS with this certificate instead of its own.", "2.0"),
 )
 TCP_ROUTE = Kind(
     "tcp-route",
     "Sends connections from an api-gateway to a service.",
     _PARENTS,
-    Field("Services", Many(_TCP_BACKEND, count_max=1), "Where they go; one."),
+    Field("Services", Many(_TCP_BACKEND, count_max=1), "The destination service. At most one is allowed."),
     since="1.15",
     rights=OF_MESH,
     services=lambda entry: (service["Name"] for service in entry.get("Services", ())),
 )
 INLINE_CERTIFICATE = Kind(
     "inline-certificate",
-    "A certificate of an api-gateway. Its key is in the log and in snapshots: prefer file-system-certificate.",
-    needed("Certificate", LONG_TEXT, "As PEM, followed by its chain."),
-    needed("PrivateKey", LONG_TEXT, "As PEM."),
+    "A certificate for an api-gateway. Its private key is stored in the Raft log and in snapshots, so "
+    "prefer file-system-certificate.",
+    needed("Certificate", LONG_TEXT, "In PEM format, followed by its chain."),
+    needed("PrivateKey", LONG_TEXT, "In PEM format."),
     since="1.15",
     rights=(OF_MESH[1], OF_MESH[1]),  # a reader has the key
 )
 FILE_CERTIFICATE = Kind(
     "file-system-certificate",
-    "A certificate of an api-gateway, in files on its host.",
+    "A certificate for an api-gateway, in files on the gateway's host.",
     needed("Certificate", TEXT, "The path of the certificate."),
     needed("PrivateKey", TEXT, "The path of its key."),
     since="1.19",

@@ -98,38 +98,47 @@ def _intentions(entry: Json) -> Iterator[str]:
 
 
 _CLAIM = Block(
-    needed("Path", Many(TEXT, count_max=16), "The way to the claim, from the top of the payload."),
-    Field("Value", TEXT, "The claim is this, or a list that has it."),
+    needed("Path", Many(TEXT, count_max=16), "Path of the claim within the payload."),
+    Field("Value", TEXT, "The claim must equal this value, or be a list that contains it."),
 )
 _PROVIDER = Block(
-    Field("Name", NAME, "A jwt-provider.", required="JWT provider name is required"),
-    Field("VerifyClaims", Many(_CLAIM, count_max=16), "Each has to hold."),
+    Field("Name", NAME, "Name of a jwt-provider entry.", required="JWT provider name is required"),
+    Field("VerifyClaims", Many(_CLAIM, count_max=16), "Required claims. All must match."),
 )
-JWT = Block(needed("Providers", Many(_PROVIDER, count_max=16), "One is enough."), title="JWT requirement")
+JWT = Block(
+    needed("Providers", Many(_PROVIDER, count_max=16), "A JWT from any one of these providers is accepted."),
+    title="JWT requirement",
+)
 _HEADER = Block(
     *parts.HEADER_TESTS,
-    Field("Contains", TEXT, "A part of its value.", "1.20"),
-    Field("IgnoreCase", SWITCH, "Of its value.", "1.20"),
+    Field("Contains", TEXT, "A substring of the value.", "1.20"),
+    Field("IgnoreCase", SWITCH, "Compare the value case-insensitively.", "1.20"),
     rule=_header,
 )
-_HTTP = Block(*parts.PATHS, Field("Header", Many(_HEADER), "Each has to fit."), parts.METHOD_LIST, rule=_http)
+_HTTP = Block(
+    *parts.PATHS, Field("Header", Many(_HEADER), "All of these conditions must match."), parts.METHOD_LIST, rule=_http
+)
 _PERMISSION = Block(
-    Field("Action", _ACTION, "For requests that fit.", required=_NO_ACTION),
-    needed("HTTP", _HTTP, "All of it has to fit."),
-    Field("JWT", JWT, "It fits only requests with such a token.", "1.16"),
+    Field("Action", _ACTION, "Allow or deny matching requests.", required=_NO_ACTION),
+    needed("HTTP", _HTTP, "Conditions on the request. All must match."),
+    Field("JWT", JWT, "Match only requests with such a JWT.", "1.16"),
 )
 _LEGACY = ("LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
 SOURCE = Block(
     needed("Name", NAME, "A service, or `*`."),
     *parts.ELSEWHERE,
-    Field("Action", _ACTION, "For all that it sends."),
-    Field("Permissions", Many(_PERMISSION, "Permissions[{}]."), "The first that fits counts; else the default."),
-    Field("Type", Text("consul", "Type must be set to 'consul'"), "Of the source.", default="consul", always=True),
-    Field("Description", Text(chars_max=512), "For people."),
+    Field("Action", _ACTION, "Allow or deny all traffic from this source."),
+    Field(
+        "Permissions",
+        Many(_PERMISSION, "Permissions[{}]."),
+        "L7 rules. The first match applies, or else the default policy.",
+    ),
+    Field("Type", Text("consul", "Type must be set to 'consul'"), "Type of the source.", default="consul", always=True),
+    Field("Description", Text(chars_max=512), "Free text for operators."),
     Field(
         "OpenConnections",
         _OpenConnections(chars_max=32),
-        "What a deny does to them: `close`, `keep`, or how long they may drain, such as `30s`.",
+        "Effect of a deny on open connections: `close`, `keep`, or a drain time such as `30s`.",
         "Rostra",
         "close",
     ),
@@ -138,11 +147,11 @@ SOURCE = Block(
 )
 INTENTIONS = Kind(
     "service-intentions",
-    "Who may call a service, or with the name `*` any service. The same data as `/v1/connect/intentions`.",
+    "The intentions for one destination, or for all with the name `*`. The same data as `/v1/connect/intentions`.",
     Field(
         "Sources", Many(SOURCE, "Sources[{}].", SOURCES_MAX), "The callers.", required="At least one source is required"
     ),
-    Field("JWT", JWT, "Every request of these sources needs such a token.", "1.16"),
+    Field("JWT", JWT, "Every request from the listed sources needs such a JWT.", "1.16"),
     since="1.9",
     rights=(lambda can, name: can.intention_read(name), lambda can, name: can.intention_write(name)),
     rule=_intentions,
@@ -178,58 +187,64 @@ def _back_off(times: Json) -> Iterator[str]:
 
 _NS = Duration(as_number=True)
 _LOCAL = Block(
-    Field("JWKS", LONG_TEXT, "The set, in base64.", rule=_base64),
+    Field("JWKS", LONG_TEXT, "The key set, base64-encoded.", rule=_base64),
     Field("Filename", TEXT, "A file on each proxy's host."),
     rule=exactly_one("JWKS Filename", "must specify exactly one of String or filename for local keyset"),
 )
 _BACK_OFF = Block(
-    Field("BaseInterval", _NS, "The first pause.", default="1s"),
-    Field("MaxInterval", _NS, "The longest; by default ten times the first."),
+    Field("BaseInterval", _NS, "Initial backoff.", default="1s"),
+    Field("MaxInterval", _NS, "Maximum backoff. Default: ten times BaseInterval."),
     rule=_back_off,
 )
 _TRUSTED = Block(
     Field("Filename", TEXT, "A file on each proxy's host."),
-    Field("EnvironmentVariable", TEXT, "A variable of each proxy."),
-    Field("InlineString", LONG_TEXT, "As PEM."),
-    Field("InlineBytes", LONG_TEXT, "As PEM, in base64."),
+    Field("EnvironmentVariable", TEXT, "An environment variable of each proxy."),
+    Field("InlineString", LONG_TEXT, "In PEM format."),
+    Field("InlineBytes", LONG_TEXT, "In PEM format, base64-encoded."),
     rule=exactly_one("Filename EnvironmentVariable InlineString InlineBytes"),
 )
-_INSTANCE = Block(Field("InstanceName", TEXT, "The provider."), Field("CertificateName", TEXT, "Its certificate."))
+_INSTANCE = Block(
+    Field("InstanceName", TEXT, "Name of the provider instance."),
+    Field("CertificateName", TEXT, "Name of the certificate."),
+)
 _CERTIFICATES = Block(
-    Field("CaCertificateProviderInstance", _INSTANCE, "From a provider of Envoy."),
-    Field("TrustedCA", _TRUSTED, "From here."),
+    Field("CaCertificateProviderInstance", _INSTANCE, "CAs from an Envoy certificate provider."),
+    Field("TrustedCA", _TRUSTED, "CAs from one of these sources."),
     rule=exactly_one("CaCertificateProviderInstance TrustedCA"),
 )
 _DISCOVERY = Text("STRICT_DNS STATIC LOGICAL_DNS EDS ORIGINAL_DST", 'unsupported jwks cluster discovery type: "{}"')
 _CLUSTER = Block(
-    Field("DiscoveryType", _DISCOVERY, "How its host is found.", default="STRICT_DNS"),
-    Field("ConnectTimeout", _NS, "For a connection.", default="5s"),
-    Field("TLSCertificates", _CERTIFICATES, "Whom to trust."),
+    Field("DiscoveryType", _DISCOVERY, "Envoy's discovery type for the key server.", default="STRICT_DNS"),
+    Field("ConnectTimeout", _NS, "Timeout for connecting to the key server.", default="5s"),
+    Field("TLSCertificates", _CERTIFICATES, "CAs that verify the key server."),
 )
-_RETRY = Block(Field("NumRetries", COUNT, "How often."), Field("RetryPolicyBackOff", _BACK_OFF, "The pauses."))
+_RETRY = Block(
+    Field("NumRetries", COUNT, "Maximum number of retries."),
+    Field("RetryPolicyBackOff", _BACK_OFF, "Backoff between retries."),
+)
 _REMOTE = Block(
-    Field("URI", TEXT, "Of the set.", rule=_uri, required="Remote JWKS URI is required"),
-    Field("RequestTimeoutMs", COUNT, "For one fetch."),
-    Field("CacheDuration", _NS, "Until it is fetched anew.", default="10m"),
-    Field("FetchAsynchronously", SWITCH, "Before the first request needs it."),
-    Field("UseSNI", SWITCH, "The host's name is said in the handshake."),
-    Field("RetryPolicy", _RETRY, "For fetches that fail."),
-    Field("JWKSCluster", _CLUSTER, "How it is reached."),
+    Field("URI", TEXT, "URL of the key set.", rule=_uri, required="Remote JWKS URI is required"),
+    Field("RequestTimeoutMs", COUNT, "Timeout of one fetch."),
+    Field("CacheDuration", _NS, "How long the key set is cached.", default="10m"),
+    Field("FetchAsynchronously", SWITCH, "Fetch the key set before the first request needs it."),
+    Field("UseSNI", SWITCH, "Send the host name (SNI) in the TLS handshake."),
+    Field("RetryPolicy", _RETRY, "Retries of failed fetches."),
+    Field("JWKSCluster", _CLUSTER, "Settings for connecting to the key server."),
 )
 _KEYS = Block(
-    Field("Local", _LOCAL, "They are given."),
-    Field("Remote", _REMOTE, "They are fetched."),
+    Field("Local", _LOCAL, "A key set that is given inline or in a file."),
+    Field("Remote", _REMOTE, "A key set that is fetched from a URL."),
     rule=exactly_one("Local Remote"),
 )
-_NAMED = Field("Name", TEXT, "Its name.", rule=parts.one_line, required="Name is required")
+_NAMED = Field("Name", TEXT, "Name to look for.", rule=parts.one_line, required="Name is required")
 _IN_HEADER = Block(
     _NAMED,
-    Field("ValuePrefix", TEXT, "Such as `Bearer `.", rule=parts.one_line),
-    Field("Forward", SWITCH, "The application gets it, too."),
+    Field("ValuePrefix", TEXT, "Text before the JWT, such as `Bearer `.", rule=parts.one_line),
+    Field("Forward", SWITCH, "Also forward the header to the application."),
 )
 _LOCATION = Block(
     Field("Header", _IN_HEADER, "In a header."),
-    Field("QueryParam", Block(_NAMED), "In a parameter."),
+    Field("QueryParam", Block(_NAMED), "In a query parameter."),
     Field("Cookie", Block(_NAMED), "In a cookie."),
     rule=exactly_one("Header QueryParam Cookie", "must set exactly one of: JWT location header, query param or cookie"),
 )
@@ -237,22 +252,22 @@ _FORWARDING = Block(
     Field(
         "HeaderName",
         TEXT,
-        "In this header.",
+        "Header that carries the payload.",
         rule=parts.header_name,
         required="Header name required for forwarding config",
     ),
-    Field("PadForwardPayloadHeader", SWITCH, "With the padding of base64."),
+    Field("PadForwardPayloadHeader", SWITCH, "Add base64 padding to the payload."),
 )
 JWT_PROVIDER = Kind(
     "jwt-provider",
-    "An issuer of tokens that intentions can ask for.",
-    Field("Issuer", TEXT, "The claim `iss` has to be this."),
-    needed("JSONWebKeySet", _KEYS, "The keys that sign."),
-    Field("Audiences", Many(TEXT), "The claim `aud` has to have one of them."),
-    Field("Locations", Many(_LOCATION), "Where a request has it; by default `Authorization` or `access_token`."),
-    Field("Forwarding", _FORWARDING, "The application is told the payload."),
-    Field("ClockSkewSeconds", COUNT, "So far may clocks differ.", default=30),
-    Field("CacheConfig", Block(Field("Size", COUNT, "So many.")), "Verified tokens are remembered."),
+    "An issuer of JWTs that intentions and gateways can require.",
+    Field("Issuer", TEXT, "Required value of the claim `iss`."),
+    needed("JSONWebKeySet", _KEYS, "The public keys that verify signatures."),
+    Field("Audiences", Many(TEXT), "The claim `aud` must contain one of these values."),
+    Field("Locations", Many(_LOCATION), "Where to find the JWT. Default: `Authorization` or `access_token`."),
+    Field("Forwarding", _FORWARDING, "Forward the verified payload to the application."),
+    Field("ClockSkewSeconds", COUNT, "Tolerated clock skew, in seconds.", default=30),
+    Field("CacheConfig", Block(Field("Size", COUNT, "Maximum number of cached JWTs.")), "Cache of verified JWTs."),
     since="1.16",
     rights=OF_MESH,
 )

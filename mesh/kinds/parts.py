@@ -94,13 +94,15 @@ def _alone(name: str) -> Field:
 ELSEWHERE = (*TENANCY, _alone("Peer"), _alone("SamenessGroup"))
 
 MESH_GATEWAY = Block(
-    Field("Mode", Text("none local remote", 'Invalid Mesh Gateway Mode: "{}"'), "Whose gateway is passed."),
+    Field(
+        "Mode", Text("none local remote", 'Invalid Mesh Gateway Mode: "{}"'), "Which datacenter's mesh gateway to use."
+    ),
     title="Mesh gateway",
 )
 LOCALITY = Field(
     "PrioritizeByLocality",
-    Block(Field("Mode", Text("none failover"), "`failover`: near instances first.")),
-    "Whether near instances are preferred.",
+    Block(Field("Mode", Text("none failover"), "`failover` prefers the nearest healthy instances.")),
+    "Whether callers prefer instances in their own zone and region.",
     "1.17",
 )
 FAILOVER_POLICY = Block(
@@ -154,9 +156,9 @@ def tries_fit(retries: Json, timeouts: Json) -> Iterator[str]:
 
 
 HEADER_CHANGES = Block(
-    Field("Add", ByName(TEXT), "Headers to add beside those that are there.", rule=_changeable),
-    Field("Set", ByName(TEXT), "Headers that replace those that are there.", rule=_changeable),
-    Field("Remove", Many(TEXT), "Names of headers to drop.", rule=_changeable),
+    Field("Add", ByName(TEXT), "Headers to append, keeping existing values.", rule=_changeable),
+    Field("Set", ByName(TEXT), "Headers to set, replacing existing values.", rule=_changeable),
+    Field("Remove", Many(TEXT), "Names of headers to remove.", rule=_changeable),
     title="Header changes",
 )
 HEADERS = (
@@ -168,15 +170,22 @@ _CONDITIONS = (
     "deadline-exceeded internal resource-exhausted unavailable"
 )
 TIMEOUTS = (
-    Field("RequestTimeout", TIMEOUT, "For a request with all its retries; negative: none.", default="15s"),
-    Field("IdleTimeout", TIMEOUT, "For a request on which nothing moves; negative: none."),
+    Field(
+        "RequestTimeout",
+        TIMEOUT,
+        "Timeout of a request, including retries. A negative value disables it.",
+        default="15s",
+    ),
+    Field("IdleTimeout", TIMEOUT, "Timeout while a request transfers no data. A negative value disables it."),
 )
 RETRIES = (
-    Field("NumRetries", COUNT, "How often a request is repeated; 0: never.", keeps_zero=True),
-    Field("RetryOnConnectFailure", SWITCH, "Repeat where no connection could be made."),
-    Field("RetryOn", Many(Text(_CONDITIONS, 'contains an invalid retry condition: "{}"')), "Repeat after these."),
-    Field("RetryOnStatusCodes", Many(Number(100, 599)), "Repeat after these statuses."),
-    Field("PerTryTimeout", DURATION, "Repeat where no answer has begun by then.", "Rostra"),
+    Field("NumRetries", COUNT, "Maximum number of retries. 0 disables retries.", keeps_zero=True),
+    Field("RetryOnConnectFailure", SWITCH, "Retry if the connection fails."),
+    Field(
+        "RetryOn", Many(Text(_CONDITIONS, 'contains an invalid retry condition: "{}"')), "Retry on these conditions."
+    ),
+    Field("RetryOnStatusCodes", Many(Number(100, 599)), "Retry on these HTTP status codes."),
+    Field("PerTryTimeout", DURATION, "Retry if the response has not started within this time.", "Rostra"),
 )
 
 
@@ -185,29 +194,29 @@ def absolute(name: str) -> Rule:
 
 
 PATHS = (
-    Field("PathExact", TEXT, "The whole path.", rule=absolute("PathExact")),
-    Field("PathPrefix", TEXT, "The beginning of the path.", rule=absolute("PathPrefix")),
-    Field("PathRegex", Pattern(), "Fits the whole path."),
+    Field("PathExact", TEXT, "The exact path.", rule=absolute("PathExact")),
+    Field("PathPrefix", TEXT, "A prefix of the path.", rule=absolute("PathPrefix")),
+    Field("PathRegex", Pattern(), "Must match the whole path."),
 )
 METHOD_LIST = Field(
     "Methods",
     Many(Text(METHODS, 'Methods contains an invalid method "{}"', str.upper)),
-    "One of these; none: any.",
+    "HTTP methods to match. Default: all.",
     rule=lambda methods: (f'Methods contains "{method}" more than once' for method in repeated(methods)),
 )
 #: Envoy takes 1,024 bytes.
-NAMED = Field("Name", Text(chars_max=256), "Its name.", rule=one_line, required="missing required Name field")
-_PRESENT = Field("Present", SWITCH, "It is there.")
-_EXACT = Field("Exact", TEXT, "Its whole value.")
-_REGEX = Field("Regex", Pattern(), "Fits its whole value.")
+NAMED = Field("Name", Text(chars_max=256), "Name to look for.", rule=one_line, required="missing required Name field")
+_PRESENT = Field("Present", SWITCH, "Matches if it is present, with any value.")
+_EXACT = Field("Exact", TEXT, "The exact value.")
+_REGEX = Field("Regex", Pattern(), "Must match the whole value.")
 HEADER_TESTS = (
     NAMED,
     _PRESENT,
     _EXACT,
-    Field("Prefix", TEXT, "The beginning of its value."),
-    Field("Suffix", TEXT, "The end of its value."),
+    Field("Prefix", TEXT, "A prefix of the value."),
+    Field("Suffix", TEXT, "A suffix of the value."),
     _REGEX,
-    Field("Invert", SWITCH, "Fits where the test does not."),
+    Field("Invert", SWITCH, "Invert the condition."),
 )
 
 
@@ -228,14 +237,18 @@ _PARAMETER = Block(
 )
 _HTTP_MATCH = Block(
     *PATHS,
-    Field("CaseInsensitive", SWITCH, "PathExact and PathPrefix fit in any case.", "1.17"),
-    Field("Header", Many(_HEADER, "Header[{}] "), "Each has to fit."),
-    Field("QueryParam", Many(_PARAMETER, "QueryParam[{}] "), "Each has to fit."),
+    Field("CaseInsensitive", SWITCH, "PathExact and PathPrefix ignore case.", "1.17"),
+    Field("Header", Many(_HEADER, "Header[{}] "), "All of these conditions must match."),
+    Field("QueryParam", Many(_PARAMETER, "QueryParam[{}] "), "All of these conditions must match."),
     METHOD_LIST,
     rule=one_path,
     title="HTTP match",
 )
-MATCH = Field("Match", Block(Field("HTTP", _HTTP_MATCH, "All of it has to fit.")), "Which requests; none: all.")
+MATCH = Field(
+    "Match",
+    Block(Field("HTTP", _HTTP_MATCH, "Conditions on the request. All must match.")),
+    "The requests to match. Default: all.",
+)
 
 # -- limits -----------------------------------------------------------------------------------------------------------
 
@@ -254,45 +267,71 @@ def _time(spelled: str) -> Duration:
 
 
 LIMITS = (
-    _limit("MaxConnections", "connections", "Open connections of one proxy; 0: no limit."),
-    _limit("MaxPendingRequests", "pending requests", "Requests that wait for a connection."),
-    _limit("MaxConcurrentRequests", "concurrent requests", "Requests under way."),
+    _limit("MaxConnections", "connections", "Maximum open connections per proxy; 0: no limit."),
+    _limit("MaxPendingRequests", "pending requests", "Maximum requests waiting for a connection."),
+    _limit("MaxConcurrentRequests", "concurrent requests", "Maximum active requests."),
     Field(
-        "RetryBudgetPercent", PERCENT, "So many of those may be retries; 32 always may.", "Rostra", 20, keeps_zero=True
+        "RetryBudgetPercent",
+        PERCENT,
+        "Maximum percentage of active requests that are retries. 32 retries are always allowed.",
+        "Rostra",
+        20,
+        keeps_zero=True,
     ),
 )
 PASSIVE_HEALTH = Field(
     "PassiveHealthCheck",
     Block(
-        Field("Interval", _time("interval"), "Between two looks at the instances.", default="10s"),
-        Field("MaxFailures", COUNT, "Failures in a row that eject an instance.", default=5),
-        _percentage("EnforcingConsecutive5xx", "enforcing_consecutive_5xx", "The chance that they do.", 100),
+        Field("Interval", _time("interval"), "Interval between ejection checks.", default="10s"),
+        Field("MaxFailures", COUNT, "Consecutive failures that eject an instance.", default=5),
         _percentage(
-            "MaxEjectionPercent", "max_ejection_percent", "So many may be out (Envoy: 50); one always, all never.", 10
+            "EnforcingConsecutive5xx",
+            "enforcing_consecutive_5xx",
+            "Probability, in percent, that these failures cause an ejection.",
+            100,
         ),
-        Field("BaseEjectionTime", _time("base_ejection_time"), "Of the first ejection; grows.", default="30s"),
-        Field("Consecutive5xx", COUNT, "Answers of 5xx in a row that eject an instance.", "2.1"),
-        Field("ConsecutiveGatewayFailure", COUNT, "The same for 502, 503 and 504.", "2.1"),
-        Field("EnforcingConsecutiveGatewayFailure", PERCENT, "The chance that those do.", "2.1"),
+        _percentage(
+            "MaxEjectionPercent",
+            "max_ejection_percent",
+            "Maximum percentage of ejected instances (default with "
+            "Envoy: 50). One can always be ejected, but never all.",
+            10,
+        ),
+        Field(
+            "BaseEjectionTime",
+            _time("base_ejection_time"),
+            "Duration of the first ejection. Later ones are longer.",
+            default="30s",
+        ),
+        Field("Consecutive5xx", COUNT, "Consecutive 5xx responses that eject an instance.", "2.1"),
+        Field(
+            "ConsecutiveGatewayFailure", COUNT, "Consecutive 502, 503 or 504 responses that eject an instance.", "2.1"
+        ),
+        Field(
+            "EnforcingConsecutiveGatewayFailure",
+            PERCENT,
+            "Probability, in percent, that those responses cause an ejection.",
+            "2.1",
+        ),
         title="Passive health check",
     ),
-    "When an instance that fails gets no traffic for a while.",
+    "When to eject a failing instance temporarily.",
 )
-_BURST = Field("RequestsMaxBurst", COUNT, "So many at once; by default those of one second.")
+_BURST = Field("RequestsMaxBurst", COUNT, "Maximum burst. Default: RequestsPerSecond.")
 _RATED_ROUTE = Block(
     *PATHS,
-    Field("Header", Many(_HEADER, "Header[{}] ", 8), "Each has to fit.", "Rostra"),
-    needed("RequestsPerSecond", COUNT, "For each instance."),
+    Field("Header", Many(_HEADER, "Header[{}] ", 8), "All of these conditions must match.", "Rostra"),
+    needed("RequestsPerSecond", COUNT, "Maximum rate per instance."),
     _BURST,
     rule=exactly_one("PathExact PathPrefix PathRegex"),
     title="Rate of a path",
 )
 RATE = (
-    Field("RequestsPerSecond", COUNT, "For each instance."),
+    Field("RequestsPerSecond", COUNT, "Maximum rate per instance."),
     _BURST,
-    Field("Routes", Many(_RATED_ROUTE, count_max=32), "Other rates for some paths; the first that fits counts."),
+    Field("Routes", Many(_RATED_ROUTE, count_max=32), "Limits for specific paths. The first match applies."),
 )
-INSTANCE_LEVEL = Field("InstanceLevel", Block(*RATE, title="Rate"), "For all sources together.")
+INSTANCE_LEVEL = Field("InstanceLevel", Block(*RATE, title="Rate"), "Limit for all callers together.")
 
 # -- TLS --------------------------------------------------------------------------------------------------------------
 
@@ -325,9 +364,13 @@ def tls_block(*more: Field, prefix: str = "TLS", title: str = "") -> Block:
 
     return Block(
         *more,
-        Field(prefix + "MinVersion", _TLS_VERSION, "The oldest version."),
-        Field(prefix + "MaxVersion", _TLS_VERSION, "The newest version."),
-        Field("CipherSuites", Many(Text(" ".join(CIPHERS), 'unsupported cipher suite "{}"')), "For TLS 1.2 and older."),
+        Field(prefix + "MinVersion", _TLS_VERSION, "Minimum TLS version."),
+        Field(prefix + "MaxVersion", _TLS_VERSION, "Maximum TLS version."),
+        Field(
+            "CipherSuites",
+            Many(Text(" ".join(CIPHERS), 'unsupported cipher suite "{}"')),
+            "Cipher suites for TLS 1.2 and older.",
+        ),
         rule=rule,
         title=title,
     )

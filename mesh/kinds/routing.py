@@ -17,8 +17,8 @@ def _service(name: str) -> Iterator[str]:
 
 
 _WHERE_TO = (
-    Field("Service", NAME, "By default the entry's own.", rule=_service),
-    Field("ServiceSubset", NAME, "A subset of its resolver; by default the DefaultSubset."),
+    Field("Service", NAME, "Target service. Default: this entry's service.", rule=_service),
+    Field("ServiceSubset", NAME, "Subset of the target service. Default: its DefaultSubset."),
 )
 
 
@@ -46,12 +46,14 @@ def _routed_to(router: Json) -> list[Json]:
     return [*destinations, *(one.get("Mirror", {}) for one in destinations)]
 
 
-_MIRROR = Block(*_WHERE_TO, Field("Percentage", parts.SHARE, "Of so many.", default=100, keeps_zero=True))
+_MIRROR = Block(
+    *_WHERE_TO, Field("Percentage", parts.SHARE, "Percentage of the requests to mirror.", default=100, keeps_zero=True)
+)
 _DESTINATION = Block(
     *_WHERE_TO,
     *parts.TENANCY,
-    Field("PrefixRewrite", TEXT, "Replaces the part of the path that fitted.", rule=parts.new_path),
-    Field("Mirror", _MIRROR, "Gets a copy of each request; its answers are dropped.", "Rostra"),
+    Field("PrefixRewrite", TEXT, "Replaces the matched part of the path.", rule=parts.new_path),
+    Field("Mirror", _MIRROR, "Receives a copy of the requests. Its responses are discarded.", "Rostra"),
     *parts.TIMEOUTS,
     *parts.RETRIES,
     *parts.HEADERS,
@@ -66,11 +68,16 @@ class _Route(Block):
         return shown
 
 
-ROUTE = _Route(parts.MATCH, Field("Destination", _DESTINATION, "Where they go."), rule=_route)
+ROUTE = _Route(parts.MATCH, Field("Destination", _DESTINATION, "Where matching requests are sent."), rule=_route)
 ROUTER = Kind(
     "service-router",
-    "Sends requests for a service elsewhere, by their path, headers or method.",
-    Field("Routes", Many(ROUTE, "Route[{}] "), "The first that fits counts; else the service itself.", always=True),
+    "Routes a service's requests by path, header, query parameter or method.",
+    Field(
+        "Routes",
+        Many(ROUTE, "Route[{}] "),
+        "The first matching route applies. Other requests go to the service itself.",
+        always=True,
+    ),
     since="1.6",
     rights=OF_SERVICE,
     services=lambda entry: _services(_routed_to(entry)),
@@ -97,22 +104,27 @@ def subsets_named(entry: Json) -> list[tuple[str, str]]:
 
 _WEIGHT = Number(0, 100, "weight must be between 0 and 100, not {}", digits=2)
 _SPLIT = Block(
-    Field("Weight", _WEIGHT, "Percent, in steps of 0.01.", always=True),
+    Field("Weight", _WEIGHT, "Percentage of the requests, in steps of 0.01.", always=True),
     *_WHERE_TO,
     *parts.TENANCY,
     *parts.HEADERS,
     Field(
         "OnEmpty",
         Text("share fail"),
-        "While it has no healthy instance: the others take over, or 503.",
+        "If the split has no healthy instance: `share` uses the other splits, and `fail` returns 503.",
         "Rostra",
         "share",
     ),
 )
 SPLITTER = Kind(
     "service-splitter",
-    "Shares the requests for a service out among subsets or other services.",
-    Field("Splits", Many(_SPLIT), "Their weights add up to 100.", required="no splits configured"),
+    "Splits a service's requests by weight among subsets or other services.",
+    Field(
+        "Splits",
+        Many(_SPLIT),
+        "The weighted destinations. Their weights must add up to 100.",
+        required="no splits configured",
+    ),
     since="1.6",
     rights=OF_SERVICE,
     rule=_splitter,
@@ -223,53 +235,70 @@ def ring_sizes(balancer: Json) -> tuple[int, int]:
 _RING_MAX = 1 << 18
 HASHING = ("ring_hash", "maglev")
 _COOKIE = Block(
-    Field("Session", SWITCH, "It ends with the browser's session."),
-    Field("TTL", Duration(as_number=True), "It ends after this."),
-    Field("Path", TEXT, "Its path.", rule=parts.one_line),
+    Field("Session", SWITCH, "Generate a session cookie, without an expiry time."),
+    Field("TTL", Duration(as_number=True), "Lifetime of the generated cookie."),
+    Field("Path", TEXT, "Path of the generated cookie.", rule=parts.one_line),
 )
 _HASH_POLICY = Block(
-    Field("Field", Text("header cookie query_parameter", '"{}" is not a supported field'), "What is hashed."),
-    Field("FieldValue", TEXT, "The name of that.", rule=parts.one_line),
-    Field("CookieConfig", _COOKIE, "The cookie is made where it is missing."),
-    Field("SourceIP", SWITCH, "The caller's address is hashed."),
-    Field("Terminal", SWITCH, "Later policies are skipped where this one finds something."),
+    Field(
+        "Field",
+        Text("header cookie query_parameter", '"{}" is not a supported field'),
+        "The part of the request to hash.",
+    ),
+    Field("FieldValue", TEXT, "Name of the header, cookie or query parameter.", rule=parts.one_line),
+    Field("CookieConfig", _COOKIE, "Generate the cookie if it is missing."),
+    Field("SourceIP", SWITCH, "Hash the caller's IP address."),
+    Field("Terminal", SWITCH, "Skip the remaining policies if this one yields a hash."),
     rule=_hash_policy,
 )
 _POLICY = Text("random round_robin least_request ring_hash maglev", 'Bad LoadBalancer policy: "{}" is not supported')
 _RING = Block(
-    Field("MinimumRingSize", COUNT, "Places at least.", default=1024),
-    Field("MaximumRingSize", COUNT, "Places at most.", default=8192),
+    Field("MinimumRingSize", COUNT, "Minimum entries in the hash ring.", default=1024),
+    Field("MaximumRingSize", COUNT, "Maximum entries in the hash ring.", default=8192),
 )
-_LEAST = Block(Field("ChoiceCount", Number(0, 64), "So many are drawn and compared.", default=2))
+_LEAST = Block(Field("ChoiceCount", Number(0, 64), "Number of random instances to compare.", default=2))
 _BALANCER = Block(
-    Field("Policy", _POLICY, "How one is chosen.", default="least_request"),
-    Field("RingHashConfig", _RING, "For `ring_hash`."),
-    Field("LeastRequestConfig", _LEAST, "For `least_request`."),
-    Field("HashPolicies", Many(_HASH_POLICY, "Bad LoadBalancer HashPolicy[{}]: "), "For `ring_hash` and `maglev`."),
+    Field("Policy", _POLICY, "Load balancing algorithm.", default="least_request"),
+    Field("RingHashConfig", _RING, "Settings for `ring_hash`."),
+    Field("LeastRequestConfig", _LEAST, "Settings for `least_request`."),
+    Field(
+        "HashPolicies",
+        Many(_HASH_POLICY, "Bad LoadBalancer HashPolicy[{}]: "),
+        "Hash inputs for `ring_hash` and `maglev`.",
+    ),
     rule=_balancer,
 )
 _SUBSET = Block(
-    Field("Filter", TEXT, "As `?filter=` of `/v1/health/connect`, such as `Service.Meta.version == v2`."),
-    Field("OnlyPassing", SWITCH, "Instances with a warning are left out, too."),
+    Field("Filter", TEXT, "A filter as for `/v1/health/connect`, such as `Service.Meta.version == v2`."),
+    Field("OnlyPassing", SWITCH, "Also exclude instances with the status `warning`."),
 )
-_TARGET = Block(*_WHERE_TO, *parts.ELSEWHERE, Field("Datacenter", NAME, "By default the caller's."), title="Target")
+_TARGET = Block(
+    *_WHERE_TO, *parts.ELSEWHERE, Field("Datacenter", NAME, "Default: the caller's datacenter."), title="Target"
+)
 _FAILOVER = Block(
     *_WHERE_TO,
     *parts.ELSEWHERE,
-    Field("Datacenters", Many(NAME, count_max=16), "In this order."),
-    Field("Targets", Many(_TARGET, count_max=16), "In this order; in place of the fields above.", "1.14"),
-    Field("Policy", parts.FAILOVER_POLICY, "Another order.", "1.16"),
+    Field("Datacenters", Many(NAME, count_max=16), "Datacenters to try, in order."),
+    Field("Targets", Many(_TARGET, count_max=16), "Targets to try, in order, instead of the fields above.", "1.14"),
+    Field("Policy", parts.FAILOVER_POLICY, "An alternative order of the targets.", "1.16"),
 )
 RESOLVER = Kind(
     "service-resolver",
-    "Which instances stand for a service, which take over, and how one of them is chosen.",
-    Field("DefaultSubset", NAME, "For callers that name none; by default all instances."),
-    Field("Subsets", ByName(_SUBSET, count_max=64), "Groups of instances, by name.", rule=_subset_names),
-    Field("Redirect", _TARGET, "All traffic goes there instead."),
-    Field("Failover", ByName(_FAILOVER, count_max=65), "By subset or `*`: where to go while none is healthy."),
-    Field("ConnectTimeout", Duration("Bad ConnectTimeout '{}', must be >= 0"), "For one instance.", default="5s"),
-    Field("RequestTimeout", parts.TIMEOUT, "For one request; negative: none.", "1.15", "15s"),
-    Field("LoadBalancer", _BALANCER, "Which instance gets the next connection or request.", "1.9"),
+    "Defines a service's subsets, redirects, failover and load balancing.",
+    Field("DefaultSubset", NAME, "Subset for requests that select none. Default: all instances."),
+    Field("Subsets", ByName(_SUBSET, count_max=64), "Named groups of instances.", rule=_subset_names),
+    Field("Redirect", _TARGET, "Send all traffic to this target instead."),
+    Field(
+        "Failover", ByName(_FAILOVER, count_max=65), "By subset name or `*`: the target while no instance is healthy."
+    ),
+    Field(
+        "ConnectTimeout",
+        Duration("Bad ConnectTimeout '{}', must be >= 0"),
+        "Timeout for connecting to one instance.",
+        default="5s",
+    ),
+    Field("RequestTimeout", parts.TIMEOUT, "Timeout of a request. A negative value disables it.", "1.15", "15s"),
+    Field("LoadBalancer", _BALANCER, "How connections and requests are distributed among instances.", "1.9"),
     parts.LOCALITY,
     since="1.6",
     rights=OF_SERVICE,

@@ -84,57 +84,87 @@ def _tags(tags: Json) -> Iterator[str]:
 
 
 _BACKEND = Block(
-    Field("OTLP", TEXT, "URL of a collector of OTLP over HTTP, without `/v1/…`.", rule=_url),
-    Field("Zipkin", TEXT, "Spans go to this URL of Zipkin instead.", rule=_url),
-    Field("Datadog", TEXT, "Spans go to this URL of Datadog's agent instead.", rule=_url),
-    Field("CACert", LONG_TEXT, "Roots for https, as PEM; by default those of the host."),
+    Field("OTLP", TEXT, "URL of an OTLP/HTTP collector, without `/v1/…`.", rule=_url),
+    Field("Zipkin", TEXT, "Send spans to this Zipkin URL instead.", rule=_url),
+    Field("Datadog", TEXT, "Send spans to this Datadog agent URL instead.", rule=_url),
+    Field("CACert", LONG_TEXT, "CA certificates for HTTPS, as PEM. Default: the host's."),
 )
 _ROUTE = Block(
-    Field("PathPrefix", NAME, "The beginning of the path.", rule=absolute("PathPrefix")),
-    Field("Methods", Many(Text(METHODS), count_max=16), "One of these; none: any."),
-    Field("Sampling", SHARE, "So many percent of them.", required="Sampling is required", keeps_zero=True),
+    Field("PathPrefix", NAME, "A prefix of the path.", rule=absolute("PathPrefix")),
+    Field("Methods", Many(Text(METHODS), count_max=16), "HTTP methods to match. Default: all."),
+    Field(
+        "Sampling",
+        SHARE,
+        "Percentage of the matching requests to trace.",
+        required="Sampling is required",
+        keeps_zero=True,
+    ),
 )
 _TRACING = Block(
-    Field("Enabled", SWITCH, "Proxies and agents make spans.", keeps_zero=True),
-    Field("Sampling", SHARE, "So many percent of the traces that begin here are kept.", default=1, keeps_zero=True),
-    Field("Routes", Many(_ROUTE, count_max=32), "Other shares for some requests. The first that fits counts."),
-    Field("Slow", DURATION, "A request that takes so long is always kept; 0: none.", default="1s", keeps_zero=True),
+    Field("Enabled", SWITCH, "Proxies and agents create spans.", keeps_zero=True),
+    Field("Sampling", SHARE, "Percentage of the traces that start here to keep.", default=1, keeps_zero=True),
+    Field("Routes", Many(_ROUTE, count_max=32), "Sampling rates for specific requests. The first match applies."),
+    Field(
+        "Slow", DURATION, "Always keep requests that take this long. 0 disables this.", default="1s", keeps_zero=True
+    ),
     Field("Tags", ByName(NAME, count_max=16), "Added to each span.", rule=_tags),
     Field(
         "Propagation",
         Many(Text("w3c b3 b3multi datadog"), count_max=4),
-        "Headers that are written besides those that came; by default `w3c` and those of the backend.",
+        "Header formats to add to those of the request. Default: `w3c` and the backend's format.",
     ),
-    Field("TrustCallers", SWITCH, "A gateway keeps each trace that a stranger marks as sampled.", keeps_zero=True),
-    Field("ControlPlane", SHARE, "Percent of writes and xDS pushes; by default as `Sampling`.", keeps_zero=True),
+    Field(
+        "TrustCallers", SWITCH, "A gateway keeps every trace that an outside client marks as sampled.", keeps_zero=True
+    ),
+    Field("ControlPlane", SHARE, "Percentage of writes and xDS pushes to trace. Default: `Sampling`.", keeps_zero=True),
 )
 _ACCESS_LOGS = Block(
-    Field("Enabled", SWITCH, "A line for each request or connection.", keeps_zero=True),
-    Field("Type", Text("stdout stderr file otlp"), "Where to.", default="stdout"),
-    Field("Format", Text("json text"), "Unless one of your own is given.", default="json"),
+    Field("Enabled", SWITCH, "Log a line for each request or connection.", keeps_zero=True),
+    Field("Type", Text("stdout stderr file otlp"), "Destination of the log.", default="stdout"),
+    Field("Format", Text("json text"), "Built-in format, used unless you set a custom one.", default="json"),
     *(field for field in ACCESS_LOGS.fields if field.name not in ("Enabled", "Type")),
-    Field("MinStatus", Number(0, 599), "Only from this status on, or from `MinDuration` on.", keeps_zero=True),
-    Field("MinDuration", DURATION, "Only from this duration on, or from `MinStatus` on.", keeps_zero=True),
-    Field("Sampling", SHARE, "Percent of those. Failures and denials are always logged.", default=100, keeps_zero=True),
-    Field("RotateBytes", Number(4096, 1 << 30), "A file is set aside at this size.", default=64 << 20),
-    Field("RotateFiles", Number(1, 32), "So many of those stay.", default=4),
+    Field(
+        "MinStatus",
+        Number(0, 599),
+        "Log only requests with at least this status, or at least `MinDuration`.",
+        keeps_zero=True,
+    ),
+    Field(
+        "MinDuration",
+        DURATION,
+        "Log only requests with at least this duration, or at least `MinStatus`.",
+        keeps_zero=True,
+    ),
+    Field(
+        "Sampling",
+        SHARE,
+        "Percentage of those requests to log. Failures and denials are always logged.",
+        default=100,
+        keeps_zero=True,
+    ),
+    Field("RotateBytes", Number(4096, 1 << 30), "Rotate the file at this size.", default=64 << 20),
+    Field("RotateFiles", Number(1, 32), "Number of rotated files to keep.", default=4),
     rule=_logs,
 )
 _METRICS = Block(
     Field("Enabled", SWITCH, "Each agent pushes its metrics."),
-    Field("Interval", DURATION, "So often.", default="30s"),
+    Field("Interval", DURATION, "Interval between pushes.", default="30s"),
 )
 _LOGS = Block(
-    Field("Enabled", SWITCH, "Agents and servers send their own logs."),
-    Field("Level", Text("info warn error"), "From this level on.", default="info"),
+    Field("Enabled", SWITCH, "Agents and servers send their process logs."),
+    Field("Level", Text("info warn error"), "Minimum level to send.", default="info"),
 )
 TELEMETRY = Kind(
     "telemetry",
-    "Traces and access logs of the service of this name, or with the name `global` of all: "
-    "see [observability](../guides/observability.md).",
-    Field("Backend", _BACKEND, "Where agents send to. Only in `global`."),
-    Field("Tracing", _TRACING, "A field of a service counts before that of `global`."),
-    Field("AccessLogs", _ACCESS_LOGS, "In place of those of proxy-defaults. Only `global` says where to, and how."),
+    "Configures traces and access logs for the named service, or for all services with the name `global`."
+    " See [observability](../guides/observability.md).",
+    Field("Backend", _BACKEND, "Where agents send telemetry. Only in `global`."),
+    Field("Tracing", _TRACING, "Tracing. A service's fields override those of `global`."),
+    Field(
+        "AccessLogs",
+        _ACCESS_LOGS,
+        "Overrides those of proxy-defaults. Only `global` can set the destination and format.",
+    ),
     Field("Metrics", _METRICS, "Only in `global`."),
     Field("Logs", _LOGS, "Only in `global`."),
     since="Rostra",

@@ -21,18 +21,24 @@ def _time(text: str) -> Iterator[str]:
 
 
 _FAULT = Block(
-    Field("Sources", Many(NAME), "Only requests of these services; none: of all."),
+    Field("Sources", Many(NAME), "Only requests from these services. Default: all."),
     parts.MATCH,
-    Field("Delay", DURATION, "They wait so long."),
-    Field("Abort", Number(200, 599), "They are answered with this status."),
-    Field("Percentage", SHARE, "So many of them.", default=100, keeps_zero=True),
+    Field("Delay", DURATION, "Delay the requests by this duration."),
+    Field("Abort", Number(200, 599), "Respond with this HTTP status."),
+    Field("Percentage", SHARE, "Percentage of the matching requests to affect.", default=100, keeps_zero=True),
     rule=lambda fault: () if how_many(fault, "Delay Abort") else ("needs a Delay, an Abort, or both",),
 )
 FAULT_INJECTION = Kind(
     "fault-injection",
-    "Delays or fails requests to the service of this name on purpose, for a limited time.",
-    needed("Faults", Many(_FAULT, "Fault[{}] "), "The first that fits counts."),
-    Field("Until", TEXT, "When it ends (RFC 3339).", rule=_time, required="Until is required: every fault has to end"),
+    "Deliberately delays or fails requests to the named service, for a limited time.",
+    needed("Faults", Many(_FAULT, "Fault[{}] "), "The first matching fault applies."),
+    Field(
+        "Until",
+        TEXT,
+        "When the faults expire (RFC 3339).",
+        rule=_time,
+        required="Until is required: every fault has to end",
+    ),
     since="Rostra",
     rights=OF_SERVICE,
 )
@@ -49,9 +55,13 @@ def _rate_limit(entry: Json) -> Iterator[str]:
 
 RATE_LIMIT = Kind(
     "rate-limit",
-    "How many requests each instance of the service of this name takes.",
+    "Limits the request rate at each instance of the named service.",
     parts.INSTANCE_LEVEL,
-    Field("Sources", Many(Block(needed("Name", NAME, "A service, or `*`."), *parts.RATE)), "For single callers."),
+    Field(
+        "Sources",
+        Many(Block(needed("Name", NAME, "A service, or `*`."), *parts.RATE)),
+        "Limits for individual callers.",
+    ),
     since="Rostra",
     rights=OF_SERVICE,
     rule=_rate_limit,

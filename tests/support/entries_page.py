@@ -13,10 +13,10 @@ from tests.support.api_page import table
 
 PAGE = Path(__file__).parents[2] / "docs/reference/config-entries.md"
 BEGIN = "<!-- Below this line `make docs` writes, from the tables in mesh/kinds. -->\n"
-_HEAD = ("field", "type", "default", "since", "meaning")
+_HEAD = ("Field", "Type", "Default", "Since", "Description")
 _NAMES: dict[type, str] = {
     fields.Pattern: "regex",
-    fields.Text: "text",
+    fields.Text: "string",
     fields.Number: "number",
     fields.Switch: "bool",
     fields.Duration: "duration",
@@ -29,11 +29,11 @@ def tables() -> str:
     shared: list[Block] = []
     parts = ["## Kinds"]
     for kind in KINDS.values():
-        facts = [f"Since Consul {kind.since}." if kind.since != "Rostra" else "Rostra's own."]
-        facts += [f"Its name is `{kind.only_name}`."] if kind.only_name else []
-        facts += [] if kind.is_obeyed else ["**Validated and kept; no proxy acts on it yet.**"]
+        facts = [f"Since Consul {kind.since}." if kind.since != "Rostra" else "Only in Rostra."]
+        facts += [f"Its name must be `{kind.only_name}`."] if kind.only_name else []
+        facts += [] if kind.is_obeyed else ["**It is validated and stored, but has no effect.**"]
         parts += [f"### {kind.name}", " ".join([kind.help, *facts]), table(_HEAD, list(_rows(kind.fields, "", shared)))]
-    parts.append("## Blocks of several kinds")
+    parts.append("## Shared blocks")
     for block in shared:
         parts += [f"### {block.title}", table(_HEAD, list(_rows(block.fields, "", shared)))]
     return "\n" + "\n\n".join(parts) + "\n"
