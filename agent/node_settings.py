@@ -23,6 +23,9 @@ from rostra.runtime.secret import (
 )
 from rostra.wire.address import host_port
 
+#: In the data directory of a first server: the secret that vouches for it until the cluster CA does.
+FOUNDING_KEY = "founding.key"
+
 
 def api_socket(directory: str) -> Path:
     """Where an agent with this data directory serves its API for programs that bring tokens of this host."""
@@ -103,13 +106,15 @@ def secrets(config: Config) -> tuple[Secret, ...]:
     if config.dev and encrypt is None and not joins and is_local:
         return (parse_secret(generate_secret()),)  # nobody else joins it: it needs no file of this user's
     # Where this user has a key, it goes on with it: new nodes on this machine can tell the cluster by nothing else.
-    goes_on = is_local and local_secret_path().exists()
+    founding_key = Path(data_dir(config)) / FOUNDING_KEY
+    has_own_key = bool(data_dir(config)) and founding_key.exists()  # `rostra init` creates one on loopback, too
+    goes_on = is_local and not has_own_key and local_secret_path().exists()
     if encrypt is None and data_dir(config) and has_certificate(data_dir(config)) and not goes_on:
         return ()
     is_alone = config.server and (config.bootstrap or (config.bootstrap_expect == 1 and not joins))
-    if encrypt is None and data_dir(config) and is_alone and not is_local:
+    if encrypt is None and data_dir(config) and is_alone and (has_own_key or not is_local):
         # It founds a cluster that others enter with join tokens. Until its CA has vouched for it, it does so by itself.
-        return (local_secret(Path(data_dir(config)) / "founding.key"),)
+        return (local_secret(founding_key),)
     return resolve_secrets(encrypt.split(",") if encrypt else None, [*addresses, *joins])
 
 

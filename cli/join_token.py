@@ -12,12 +12,16 @@ from rostra.cli.output import columns, note, say
 
 def _create(call: Call) -> None:
     asked = {"Role": call["role"], "Node": call["node"], "Uses": call["uses"], "TTL": f"{call['ttl']:f}s"}
-    with failing("Failed to make a join token"):
+    with failing("Failed to create a join token"):
         made = json.loads(call.client.put(path("operator", "join-token"), asked).body)
     if call.said_as_json(made):
         return
     say(made["Token"])
-    note(f"It is good until {made['ExpirationTime']}. On the new host: rostra init -join=- and paste it there.")
+    nodes = f"{call['uses']} {call['role']}s" if call["uses"] > 1 else f"one {call['role']}"
+    note(
+        f"This join token admits {nodes}, and expires at {made['ExpirationTime']}.",
+        "On the new host, run `rostra init -join=-` and paste the token.",
+    )
 
 
 def _list(call: Call) -> None:
@@ -36,33 +40,45 @@ def _list(call: Call) -> None:
 def _revoke(call: Call) -> None:
     with failing("Failed to revoke the join token"):
         answer = call.client.put(path("operator", "join-token", call.args[0] if call.args else ""), method="DELETE")
-    say("Revoked: it lets nobody in any more." if json.loads(answer.body) else "There is no such join token.")
+    say("Revoked the join token." if json.loads(answer.body) else "There is no such join token.")
 
 
 COMMANDS = {
     "create": Command(
         "join-token create [options]",
-        "Makes a token that lets a new node in",
+        "Create a token that admits new nodes",
         _create,
         (
             Flag(
                 "role",
-                "client or server. A server gets all that there is.",
+                "Role of the new nodes. A server receives all cluster secrets.",
                 default="client",
                 values=("client", "server"),
             ),
-            Flag("node", "The only node name that it lets in. Default: any."),
-            Flag("ttl", "How long it is good for.", "duration", 3600.0),
-            Flag("uses", "How many nodes it lets in.", "whole", 1),
+            Flag("node", "Admit only the node with this name. Default: any."),
+            Flag("ttl", "Time until the token expires.", "duration", 3600.0),
+            Flag("uses", "Number of nodes that the token admits.", "whole", 1),
             FORMAT,
         ),
         reach="agent",
         takes=0,
+        example="rostra join-token create -node=web-1\nrostra join-token create -role=server -uses=2",
     ),
     "list": Command(
-        "join-token list", "Lists them, and whom they have let in", _list, (FORMAT,), reach="agent", takes=0
+        "join-token list",
+        "List the join tokens and the nodes that used them",
+        _list,
+        (FORMAT,),
+        reach="agent",
+        takes=0,
+        example="rostra join-token list",
     ),
     "revoke": Command(
-        "join-token revoke ID", "Ends one; nodes that it has let in stay", _revoke, reach="agent", takes=1
+        "join-token revoke ID",
+        "Revoke a join token; nodes that used it stay in the cluster",
+        _revoke,
+        reach="agent",
+        takes=1,
+        example="rostra join-token revoke 3f9c2a71d04be865",
     ),
 }

@@ -138,10 +138,10 @@ class NodeIdentity:
         identity.anchors_pem = token.ca_pem
         return identity
 
-    def joined(self, pem_chain: str, anchors_pem: str) -> None:
+    def joined(self, pem_chain: str, anchors_pem: str, *, trust_enrolment: bool = True) -> None:
         """The cluster has let this node in. Raises as `install_certificate`."""
         joining, self.cert_path = self.cert_path, self._directory / "node.pem"
-        self.install_certificate(pem_chain, anchors_pem, trust_enrolment=True)
+        self.install_certificate(pem_chain, anchors_pem, trust_enrolment=trust_enrolment)
         joining.unlink(missing_ok=True)
 
     def let_knock(self, guests_pem: str) -> None:
@@ -230,7 +230,7 @@ class NodeIdentity:
         if not chain:
             if not enrolment:
                 way = (
-                    "the cluster no longer trusts `encrypt`, so the node needs a join token; if all servers were lost,"
+                    "the cluster admits nodes only by join token, so set `join_token`; if all servers were lost,"
                     f" remove {self._directory / 'trust.json'}"
                     if self._secrets
                     else "set `encrypt` to the cluster's, or `join_token`"

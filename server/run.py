@@ -518,6 +518,7 @@ class Core:
         if isinstance(host, str) and 0 < len(host) <= 253 and type(port) is int and 0 < port < 65536:
             self._peers.hint(server_id, host, port)
         self._roster.note_version(server_id, said)
+        self._roster.note_serf_port(server_id, said)
 
     def _note_names(self, effects: Sequence[tuple[Any, ...]]) -> None:
         """Names of nodes have gone to other keys."""
@@ -585,6 +586,7 @@ class Core:
             "version": s.version,
             "address": s.advertise,
             "rpc_port": self.rpc_port,
+            "serf_port": s.serf_port,
         }
 
     def _servers(self) -> list[dict[str, Any]]:

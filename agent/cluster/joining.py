@@ -99,7 +99,8 @@ def _install(identity: NodeIdentity, data_dir: Path, answer: dict[str, Any]) -> 
         write_durably(data_dir / FILE_NAME, json.dumps(servers).encode())
         if answer.get("token"):
             keep_agent_token(data_dir, str(answer["token"]))
-        identity.joined(str(answer["cert_pem"]), str(answer["anchors_pem"]))  # last: then it is done
+        pems = str(answer["cert_pem"]), str(answer["anchors_pem"])
+        identity.joined(*pems, trust_enrolment=answer.get("trusts_secret") is not False)  # last: then it is done
     except OSError as e:
         raise BadRequest(f"{e.filename or data_dir}: {e.strerror}") from None
     except (TypeError, KeyError):

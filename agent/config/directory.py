@@ -14,6 +14,8 @@ from rostra.agent.config.found import Found, is_hidden_or_backup
 SUFFIXES = (".hcl", ".json")
 #: How many skipped entries one warning names.
 NAMED_MAX = 20
+#: A subdirectory with one of these files is a node's data directory, which nobody expects to be read.
+_OF_A_DATA_DIRECTORY = ("node-id", "founding.key")
 
 
 def files_in(found: Found, directory: str, *, has_format: bool) -> list[str]:
@@ -38,7 +40,7 @@ def files_in(found: Found, directory: str, *, has_format: bool) -> list[str]:
                 files.append(path)
         elif name.lower().rstrip().endswith(SUFFIXES):
             found.exposure(path, "", "skipped: the name must end in .hcl or .json, in lower case")
-        else:
+        elif not any(os.path.exists(os.path.join(path, own)) for own in _OF_A_DATA_DIRECTORY):
             skipped.append(f"{name}/" if os.path.isdir(path) else name)
     if skipped:
         more = f" and {len(skipped) - NAMED_MAX} more" if len(skipped) > NAMED_MAX else ""

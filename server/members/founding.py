@@ -432,7 +432,8 @@ class Founder:
                 cluster=found.cluster_id,
                 server=found.info.name,
                 address=found.address or found.info.host_port,
-                hint=f"on one of its servers run `rostra operator raft add-peer {me.name}`",
+                hint="a new server with a join token is admitted automatically; for any other, run"
+                f" `rostra operator raft add-peer {me.name}` on one of the cluster's servers",
             )
         fresh = [p for p in self.peers.values() if self._is_fresh(p, now)]
         for peer in fresh:

@@ -125,6 +125,7 @@ class Roster:
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._node, self._serf_port, self._version = node, serf_port, version
+        self._serf_ports: dict[str, int] = {}  # by server id
         self._hello, self._hint, self._where, self._introduce, self._now = hello, hint, where, introduce, now
         self._waiting: dict[str, Waiting] = {}
         self._removed: dict[str, tuple[str, str, float]] = {}  # by autopilot: id -> (name, address, when)
@@ -205,12 +206,17 @@ class Roster:
                 del self._waiting[key_hash]
             if len(self._waiting) >= WAITING_MAX:
                 return f"{WAITING_MAX} servers are already waiting to be admitted"
+            tables = self._node.store.tables
+            row = tables.members.get(said.name)
+            is_new = said.key_hash in tables.invited_servers() and (row is None or row.status != "left")
             self._announced.info(
                 "a server is waiting to be admitted to the cluster",
                 server=said.name,
                 id=said.node_id,
                 address=said.host_port,
-                hint=f"admit it with `rostra operator raft add-peer {said.name}`",
+                hint="it joined with a server token, and is admitted automatically"
+                if is_new
+                else f"admit it with `rostra operator raft add-peer {said.name}`",
             )
         waiting = self._waiting[said.key_hash] = Waiting(
             said.node_id,
@@ -439,6 +445,11 @@ class Roster:
         if version := version_in(hello):
             self._versions[server_id] = version
 
+    def note_serf_port(self, server_id: str, hello: Mapping[str, Any]) -> None:
+        """Remember the LAN port of that server's agent. Older servers do not announce it."""
+        if type(port := hello.get("serf_port")) is int and 0 < port < 65536:
+            self._serf_ports[server_id] = port
+
     async def keep_rows(self) -> None:
         """On the leader: names belong to the servers of the committed list, and to no former one. Raises NoLeader."""
         raft, rows = self._leading(), self._node.store.tables.members
@@ -458,12 +469,18 @@ class Roster:
         known = rows.get(member.name)
         if self._goes(member):
             return
-        if known is None or (known.key_hash, known.role, known.address, known.rpc_port, known.version) != (
-            member.key_hash,
-            "server",
-            member.host,
-            member.port,
-            self._versions.get(member.id) or known.version or self._version,
+        has_other_port = known is not None and self._serf_ports.get(member.id, known.serf_port) != known.serf_port
+        if (
+            known is None
+            or has_other_port
+            or (known.key_hash, known.role, known.address, known.rpc_port, known.version)
+            != (
+                member.key_hash,
+                "server",
+                member.host,
+                member.port,
+                self._versions.get(member.id) or known.version or self._version,
+            )
         ):
             await self._bind(member)
         if (known is None or not known.voter) and not self._goes(member):
@@ -484,7 +501,7 @@ class Roster:
                 role="server",
                 address=member.host,
                 node_id=member.id,
-                serf_port=known.serf_port if known is not None else self._serf_port,
+                serf_port=self._serf_ports.get(member.id) or (known.serf_port if known else self._serf_port),
                 rpc_port=member.port,
                 version=self._versions.get(member.id) or (known.version if known is not None else "") or self._version,
             ),

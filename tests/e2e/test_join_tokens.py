@@ -94,7 +94,7 @@ def founded(module_processes: Processes) -> Founded:
     management, invitation = re.findall(r"^    (\S+)$", done.out, re.MULTILINE)[:2]
     again = server.init()
     assert again.status == 1
-    assert "is there already" in again.err
+    assert "already exists" in again.err
     server.start()
     found = Founded(server, management, invitation)
     eventually("the server runs again", lambda: found.members() == {"s1": "server"}, 20)

@@ -1,0 +1,108 @@
+"""Clusters that `rostra init` makes on one machine, where all nodes share the user's loopback key."""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from rostra.runtime.secret import local_secret, local_secret_path
+from tests.support.processes import ROSTRA, Api, Done, Ports, Processes, eventually, is_alive, new_host, run, send
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+
+class Machine:
+    """Each node has its own address and its own ports."""
+
+    def __init__(self, processes: Processes) -> None:
+        self.processes, self.root = processes, processes.directory
+        self.token_file = self.root / "management.token"
+        self.nodes: dict[str, tuple[str, Ports]] = {}
+        local_secret(local_secret_path(processes.env))
+
+    def init(self, name: str, *flags: str) -> Done:
+        host = new_host()
+        ports = Ports.free(host)
+        self.nodes[name] = host, ports
+        (self.root / name).mkdir(exist_ok=True)
+        numbers = {"http": ports.http, "dns": ports.dns, "server": ports.server, "serf_lan": ports.serf}
+        (self.root / name / "ports.json").write_text(json.dumps({"ports": numbers}))
+        words = [f"-node={name}", f"-bind={host}", f"-client={host}", f"-config-dir={self.root / name}"]
+        words += [f"-data-dir={self.root / name}/data", *flags]
+        return run([*ROSTRA, "init", *words], env=self.processes.env, timeout_s=120)
+
+    def api(self) -> Api:
+        host, ports = self.nodes["s1"]
+        return Api(host, ports.http)
+
+    def join_token(self, **fields: str) -> str:
+        return (
+            self.api()
+            .put(f"/v1/operator/join-token?token={self.token_file.read_text().strip()}", fields)
+            .json()["Token"]
+        )
+
+    def members(self) -> dict[str, int]:
+        """Their LAN ports, by name."""
+        found = self.api().get(f"/v1/agent/members?token={self.token_file.read_text().strip()}").json()
+        return {one["Name"]: one["Port"] for one in found}
+
+    def log(self, name: str) -> str:
+        return "".join(file.read_text() for file in (self.root / name / "data").glob("*.log"))
+
+
+@pytest.fixture(scope="module")
+def machine(module_processes: Processes) -> Iterator[Machine]:
+    found = Machine(module_processes)
+    try:
+        done = found.init("s1", "-start", f"-management-token-file={found.token_file}")
+        assert done.status == 0, done.err
+        assert found.token_file.read_text().strip() not in done.out
+        assert "admits one client" in done.out
+        done = found.init("s2", "-start", f"-join={found.join_token(Role='server')}")
+        assert done.status == 0, done.err
+        yield found
+    finally:
+        pids = [int(file.read_text()) for file in found.root.glob("*/data/agent.pid")]
+        for pid in pids:
+            send(pid, signal.SIGTERM)
+        eventually("the agents have stopped", lambda: not any(map(is_alive, pids)), 20)
+
+
+@pytest.mark.parametrize("server", ["s1", "s2"])
+def test_node_with_only_the_loopback_key_is_not_admitted(machine: Machine, server: str) -> None:
+    host, (address, ports) = new_host(), machine.nodes[server]
+    data = machine.root / f"uninvited-{server}"
+    flags = [f"-node={data.name}", f"-bind={host}", f"-client={host}", f"-data-dir={data}", *Ports.free(host).flags]
+    agent = machine.processes.start([*ROSTRA, "agent", *flags, f"-retry-join={address}:{ports.serf}"])
+    eventually("it has tried to join", lambda: "join token" in agent.log or data.name in machine.members(), 20)
+    agent.stop()
+    assert data.name not in machine.members()
+    assert not (data / "tls/issued.pem").exists()
+
+
+def test_joined_node_does_not_fall_back_to_the_loopback_key(machine: Machine) -> None:
+    assert machine.init("c1", f"-join={machine.join_token()}").status == 0
+    assert json.loads((machine.root / "c1/data/tls/trust.json").read_text())["enrolment"] is False
+
+
+def test_server_that_joined_by_token_is_listed_with_its_own_port(machine: Machine) -> None:
+    eventually("the leader has recorded it", lambda: machine.members()["s2"] == machine.nodes["s2"][1].serf)
+
+
+def test_logs_of_a_new_cluster_give_no_wrong_advice(machine: Machine) -> None:
+    logs = machine.log("s1") + machine.log("s2")
+    assert logs.count("agent is running") == 2
+    assert [text for text in ("anonymous", "acl bootstrap", "skipped") if text in logs] == [], logs
+    assert all("admitted automatically" in line for line in logs.splitlines() if "add-peer" in line), logs
+
+
+def test_management_token_file_is_private_and_never_overwritten(machine: Machine, tmp_path: Path) -> None:
+    assert machine.token_file.stat().st_mode & 0o777 == 0o600
+    done = machine.init("other", f"-management-token-file={machine.token_file}")
+    assert (done.status, "already exists" in done.err) == (1, True)
+    assert not (machine.root / "other/rostra.hcl").exists()
