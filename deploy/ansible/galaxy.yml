@@ -4,7 +4,7 @@ version: 0.2.0
 readme: README.md
 authors:
   - The authors of Rostra
-description: Closed clusters of Rostra, a service registry and service mesh, on hosts with systemd
+description: Deploy and operate Rostra, a service registry and service mesh, on hosts with systemd
 license:
   - Apache-2.0
 tags:

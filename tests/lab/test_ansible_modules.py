@@ -60,9 +60,9 @@ MODULES: dict[str, tuple[dict[str, Any], dict[str, Any], dict[str, Any], str]] =
         {"name": "r", "service_identities": ["a"]},
         {"name": "r"},
         {"name": "r", "policies": ["no"]},
-        "make it first",
+        "create it first",
     ),
-    "acl_token": ({"description": "t"}, {"description": "t"}, {"description": "t", "roles": ["no"]}, "make it first"),
+    "acl_token": ({"description": "t"}, {"description": "t"}, {"description": "t", "roles": ["no"]}, "create it first"),
     "intention": (
         {"source": "a", "destination": "b"},
         {"source": "a", "destination": "b"},
@@ -193,7 +193,7 @@ def test_the_secret_of_a_token_stays_in_its_file_on_the_host(ansible: Ansible, c
     assert "Permission denied" in used["msg"]  # it is known, and may do nothing
     file.write_text("another")
     (lost,) = ansible.play(task(closed, "acl_token", wanted))
-    assert "has not its secret" in lost["msg"]
+    assert "does not hold its secret" in lost["msg"]
 
 
 def test_a_snapshot_is_saved_where_something_changed_and_a_restore_is_shown_first(
@@ -229,7 +229,7 @@ def test_the_lookup_reads_keys_and_says_which_one_is_not_there(ansible: Ansible,
         look("look/c", ", default='red'"),
     )
     assert (one["msg"], tree["msg"], instead["msg"]) == ("blue", {"look/a": "blue", "look/b": "2"}, "red")
-    assert "key look/c is not there" in lacking["msg"]
+    assert "key look/c does not exist" in lacking["msg"]
 
 
 def test_plugins_take_options_before_variables_and_a_variable_of_a_file_before_a_value(

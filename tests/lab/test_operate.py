@@ -25,8 +25,8 @@ WEB: dict[str, Any] = {"name": "web", "port": 8080, "check": {"tcp": "127.0.0.1:
 BREAKS = (
     "Install from the wheels",
     "Start the first server",
-    "Make a join token for this host alone",
-    "Seal the secret for it",
+    "Create a join token for this host",
+    "Encrypt the secret for the receiving node",
 )
 #: Which ports of a host can be reached.
 REACHED = """
@@ -239,7 +239,7 @@ def test_nothing_is_left_of_what_is_destroyed(ansible: Ansible, bare: dict[str, 
     host = ansible.lab.hosts
     refused = ansible.play("destroy")
     assert refused.returncode != 0
-    assert "Say which hosts lose Rostra" in refused.stdout
+    assert "Name the hosts to remove Rostra from" in refused.stdout
 
     steps = follow(ansible, "Remove")
     next(steps)

@@ -119,7 +119,7 @@ def test_the_role_installs_by_the_package_and_goes_back_where_a_newer_one_does_n
     broken = another(lab, "9.9.11", starts=False)
     failed = ansible.play("upgrade", "-e", f"rostra_package={broken}")
     assert failed.returncode != 0
-    assert "p1 goes on with rostra_9.9.10+py" in failed.stdout, failed.stdout
+    assert "p1 was rolled back to rostra_9.9.10+py" in failed.stdout, failed.stdout
     assert (version(), is_running(host)) == ("9.9.10", True)
     assert first != "9.9.10"
 
@@ -127,7 +127,7 @@ def test_the_role_installs_by_the_package_and_goes_back_where_a_newer_one_does_n
     check["tcp"] = "127.0.0.1:1"
     newer = another(lab, "9.9.12", level=LEVEL + 1)
     failed = ansible.play("upgrade", "-e", f"rostra_package={newer}", "-e", "rostra_upgrade_timeout=10")
-    assert "It cannot go back" in failed.stdout, failed.stdout
+    assert "It cannot be rolled back" in failed.stdout, failed.stdout
     assert (version(), is_running(host)) == ("9.9.12", True)
 
     host.said("apt-get", "purge", "--yes", "rostra")

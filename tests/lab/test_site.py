@@ -93,9 +93,9 @@ def test_what_cannot_work_is_named_all_at_once_before_anything_is_changed(bare: 
     for name in bare.lab.hosts:
         (said,) = re.findall(f'"msg": "{name}: (.*)"', done.stdout)
         assert "gone-1.2.3-py3.9.tar.gz is not on the controller; " in said
-        assert "1000000000 are the least (rostra_least_free_mb)" in said
+        assert "but needs 1000000000 (rostra_least_free_mb)" in said
         assert "both have intentions for API" in said
-        for problem in ("has same, too", "has 10.0.0.1, too", "has 4 hosts", "for another Python", "close /etc to"):
+        for problem in ("also has same", "also has 10.0.0.1", "has 4 hosts", "not built for", "access to /etc and"):
             assert problem in said
     mistyped = bare.play("site", "-e", '{"rostra_services": "web"}')
     assert "'rostra_services'" in mistyped.stdout, mistyped.stdout
@@ -124,7 +124,7 @@ def test_a_data_directory_of_another_cluster_and_a_faulty_file_beside_ours_are_n
     trust.write_text(json.dumps(json.loads(ours) | {"anchors_pem": ["the CA of another cluster"]}))
     refused = ansible.play("site", "--limit=s1,job-1")
     trust.write_text(ours)
-    assert "job-1: /var/lib/rostra is of another cluster than that of s1" in refused.stdout, refused.stdout
+    assert "job-1: /var/lib/rostra belongs to a different cluster than s1" in refused.stdout, refused.stdout
 
     faulty.write_text("log_levle = 1")
     refused = ansible.play("site", "--limit=job-1")
@@ -299,7 +299,7 @@ def test_a_version_that_does_not_start_goes_back_at_the_first_host(ansible: Ansi
         each.said("chmod", "755", "/opt/rostra/0.0.1/bin/rostra")
     failed = ansible.play("upgrade", "-e", "rostra_version=0.0.1")
     assert failed.returncode != 0
-    assert f"goes on with {version}, and no further host is touched" in failed.stdout, failed.stdout
+    assert f"was rolled back to {version}, and the upgrade has stopped" in failed.stdout, failed.stdout
     assert "I am broken" in failed.stdout
     assert [name for name, (_, bad) in ansible.changed(failed).items() if bad] in (["s1"], ["s2"], ["s3"])
     assert _versions(ansible) == {version}
@@ -313,7 +313,7 @@ def test_a_version_with_which_a_check_fails_goes_back_with_its_configuration(ans
     broken = SERVICES["api-1"] | {"check": {"http": "http://127.0.0.1:1/", "interval": "1s"}}
     given = {"rostra_version": "9.9.10", "rostra_services": [broken], "rostra_upgrade_timeout": 3}
     failed = ansible.play("upgrade", "--limit=api-1", "-e", json.dumps(given))
-    assert f"api-1 goes on with {version}" in failed.stdout, failed.stdout
+    assert f"api-1 was rolled back to {version}" in failed.stdout, failed.stdout
     assert "these checks of api-1 do not pass: service:api" in failed.stdout
     assert api.said("cat", "/etc/rostra.d/rostra.json") == before
     eventually("all is as before", lambda: _is_whole(ansible.lab.hosts), 20)

@@ -1,20 +1,20 @@
 ---
-- name: Look which hosts lose Rostra, with all its data
+- name: Determine the hosts to remove Rostra from
   hosts: &hosts "{{ rostra_destroy if rostra_destroy | default('all') != 'all' else 'rostra_servers:rostra_agents' }}"
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Refuse to guess
+    - name: Require rostra_destroy
       ansible.builtin.assert:
         that: rostra_destroy is defined
         quiet: true
         fail_msg: >-
-          Say which hosts lose Rostra, with all its data and backups: -e rostra_destroy=web-1,
+          Name the hosts to remove Rostra from, with all its data and backups: -e rostra_destroy=web-1,
           or -e rostra_destroy=all for the whole cluster
       run_once: true
 
-    - name: See which servers stay
+    - name: Find the servers that remain
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: going.yml
@@ -25,7 +25,7 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Leave the cluster, and nothing behind
+    - name: Leave the cluster and remove Rostra
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: destroy.yml
@@ -38,7 +38,7 @@
   any_errors_fatal: true
   serial: 1
   tasks:
-    - name: Leave the cluster, and nothing behind
+    - name: Leave the cluster and remove Rostra
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: destroy.yml

@@ -1,40 +1,40 @@
 ---
 # docs/get-started/migrate.md says how it goes. Run it as often as you like; with `-e rostra_takes_over=true` Consul is stopped at the end.
-- name: Take over the services of each host
+- name: Import each host's services from Consul
   hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Read them from Consul's agent
+    - name: Read the services from Consul's agent
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: consul_agent.yml
 
-- name: Take over what belongs to the cluster
+- name: Import the cluster-wide data from Consul
   hosts: rostra_servers
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Copy it, and say what differs
+    - name: Copy the data and report differences
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: consul_cluster.yml
 
-- name: Answer in the place of Consul
+- name: Replace Consul
   hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Exchange Consul's clients # one that fails goes back, and needs Consul's servers then
+    - name: Replace Consul's clients # a client that fails returns to Consul, and then needs Consul's servers
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: take_over.yml
       when: rostra_takes_over | default(false) | bool and not rostra_was_consul_server
 
-    - name: Exchange Consul's servers
+    - name: Replace Consul's servers
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: take_over.yml

@@ -1,50 +1,50 @@
 ---
-- name: Exchange the CA of the nodes, and with it all their certificates
+- name: Rotate the cluster CA and the mesh CA
   hosts: rostra_servers
   become: true
   gather_facts: false
   tasks:
-    - name: Exchange it
+    - name: Rotate the CAs
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: rotate_cluster_ca.yml
 
-- name: Exchange the tokens of agents, and of programs on their hosts
+- name: Rotate the agent, backup and Prometheus tokens
   hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
   tasks:
-    - name: Exchange the token of the agent
+    - name: Rotate the agent token
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: rotate_agent_token.yml
 
-    - name: See whether it saves snapshots
+    - name: Check for the backup timer
       ansible.builtin.stat:
         path: /etc/systemd/system/rostra-backup.timer
       register: rostra_timer
 
-    - name: Exchange the token of the backups
+    - name: Rotate the backup token
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_backup
       vars:
         rostra_renews_tokens: true
       when: rostra_timer.stat.exists
 
-    - name: Exchange the token of Prometheus
+    - name: Rotate the Prometheus token
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_monitoring
       vars:
         rostra_renews_tokens: true
       when: rostra_monitoring | default(false)
 
-- name: Exchange the token that may do everything
+- name: Rotate the management token
   hosts: rostra_servers
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Exchange the token that may do everything
+    - name: Rotate the management token
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: rotate_management_token.yml

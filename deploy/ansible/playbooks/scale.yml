@@ -1,5 +1,5 @@
 ---
-- name: Take dead servers out that the inventory does not name any more
+- name: Remove failed servers that are not in the inventory
   hosts: rostra_servers
   become: true
   gather_facts: false
@@ -10,14 +10,14 @@
         name: rostra.rostra.rostra
         tasks_from: operator.yml
 
-    - name: Take them out
+    - name: Remove the servers
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: retire.yml
       vars:
         rostra_only_dead: true
 
-- name: Tell all hosts which servers there will be # also their firewalls: a new one may lead soon
+- name: Configure the new list of servers on all hosts # and their firewalls, because a new server may soon lead
   hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
@@ -26,7 +26,7 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
 
-- name: Let new servers in
+- name: Add new servers
   hosts: rostra_servers
   become: true
   gather_facts: false
@@ -37,13 +37,13 @@
         name: rostra.rostra.rostra_server
       when: rostra_is_prepared is defined # a check ends before, on a new host
 
-- name: Take living servers out that the inventory does not name any more
+- name: Remove running servers that are not in the inventory
   hosts: rostra_servers
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Take them out
+    - name: Remove the servers
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: retire.yml

@@ -9,18 +9,18 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
 
-- name: Run the servers
+- name: Start the servers
   hosts: rostra_servers
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Found the cluster, or join it
+    - name: Bootstrap or join the cluster
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_server
       when: rostra_is_prepared is defined # a check ends before, on a new host
 
-- name: Run the agents
+- name: Start the client agents
   hosts: rostra_agents:!rostra_servers
   become: true
   gather_facts: false
@@ -30,21 +30,21 @@
         name: rostra.rostra.rostra_agent
       when: rostra_is_prepared is defined # a check ends before, on a new host
 
-- name: Let resolvers and Prometheus ask the agents
+- name: Configure DNS forwarding and Prometheus
   hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
   tasks:
-    - name: Find services by their names
+    - name: Configure DNS forwarding
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_dns
       when: rostra_is_prepared is defined and rostra_dns_state is defined
-    - name: See the cluster
+    - name: Configure Prometheus
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_monitoring
       when: rostra_is_prepared is defined and rostra_monitoring | default(false)
 
-- name: Write what the whole cluster has
+- name: Apply the cluster-wide configuration
   hosts: rostra_servers
   become: true
   gather_facts: false

@@ -5,7 +5,7 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Install it beside the one that runs
+    - name: Install it beside the running version
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
       vars:
@@ -17,42 +17,42 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Ask for the servers
+    - name: List the servers
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: leader.yml
 
-- name: Exchange the version of the followers, one at a time
+- name: Upgrade the followers, one at a time
   hosts: rostra_followers
   become: true
   gather_facts: false
   serial: 1
   any_errors_fatal: true
   tasks:
-    - name: Exchange the version
+    - name: Upgrade the host
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: exchange.yml
 
-- name: Exchange the version of the leader
+- name: Upgrade the leader
   hosts: rostra_leader
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Exchange the version # a server that is stopped in order hands the lead over
+    - name: Upgrade the host # a server that is stopped in order hands the lead over
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: exchange.yml
 
-- name: Exchange the version of the agents
+- name: Upgrade the client agents
   hosts: rostra_agents:!rostra_servers
   become: true
   gather_facts: false
   serial: "{{ rostra_agents_at_once | default(1) }}"
   any_errors_fatal: true
   tasks:
-    - name: Exchange the version
+    - name: Upgrade the host
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: exchange.yml

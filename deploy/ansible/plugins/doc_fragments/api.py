@@ -7,16 +7,16 @@ class ModuleDocFragment:
     DOCUMENTATION = r"""
 options:
   address:
-    description: Where an agent answers. V(unix:///var/lib/rostra/agent.sock) is the socket of the one on this host.
+    description: The agent's address. V(unix:///var/lib/rostra/agent.sock) is the local agent's socket.
     type: str
     default: http://127.0.0.1:8500
   token:
-    description: An ACL token. It wins over O(token_file).
+    description: An ACL token. It takes precedence over O(token_file).
     type: str
   token_file:
     description: A file on the host that holds the token.
     type: path
   ca_file:
-    description: A file on the host with the CA certificates to trust, where O(address) begins with C(https).
+    description: A file on the host with the CA certificates to trust, if O(address) begins with C(https).
     type: path
 """

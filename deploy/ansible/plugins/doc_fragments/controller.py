@@ -7,7 +7,7 @@ class ModuleDocFragment:
     DOCUMENTATION = r"""
 options:
   address:
-    description: Where an agent answers, for the controller.
+    description: The agent's address, as seen from the controller.
     type: str
     default: http://127.0.0.1:8500
     env:
@@ -16,7 +16,7 @@ options:
       - name: ROSTRA_HTTP_ADDR
   token:
     description:
-      - An ACL token. It wins over O(token_file).
+      - An ACL token. It takes precedence over O(token_file).
       - Without either option, the token comes from the first of these environment variables that is set,
         E(ROSTRA_HTTP_TOKEN_FILE), E(ROSTRA_HTTP_TOKEN), E(CONSUL_HTTP_TOKEN_FILE) and E(CONSUL_HTTP_TOKEN).
     type: str
@@ -24,7 +24,7 @@ options:
     description: A file on the controller that holds the token.
     type: path
   ca_file:
-    description: A file on the controller with the CA certificates to trust, where O(address) begins with C(https).
+    description: A file on the controller with the CA certificates to trust, if O(address) begins with C(https).
     type: path
     env:
       - name: CONSUL_CACERT

@@ -9,14 +9,14 @@ version_added: 0.2.0
 description:
   - Each node is a host. It is in the groups C(service_NAME) for each service on it, C(datacenter_NAME), and
     C(meta_KEY_VALUE) for each of its C(node_meta).
-  - What the catalog says of it is in its variable C(rostra_node), with C(name), C(id), C(address), C(datacenter),
+  - Its catalog data is in the variable C(rostra_node), with C(name), C(id), C(address), C(datacenter),
     C(meta), and C(services), a list of instances with C(id), C(name), C(address), C(port), C(tags) and C(meta).
   - The file's name ends with C(rostra.yml) or C(rostra.yaml).
 author:
   - The authors of Rostra (@rostra)
 options:
   plugin:
-    description: Says that the file is for this plugin.
+    description: Marks the file as a configuration of this plugin.
     type: str
     required: true
     choices: [rostra.rostra.rostra]
@@ -69,7 +69,7 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
             if all(re.fullmatch(r"[\w:][\w.:-]*", text) for text in (name, node["Address"])):
                 self._add(name, node)
             else:  # a node chooses both, and they become arguments of ssh
-                self.display.warning(f"node {name!r} is left out: its name or address is none of a host")
+                self.display.warning(f"node {name!r} is skipped: its name or address is not valid for a host")
 
     def _add(self, name, node):
         meta = node["Meta"] or {}

@@ -7,7 +7,7 @@ name: rostra_kv
 short_description: Read keys
 version_added: 0.2.0
 description:
-  - Gives the value of each key as text.
+  - Returns the value of each key as text.
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -17,11 +17,11 @@ options:
     elements: str
     required: true
   recurse:
-    description: Give a dictionary of all keys that begin with each term, with their values.
+    description: Return a dictionary of all keys that begin with each term, with their values.
     type: bool
     default: false
   default:
-    description: What stands for a key that is not there. Without it that is an error.
+    description: The value to return for a missing key. Without it, a missing key is an error.
     type: raw
 extends_documentation_fragment:
   - rostra.rostra.controller
@@ -67,5 +67,5 @@ class LookupModule(LookupBase):
             elif key in values or default is not None:
                 found.append(values.get(key, default))
             else:
-                raise AnsibleLookupError(f"key {key} is not there: write it, or give a default")
+                raise AnsibleLookupError(f"key {key} does not exist: write it, or set a default")
         return found

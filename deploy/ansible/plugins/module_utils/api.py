@@ -51,10 +51,10 @@ PRESENT_OR_ABSENT = {"type": "str", "choices": ["present", "absent"], "default":
 _ADVICE = {
     "ACL support disabled": "set acl.enabled in the configuration of servers and agents",
     "ACL not found": "the cluster does not know this token: see token and token_file",
-    "Permission denied": "give a token that may, with token or token_file",
-    "No such ACL": "make it first",
-    "Connection refused": "start the agent there, or name another one with address",
-    "CERTIFICATE_VERIFY_FAILED": "name the CA of the agent's certificate with ca_file",
+    "Permission denied": "set token or token_file to a token with that permission",
+    "No such ACL": "create it first",
+    "Connection refused": "start the agent, or set address to another agent",
+    "CERTIFICATE_VERIFY_FAILED": "set ca_file to the CA of the agent's certificate",
 }
 
 
@@ -101,7 +101,7 @@ class Api:
                 with Request().open(method, url, data, **how) as answer:
                     if answer.headers["X-Rostra-Synced"] == "false":
                         why = answer.headers["X-Rostra-Sync-Error"]
-                        raise Refused(200, f"the agent has it and goes on trying, but the catalog has not: {why}")
+                        raise Refused(200, f"not in the catalog yet; the agent keeps retrying: {why}")
                     return json.loads(answer.read() or b"null")
             except (OSError, HTTPException, ValueError) as e:  # HTTPError and URLError are OSErrors
                 is_early, refused = _refusal(e)

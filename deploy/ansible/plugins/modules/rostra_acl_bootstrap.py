@@ -5,38 +5,38 @@ from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: rostra_acl_bootstrap
-short_description: Make the first token of a closed cluster
+short_description: Bootstrap the ACL system
 version_added: 0.2.0
 description:
-  - Makes the token that may do everything, and keeps it in a file on the host. It never leaves it.
+  - Creates the management token and stores it in a file. The token never leaves the host.
   - Gives the agent of this host a token for its own node.
-  - Run it on the first server. A run that was interrupted is repaired by the next one.
+  - Run it on the first server. If a run is interrupted, run it again to resume.
 author:
   - The authors of Rostra (@rostra)
 options:
   address:
-    description: Where the agent of this host answers.
+    description: The address of the agent on this host.
     type: str
     default: http://127.0.0.1:8500
   token_file:
-    description: The file for the token, for root only.
+    description: The file for the token. Only root can read it.
     type: path
     required: true
 attributes:
   check_mode:
     support: full
-    description: Says whether it would make a token.
+    description: Reports whether it would create a token.
 """
 
 EXAMPLES = r"""
-- name: Make the first token
+- name: Create the management token
   rostra.rostra.rostra_acl_bootstrap:
     token_file: /etc/rostra/management-token
 """
 
 RETURN = r"""
 accessor:
-  description: The id of the token, which is no secret.
+  description: The token's accessor ID, which is not secret.
   returned: success, but not in check mode on a new cluster
   type: str
 """
@@ -92,7 +92,7 @@ def main():
         if not module.check_mode:
             changed = own_token(api, about["NodeName"], about["Datacenter"]) or changed
     except Refused as e:
-        why = f"{path} has no token that this cluster knows: write the SecretID of one that may do everything into it. "
+        why = f"{path} has no token that this cluster knows: write a management token's SecretID into it. "
         module.fail_json(msg=(why if "no longer allowed" in str(e) else "") + explained(e))
     except OSError as e:
         module.fail_json(msg=f"{e.filename or path}: {e.strerror}")

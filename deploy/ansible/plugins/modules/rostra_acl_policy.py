@@ -5,10 +5,10 @@ from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: rostra_acl_policy
-short_description: Make, change and delete ACL policies
+short_description: Create, update and delete ACL policies
 version_added: 0.2.0
 description:
-  - Makes one policy or many, changes them where their rules are another text, or deletes one.
+  - Creates one or more policies, updates them if the text of their rules differs, or deletes one.
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -16,21 +16,21 @@ options:
     description: The name of the policy.
     type: str
   rules:
-    description: Its rules, as text in HCL or JSON, or as a dictionary. What is not given stays.
+    description: Its rules, as text in HCL or JSON, or as a dictionary. If omitted, it is left unchanged.
     type: raw
   description:
-    description: A text for people. What is not given stays.
+    description: A free-text description. If omitted, it is left unchanged.
     type: str
   policies:
-    description: Many policies, each by its name with its rules.
+    description: Several policies, as a map from name to rules.
     type: dict
   owner:
     description:
-      - Makes O(policies) all policies of this owner. Others of it are deleted.
-      - A policy is of it where its description says so.
+      - Makes O(policies) the complete set for this owner. The owner's other policies are deleted.
+      - The owner is recorded in the policy's description.
     type: str
   state:
-    description: Whether there is such a policy.
+    description: Whether the policy should exist.
     type: str
     choices: [present, absent]
     default: present
@@ -39,21 +39,21 @@ extends_documentation_fragment:
 attributes:
   check_mode:
     support: full
-    description: Says what would change. Rules that mean nothing are found when they are written.
+    description: Reports what would change. Invalid rules are detected only in a real run.
   diff_mode:
     support: full
     description: Shows the policies before and after.
 """
 
 EXAMPLES = r"""
-- name: Let whoever has this policy write the keys of web
+- name: Create a policy that allows writing the keys of web
   rostra.rostra.rostra_acl_policy:
     name: web-keys
     rules: |
       key_prefix "web/" { policy = "write" }
     token_file: /etc/rostra/management-token
 
-- name: Have these policies, and no others of this owner
+- name: Set this owner's complete list of policies
   rostra.rostra.rostra_acl_policy:
     owner: shop
     policies:
@@ -63,7 +63,7 @@ EXAMPLES = r"""
 
 RETURN = r"""
 names:
-  description: The policies that were made, changed or deleted.
+  description: The policies that were created, updated or deleted.
   returned: success
   type: list
   elements: str

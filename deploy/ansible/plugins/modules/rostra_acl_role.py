@@ -5,10 +5,10 @@ from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: rostra_acl_role
-short_description: Make, change and delete ACL roles
+short_description: Create, update and delete ACL roles
 version_added: 0.2.0
 description:
-  - A role is a set of rights that tokens share. What is not given stays as it is.
+  - A role is a set of permissions that tokens share. Options that you omit are left unchanged.
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -17,22 +17,22 @@ options:
     type: str
     required: true
   description:
-    description: A text for people.
+    description: A free-text description.
     type: str
   policies:
     description: The names of its policies.
     type: list
     elements: str
   service_identities:
-    description: Services that whoever has it may register and run in the mesh.
+    description: Services that a token with this role may register and run in the mesh.
     type: list
     elements: str
   node_identities:
-    description: Nodes that whoever has it may register.
+    description: Nodes that a token with this role may register.
     type: list
     elements: str
   state:
-    description: Whether there is such a role.
+    description: Whether the role should exist.
     type: str
     choices: [present, absent]
     default: present
@@ -41,14 +41,14 @@ extends_documentation_fragment:
 attributes:
   check_mode:
     support: full
-    description: Says what would change.
+    description: Reports what would change.
   diff_mode:
     support: full
     description: Shows the role before and after.
 """
 
 EXAMPLES = r"""
-- name: Let all who deploy the shop write its keys
+- name: Create a role for deploying the shop
   rostra.rostra.rostra_acl_role:
     name: shop-deployers
     policies: [shop-keys]
@@ -58,7 +58,7 @@ EXAMPLES = r"""
 
 RETURN = r"""
 names:
-  description: The role, where it was made, changed or deleted.
+  description: The role, if it was created, updated or deleted.
   returned: success
   type: list
   elements: str

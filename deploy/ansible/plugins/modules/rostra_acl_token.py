@@ -5,21 +5,21 @@ from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: rostra_acl_token
-short_description: Make, change and delete ACL tokens
+short_description: Create, update and delete ACL tokens
 version_added: 0.2.0
 description:
   - A token is found by its accessor ID, by its description, or by the node whose agent has it.
-  - All that fit are changed.
-  - What is not given stays as it is.
+  - All matching tokens are updated.
+  - Options that you omit are left unchanged.
   - Its secret stays on the host, in O(secret_file), unless O(show_secret) asks for it.
 author:
   - The authors of Rostra (@rostra)
 options:
   accessor_id:
-    description: The ID of the token, which is no secret. With it O(description) may change.
+    description: The token's accessor ID, which is not secret. Set it to be able to change O(description).
     type: str
   description:
-    description: A text for people.
+    description: A free-text description.
     type: str
   node:
     description: The node whose agent was given the token when it joined the cluster.
@@ -41,22 +41,22 @@ options:
     type: list
     elements: str
   expiration_ttl:
-    description: How long a new token lives, such as V(8h).
+    description: The lifetime of a new token, such as V(8h).
     type: str
   secret_file:
     description:
-      - A file on the host for the secret, for its owner alone.
-      - Where there is one, a new token gets the secret in it.
+      - A file on the host for the secret. Only its owner can read it.
+      - If the file exists, a new token uses the secret in it.
     type: path
   secret:
     description: The secret of a new token, a UUID.
     type: str
   show_secret:
-    description: Give back the secret of a new token. Then register it with C(no_log).
+    description: Return the secret of a new token. Set C(no_log) on the task if you do.
     type: bool
     default: false
   state:
-    description: Whether there is such a token.
+    description: Whether the token should exist.
     type: str
     choices: [present, absent]
     default: present
@@ -65,14 +65,14 @@ extends_documentation_fragment:
 attributes:
   check_mode:
     support: full
-    description: Says what would change.
+    description: Reports what would change.
   diff_mode:
     support: full
     description: Shows the token before and after, without its secret.
 """
 
 EXAMPLES = r"""
-- name: Make a token for what deploys the shop
+- name: Create a token for deploying the shop
   rostra.rostra.rostra_acl_token:
     description: deploys the shop
     roles: [shop-deployers]
@@ -88,18 +88,18 @@ EXAMPLES = r"""
 
 RETURN = r"""
 names:
-  description: The accessor IDs of what was changed or deleted; a new token is named as it was given.
+  description: The accessor IDs of the updated or deleted tokens. A new token is listed by the name it was given.
   returned: success
   type: list
   elements: str
 accessor_ids:
-  description: The IDs of the tokens that there are now.
+  description: The accessor IDs of the matching tokens that exist now.
   returned: success
   type: list
   elements: str
 secret:
   description: The secret of a new token.
-  returned: where O(show_secret) asked for it
+  returned: if O(show_secret) is set
   type: str
 """
 
@@ -169,7 +169,7 @@ def main():
         if (path or secret) and is_present and found and not (secret and accessor_of(api, secret) in found):
             where = path or "secret"
             module.fail_json(
-                msg=f"token {new}: {where} has not its secret, which nobody can read again: delete the token first"
+                msg=f"token {new}: {where} does not hold its secret, which cannot be read back: delete the token first"
             )
         before = {name: shown(one) for name, one in found.items()}
         after = {name: asked(before.get(name), given) for name in found or [new]} if is_present else {}

@@ -8,13 +8,13 @@ module: rostra_config_entry
 short_description: Write the configuration entries of the mesh
 version_added: 0.2.0
 description:
-  - Makes these entries all entries of an owner, in one transaction and in any order.
+  - Sets an owner's complete list of entries in one transaction. Their order does not matter.
   - It runs C(rostra config apply), so Rostra has to be installed on the host.
 author:
   - The authors of Rostra (@rostra)
 options:
   entries:
-    description: Each as in a file for C(rostra config write), with its C(Kind) and C(Name).
+    description: The entries, each as in a file for C(rostra config write), with its C(Kind) and C(Name).
     type: list
     elements: dict
     required: true
@@ -27,7 +27,7 @@ extends_documentation_fragment:
 attributes:
   check_mode:
     support: full
-    description: Says what would change. Only the real run finds entries that contradict each other.
+    description: Reports what would change. Only the real run finds entries that contradict each other.
   diff_mode:
     support: full
     description: Shows the entries before and after, without private keys.

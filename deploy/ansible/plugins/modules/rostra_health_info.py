@@ -5,11 +5,11 @@ from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: rostra_health_info
-short_description: Say which checks of a node pass, and wait until some do
+short_description: List a node's passing checks, or wait for checks to pass
 version_added: 0.2.0
 description:
   - Reads the checks of a node and of its services from the catalog.
-  - Ask before a change, and give the answer as O(passing) after it. Then the task fails where the change broke a check.
+  - Run it before a change, and pass the result as O(passing) afterwards. It fails if the change broke a check.
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -23,15 +23,15 @@ options:
     elements: str
     default: []
   may_be_gone:
-    description: Whether a check of O(passing) may be gone. Otherwise it counts as failing.
+    description: Whether a check of O(passing) may have been removed. Otherwise a missing check is a failure.
     type: bool
     default: false
   hold:
-    description: For so many seconds on end they have to pass.
+    description: Seconds for which the checks must pass without interruption.
     type: int
     default: 0
   timeout:
-    description: After so many seconds, one that does not pass fails the task.
+    description: Seconds after which a failing check fails the task.
     type: int
     default: 60
 extends_documentation_fragment:
@@ -89,7 +89,7 @@ def main():
             if not failing and now - since >= given["hold"]:
                 module.exit_json(changed=False, passing=passing)
             if failing and now - began >= given["timeout"]:
-                why = [f"{name} ({checks.get(name, {}).get('Output', 'it is gone')[:200]})" for name in failing]
+                why = [f"{name} ({checks.get(name, {}).get('Output', 'not found')[:200]})" for name in failing]
                 module.fail_json(msg=f"these checks of {given['node']} do not pass: {', '.join(why)}")
             if failing:
                 since = now

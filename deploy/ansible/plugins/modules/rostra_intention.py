@@ -5,10 +5,10 @@ from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: rostra_intention
-short_description: Say which services may connect to which
+short_description: Create, update and delete intentions
 version_added: 0.2.0
 description:
-  - Makes, changes or deletes one intention or many. A deny ends open connections, too.
+  - Intentions decide which services may connect. A deny also closes open connections.
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -19,21 +19,21 @@ options:
     description: The service that it connects to, or V(*) for all.
     type: str
   action:
-    description: Whether it may.
+    description: Whether to allow or deny the connection.
     type: str
     choices: [allow, deny]
     default: allow
   description:
-    description: A text for people.
+    description: A free-text description.
     type: str
     default: ""
   state:
-    description: Whether there is such an intention.
+    description: Whether the intention should exist.
     type: str
     choices: [present, absent]
     default: present
   intentions:
-    description: Many intentions.
+    description: Several intentions.
     type: list
     elements: dict
     suboptions:
@@ -61,8 +61,8 @@ options:
         default: present
   owner:
     description:
-      - Makes O(intentions) all intentions of this owner. Others of it are deleted.
-      - An intention is of it where C(owner) in its C(Meta) says so.
+      - Makes O(intentions) the complete set for this owner. The owner's other intentions are deleted.
+      - The owner is recorded as C(owner) in the intention's C(Meta).
     type: str
   keep_destinations:
     description:
@@ -76,7 +76,7 @@ extends_documentation_fragment:
 attributes:
   check_mode:
     support: full
-    description: Says what would change.
+    description: Reports what would change.
   diff_mode:
     support: full
     description: Shows the intentions before and after.
@@ -89,7 +89,7 @@ EXAMPLES = r"""
     destination: api
     token_file: /etc/rostra/management-token
 
-- name: Have these intentions, and no others of this owner
+- name: Set this owner's complete list of intentions
   rostra.rostra.rostra_intention:
     owner: shop
     intentions:
@@ -100,7 +100,7 @@ EXAMPLES = r"""
 
 RETURN = r"""
 names:
-  description: The intentions that were made, changed or deleted, as C(source => destination).
+  description: The intentions that were created, updated or deleted, as C(source => destination).
   returned: success
   type: list
   elements: str
@@ -144,7 +144,7 @@ def main():
     for one in module.params["intentions"] or ([module.params] if module.params["source"] else []):
         name = f"{one['source']} => {one['destination']}"
         if name in wanted:
-            module.fail_json(msg=f"intentions say {name} twice: take one away")
+            module.fail_json(msg=f"intentions lists {name} twice: remove one")
         wanted[name] = one
     with asking(module, " ".join(["intention", *wanted][:2]) if len(wanted) == 1 else "intentions") as api:
         found = {

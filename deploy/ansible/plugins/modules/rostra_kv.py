@@ -8,8 +8,8 @@ module: rostra_kv
 short_description: Write and delete keys
 version_added: 0.2.0
 description:
-  - Writes one key or many, where they have another value, or deletes one.
-  - A diff shows values. Where they are secret, give the task C(no_log).
+  - Writes one or more keys if their values differ, or deletes one.
+  - A diff shows values. If they are secret, set C(no_log) on the task.
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -17,18 +17,18 @@ options:
     description: The key.
     type: str
   value:
-    description: Its value. Text is written as it is, all else as JSON.
+    description: Its value. A string is written as it is, and anything else as JSON.
     type: raw
   values:
-    description: Many keys with their values.
+    description: Several keys, as a map from key to value.
     type: dict
   owner:
     description:
-      - Makes O(values) all keys of this owner. Those that it wrote before and that are no longer named are deleted.
-      - A key of this name holds their list. Each also has a mark in its flags, and no key without it is deleted.
+      - Makes O(values) the complete set for this owner. Keys that it wrote earlier and no longer lists are deleted.
+      - A key with this name stores the list. Each key is also marked in its flags, and only marked keys are deleted.
     type: str
   state:
-    description: Whether there is such a key.
+    description: Whether the key should exist.
     type: str
     choices: [present, absent]
     default: present
@@ -37,7 +37,7 @@ extends_documentation_fragment:
 attributes:
   check_mode:
     support: full
-    description: Says what would change.
+    description: Reports what would change.
   diff_mode:
     support: full
     description: Shows the values before and after.
@@ -58,7 +58,7 @@ EXAMPLES = r"""
     key: web/colour
     state: absent
 
-- name: Have these keys, and no others of this owner
+- name: Set this owner's complete list of keys
   rostra.rostra.rostra_kv:
     owner: shop
     values:
@@ -107,7 +107,7 @@ def owned(text):
     except ValueError:
         found = None
     if not isinstance(found, list) or not all(isinstance(key, str) for key in found):
-        raise ValueError("is no list of keys: name another owner, or delete that key")
+        raise ValueError("is not a list of keys: choose another owner, or delete that key")
     return found
 
 

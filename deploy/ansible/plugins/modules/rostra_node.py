@@ -5,13 +5,13 @@ from __future__ import annotations
 
 DOCUMENTATION = r"""
 module: rostra_node
-short_description: Take a node out of the cluster for good
+short_description: Permanently remove a node from the cluster
 version_added: 0.2.0
 description:
-  - A server first leaves the list of servers, which is refused where the others could not go on without it.
+  - A server first leaves the Raft configuration. That is refused if the others would have no quorum.
   - Then the node and its services leave the catalog.
-  - The key of its agent ends, its token, and those that plays made for programs on the node.
-  - Ask an agent of another host. The host itself keeps what it has.
+  - Its node key and agent token are revoked, and so are the tokens that the plays created for programs on it.
+  - Run it against an agent on another host. The removed host's files are not touched.
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -20,14 +20,14 @@ options:
     type: str
     required: true
   state:
-    description: Nodes come by themselves, with a join token.
+    description: Only V(absent) is supported, because nodes join by themselves with a join token.
     type: str
     choices: [absent]
     required: true
   force:
     description:
-      - Take it out while it is alive, too.
-      - Otherwise a node that stays alive is refused, after some seconds in which a dead one would be noticed.
+      - Remove the node even if it is alive.
+      - Otherwise the task waits a few seconds for failure detection, and fails if the node is still alive.
     type: bool
     default: false
 extends_documentation_fragment:
@@ -35,11 +35,11 @@ extends_documentation_fragment:
 attributes:
   check_mode:
     support: full
-    description: Says whether the cluster has such a node.
+    description: Reports whether the node exists.
 """
 
 EXAMPLES = r"""
-- name: Forget web-7, whose disk is lost
+- name: Remove web-7, whose disk is lost
   rostra.rostra.rostra_node:
     name: web-7
     state: absent
@@ -48,7 +48,7 @@ EXAMPLES = r"""
 
 RETURN = r"""
 was_server:
-  description: Whether it was in the list of servers.
+  description: Whether the node was a server.
   returned: success
   type: bool
 """
@@ -101,7 +101,7 @@ def main():
     )
     name, force = module.params["name"], module.params["force"]
     until = time.monotonic() + PATIENCE_S
-    with asking(module, f"{name} was not taken out") as api:
+    with asking(module, f"{name} was not removed") as api:
         found, listed = member(api, name), server(api, name)
         while found and found["Status"] == ALIVE and not force and not module.check_mode:
             if time.monotonic() > until:

@@ -9,8 +9,8 @@ short_description: Register a service with the agent of a host
 version_added: 0.2.0
 description:
   - Registers a service with its checks, and its sidecar in the mesh, or deregisters it.
-  - The agent itself compares what it has with what is asked, so that checks with secrets need not be shown.
-  - Services that belong to a host for good are better in C(rostra_services) of the role.
+  - The agent compares the definitions itself, so checks that contain secrets are never shown.
+  - For a host's permanent services, prefer the role's variable C(rostra_services).
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -21,7 +21,7 @@ options:
     description: The ID of this instance. Without it, the name is the ID.
     type: str
   service_address:
-    description: Where it listens, if not at the address of the node.
+    description: The service's address, if it differs from the node's.
     type: str
     default: ""
   port:
@@ -34,7 +34,7 @@ options:
     elements: str
     default: []
   meta:
-    description: What else others are to know of it, as text.
+    description: The service's metadata, with strings as values.
     type: dict
     default: {}
   checks:
@@ -44,7 +44,7 @@ options:
     default: []
   connect:
     description:
-      - Its part in the mesh, as in Consul's service definitions.
+      - Its mesh settings, as in Consul's service definitions.
       - A sidecar stays until its service is deregistered.
     type: dict
   definition:
@@ -61,10 +61,10 @@ extends_documentation_fragment:
 attributes:
   check_mode:
     support: full
-    description: The agent says what would change, and refuses what it would refuse.
+    description: The agent validates the definition and reports what would change.
   diff_mode:
     support: full
-    description: Shows the service before and after. Of checks it shows which ones change.
+    description: Shows the service before and after. For checks, it shows only which ones change.
 """
 
 EXAMPLES = r"""

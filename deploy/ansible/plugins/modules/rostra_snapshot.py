@@ -39,7 +39,7 @@ extends_documentation_fragment:
 attributes:
   check_mode:
     support: full
-    description: Says what would change. The file is read and verified.
+    description: Reports what would change. The file is read and verified.
   diff_mode:
     support: full
     description: Names what a restore would add, remove and change, or what is new since the last save.

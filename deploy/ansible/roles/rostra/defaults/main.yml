@@ -1,11 +1,11 @@
 ---
-# One of the two: what `make wheelhouse` builds, or the Debian package of `make deb`. Hosts need no network but their own.
+# Set one of these: the archive from `make wheelhouse`, or the Debian package from `make deb`. Hosts need no internet access.
 rostra_wheelhouse: ""
 rostra_package: ""
 rostra_version: >-
   {{ rostra_package | basename if rostra_package
   else rostra_wheelhouse | basename | regex_search('[0-9]+[.][0-9]+[.][0-9]+(?:[.]?[a-z]+[0-9]+)?') }}
-# What `make envoy-deb` builds: for hosts with services that speak HTTP, with their callers, and with gateways.
+# The package from `make envoy-deb`. Needed on hosts with HTTP services, with their callers, or with gateways.
 rostra_envoy_package: ""
 
 rostra_datacenter: dc1
@@ -14,20 +14,20 @@ rostra_bind_address: "{{ ansible_host | default(inventory_hostname) }}"
 rostra_client_address: 127.0.0.1
 rostra_http_port: 8500
 rostra_dns_port: 8600
-# HTTPS for other hosts, at rostra_bind_address, as Prometheus needs it (8501). 0: none. The catalog names it `rostra-agent`.
+# HTTPS port on rostra_bind_address, usually 8501; 0 disables it. Prometheus needs it. It is registered as `rostra-agent`.
 rostra_https_port: 0
 
-# Consul's service and check definitions, of this host. What is removed here is deregistered.
+# Consul's service and check definitions for this host. Removing one deregisters it.
 rostra_services: []
 rostra_checks: []
-# Which services may connect: [{source, destination, action, description, state}]. Of the cluster.
+# Cluster-wide intentions: [{source, destination, action, description, state}].
 rostra_intentions: []
-# Configuration entries, [{Kind, Name, ...}] as in docs/reference/config-entries.md. Of the cluster.
+# Cluster-wide configuration entries: [{Kind, Name, ...}], as in docs/reference/config-entries.md.
 rostra_config_entries: []
-# ACL policies, {name: rules}, and keys, {key: value}. Of the cluster.
+# Cluster-wide ACL policies, {name: rules}, and keys, {key: value}.
 rostra_policies: {}
 rostra_kv: {}
-# What plays write for the cluster is marked with it. Where it is in the variables no more, it is removed.
+# The plays label cluster-wide objects with this owner, and delete those that are no longer in the variables.
 rostra_owner: rostra.rostra.site
 # The version of Consul that agents answer as, "1.8" or "1.22": see docs/reference/consul-api.md. Empty: the agent's default.
 rostra_consul_api: ""
@@ -38,39 +38,39 @@ rostra_config: {}
 
 rostra_user: rostra
 rostra_group: rostra
-# Where versions are kept, also to go back to one. Packages: until `apt purge`.
+# Installed versions are kept here for rollbacks. Packages stay until `apt purge`.
 rostra_install_dir: "{{ '/var/cache/rostra' if rostra_package else '/opt/rostra' }}"
 rostra_config_dir: /etc/rostra.d
 rostra_data_dir: /var/lib/rostra
-# On servers, for root only: the token that may do everything.
+# The management token, on servers. Only root can read it.
 rostra_token_file: /etc/rostra/management-token
-# The server where plays make tokens. Another one, while this one is lost.
+# The server on which the plays create tokens. Choose another if this one is lost.
 rostra_operator_host: "{{ groups['rostra_servers'] | first }}"
 rostra_least_free_mb: 500
-rostra_firewall: false # whether nftables lets nobody but the nodes reach the ports of the cluster
+rostra_firewall: false # whether to restrict the cluster's ports to its nodes with nftables
 
-# Of upgrade.yml: for so many seconds a host's checks have to pass again, within so many. Check states survive a restart,
-# so the first should be longer than their intervals.
+# For upgrade.yml: a host's checks must pass for `hold` seconds, within `timeout` seconds. Checks keep their status across
+# a restart, so `hold` should be longer than their intervals.
 rostra_upgrade_hold: 12
 rostra_upgrade_timeout: 60
 
-# Of migrate_from_consul.yml: the agent of Consul on this host, its unit, and a file on this host with a token of Consul.
+# For migrate_from_consul.yml: this host's Consul agent, its unit, and a file on this host with a Consul ACL token.
 rostra_consul_address: http://127.0.0.1:8500
 rostra_consul_unit: consul.service
 rostra_consul_token_file: ""
-# Whether it ends with Consul stopped, and Rostra at its ports.
+# Whether to stop Consul and move Rostra to Consul's ports.
 rostra_takes_over: false
-# Of recover.yml: servers that cannot be reached, and never come back with their data.
+# For recover.yml: unreachable servers that will never return with their data.
 rostra_lost: []
 
-# Snapshots: where they are on the servers, how many stay, and when the timer of rostra_backup saves one.
+# Snapshots: their directory on the servers, how many to keep, and the schedule of the role rostra_backup.
 rostra_backup_dir: /var/backups/rostra
 rostra_backup_retain: 30
 rostra_backup_on_calendar: hourly
 rostra_backup_token_file: /etc/rostra/backup-token
-# Of backup.yml: a directory on the controller that gets a copy.
+# For backup.yml: a directory on the controller to copy the snapshot to.
 rostra_backup_fetch_to: ""
-# Of restore.yml: a name in rostra_backup_dir, or a file on the controller (./FILE). Else the newest of all servers.
+# For restore.yml: a name in rostra_backup_dir, or a file on the controller (./FILE). Default: the newest on any server.
 rostra_snapshot: ""
 rostra_restore: false # whether it restores, or only shows what would change
-rostra_restore_keep: acl # parts of the present state that stay: acl, ca, operator
+rostra_restore_keep: acl # parts of the current state to keep: acl, ca, operator

@@ -3,7 +3,7 @@ argument_specs:
   main:
     short_description: Installs and configures Rostra on a host
     description:
-      - It starts nothing on a new host; C(rostra_server) and C(rostra_agent) do.
+      - It does not start Rostra on a new host. The roles C(rostra_server) and C(rostra_agent) do.
     options: &options
       rostra_wheelhouse:
         type: str
@@ -16,7 +16,7 @@ argument_specs:
         description: The Debian package that C(make envoy-deb) builds, on the controller.
       rostra_version:
         type: str
-        description: What it is called below C(rostra_install_dir); read from the name of the archive or package.
+        description: Name of this version in C(rostra_install_dir). By default it is taken from the archive's or package's file name.
       rostra_datacenter:
         type: str
         description: Name of the datacenter.
@@ -25,10 +25,10 @@ argument_specs:
         description: Name of the node.
       rostra_bind_address:
         type: str
-        description: Address for other nodes, as IP.
+        description: IP address at which other nodes reach this one.
       rostra_client_address:
         type: str
-        description: Addresses for HTTP and DNS, with spaces between them.
+        description: Listen addresses for HTTP and DNS, separated by spaces.
       rostra_http_port:
         type: int
         description: Port of the HTTP API.
@@ -37,7 +37,7 @@ argument_specs:
         description: Port for DNS.
       rostra_https_port:
         type: int
-        description: Port of the HTTP API with TLS, for other hosts; 0 for none.
+        description: HTTPS port for other hosts. 0 disables it.
       rostra_services:
         type: list
         elements: dict
@@ -49,7 +49,7 @@ argument_specs:
       rostra_consul_api:
         type: str
         choices: ["", "1.8", "1.22"]
-        description: Version of Consul that the agent answers as. Empty leaves it to the agent.
+        description: Version of Consul that the agent answers as. Empty uses the agent's default.
       rostra_consul_command:
         type: bool
         description: Whether to link /usr/local/bin/consul to Rostra.
@@ -61,56 +61,56 @@ argument_specs:
         description: User of the agent and the server.
       rostra_group:
         type: str
-        description: Its group.
+        description: Group of the agent and the server.
       rostra_install_dir:
         type: path
-        description: Where versions are installed.
+        description: Directory for the installed versions.
       rostra_config_dir:
         type: path
-        description: Where the configuration is.
+        description: Configuration directory.
       rostra_data_dir:
         type: path
-        description: Where the state is.
+        description: Data directory.
       rostra_token_file:
         type: path
-        description: On servers, the file with the token that may do everything.
+        description: File that holds the management token, on servers.
       rostra_operator_host:
         type: str
-        description: The server where plays make tokens.
+        description: The server on which the plays create tokens and run cluster operations.
       rostra_least_free_mb:
         type: int
-        description: A host with less space for its state is refused.
+        description: Minimum free space for the data directory, in MB.
       rostra_firewall:
         type: bool
-        description: Whether nftables lets nobody but the nodes reach the ports of the cluster.
+        description: Whether to restrict the cluster's ports to its nodes with nftables.
       rostra_backup_dir:
         type: path
-        description: Where snapshots are, on servers.
+        description: Directory for snapshots, on servers.
       rostra_backup_retain:
         type: int
-        description: How many stay there.
+        description: Number of snapshots to keep on each server.
       rostra_backup_on_calendar:
         type: str
-        description: When the timer saves one, as in systemd's OnCalendar.
+        description: Backup schedule, in the format of systemd's OnCalendar.
       rostra_backup_token_file:
         type: path
-        description: The file with the timer's own token.
+        description: File that holds the backup timer's token.
       rostra_backup_fetch_to:
         type: path
-        description: A directory on the controller that gets a copy of what C(backup.yml) saves.
+        description: Directory on the controller to which C(backup.yml) copies the snapshot.
       rostra_snapshot:
         type: str
-        description: What C(restore.yml) restores, a name in C(rostra_backup_dir) or a file on the controller.
+        description: Snapshot that C(restore.yml) restores, as a name in C(rostra_backup_dir) or a file on the controller.
       rostra_restore:
         type: bool
         description: Whether C(restore.yml) restores, or only shows what would change.
       rostra_restore_keep:
         type: str
-        description: Parts of the present state that a restore leaves.
+        description: Parts of the current state that a restore keeps.
       rostra_lost:
         type: list
         elements: str
-        description: Servers that cannot be reached, and that C(recover.yml) may give up.
+        description: Unreachable servers that C(recover.yml) may treat as permanently lost.
       rostra_config_entries:
         type: list
         elements: dict
@@ -118,36 +118,36 @@ argument_specs:
       rostra_intentions:
         type: list
         elements: dict
-        description: Which services may connect.
+        description: Intentions, which decide which services may connect.
       rostra_policies:
         type: dict
-        description: ACL policies, each by its name with its rules.
+        description: ACL policies, as a map from name to rules.
       rostra_kv:
         type: dict
         description: Keys with their values.
       rostra_owner:
         type: str
-        description: The mark of what plays write for the cluster.
+        description: Owner label of the cluster-wide objects that the plays write.
       rostra_upgrade_hold:
         type: int
-        description: Seconds for which the checks of an upgraded host have to pass, before the next host is touched.
+        description: Seconds for which an upgraded host's checks must pass before the next host is upgraded.
       rostra_upgrade_timeout:
         type: int
-        description: Seconds after which a check that still fails ends the upgrade.
+        description: Seconds after which a failing check aborts the upgrade.
       rostra_consul_address:
         type: str
-        description: Where the Consul agent of this host listens.
+        description: HTTP address of the Consul agent on this host.
       rostra_consul_unit:
         type: str
-        description: Its unit.
+        description: The systemd unit of the Consul agent.
       rostra_consul_token_file:
         type: path
-        description: A file on this host with a token of Consul.
+        description: File on this host that holds a Consul ACL token.
       rostra_takes_over:
         type: bool
-        description: Whether C(migrate_from_consul.yml) ends with Consul stopped, and Rostra at its ports.
+        description: Whether C(migrate_from_consul.yml) stops Consul and moves Rostra to Consul's ports.
   server:
-    short_description: Founds or joins a cluster as a server
+    short_description: Bootstraps or joins a cluster as a server
     options: *options
   agent:
     short_description: Joins a cluster

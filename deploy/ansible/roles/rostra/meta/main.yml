@@ -1,7 +1,7 @@
 ---
 galaxy_info:
   author: The authors of Rostra
-  description: The program, its user, configuration and units on a host; the other roles start it
+  description: Install Rostra with its user, configuration and units; the other roles start it
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:

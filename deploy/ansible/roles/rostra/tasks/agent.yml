@@ -3,7 +3,7 @@
   ansible.builtin.include_tasks: main.yml
   when: rostra_is_prepared is not defined
 
-- name: See whether it belongs to a cluster
+- name: Check whether the host belongs to a cluster
   ansible.builtin.stat:
     path: "{{ rostra_data_dir }}/tls/issued.pem"
   register: rostra_state
@@ -12,8 +12,8 @@
   ansible.builtin.include_tasks: join.yml
   when: not rostra_state.stat.exists
 
-- name: Run the agent
+- name: Start the agent
   ansible.builtin.include_tasks: run.yml
 
-- name: Let it register its services
+- name: Allow the agent to register its services
   ansible.builtin.include_tasks: rights.yml

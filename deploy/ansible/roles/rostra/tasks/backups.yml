@@ -3,7 +3,7 @@
   ansible.builtin.include_tasks: main.yml
   when: rostra_is_prepared is not defined and not rostra_renews_tokens | default(false)
 
-- name: Make a directory for snapshots, which hold every secret of the state
+- name: Create a private directory for snapshots
   ansible.builtin.file:
     path: "{{ rostra_backup_dir }}"
     state: directory
@@ -11,7 +11,7 @@
     group: "{{ rostra_group }}"
     mode: "0700"
 
-- name: Make a token for backups of this host
+- name: Create this host's backup token
   ansible.builtin.include_tasks: token.yml
   vars:
     rostra_wanted:

@@ -1,5 +1,5 @@
 ---
-- name: Make a directory for the configuration
+- name: Create the configuration directory
   ansible.builtin.file:
     path: "{{ rostra_config_dir }}"
     state: directory
@@ -7,17 +7,17 @@
     group: "{{ rostra_group }}"
     mode: "0750"
 
-- name: See whether the program is here
+- name: Check whether Rostra is installed
   ansible.builtin.stat:
     path: "{{ rostra_program }}"
   register: rostra_found
 
-- name: Say where a check of a new host ends
+- name: Report that check mode stops here on a new host
   ansible.builtin.debug:
     msg: "{{ inventory_hostname }} is new: it would be configured, join the cluster and start"
   when: not rostra_found.stat.exists
 
-- name: End a check of a new host
+- name: End check mode on a new host
   ansible.builtin.meta: end_host
   when: not rostra_found.stat.exists
 

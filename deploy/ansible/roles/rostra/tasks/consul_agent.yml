@@ -1,6 +1,6 @@
 ---
 # The services of this host's Consul agent, in a file for ours. Where none runs there is nothing to do.
-- name: See whether Consul runs here
+- name: Check whether Consul is running
   ansible.builtin.command:
     cmd: systemctl is-active {{ rostra_consul_unit }} # noqa: command-instead-of-module
   register: rostra_consul
@@ -8,13 +8,13 @@
   failed_when: false
   check_mode: false
 
-- name: Refuse to take over at other ports than Consul's
+- name: Require Consul's ports for the takeover
   ansible.builtin.assert:
     that: not rostra_takes_over | bool or rostra_consul_address is search(':' ~ rostra_http_port ~ '$')
     quiet: true
     fail_msg: >-
       rostra_http_port is still {{ rostra_http_port }}: remove it and rostra_dns_port from the inventory, so that clients
-      find Rostra where they have asked Consul
+      reach Rostra on Consul's ports
 
 - name: Read the services and checks of Consul's agent
   ansible.builtin.command:
@@ -24,14 +24,14 @@
   changed_when: not rostra_taken.stdout.startswith('Unchanged')
   check_mode: false
 
-- name: Remember whether Consul has a server here
+- name: Record whether this host is a Consul server
   ansible.builtin.set_fact:
     rostra_was_consul_server: "{{ 'of a server' in rostra_taken.stdout | default('') }}"
 
-- name: Let the agent register them
+- name: Allow the agent to register the imported services
   ansible.builtin.include_tasks: rights.yml
 
-- name: Let it read them
+- name: Reload the agent
   ansible.builtin.command:
     cmd: systemctl reload rostra.service # noqa: command-instead-of-module
   when: rostra_consul.rc == 0

@@ -1,5 +1,5 @@
 ---
-- name: Take over what belongs to the cluster
+- name: Import the cluster-wide data from Consul
   when: inventory_hostname == rostra_operator_host and rostra_consul.rc == 0
   block:
     - name: Copy keys, external nodes, intentions, queries and ACLs
@@ -11,7 +11,7 @@
       changed_when: (rostra_copied.stdout | from_json).Resources.values() | sum(attribute='Written') > 0
       failed_when: rostra_copied.rc not in [0, 2]
 
-    - name: Compare both # checks need a moment until they have run here, too
+    - name: Compare Consul and Rostra # checks need a moment to run in Rostra too
       ansible.builtin.command:
         argv: "{{ rostra_migrate_cluster + ['-preview'] }}"
       environment: *here
@@ -23,12 +23,12 @@
       failed_when: rostra_compared.rc not in [0, 2]
       check_mode: false
 
-    - name: Say what differs
+    - name: Show the differences
       ansible.builtin.debug:
         msg: "{{ rostra_compared.stdout_lines }}"
 
-    - name: Stop Consul only where nothing is missing
+    - name: Require a complete copy before stopping Consul
       ansible.builtin.assert:
         that: not rostra_takes_over | bool or rostra_compared.rc == 0
         quiet: true
-        fail_msg: "Consul goes on, and so does Rostra at its own ports: the list above says what differs"
+        fail_msg: "The data differs, as listed above. Consul keeps running, and Rostra stays on its own ports"

@@ -1,6 +1,6 @@
 ---
 # /usr/local/bin/consul as a link to Rostra. A file or link of another program in that place is never changed.
-- name: Look at the consul command
+- name: Inspect the consul command
   ansible.builtin.stat:
     path: /usr/local/bin/consul
     get_checksum: false

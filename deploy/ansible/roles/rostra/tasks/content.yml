@@ -1,6 +1,6 @@
 ---
 # Of the cluster, not of a host. What was written for rostra_owner and is in the variables no more, is removed.
-- name: Write what the whole cluster has
+- name: Apply the cluster-wide configuration
   run_once: true
   delegate_to: "{{ rostra_operator_host }}"
   vars:

@@ -1,5 +1,5 @@
 ---
-- name: Leave the cluster that goes on
+- name: Leave the remaining cluster
   when: rostra_staying | length > 0
   vars:
     rostra_operator_host: "{{ rostra_staying | first | default(inventory_hostname) }}" # worked out also where none stays
@@ -9,7 +9,7 @@
       ansible.builtin.include_tasks: healthy.yml
       when: inventory_hostname in groups['rostra_servers']
 
-    - name: Take the node out
+    - name: Remove the node from the cluster
       rostra.rostra.rostra_node:
         address: "{{ rostra_api }}"
         token_file: "{{ rostra_token_file }}"
@@ -18,13 +18,13 @@
         force: true
       delegate_to: "{{ rostra_operator_host }}"
 
-- name: Let the host's resolver ask as before
+- name: Remove DNS forwarding
   ansible.builtin.include_role:
     name: rostra.rostra.rostra_dns
   vars:
     rostra_dns_state: absent
 
-- name: Take back what Prometheus was told
+- name: Remove the Prometheus configuration
   ansible.builtin.include_role:
     name: rostra.rostra.rostra_monitoring
     tasks_from: absent.yml
@@ -37,7 +37,7 @@
     file_type: any
   register: rostra_found_units
 
-- name: Stop them
+- name: Stop the units
   ansible.builtin.systemd_service:
     name: "{{ item | basename }}"
     state: stopped
@@ -59,7 +59,7 @@
     argv: [dpkg, --purge, rostra-envoy]
     removes: /var/lib/dpkg/info/rostra-envoy.list
 
-- name: See whether other hosts have their backups in the same place
+- name: Check whether the backups are on a network file system
   ansible.builtin.command:
     argv: [stat, --file-system, --format=%T, "{{ rostra_backup_dir }}"]
   register: rostra_backups
@@ -75,20 +75,20 @@
   vars:
     rostra_own_backups: "{{ [] if rostra_backups.stdout is search('nfs|cifs|smb|ceph|fuse|gfs|lustre|9p') else [rostra_backup_dir] }}"
 
-- name: See whether the directory of the tokens is empty
+- name: Check whether the token directory is empty
   ansible.builtin.find:
     paths: "{{ rostra_token_file | dirname }}"
     file_type: any
     hidden: true
   register: rostra_tokens
 
-- name: Remove it, too
+- name: Remove the token directory
   ansible.builtin.file:
     path: "{{ rostra_token_file | dirname }}"
     state: absent
   when: rostra_tokens.files | length == 0
 
-- name: Let systemd forget the units
+- name: Reload systemd
   ansible.builtin.command: "{{ item }}"
   loop:
     - systemctl daemon-reload # noqa: command-instead-of-module

@@ -1,5 +1,5 @@
 ---
-- name: Examine the host
+- name: Run rostra doctor
   ansible.builtin.command:
     argv: [rostra, doctor, -format=json, "-config-dir={{ rostra_config_dir }}"]
   register: rostra_examined
@@ -7,14 +7,14 @@
   check_mode: false
   failed_when: false
 
-- name: Show what is wrong, of all hosts in one table
+- name: Show the problems of all hosts
   ansible.builtin.debug:
     msg: "{{ lookup('ansible.builtin.template', 'findings.j2') | trim | split('\n') }}"
   run_once: true
   delegate_to: localhost
 
-- name: End with a failure where something is wrong
+- name: Fail if the host has problems
   ansible.builtin.assert:
     that: rostra_examined.rc | default(2) == 0
     quiet: true
-    fail_msg: "{{ inventory_hostname }} has faults: the table above says how to mend them"
+    fail_msg: "{{ inventory_hostname }} has problems. The table above says how to fix them"

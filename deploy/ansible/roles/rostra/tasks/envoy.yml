@@ -1,6 +1,6 @@
 ---
 # The agent finds it by itself. An Envoy that runs is exchanged with the proxies, by upgrade.yml or the role rostra_proxy.
-- name: See which Envoy is installed
+- name: Check the installed Envoy version
   ansible.builtin.command:
     argv: [dpkg-query, --show, "--showformat=${db:Status-Status} ${Package}_${Version}_${Architecture}.deb", rostra-envoy]
   register: rostra_envoy_installed
@@ -8,10 +8,10 @@
   failed_when: false
   check_mode: false
 
-- name: Bring Envoy to this host
+- name: Install or upgrade Envoy
   when: rostra_envoy_installed.stdout != 'installed ' ~ rostra_envoy_package | basename
   block:
-    - name: Copy the package of Envoy
+    - name: Copy the Envoy package
       ansible.builtin.copy:
         src: "{{ [rostra_here, rostra_envoy_package] | path_join }}"
         dest: /var/cache/rostra-envoy.deb
@@ -19,7 +19,7 @@
         group: root
         mode: "0644"
 
-    - name: Install the package of Envoy
+    - name: Install the Envoy package
       ansible.builtin.command:
         argv: [dpkg, --install, /var/cache/rostra-envoy.deb]
       changed_when: true

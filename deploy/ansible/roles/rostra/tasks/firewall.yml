@@ -1,9 +1,9 @@
 ---
 # Before anything listens.
-- name: Let nobody but nodes reach the cluster's ports
+- name: Restrict the cluster's ports to its nodes
   when: rostra_firewall | bool
   block:
-    - name: See which servers there are # also those that are to leave
+    - name: List the current servers # including those that are about to leave
       ansible.builtin.command:
         argv: [rostra, operator, raft, list-peers, "-token-file={{ rostra_token_file }}"]
       environment:
@@ -15,7 +15,7 @@
       failed_when: false
       check_mode: false
 
-    - name: Write the rules, and what loads them
+    - name: Write the firewall rules and their unit
       ansible.builtin.template:
         src: "{{ item.key }}.j2"
         dest: "{{ item.value }}/{{ item.key }}"
@@ -24,7 +24,7 @@
         mode: "0644"
       loop: "{{ {'firewall.nft': rostra_config_dir, 'rostra-firewall.service': '/etc/systemd/system'} | dict2items }}"
 
-    - name: Load them
+    - name: Load the firewall rules
       ansible.builtin.systemd_service:
         name: rostra-firewall.service
         enabled: true
@@ -33,16 +33,16 @@
       changed_when: false
       when: not ansible_check_mode
 
-- name: Take them back
+- name: Remove the firewall rules
   when: not rostra_firewall | bool and rostra_host.has_rules
   block:
-    - name: Remove them from the kernel
+    - name: Unload the firewall rules
       ansible.builtin.systemd_service:
         name: rostra-firewall.service
         enabled: false
         state: stopped
 
-    - name: Remove them from the disk
+    - name: Delete the firewall files
       ansible.builtin.file:
         path: "{{ item }}"
         state: absent

@@ -1,5 +1,5 @@
 ---
-- name: Say that this server founds a cluster
+- name: Configure this server to bootstrap a cluster
   ansible.builtin.copy:
     dest: "{{ rostra_config_dir }}/first-start.json"
     content: '{"bootstrap": true}'

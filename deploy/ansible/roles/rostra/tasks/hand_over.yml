@@ -1,7 +1,7 @@
 ---
 # Brings a secret from one node to another, sealed with the key of the one that gets it: the controller cannot read it.
 # `rostra_handed`: from, file, to, and as. The file that it makes is for root alone.
-- name: Read the certificate of the node that gets a secret
+- name: Read the receiving node's certificate
   ansible.builtin.command: # nothing else of the file: the agent's user could make it a link to a secret
     argv: # noqa: command-instead-of-module
       - sed
@@ -16,7 +16,7 @@
   retries: 30
   delay: 1
 
-- name: Seal the secret for it
+- name: Encrypt the secret for the receiving node
   ansible.builtin.command:
     argv: [rostra, tls, seal, "{{ rostra_handed.file }}"]
     stdin: "{{ rostra_receiver.stdout }}"
@@ -24,7 +24,7 @@
   register: rostra_sealed
   changed_when: false
 
-- name: Open it there
+- name: Decrypt the secret on the receiving node
   ansible.builtin.command:
     argv: [rostra, tls, unseal, "-key={{ rostra_receiver.cmd | last | dirname }}/node.key", "{{ rostra_handed.as }}"]
     stdin: "{{ rostra_sealed.stdout | default('') }}"

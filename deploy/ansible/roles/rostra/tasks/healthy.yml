@@ -19,12 +19,12 @@
       delegate_to: "{{ inventory_hostname if rostra_votes else rostra_operator_host }}"
 
   rescue:
-    - name: Say which one is not
+    - name: Report the unhealthy server
       ansible.builtin.fail:
         msg: >-
-          {{ inventory_hostname }}: after a minute {{ (rostra_ill | join(', ') ~ ' is not healthy') if rostra_ill else
-          rostra_health.stderr | default('', true) or 'this server has no vote' }}. Look at its log
-          (journalctl -u rostra-server), bring it back or take it out (rostra force-leave), and repeat this
+          {{ inventory_hostname }}: after one minute, {{ (rostra_ill | join(', ') ~ ' is not healthy') if rostra_ill else
+          rostra_health.stderr | default('', true) or 'this server is not a voter' }}. Check its log
+          (journalctl -u rostra-server), restore or remove it (rostra force-leave), and run the play again
       vars:
         rostra_ill: >-
           {{ (rostra_health.stdout | default('{}', true) | from_json).Servers | default({}) | dict2items

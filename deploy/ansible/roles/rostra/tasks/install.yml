@@ -1,13 +1,13 @@
 ---
-- name: Make an account
+- name: Create the service account
   when: rostra_host.account != [rostra_group, rostra_data_dir, '/usr/sbin/nologin']
   block:
-    - name: Make a group
+    - name: Create the group
       ansible.builtin.group:
         name: "{{ rostra_group }}"
         system: true
 
-    - name: Make a user
+    - name: Create the user
       ansible.builtin.user:
         name: "{{ rostra_user }}"
         group: "{{ rostra_group }}"
@@ -16,7 +16,7 @@
         create_home: false
         shell: /usr/sbin/nologin
 
-- name: Make a directory for the state
+- name: Create the data directory
   ansible.builtin.file:
     path: "{{ rostra_data_dir }}"
     state: directory
@@ -28,7 +28,7 @@
   ansible.builtin.include_tasks: wheelhouse.yml
   when: not rostra_is_packaged
 
-- name: Make a directory for packages
+- name: Create the package directory
   ansible.builtin.file:
     path: "{{ rostra_install_dir }}"
     state: directory
@@ -51,12 +51,12 @@
   ansible.builtin.include_tasks: envoy.yml
   when: rostra_envoy_package | length > 0
 
-- name: See which version is the current one
+- name: Find the active version
   ansible.builtin.stat:
     path: "{{ rostra_install_dir }}/current"
   register: rostra_current
 
-- name: Take the first version for proven
+- name: Mark the first installed version as healthy
   ansible.builtin.file:
     src: "{{ rostra_version }}"
     dest: "{{ rostra_install_dir }}/proven"
@@ -64,7 +64,7 @@
     force: true
   when: not rostra_current.stat.exists
 
-- name: Take it into use on a new host # upgrade.yml does it where one runs
+- name: Activate this version on a new host # upgrade.yml does it on a running host
   ansible.builtin.include_tasks: use.yml
   vars:
     rostra_used: "{{ rostra_version }}"

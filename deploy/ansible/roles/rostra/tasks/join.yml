@@ -1,16 +1,16 @@
 ---
 # Of a host that belongs to no cluster yet: it joins when it is started.
-- name: End a check here
+- name: Stop here in check mode
   when: ansible_check_mode
   block:
-    - name: Say what would follow
+    - name: Report the remaining steps
       ansible.builtin.debug:
         msg: "{{ inventory_hostname }} belongs to no cluster: it would join and start"
       changed_when: true
-    - name: End the check of this host
+    - name: End check mode on this host
       ansible.builtin.meta: end_host
 
-- name: Free the name of a host that has lost its disk
+- name: Release the node name if the host has lost its disk
   rostra.rostra.rostra_node:
     address: "{{ rostra_api }}"
     token_file: "{{ rostra_token_file }}"
@@ -18,17 +18,17 @@
     state: absent
   delegate_to: "{{ rostra_operator_host }}"
 
-- name: End its attempts to start without a token # Ansible takes a unit that waits for its next one for started
+- name: Stop the units until they have a join token # Ansible treats a unit that is waiting to restart as started
   ansible.builtin.command:
     argv: "{{ ['systemctl', 'stop'] + rostra_units }}"
   changed_when: false
 
-- name: Take no former key along, which counts no more
+- name: Remove the previous node key
   ansible.builtin.file:
     path: "{{ rostra_data_dir }}/tls"
     state: absent
 
-- name: Make a join token for this host alone
+- name: Create a join token for this host
   ansible.builtin.command:
     argv:
       - rostra
@@ -47,13 +47,13 @@
   failed_when: false
   no_log: true
 
-- name: Say why there is none
+- name: Report a failure to create the join token
   ansible.builtin.assert:
     that: rostra_join.rc | default(1) == 0
     quiet: true
-    fail_msg: "{{ rostra_operator_host }} made no join token: {{ rostra_join.stderr | default(rostra_join.msg) }}"
+    fail_msg: "{{ rostra_operator_host }} could not create a join token: {{ rostra_join.stderr | default(rostra_join.msg) }}"
 
-- name: Give it to the host
+- name: Write the join token
   ansible.builtin.copy:
     dest: "{{ rostra_config_dir }}/first-start.json"
     content: "{{ {'join_token': (rostra_join.stdout | from_json).Token} | to_json }}"

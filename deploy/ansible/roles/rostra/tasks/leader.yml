@@ -9,7 +9,7 @@
   check_mode: false
   run_once: true
 
-- name: Tell the leader from its followers
+- name: Group the servers into leader and followers
   ansible.builtin.group_by:
     key: "{{ 'rostra_leader' if rostra_leads else 'rostra_followers' }}"
   changed_when: false

@@ -1,6 +1,6 @@
 ---
 # Sets rostra_level: what all servers of the cluster know. It never falls. 0 where the servers do not say.
-- name: Ask for the level in force
+- name: Read the cluster's feature level
   ansible.builtin.command:
     argv: [rostra, operator, feature, list, -format=json, "-token-file={{ rostra_token_file }}"]
   environment:
@@ -11,6 +11,6 @@
   failed_when: false
   when: rostra_is_server
 
-- name: Remember it
+- name: Record the feature level
   ansible.builtin.set_fact:
     rostra_level: "{{ (rostra_features.stdout | from_json).Level if rostra_features.rc | default(1) == 0 else 0 }}"

@@ -1,13 +1,13 @@
 ---
-- name: Look before anything is changed
+- name: Run the preflight checks
   ansible.builtin.import_tasks: preflight.yml
 - name: Install
   ansible.builtin.import_tasks: install.yml
 - name: Configure
   ansible.builtin.import_tasks: configure.yml
   when: not rostra_only_installs | default(false)
-- name: Close the cluster's ports to others
+- name: Configure the firewall
   ansible.builtin.import_tasks: firewall.yml
-- name: Remember that this host is prepared
+- name: Mark the host as prepared
   ansible.builtin.set_fact:
     rostra_is_prepared: true

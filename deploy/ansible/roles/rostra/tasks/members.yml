@@ -1,5 +1,5 @@
 ---
-- name: See which servers belong to a cluster
+- name: Find the servers that belong to a cluster
   ansible.builtin.stat:
     path: "{{ rostra_data_dir }}/tls/issued.pem"
   delegate_to: "{{ item }}"
@@ -8,7 +8,7 @@
   ignore_unreachable: true
   register: rostra_states
 
-- name: Remember them
+- name: Record the cluster's servers
   ansible.builtin.set_fact:
     rostra_members: >-
       {{ rostra_states.results | selectattr('stat', 'defined') | selectattr('stat.exists') | map(attribute='item') | list }}

@@ -1,5 +1,5 @@
 ---
-- name: Look at the host
+- name: Inspect the host
   ansible.builtin.command:
     argv:
       - /usr/bin/python3
@@ -46,7 +46,7 @@
   changed_when: false
   check_mode: false
 
-- name: Refuse what cannot work, all of it at once
+- name: Validate the inventory and the host
   ansible.builtin.assert:
     that: rostra_problems | length == 0
     quiet: true

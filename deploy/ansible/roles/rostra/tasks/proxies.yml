@@ -4,7 +4,7 @@
   when: rostra_envoy_package | length > 0
 
 # New ones take over the ports. What goes through the old ones goes on.
-- name: Exchange the proxies for those of the installed version
+- name: Replace the proxies with the installed version
   ansible.builtin.command:
     cmd: systemctl reload-or-restart rostra-proxies.service # noqa: command-instead-of-module
   changed_when: true

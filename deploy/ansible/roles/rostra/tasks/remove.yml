@@ -5,7 +5,7 @@
   vars:
     rostra_votes: false
 
-- name: Take out {{ rostra_gone }}
+- name: Remove the server {{ rostra_gone }}
   rostra.rostra.rostra_node:
     address: "{{ rostra_api }}"
     token_file: "{{ rostra_token_file }}"
@@ -13,9 +13,9 @@
     state: absent
     force: true
 
-- name: Say what is left of it
+- name: Explain how to clean up the host
   ansible.builtin.debug:
     msg: >-
-      {{ rostra_gone }} is no server any more, and its key lets nobody in.
-      Where its host lives, clean it, while the inventory still names it outside of both groups: rostra.rostra.destroy
+      {{ rostra_gone }} is no longer a server, and its key is revoked.
+      If its host is still up, list it in the inventory outside both groups, and clean it with rostra.rostra.destroy
       -e rostra_destroy=HOST

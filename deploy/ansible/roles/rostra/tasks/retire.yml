@@ -1,6 +1,6 @@
 ---
 # Takes servers out that the inventory does not name any more. With `rostra_only_dead` only those that do not answer.
-- name: Remember how this server is called
+- name: Record this server's node name
   ansible.builtin.set_fact:
     rostra_called: "{{ rostra_node_name }}"
 
@@ -14,7 +14,7 @@
   check_mode: false
   when: inventory_hostname == rostra_operator_host
 
-- name: Deal with those that are not in the inventory
+- name: Remove servers that are not in the inventory
   when: inventory_hostname == rostra_operator_host
   vars:
     # All of the inventory, also those that this run leaves out, or that cannot be reached.
@@ -25,7 +25,7 @@
     rostra_now: "{{ rostra_listed.stdout | default('{}') | from_json }}"
     rostra_unwanted: "{{ (rostra_now.Servers | default({})).values() | rejectattr('Name', 'in', rostra_wanted_servers) | list }}"
   block:
-    - name: Have a server lead that stays # no play opens the firewall of the others to new servers
+    - name: Transfer leadership to a remaining server # no play opens a departing server's firewall to new servers
       ansible.builtin.command:
         argv: [rostra, operator, raft, transfer-leader, "-id={{ rostra_node_name }}", "-token-file={{ rostra_token_file }}"]
       environment:
@@ -33,7 +33,7 @@
       changed_when: true
       when: rostra_now.Leader in rostra_unwanted | map(attribute='ID')
 
-    - name: Take them out, one at a time
+    - name: Remove the servers, one at a time
       ansible.builtin.include_tasks: remove.yml
       loop: >-
         {{ (rostra_unwanted | rejectattr('NodeStatus', 'equalto', 'alive') if rostra_only_dead else rostra_unwanted)

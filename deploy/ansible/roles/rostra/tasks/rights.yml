@@ -1,5 +1,5 @@
 ---
-- name: Read which services came from Consul
+- name: List the services imported from Consul
   ansible.builtin.command:
     argv:
       - /usr/bin/python3
@@ -13,7 +13,7 @@
   changed_when: false
   check_mode: false
 
-- name: Let the agent register the services of its host, and no others
+- name: Allow the agent to register only its host's services
   rostra.rostra.rostra_acl_token:
     address: "{{ rostra_api }}"
     token_file: "{{ rostra_token_file }}"
@@ -29,7 +29,7 @@
   delegate_to: "{{ rostra_operator_host }}"
   register: rostra_rights
 
-- name: Have it register them now # by itself it would try again within 15 s
+- name: Register the services now # the agent would otherwise retry within 15 s
   ansible.builtin.command:
     cmd: systemctl reload rostra.service # noqa: command-instead-of-module
   changed_when: false

@@ -1,37 +1,37 @@
 ---
 # The agent gets a token with the same rights; then the former one goes, and any that a run left which broke off.
-- name: Do it at the server where plays make tokens
+- name: Create the new agent token on the operator host
   delegate_to: "{{ rostra_operator_host }}"
   module_defaults: &cluster
     group/rostra.rostra.rostra:
       address: "{{ rostra_api }}"
       token_file: "{{ rostra_token_file }}"
   block:
-    - name: Find its token
+    - name: Find the current agent token
       rostra.rostra.rostra_acl_token:
         node: "{{ rostra_node_name }}"
       register: rostra_former
 
-    - name: Let this play change the token of this agent
+    - name: Create a temporary policy for changing this agent's token
       rostra.rostra.rostra_acl_policy:
         name: "{{ rostra_rotates }}"
         rules: 'agent "{{ rostra_node_name }}" { policy = "write" }'
 
-    - name: Forget the secrets of a run that broke off
+    - name: Remove secrets left by an interrupted run
       ansible.builtin.file: &forget
         path: "{{ rostra_on_the_way }}"
         state: absent
 
-    - name: Make a token for that, which ends soon
+    - name: Create a short-lived token with that policy
       rostra.rostra.rostra_acl_token:
         accessor_id: "{{ lookup('ansible.builtin.password', '/dev/null', length=64) | to_uuid }}"
-        description: "exchanges the token of {{ rostra_node_name }}"
+        description: "rotates the agent token of {{ rostra_node_name }}"
         policies: ["{{ rostra_rotates }}"]
         expiration_ttl: 5m
         secret_file: "{{ rostra_on_the_way }}"
       register: rostra_rotating
 
-    - name: Make the next token of the agent # its secret is the second line of that file
+    - name: Create the new agent token # its secret is the second line of the file
       ansible.builtin.command:
         argv:
           - sh
@@ -44,12 +44,12 @@
         CONSUL_HTTP_ADDR: "{{ rostra_api }}"
       changed_when: true
 
-- name: Bring both to the agent's host
+- name: Send both tokens to the agent's host
   ansible.builtin.include_tasks: hand_over.yml
   vars:
     rostra_handed: {from: "{{ rostra_operator_host }}", file: "{{ rostra_on_the_way }}", to: "{{ inventory_hostname }}", as: "{{ rostra_on_the_way }}"}
 
-- name: Give it to the agent
+- name: Set the new agent token
   ansible.builtin.command:
     argv:
       - sh
@@ -61,18 +61,18 @@
   environment: *here
   changed_when: true
 
-- name: Leave no copy at the server
+- name: Remove the copy from the operator host
   ansible.builtin.file: *forget
   delegate_to: "{{ rostra_operator_host }}"
 
-- name: Take that right back
+- name: Delete the temporary policy
   rostra.rostra.rostra_acl_policy:
     name: "{{ rostra_rotates }}"
     state: absent
   delegate_to: "{{ rostra_operator_host }}"
   module_defaults: *cluster
 
-- name: Delete the former one
+- name: Delete the previous and the temporary token
   rostra.rostra.rostra_acl_token:
     accessor_id: "{{ item }}"
     state: absent

@@ -1,5 +1,5 @@
 ---
-- name: Exchange the CA # each node gets a certificate of the new one before the former one counts no more
+- name: Rotate the cluster CA # every node gets a new certificate before the previous CA is retired
   ansible.builtin.command:
     argv: [rostra, operator, cluster-ca, rotate, "-token-file={{ rostra_token_file }}"]
   environment:
@@ -9,19 +9,19 @@
   register: rostra_rotated
   changed_when: true
 
-- name: Say how it went
+- name: Show the result
   ansible.builtin.debug:
     msg: "{{ rostra_rotated.stdout_lines }}"
   run_once: true
   when: rostra_rotated is not skipped
 
-- name: Rotate the root of the mesh
+- name: Rotate the mesh CA's root
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   delegate_to: "{{ rostra_operator_host }}"
   run_once: true
   block:
-    - name: Look at the CA of the mesh
+    - name: Read the mesh CA's status
       ansible.builtin.command:
         argv: [rostra, connect, ca, status, -format=json, "-token-file={{ rostra_token_file }}"]
       register: rostra_mesh_ca
@@ -29,7 +29,7 @@
       check_mode: false
       failed_when: rostra_mesh_ca.rc == 1
 
-    - name: Begin a rotation, unless one goes on
+    - name: Start a rotation unless one is in progress
       ansible.builtin.command:
         argv: [rostra, connect, ca, rotate, -detach, "-token-file={{ rostra_token_file }}"]
       changed_when: true

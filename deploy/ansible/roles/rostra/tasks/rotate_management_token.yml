@@ -1,15 +1,15 @@
 ---
 # The next one is in a file beside the present one, until all other servers have it. Its accessor ID follows from the
 # present one: a run that broke off is gone on with by the next.
-- name: Refuse to leave a server with a token that counts no more
+- name: Require all servers to take part
   ansible.builtin.assert:
     that: groups['rostra_servers'] | difference(ansible_play_hosts) | length == 0
     quiet: true
     fail_msg: >-
-      {{ groups['rostra_servers'] | difference(ansible_play_hosts) | join(', ') }} take no part in this run, and would not get the
-      next token that may do everything: bring them back, and leave out --limit
+      {{ groups['rostra_servers'] | difference(ansible_play_hosts) | join(', ') }} are not part of this run, and would not get the
+      new management token: bring them back, and do not use --limit
 
-- name: See which one it is
+- name: Identify the current management token
   ansible.builtin.command:
     argv: [sh, -c, 'rostra acl token read -self -token-file="$0" | grep ^AccessorID', "{{ rostra_token_file }}"]
   environment:
@@ -20,7 +20,7 @@
   changed_when: false
   check_mode: false
 
-- name: Make the next one
+- name: Create the new management token
   rostra.rostra.rostra_acl_token:
     address: "{{ rostra_api }}"
     token_file: "{{ rostra_token_file }}"
@@ -32,23 +32,23 @@
   run_once: true
   register: rostra_next
 
-- name: Exchange it
+- name: Switch to the new token
   when: not ansible_check_mode
   block:
-    - name: Give it to the other servers
+    - name: Copy the new token to the other servers
       ansible.builtin.include_tasks: hand_over.yml
       vars:
         rostra_handed: {from: "{{ rostra_operator_host }}", file: "{{ rostra_token_file }}.next", to: "{{ inventory_hostname }}", as: "{{ rostra_token_file }}"}
       when: inventory_hostname != rostra_operator_host
 
-    - name: Take it into use
+    - name: Activate the new token
       ansible.builtin.command:
         argv: [mv, "{{ rostra_token_file }}.next", "{{ rostra_token_file }}"]
       delegate_to: "{{ rostra_operator_host }}"
       run_once: true
       changed_when: true
 
-    - name: Find the former ones
+    - name: Find the previous management tokens
       ansible.builtin.command:
         argv: [rostra, acl, token, list, -format=json, "-token-file={{ rostra_token_file }}"]
       environment:
@@ -58,7 +58,7 @@
       register: rostra_tokens
       changed_when: false
 
-    - name: Delete them # a run that broke off has left the one that its description names
+    - name: Delete the previous management tokens # including the one that an interrupted run left, which the description names
       rostra.rostra.rostra_acl_token:
         address: "{{ rostra_api }}"
         token_file: "{{ rostra_token_file }}"

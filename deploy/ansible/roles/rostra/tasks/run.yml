@@ -1,5 +1,5 @@
 ---
-- name: Keep it running
+- name: Enable and start the units
   ansible.builtin.systemd_service:
     name: "{{ item }}"
     enabled: true
@@ -7,7 +7,7 @@
     daemon_reload: true
   loop: "{{ rostra_units }}"
 
-- name: Let it read its configuration
+- name: Validate and reload the configuration
   ansible.builtin.command: # each time: an earlier run may have broken off before
     argv: # a reload by signal does not say that it was refused, and other files may lie beside ours
       - sh
@@ -16,7 +16,7 @@
       - "{{ rostra_config_dir }}"
   changed_when: false
 
-- name: Remove what was for the first start alone
+- name: Remove the first-start configuration
   ansible.builtin.file:
     path: "{{ rostra_config_dir }}/first-start.json"
     state: absent

@@ -3,30 +3,30 @@
   ansible.builtin.include_tasks: main.yml
   when: rostra_is_prepared is not defined
 
-- name: See which servers belong to a cluster
+- name: Find the servers that belong to a cluster
   ansible.builtin.include_tasks: members.yml
 
-- name: Refuse to found a cluster where there may be one
+- name: Refuse to bootstrap while a server is unreachable
   ansible.builtin.assert:
     that: rostra_members | length > 0 or rostra_states.results | rejectattr('stat', 'defined') | length == 0
     quiet: true
     fail_msg: >-
       {{ rostra_states.results | rejectattr('stat', 'defined') | map(attribute='item') | join(', ') }} cannot be reached, and
-      may belong to a cluster: a new one is founded only while all of rostra_servers answer
+      may belong to a cluster. A new cluster is bootstrapped only if all of rostra_servers are reachable
 
-- name: Refuse to found a second cluster
+- name: Refuse to bootstrap a second cluster
   ansible.builtin.assert:
     that: not rostra_members or rostra_operator_host in rostra_members
     quiet: true
     fail_msg: >-
-      {{ rostra_operator_host }} belongs to no cluster, but {{ rostra_members | join(', ') }} do. To let it in again,
-      make tokens at one of those: -e rostra_operator_host={{ rostra_members | first | default('') }}
+      {{ rostra_operator_host }} belongs to no cluster, but {{ rostra_members | join(', ') }} do. To rejoin it,
+      use one of those as the operator host: -e rostra_operator_host={{ rostra_members | first | default('') }}
 
-- name: Found the cluster
+- name: Bootstrap the cluster
   ansible.builtin.include_tasks: found.yml
   when: not rostra_members and inventory_hostname == rostra_operator_host
 
-- name: Make the first token, and that of this host's agent
+- name: Create the management token and this host's agent token
   rostra.rostra.rostra_acl_bootstrap:
     address: "{{ rostra_api }}"
     token_file: "{{ rostra_token_file }}"
@@ -36,10 +36,10 @@
   ansible.builtin.include_tasks: join.yml
   when: inventory_hostname not in rostra_members + [rostra_operator_host]
 
-- name: Run the server and its agent
+- name: Start the server and its agent
   ansible.builtin.include_tasks: run.yml
 
-- name: See whether it has the token that may do everything
+- name: Check for the management token
   ansible.builtin.stat:
     path: "{{ rostra_token_file }}"
     checksum_algorithm: sha256
@@ -47,7 +47,7 @@
   loop: "{{ [inventory_hostname, rostra_operator_host] | unique }}"
   register: rostra_token
 
-- name: Make a place for it
+- name: Create the directory for the management token
   ansible.builtin.file:
     path: "{{ rostra_token_file | dirname }}"
     state: directory
@@ -56,7 +56,7 @@
     mode: "0700"
   when: not rostra_token.results[0].stat.exists
 
-- name: Keep it on every server, for root
+- name: Copy the management token to this server
   ansible.builtin.include_tasks: hand_over.yml
   vars:
     rostra_handed: {from: "{{ rostra_operator_host }}", file: "{{ rostra_token_file }}", to: "{{ inventory_hostname }}", as: "{{ rostra_token_file }}"}
@@ -65,5 +65,5 @@
 - name: Wait until all servers are healthy
   ansible.builtin.include_tasks: healthy.yml
 
-- name: Let it register its services
+- name: Allow the agent to register its services
   ansible.builtin.include_tasks: rights.yml

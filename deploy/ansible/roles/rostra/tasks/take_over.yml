@@ -1,20 +1,20 @@
 ---
-- name: Refuse to stop Consul before all was copied
+- name: Refuse to stop Consul before its data is copied
   ansible.builtin.assert:
     that: rostra_consul.rc != 0 or hostvars[rostra_operator_host].rostra_compared.rc | default(1) == 0
     quiet: true
     fail_msg: >-
-      Consul goes on: {{ rostra_operator_host }} runs none from which keys, ACLs and intentions could be copied. Name a server that
-      does: -e rostra_operator_host=…; or, where an earlier run has copied them, stop {{ rostra_consul_unit }} here by hand
+      Consul was not stopped: {{ rostra_operator_host }} runs no Consul agent to copy keys, ACLs and intentions from. Name a server
+      that does with -e rostra_operator_host=…, or, if an earlier run has copied them, stop {{ rostra_consul_unit }} here by hand
 
-- name: Take over all checks # the agent reads it when it is restarted: until then services report to Consul
+- name: Take over all checks # applied when the agent restarts; until then, services report to Consul
   ansible.builtin.command:
     argv: "{{ rostra_migrate_agent + ['-take-over'] }}"
   when: rostra_consul.rc == 0
   register: rostra_taken
   changed_when: not rostra_taken.stdout.startswith('Unchanged')
 
-- name: Write the configuration with the ports of Consul
+- name: Write the configuration with Consul's ports
   ansible.builtin.template:
     src: rostra.json.j2
     dest: "{{ rostra_config_dir }}/rostra.json.next"
@@ -25,10 +25,10 @@
   diff: false
   when: rostra_consul.rc == 0
 
-- name: Exchange the agents
+- name: Switch from Consul to Rostra
   when: rostra_consul.rc == 0 and not ansible_check_mode
   block:
-    - name: Stop Consul, and start Rostra at its ports # in one step: meanwhile nobody listens there
+    - name: Stop Consul and start Rostra on its ports # one task, because nothing listens in between
       ansible.builtin.command:
         argv:
           - sh
@@ -46,7 +46,7 @@
       changed_when: true
 
   rescue:
-    - name: Go back to Consul
+    - name: Roll back to Consul
       ansible.builtin.command:
         argv:
           - sh
@@ -57,11 +57,11 @@
           - "{{ rostra_config_dir }}/rostra.json"
       changed_when: true
 
-    - name: Say so
+    - name: Report the rollback
       ansible.builtin.fail:
-        msg: "{{ inventory_hostname }} goes on with Consul: Rostra did not start at its ports (journalctl -u rostra)"
+        msg: "{{ inventory_hostname }} was rolled back to Consul: Rostra did not start on Consul's ports (journalctl -u rostra)"
 
-- name: Remove the former configuration
+- name: Remove the previous configuration
   ansible.builtin.file:
     path: "{{ rostra_config_dir }}/rostra.json.former"
     state: absent

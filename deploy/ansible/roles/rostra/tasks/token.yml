@@ -2,7 +2,7 @@
 # A token for one purpose on this host, with the rights of one policy. `rostra_wanted`: its policy, rules and file. The
 # secret is in the file before the cluster knows it. So the next run repairs one that broke off, and a token that a
 # restored snapshot has not.
-- name: Begin anew
+- name: Discard the current token
   when: rostra_renews_tokens | default(false)
   block:
     - name: Delete the token
@@ -13,12 +13,12 @@
         state: absent
       delegate_to: "{{ rostra_operator_host }}"
 
-    - name: Remove its file
+    - name: Remove the token file
       ansible.builtin.file:
         path: "{{ rostra_wanted.file }}"
         state: absent
 
-- name: Have a secret
+- name: Generate the token's secret
   ansible.builtin.command:
     argv:
       - sh
@@ -28,26 +28,26 @@
       - "{{ rostra_wanted.owner | default('root') }}:{{ rostra_wanted.group | default('root') }}"
     creates: "{{ rostra_wanted.file }}"
 
-- name: Let the cluster know it
+- name: Create the token in the cluster
   module_defaults:
     group/rostra.rostra.rostra:
       address: "{{ rostra_api }}"
       token_file: "{{ rostra_token_file }}"
   block:
-    - name: Bring it to the server where plays make tokens
+    - name: Send the secret to the operator host
       ansible.builtin.include_tasks: hand_over.yml
       vars:
         rostra_handed: {from: "{{ inventory_hostname }}", file: "{{ rostra_wanted.file }}", to: "{{ rostra_operator_host }}", as: "{{ rostra_on_the_way }}"}
       when: not ansible_check_mode
 
-    - name: Make its policy
+    - name: Create the policy
       rostra.rostra.rostra_acl_policy:
         name: "{{ rostra_wanted.policy }}"
         rules: "{{ rostra_wanted.rules }}"
       delegate_to: "{{ rostra_operator_host }}"
       throttle: 1 # the hosts share it
 
-    - name: Make the token
+    - name: Create the token
       rostra.rostra.rostra_acl_token:
         description: "{{ rostra_purpose }}"
         policies: ["{{ rostra_wanted.policy }}"]
@@ -55,7 +55,7 @@
       delegate_to: "{{ rostra_operator_host }}"
 
   always:
-    - name: Leave no copy there
+    - name: Remove the copy from the operator host
       ansible.builtin.file:
         path: "{{ rostra_on_the_way }}"
         state: absent

@@ -15,7 +15,7 @@
   changed_when: true
   when: rostra_is_packaged
 
-- name: Note which one is in use
+- name: Record the active version
   ansible.builtin.file:
     src: "{{ rostra_used }}"
     dest: "{{ rostra_install_dir }}/current"

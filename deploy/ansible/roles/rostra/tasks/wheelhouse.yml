@@ -1,5 +1,5 @@
 ---
-- name: Make a directory for this version
+- name: Create the directory for this version
   ansible.builtin.file:
     path: "{{ rostra_install_dir }}/{{ rostra_version }}/wheels"
     state: directory
@@ -18,7 +18,7 @@
         owner: root
         group: root
 
-    - name: Make a virtual environment
+    - name: Create a virtual environment
       ansible.builtin.command:
         cmd: /usr/bin/python3 -m venv {{ rostra_install_dir }}/{{ rostra_version }}
         creates: "{{ rostra_install_dir }}/{{ rostra_version }}/bin/pip"
@@ -41,7 +41,7 @@
         path: "{{ rostra_install_dir }}/{{ rostra_version }}/wheels"
         state: absent
 
-    - name: Note that this version is complete
+    - name: Mark the installation as complete
       ansible.builtin.copy:
         dest: "{{ rostra_install_dir }}/{{ rostra_version }}/complete"
         content: ""

@@ -3,5 +3,5 @@ argument_specs:
   main:
     short_description: Runs an agent
     description:
-      - It joins with a token of its own and may register the services of its host.
-      - Its variables are those of the role C(rostra), which checks them.
+      - The agent joins with its own join token, and may register the services of its host.
+      - It uses the variables of the role C(rostra), which validates them.

@@ -1,7 +1,7 @@
 ---
 galaxy_info:
   author: The authors of Rostra
-  description: A host whose services are found, checked and meshed
+  description: Run a client agent for service discovery, health checks and the mesh
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:

@@ -1,7 +1,7 @@
 ---
 argument_specs:
   main:
-    short_description: Saves snapshots by the clock
+    short_description: Saves snapshots on a schedule
     description:
-      - For all servers. That of the leader saves, so the loss of a host ends no backups.
-      - Its variables are those of the role C(rostra), which checks them.
+      - Apply it to all servers. The current leader saves the snapshot, so backups continue if a host is lost.
+      - It uses the variables of the role C(rostra), which validates them.

@@ -1,7 +1,7 @@
 ---
 galaxy_info:
   author: The authors of Rostra
-  description: Snapshots of the state by the clock, on the host of the leader
+  description: Save scheduled snapshots on the leader's host
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:

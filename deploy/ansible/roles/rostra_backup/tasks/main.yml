@@ -1,5 +1,5 @@
 ---
-- name: Save snapshots by the clock
+- name: Schedule snapshots
   ansible.builtin.include_role:
     name: rostra.rostra.rostra
     tasks_from: backups.yml

@@ -1,6 +1,6 @@
 ---
-rostra_dns_state: present # or absent: the host asks as it did before
-# systemd-resolved, dnsmasq or unbound: the one that the host asks. Empty: the first of these that runs there.
+rostra_dns_state: present # absent removes the forwarding
+# systemd-resolved, dnsmasq or unbound: the host's resolver. Empty: the first of these that is running.
 rostra_dns_resolver: ""
 rostra_dns_domain: consul
 rostra_dns_port: 8600 # of the agent

@@ -1,20 +1,20 @@
 ---
 argument_specs:
   main:
-    short_description: The host finds services by their names
+    short_description: Forwards the host's DNS queries for services to the agent
     description:
-      - The host's own resolver asks the agent for names below C(consul), and its former servers for all others.
+      - The host's resolver forwards names under C(consul) to the agent, and all other names to its existing servers.
     options:
       rostra_dns_state:
         type: str
         choices: [present, absent]
         default: present
-        description: Whether it asks the agent.
+        description: Whether the resolver forwards to the agent.
       rostra_dns_resolver:
         type: str
         choices: ["", systemd-resolved, dnsmasq, unbound]
         default: ""
-        description: What the host asks. Empty for the first of these that runs there.
+        description: The host's resolver. Empty selects the first of these that is running.
       rostra_dns_domain:
         type: str
         default: consul

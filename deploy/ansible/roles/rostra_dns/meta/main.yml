@@ -1,7 +1,7 @@
 ---
 galaxy_info:
   author: The authors of Rostra
-  description: The host's resolver asks the agent for the names of services
+  description: Forward the host's DNS queries for services to the agent
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:

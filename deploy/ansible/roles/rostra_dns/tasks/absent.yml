@@ -1,11 +1,11 @@
 ---
-- name: Remove what it was told, {{ rostra_dns_other.key }}
+- name: Remove the forwarding configuration of {{ rostra_dns_other.key }}
   ansible.builtin.file:
     path: "{{ rostra_dns_other.value }}"
     state: absent
   register: rostra_dns_removed
 
-- name: See whether it runs, {{ rostra_dns_other.key }} # noqa: command-instead-of-module no-handler
+- name: Check the state of {{ rostra_dns_other.key }} # noqa: command-instead-of-module no-handler
   ansible.builtin.command:
     argv: [systemctl, is-active, "{{ rostra_dns_other.key }}"] # it may be masked, or gone
   register: rostra_dns_active
@@ -14,7 +14,7 @@
   check_mode: false
   when: rostra_dns_removed is changed
 
-- name: Have it read its configuration, {{ rostra_dns_other.key }} # noqa: no-handler
+- name: Apply the configuration of {{ rostra_dns_other.key }} # noqa: no-handler
   ansible.builtin.systemd_service:
     name: "{{ rostra_dns_other.key }}"
     state: restarted

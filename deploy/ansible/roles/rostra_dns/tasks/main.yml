@@ -1,9 +1,9 @@
 ---
-- name: Ask the agent
+- name: Forward DNS queries to the agent
   ansible.builtin.include_tasks: present.yml
   when: rostra_dns_state == 'present'
 
-- name: Ask as before
+- name: Remove unused DNS forwarding
   ansible.builtin.include_tasks: absent.yml
   loop: "{{ rostra_dns_files | dict2items | rejectattr('key', 'equalto', rostra_dns_chosen) | list }}"
   loop_control:

@@ -1,5 +1,5 @@
 ---
-- name: Tell the resolver where to ask
+- name: Configure the resolver
   ansible.builtin.command:
     argv: >-
       {{ ['rostra', 'dns', 'setup', '-format=json', '-dns-addr=127.0.0.1:' ~ rostra_dns_port, '-domain=' ~ rostra_dns_domain]
@@ -11,18 +11,18 @@
   failed_when: false
   check_mode: false
 
-- name: Say why it was not told
+- name: Report a failure to configure the resolver
   ansible.builtin.assert:
     that: rostra_dns_told.rc == 0 or (ansible_check_mode and rostra_dns_lacks_command)
     quiet: true
     fail_msg: >-
-      {{ inventory_hostname }}: {{ 'it has no Rostra with `rostra dns setup`: run the play site, or upgrade, first'
+      {{ inventory_hostname }}: {{ '`rostra dns setup` is not available: run the play site or upgrade first'
       if rostra_dns_lacks_command else rostra_dns_told.stderr | default('') }}
   vars:
     # 2: there is no such program; 127: it has no such command. A check may come before the installation.
     rostra_dns_lacks_command: "{{ rostra_dns_told.rc in [2, 127] }}"
 
-- name: Ask for the servers # the agent's token for DNS has to see them
+- name: Look up the servers in DNS # the agent's DNS token must be able to read them
   ansible.builtin.command:
     argv: [getent, hosts, "consul.service.{{ rostra_dns_domain }}"]
   register: rostra_dns_found
@@ -33,10 +33,10 @@
   failed_when: false
   when: not ansible_check_mode
 
-- name: Say why the host does not find them
+- name: Report a failed lookup
   ansible.builtin.assert:
     that: ansible_check_mode or rostra_dns_found.rc == 0
     quiet: true
     fail_msg: >-
-      {{ inventory_hostname }} asks its agent, but does not find consul.service.{{ rostra_dns_domain }}.
-      The agent says why: dig TXT _explain.consul.service.{{ rostra_dns_domain }}
+      {{ inventory_hostname }} forwards to its agent, but cannot resolve consul.service.{{ rostra_dns_domain }}.
+      To see why, run: dig TXT _explain.consul.service.{{ rostra_dns_domain }}

@@ -1,19 +1,19 @@
 ---
 argument_specs:
   main:
-    short_description: Prometheus on this host finds all agents, and has alerts about them
+    short_description: Configures Prometheus on this host to scrape all agents, with alerts
     description:
-      - Prometheus 2.43 or newer with its discovery for Consul, which Debian's package lacks, has to run there.
-      - Agents answer it once C(rostra_https_port) is set for all hosts.
+      - The host must run Prometheus 2.43 or later with Consul service discovery, which Debian's package lacks.
+      - Set C(rostra_https_port) on all hosts, so that Prometheus can scrape their agents.
     options:
       rostra_monitoring_config:
         type: path
         default: /etc/prometheus/prometheus.yml
-        description: The configuration of Prometheus, which is told to include ours.
+        description: The Prometheus configuration file, to which Rostra's files are added as includes.
       rostra_monitoring_dir:
         type: path
         default: /etc/prometheus/rostra
-        description: Where ours is, with a token that may only read.
+        description: Directory for Rostra's Prometheus files and the read-only token.
       rostra_monitoring_user:
         type: str
         default: prometheus
@@ -24,7 +24,7 @@ argument_specs:
         description: The unit of Prometheus.
       rostra_monitoring_agent:
         type: str
-        description: Where the agent of this host answers.
+        description: HTTP address of the agent on this host.
       rostra_monitoring_ca:
         type: path
-        description: The certificates that this agent trusts.
+        description: File with the cluster CA's certificates.

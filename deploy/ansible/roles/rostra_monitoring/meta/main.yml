@@ -1,7 +1,7 @@
 ---
 galaxy_info:
   author: The authors of Rostra
-  description: Prometheus on a host finds all agents, and has alerts about them
+  description: Configure Prometheus to scrape all agents, with alerts
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:

@@ -1,13 +1,13 @@
 ---
-- name: See whether Prometheus reads something of ours
+- name: Check for Rostra's Prometheus files
   ansible.builtin.stat:
     path: "{{ rostra_monitoring_dir }}"
   register: rostra_monitoring_there
 
-- name: Take it back
+- name: Remove Rostra's Prometheus configuration
   when: rostra_monitoring_there.stat.exists
   block:
-    - name: Take our files out of its configuration
+    - name: Remove the includes from the Prometheus configuration
       ansible.builtin.replace:
         path: "{{ rostra_monitoring_config }}"
         regexp: ', *{{ rostra_monitoring_ours }}|{{ rostra_monitoring_ours }}(?:, *)?'
@@ -15,12 +15,12 @@
       vars:
         rostra_monitoring_ours: '"{{ rostra_monitoring_dir | regex_escape }}/(?:rules|scrape)[.]yml"'
 
-    - name: Remove them
+    - name: Remove Rostra's Prometheus files
       ansible.builtin.file:
         path: "{{ rostra_monitoring_dir }}"
         state: absent
 
-    - name: Let Prometheus read its configuration
+    - name: Reload Prometheus
       ansible.builtin.command:
         cmd: systemctl try-reload-or-restart {{ rostra_monitoring_service }} # noqa: command-instead-of-module
       changed_when: false

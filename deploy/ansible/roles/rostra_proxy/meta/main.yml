@@ -1,7 +1,7 @@
 ---
 galaxy_info:
   author: The authors of Rostra
-  description: The proxies of a host, exchanged without a lost connection
+  description: Replace a host's proxies without dropping connections
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:

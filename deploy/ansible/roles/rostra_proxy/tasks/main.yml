@@ -1,5 +1,5 @@
 ---
-- name: Exchange the proxies of this host
+- name: Replace this host's proxies
   ansible.builtin.include_role:
     name: rostra.rostra.rostra
     tasks_from: proxies.yml

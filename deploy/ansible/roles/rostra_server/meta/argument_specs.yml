@@ -3,5 +3,5 @@ argument_specs:
   main:
     short_description: Runs a server
     description:
-      - The first one founds a closed cluster, the others join it with a token of their own.
-      - Its variables are those of the role C(rostra), which checks them.
+      - The first server bootstraps a cluster with ACLs. The others join it, each with its own join token.
+      - It uses the variables of the role C(rostra), which validates them.

@@ -1,7 +1,7 @@
 ---
 galaxy_info:
   author: The authors of Rostra
-  description: A server of the cluster, founded or joined, and its agent
+  description: Run a server and its agent, and bootstrap or join a cluster
   license: Apache-2.0
   min_ansible_version: "2.17"
   platforms:
