@@ -1,7 +1,9 @@
-"""Which queries of Consul's and Envoy's published dashboards find data: `python3 published.py http://localhost:9090`.
+"""Check which queries of Consul's and Envoy's published dashboards return data.
 
-It prints a line for each one in published.txt, and ends with 1 where one that has a meaning here finds none. Data is a
-number in the last hour: NaN is none. Some need an event first, such as an answer of 5xx.
+usage: python3 published.py http://localhost:9090
+
+It prints a line for each query in published.txt, and exits with 1 if a query that applies to Rostra returns no data.
+Data means a number other than NaN in the last hour. Some queries need an event first, such as a 5xx response.
 """
 
 from __future__ import annotations

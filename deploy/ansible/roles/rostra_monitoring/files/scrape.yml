@@ -1,5 +1,6 @@
-# Prometheus finds all agents by asking the one on its own host. Each tells the numbers of its server and its proxies, too.
-# Include it by `scrape_config_files` (Prometheus 2.43 or newer). `token` and `ca.pem` lie beside this file.
+# Prometheus discovers all agents through the local one. Each agent also reports the metrics of its server and its proxies.
+# Include this file with `scrape_config_files` (Prometheus 2.43 or later), and put `token` and `ca.pem` beside it.
+# The token needs read permission on `agent_prefix ""`, `node_prefix ""` and `service_prefix ""`.
 scrape_configs:
   - job_name: rostra
     scheme: https
@@ -34,7 +35,7 @@ scrape_configs:
       - {source_labels: [consul_source_namespace], target_label: kubernetes_namespace}
       - {source_labels: [node, rostra_process], separator: /, target_label: pod}
 
-  # Your services, where their definition says on which port their own metrics are: `"meta": {"metrics_port": "9102"}`.
+  # Your services, if their definition names the port of their own metrics: `"meta": {"metrics_port": "9102"}`.
   - job_name: services
     consul_sd_configs:
       - server: 127.0.0.1:8500
