@@ -85,7 +85,7 @@ class Processes:
     def check_alive(self) -> None:
         for name, process in self._running.items():
             if process.poll() is not None:
-                raise Failure(f"{name} ended with status {process.returncode}; see {self._logs / name}.log")
+                raise Failure(f"{name} exited with code {process.returncode}; see {self._logs / name}.log")
 
     def stop(self, name: str) -> None:
         process = self._running.pop(name)
@@ -180,7 +180,7 @@ class Demo:
         self.the_leader_is_killed()
         self.the_killed_server_returns()
         if why := unusable(find_envoy()):
-            step(f"12. to 15. are skipped (a canary, a fault, a breaker, a token). {why}")
+            step(f"12. to 15. are skipped (canary, fault injection, outlier detection, JWT). {why}")
         else:
             Requests(self.directory).play()
         the_mesh_is_seen()
@@ -188,7 +188,7 @@ class Demo:
     def servers_elect_a_leader(self) -> None:
         step("1. Three servers elect a leader")
         secret = run([ROSTRA, "keygen"], "rostra keygen", quiet=True)
-        show("rostra keygen > cluster.hcl   # the secret that lets a node enrol")
+        show("rostra keygen > cluster.hcl   # the shared secret with which nodes enroll")
         config = self.directory / "cluster.hcl"
         config.touch(0o600)
         config.write_text(f'encrypt = "{secret}"\nconnect {{ enabled = true }}\n')
@@ -197,16 +197,16 @@ class Demo:
         leader, took = eventually("one leader, known to all three servers", 20, self.leader)
         show(f"GET http://{SERVERS['s1']}:8500/v1/status/leader")
         answer(f'"{leader}"')
-        ok(f"{self.name_of(leader)} leads, {took:.1f} s after the start")
+        ok(f"{self.name_of(leader)} is the leader, {took:.1f} s after startup")
         eventually("three members alive", 10, lambda: self.alive("s1") == set(SERVERS))
         rostra("members", at="s1")
 
     def applications_start(self) -> None:
-        step("2. Three ordinary programs, which know nothing of all this")
+        step("2. Three ordinary applications start; they know nothing about Rostra")
         for name, (node, port) in APPLICATIONS.items():
             self.start_application(name)
             self.wait_for_application(name, f"http://{HOSTS[node]}:{port}/whoami")
-        ok("web, api-1 and api-2 answer on their own ports")
+        ok("web, api-1 and api-2 respond on their own ports")
 
     def clients_join(self) -> None:
         step("3. Two client agents join, with service definitions in their -config-dir")
@@ -221,7 +221,7 @@ class Demo:
             self.start_agent(name, f"-config-dir={self.directory / name}.d")
         _, took = eventually("five members alive", 20, lambda: self.alive("c2") == set(HOSTS))
         rostra("members", at="c1")
-        ok(f"both are members, {took:.1f} s after their start")
+        ok(f"both joined within {took:.1f} s")
 
     def services_are_registered(self) -> None:
         step("4. Their services are in the catalog, and their checks pass")
@@ -234,10 +234,10 @@ class Demo:
 
         _, took = eventually("all instances and sidecars passing", 30, passing)
         rostra("catalog", "services", "-tags", at="s2")
-        ok(f"web, two api and their sidecars are healthy (waited {took:.1f} s)")
+        ok(f"web, both api instances and their sidecars are healthy (waited {took:.1f} s)")
 
     def dns_finds_them(self) -> None:
-        step("5. DNS finds them on every host")
+        step("5. DNS resolves the services on every host")
         found = dig("api.service.consul", at="c2")
         check(found == ["127.0.10.4", "127.0.10.5"], f"A records of api: {found}")
         found = dig("_api._tcp.service.consul", "SRV", at="s3")
@@ -245,41 +245,41 @@ class Demo:
         check(found == expected, f"SRV records of api: {found}")
         found = dig("v2.api.service.consul", at="c1")
         check(found == ["127.0.10.5"], f"A records of api with the tag v2: {found}")
-        ok("two addresses, two ports, one by tag")
+        ok("the A, SRV and tag lookups are correct")
 
     def web_reaches_api(self) -> None:
-        step("6. web reaches api through its local port; between the hosts it is mutual TLS")
-        seen, _ = eventually("answers of both api instances", 10, self.both_seen)
+        step("6. web calls api through a local port; the sidecars use mutual TLS between the hosts")
+        seen, _ = eventually("responses from both api instances", 10, self.both_seen)
         for name in sorted(seen):
             show(f"GET http://{HOSTS['c1']}:9090/call")
-            answer(f"web asked and was answered by {name}")
+            answer(f"web got a response from {name}")
         mesh_port = api("c2", "/agent/service/api-sidecar-proxy")["Port"]
         url = f"http://{HOSTS['c2']}:{mesh_port}/whoami"
         show(f"GET {url}   # the mesh port, without a certificate")
         status, text = get(url)
         answer(text)
         check("refused" not in text, f"nothing listens on the mesh port: {text}")
-        check(status == 0, f"the sidecar answered a client without a certificate: {status} {text}")
-        ok("both instances answer web, and the mesh port answers nobody without a certificate")
+        check(status == 0, f"the sidecar accepted a client without a certificate: {status} {text}")
+        ok("web reaches both instances, and the mesh port rejects clients without a certificate")
 
     def a_stopped_instance_leaves(self) -> None:
-        step("7. One api is stopped and leaves DNS")
+        step("7. One api instance stops and is removed from DNS")
         show("kill api-2")
         self.processes.stop("api-2")
         _, took = eventually(
             "api-2 gone from DNS", 10, lambda: dig("api.service.consul", at="s1", quiet=True) == ["127.0.10.4"]
         )
         dig("api.service.consul", at="s1")
-        ok(f"gone {took:.1f} s after its death; its check runs every second")
-        eventually("web is answered by api-1 only", 5, lambda: {self.call() for _ in range(5)} == {"api-1"})
-        ok("web goes on with api-1")
+        ok(f"removed {took:.1f} s after it stopped; its check runs every second")
+        eventually("web reaches only api-1", 5, lambda: {self.call() for _ in range(5)} == {"api-1"})
+        ok("web continues with api-1")
         self.start_application("api-2")
         _, took = eventually("api-2 back", 15, lambda: len(dig("api.service.consul", at="s1", quiet=True)) == 2)
-        eventually("answers of both api instances", 10, self.both_seen)
-        ok(f"started again, it is back after {took:.1f} s")
+        eventually("responses from both api instances", 10, self.both_seen)
+        ok(f"after a restart, it is back in DNS within {took:.1f} s")
 
     def an_intention_denies(self) -> None:
-        step("8. An intention cuts web off from api, open connections too")
+        step("8. A deny intention blocks web from api, and closes open connections")
         stream = Stream(UPSTREAM)
         show(f"GET http://{UPSTREAM[0]}:{UPSTREAM[1]}/stream   # kept open")
         answer(f"{stream.first()} ... (and so on, 20 times a second)")
@@ -292,7 +292,7 @@ class Demo:
             stream.close()
         if ended_at is None:
             raise Failure("the open connection was still alive 1 s after the command had returned")
-        ok(f"the open connection ended {(ended_at - began) * 1000:.0f} ms after the command was typed")
+        ok(f"the open connection closed {(ended_at - began) * 1000:.0f} ms after the command started")
         show(f"GET http://{HOSTS['c1']}:9090/call")
         status, text = get(f"http://{HOSTS['c1']}:9090/call")
         answer(f"{status} {text}")
@@ -303,12 +303,12 @@ class Demo:
         ok("new connections are refused")
 
     def an_intention_allows(self) -> None:
-        step("9. The opposite intention heals it")
+        step("9. An allow intention restores the traffic")
         rostra("intention", "create", "-replace", "-allow", "web", "api", at="s1")
-        _, took = eventually("both api instances answer web again", 5, self.both_seen)
+        _, took = eventually("web reaches both api instances again", 5, self.both_seen)
         show(f"GET http://{HOSTS['c1']}:9090/call")
         answer(get(f"http://{HOSTS['c1']}:9090/call")[1])
-        ok(f"both answer again, {took * 1000:.0f} ms after the command")
+        ok(f"both instances respond again, {took * 1000:.0f} ms after the command")
 
     def the_leader_is_killed(self) -> None:
         step("10. The leader is killed with kill -9")
@@ -317,7 +317,7 @@ class Demo:
             self.write(f"demo/{n:04}", f"value {n}")
         rostra("kv", "put", "demo/last-words", "written before the kill", at="c1")
         self.acknowledged["demo/last-words"] = "written before the kill"
-        show(f"kill -9 {self.victim}   # agent, server and all")
+        show(f"kill -9 {self.victim}   # the agent and the server process")
         began = time.monotonic()
         count = self.processes.kill_tree(self.victim)
         eventually("a write is acknowledged", 15, lambda: self.write("demo/after", "written after the kill"))
@@ -326,14 +326,14 @@ class Demo:
         rostra("kv", "get", "demo/after", at="c2")
         at = next(n for n in SERVERS if n != self.victim)
         leader, _ = eventually("another leader", 5, lambda: self.leader())
-        check(self.name_of(leader) != self.victim, f"{self.victim} cannot lead")
+        check(self.name_of(leader) != self.victim, f"{self.victim} was killed but is still the leader")
         self.check_keys("c1", "")
         self.check_keys(at, "&stale")
         found = dig("api.service.consul", at="c2")
         check(len(found) == 2, f"A records of api: {found}")
         check(self.both_seen(), "web does not reach both api instances")
         kept = len(self.acknowledged)
-        ok(f"{self.name_of(leader)} leads now; all {kept} acknowledged keys are there; DNS and mesh go on")
+        ok(f"{self.name_of(leader)} is the new leader; all {kept} acknowledged keys remain; DNS and mesh work")
 
     def the_killed_server_returns(self) -> None:
         step("11. The killed server returns and catches up")
@@ -344,7 +344,7 @@ class Demo:
         eventually("five members alive", 20, lambda: self.alive(self.victim) == set(HOSTS))
         rostra("kv", "get", "-stale", "demo/after", at=self.victim)
         rostra("members", at=self.victim)
-        ok(f"{self.victim} holds all {len(self.acknowledged)} keys, {took:.1f} s after its start")
+        ok(f"{self.victim} holds all {len(self.acknowledged)} keys, {took:.1f} s after its restart")
         self.processes.check_alive()
 
     # -- parts of the story ---------------------------------------------------------------------------------------
@@ -414,7 +414,7 @@ class Demo:
         return True
 
     def tell_how_to_look_around(self) -> None:
-        step("Everything runs. Look around from another terminal; Ctrl-C here ends it")
+        step("The cluster is running. Try these commands in another terminal, and press Ctrl-C here to stop it")
         rostra_ = shlex.quote(str(ROSTRA))
         for line in (
             f"export CONSUL_HTTP_ADDR={HOSTS['c1']}:8500",
@@ -510,9 +510,9 @@ class Stream:
 
 def check_prerequisites() -> None:
     if not sys.platform.startswith("linux"):
-        raise Failure("the demo plays five hosts on 127.0.10.1 to .5, which needs Linux")
+        raise Failure("the demo simulates five hosts on 127.0.10.1 to .5, which needs Linux")
     if not ROSTRA.exists():
-        raise Failure(f"{ROSTRA} is not there: run `make demo`, which installs it, or set ROSTRA_BIN")
+        raise Failure(f"{ROSTRA} does not exist: run `make demo`, which installs it, or set ROSTRA_BIN")
     if shutil.which("dig") is None:
         raise Failure("`dig` is missing: install bind9-dnsutils (Debian) or bind-utils (Fedora)")
     if os.environ.get("ROSTRA_REQUIRE_ENVOY") and (why := unusable(find_envoy())):
@@ -525,7 +525,7 @@ def check_prerequisites() -> None:
             try:
                 probe.bind((host, port))
             except OSError as e:
-                raise Failure(f"{host}:{port} is needed: {e.strerror}. Does another demo run?") from e
+                raise Failure(f"{host}:{port} is unavailable: {e.strerror}. Is another demo running?") from e
 
 
 def interrupt(number: int, frame: object) -> None:
@@ -558,9 +558,9 @@ def main() -> int:
             signal.signal(number, signal.SIG_IGN)  # what follows takes seconds and must be finished
         if demo is not None:
             took, stubborn = demo.processes.stop_all()
-            print(f"\nall processes ended within {took:.1f} s", flush=True)
+            print(f"\nall processes stopped within {took:.1f} s", flush=True)
             if stubborn:
-                print(f"{paint('31', 'FAILED')}: {stubborn} of them only by kill -9", file=sys.stderr)
+                print(f"{paint('31', 'FAILED')}: {stubborn} of them had to be killed", file=sys.stderr)
                 status = 1
     if status == 1 and demo is not None:
         print(f"logs and data: {directory}", file=sys.stderr)

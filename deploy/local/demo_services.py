@@ -47,7 +47,7 @@ class Handler(BaseHTTPRequestHandler):
         try:
             connection.request("GET", "/whoami")
             said = connection.getresponse().read().decode()
-            self._reply(200, f"{self.server.name} asked and was answered by {said}")
+            self._reply(200, f"{self.server.name} got a response from {said}")
         except (OSError, http.client.HTTPException) as e:
             self._reply(502, f"{self.server.name} could not reach its upstream: {type(e).__name__}: {e}\n")
         finally:

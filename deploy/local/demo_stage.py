@@ -76,7 +76,7 @@ def run(command: Sequence[str | Path], shown: str, *, expect: int | None = 0, qu
     if not quiet:
         answer(output)
     if expect is not None and done.returncode != expect:
-        raise Failure(f"`{shown}` ended with status {done.returncode}, expected {expect}: {output}")
+        raise Failure(f"`{shown}` exited with code {done.returncode}, expected {expect}: {output}")
     return output
 
 

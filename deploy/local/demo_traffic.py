@@ -33,29 +33,29 @@ class Requests:
         self._file = directory / "entry.json"
 
     def play(self) -> None:
-        step("12. api says that it speaks HTTP, and v2 gets a tenth of the requests")
+        step("12. Canary: api switches to HTTP, and v2 gets 10% of the requests")
         self.write("service-defaults", Protocol="http")
         self.write("service-resolver", Subsets={v: {"Filter": f"{v} in Service.Tags"} for v in ("v1", "v2")})
         # The sidecars' ports pass to Envoy just now. A check that meets one closed leaves v2 without an instance.
         eventually("v2 has a healthy instance", 60, lambda: rostra("traffic", "shift", "api", "v2", "10%", at="s1"))
-        self.until("about a tenth go to v2", lambda got: got["api-1"] + got["api-2"] == 100 and 4 < got["api-2"] < 16)
+        self.until("about 10% go to v2", lambda got: got["api-1"] + got["api-2"] == 100 and 4 < got["api-2"] < 16)
         rostra("config", "delete", "-kind=service-splitter", "-name=api", at="s1")
-        step("13. A fault is rehearsed")
+        step("13. Fault injection aborts half of the requests")
         rostra("traffic", "fault", "-abort=418", "-percent=50", "-for=1m", "api", at="s1")
-        self.until("half of them fail", lambda got: 35 < got[418] < 65)
+        self.until("about half fail", lambda got: 35 < got[418] < 65)
         rostra("traffic", "fault", "-stop", "api", at="s1")
-        self.until("all is well again", lambda got: got.keys() == {"api-1", "api-2"})
-        step("14. api-2 begins to fail, and its check does not notice")
+        self.until("all succeed again", lambda got: got.keys() == {"api-1", "api-2"})
+        step("14. Outlier detection: api-2 starts failing while its health check still passes")
         self.until("after five failures it is ejected", lambda got: got["api-1"] == 100, "/fail/api-2")
         rostra("proxy", "clusters", "web", at="c1")
-        step("15. api wants a token")
+        step("15. api requires a JWT")
         secret = os.urandom(33)
         keys = json.dumps({"keys": [{"kty": "oct", "k": base64.urlsafe_b64encode(secret).decode()}]})
         self.write("jwt-provider", JSONWebKeySet={"Local": {"JWKS": base64.b64encode(keys.encode()).decode()}})
         self.write("service-intentions", Sources={"Name": "web", "Action": "allow"}, JWT={"Providers": {"Name": "api"}})
-        self.until("without one web is denied", lambda got: got[403] == 100)
+        self.until("web is denied without a JWT", lambda got: got[403] == 100)
         token = jwt.encode({"sub": "ada"}, secret)
-        self.until("with one it is let in", lambda got: got["api-1"] and not got[403], f"/whoami?access_token={token}")
+        self.until("it is allowed with one", lambda got: got["api-1"] and not got[403], f"/whoami?access_token={token}")
         self.write("service-intentions", Sources={"Name": "web", "Action": "allow"})
 
     def write(self, kind: str, **fields: Any) -> None:
@@ -76,13 +76,13 @@ class Requests:
 
 
 def the_mesh_is_seen() -> None:
-    step("16. Who has talked to whom, with no other program")
+    step("16. The flow log shows which services called each other, without Prometheus")
 
     def calls() -> Any:
         flows = api("s1", "/connect/flows?since=1h&source=web&destination=api")["Flows"]
         return next((one for one in flows if one["Requests"] > one["Denied"] > 0), None)
 
-    found, _ = eventually("the ledger has web's calls and denials", 30, calls)
+    found, _ = eventually("the flow log has web's calls and denials", 30, calls)
     lines = rostra("mesh", "edges", "-since=1h", at="s1").splitlines()
     check(["web", "api"] in [line.split()[:2] for line in lines], "web => api is not among the edges")
     ok(f"web has called api {found['Requests']} times, and was denied {found['Denied']} times")

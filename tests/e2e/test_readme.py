@@ -115,7 +115,7 @@ def test_the_demo_plays_to_its_end_and_leaves_no_process(processes: Processes) -
         status = demo.wait(100)
     except subprocess.TimeoutExpired:
         pytest.fail(f"the demo did not end: {demo.log[-3000:]}")
-    if "Does another demo run?" in demo.log:
+    if "Is another demo running?" in demo.log:
         pytest.skip("its fixed addresses are taken by another demo")
     logs = "".join(f"--- {p.name}\n{p.read_text()[-1000:]}\n" for p in (processes.directory / "tmp").glob("*/logs/*"))
     assert status == 0, f"{demo.log[-3000:]}\n{logs}"
