@@ -47,7 +47,7 @@ MESH, MESH_BARS = ("/v1/config", "/v1/discovery-chain", "/v1/connect/"), {"statu
 
 #: Headers that one side has and the other has not, with the row that says why.
 HEADERS = {
-    "vary": "gzip for who accepts it",
+    "vary": "gzip compression",
     "x-consul-effective-consistency": "`X-Consul-Effective-Consistency`",
     "x-consul-index": "`X-Consul-Index`, `X-Consul-KnownLeader`, `X-Consul-LastContact`",
     "x-consul-knownleader": "`X-Consul-Index`, `X-Consul-KnownLeader`, `X-Consul-LastContact`",
