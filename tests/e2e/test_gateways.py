@@ -159,12 +159,14 @@ def test_an_api_gateway_lets_in_by_host_path_and_token(site: Site) -> None:
         found = agent.api.get("/v1/config/http-route/shop").json()["Status"]["Conditions"]
         return {one["Type"]: one["Reason"] for one in found if one["Status"] != "True"}
 
-    *gateway, route = site.example("API gateway", {"8080": at[1]})
+    *gateway, plain_route = site.example("API gateway", {"8080": at[1]})
+    (route,) = site.example("Require a JWT")
     write(agent, route, *example("Routes"))
     assert conditions() == {"Bound": "GatewayNotFound", "ResolvedRefs": "InvalidJWTProviderRef"}
-    write(agent, *gateway)
-    eventually("it lets in", lambda: who(get("/")) == "old", 20)
-    assert get("/staff", authorization=sign()).status == 401  # nobody can verify it
+    write(agent, *gateway, plain_route)
+    eventually("it lets in", lambda: who(get("/staff")) == "old", 20)
+    write(agent, route)
+    eventually("nobody can verify the token", lambda: get("/staff", authorization=sign()).status == 401)
     write(agent, site.example("Permissions and tokens")[0])
     assert conditions() == {}
     eventually("a token opens", lambda: get("/staff/a", authorization=sign()).json()["path"] == "/a")
@@ -243,10 +245,10 @@ def test_an_api_gateway_relays_tcp_and_weighs_services(site: Site) -> None:
 
 
 def test_an_ingress_gateway_is_found_by_dns_and_has_its_names_in_its_leaf(site: Site) -> None:
-    agent, at = site.agent, site.gateway("door", "ingress-gateway")
-    eventually("it has a leaf without names", lambda: "leads nowhere" in status(agent, "door")["Problems"][0], 20)
+    agent, at = site.agent, site.gateway("ingress", "ingress-gateway")
+    eventually("it has a leaf without names", lambda: "leads nowhere" in status(agent, "ingress")["Problems"][0], 20)
     assert agent.dig("api.ingress.consul") == []
-    write(agent, *site.example("Ingress gateway", {"8080": at[1]}))
+    write(agent, *site.example("Ingress host names", {"8080": at[1]}))
     context = ssl.create_default_context(cadata=agent.api.get("/v1/connect/ca/roots?pem=true").text)
 
     def get(host: str) -> Any:
@@ -255,7 +257,7 @@ def test_an_ingress_gateway_is_found_by_dns_and_has_its_names_in_its_leaf(site: 
 
     eventually("it lets in", lambda: (get("api.ingress.consul"), get("spare.example.com")) == ("old", "spare"))
     eventually("DNS has it", lambda: agent.dig("api.ingress.consul") == [agent.host])
-    assert [one["Service"]["ID"] for one in agent.api.get("/v1/health/ingress/api").json()] == ["door"]
+    assert [one["Service"]["ID"] for one in agent.api.get("/v1/health/ingress/api").json()] == ["ingress"]
 
 
 def test_a_gateway_is_registered_and_started_by_hand_with_consuls_flags(site: Site, processes: Processes) -> None:

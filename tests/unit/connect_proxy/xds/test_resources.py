@@ -46,10 +46,14 @@ def traffic_of(kind: str) -> Traffic:
     if kind == "connect-proxy":
         own = Inbound("api", {"protocol": "http"}, tuple(intentions_of(policy["service-intentions", "api"])), policy)
         return Traffic(kind, own, (upstream("api", 1, "Begin", "Canary"), upstream("db", 2)))
-    name = {"api-gateway": "edge", "ingress-gateway": "door"}.get(kind, "exit")
+    name = {"api-gateway": "edge", "ingress-gateway": "ingress"}.get(kind, "exit")
     linked = Linked(Inbound("billing", {}, (), {}), LEAF, example("Terminating gateway")[0]["Services"][0], {"": TIERS})
     return Traffic(
-        kind, Inbound(name, {}, (), entries("API gateway", "Ingress gateway")), (api,), (linked,), binds=(AT,)
+        kind,
+        Inbound(name, {}, (), entries("API gateway", "Require a JWT", "Ingress host names")),
+        (api,),
+        (linked,),
+        binds=(AT,),
     )
 
 

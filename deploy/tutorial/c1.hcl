@@ -1,0 +1,16 @@
+services {
+  name = "web"
+  port = 9000
+  connect {
+    sidecar_service {
+      proxy {
+        upstreams { destination_name = "api", local_bind_address = "127.0.7.21", local_bind_port = 9191 }
+      }
+    }
+  }
+}
+
+services {
+  name = "edge"
+  kind = "api-gateway"
+}

@@ -1,0 +1,4 @@
+Kind    = "http-route"
+Name    = "api"
+Parents = [{ Name = "edge" }]
+Rules   = [{ Services = [{ Name = "api" }] }]
