@@ -114,7 +114,7 @@ def _id(call: Call, kind: str) -> str:
         ids = [row[_IDS[kind]] for row in rows if (row[_IDS[kind]].startswith(given) if given else row["Name"] == name)]
         if len(ids) != 1:
             what = f"No such {kind} " + (f"ID with prefix: {given}" if given else f"with name {name}")
-            raise Failed(what if not ids else f"{len(ids)} of them begin with {given}")
+            raise Failed(what if not ids else f"{len(ids)} IDs start with {given}; give more of the ID")
     return str(ids[0])
 
 
@@ -313,7 +313,7 @@ def _bootstrap(call: Call, kind: str) -> None:
             raise Failed(f"{call.args[0]}: it holds no secret; omit the argument to have one generated")
     with failing("Failed ACL bootstrapping"):
         _show(call, "token", _written(call, path("acl", "bootstrap"), body))
-    note("Keep the SecretID: it may do everything, and is not shown again.")
+    note("Save the SecretID now: it is a management token, and is not shown again.")
 
 
 def _set_agent_token(call: Call, kind: str) -> None:
@@ -330,9 +330,9 @@ def _explain(call: Call, kind: str) -> int:
     resource, _, rest = (call.args or [""])[0].partition(":")
     verb, _, name = rest.partition(":")
     if not resource or not verb:
-        raise UsageError("say what is asked for: RESOURCE:VERB:NAME, such as service:write:web")
+        raise UsageError("give the permission as RESOURCE:VERB:NAME, such as service:write:web")
     asked = {"resource": resource, "verb": verb, "name": name, "accessor": call["id"]}
-    with failing("Error explaining"):
+    with failing("Error explaining the permission"):
         found = call.client.get(path("acl", "explain"), asked)
     if call.said_as_json(found):
         return 0 if found["allowed"] else 1
@@ -342,7 +342,7 @@ def _explain(call: Call, kind: str) -> int:
         rows += [["*" if one["decides"] else "", one["rule"], one["source"]] for one in found["rules"]]
         say(columns(rows))
     else:
-        say("No rule speaks of it: the default policy decides.")
+        say("No rule matches, so the default policy applies.")
     return 0 if found["allowed"] else 1
 
 
@@ -351,8 +351,8 @@ def _who_can(call: Call, kind: str) -> None:
     verb, _, name = rest.partition(":")
     name = call.args[1] if len(call.args) > 1 else name
     if not question or not verb:
-        raise UsageError("say what is asked for: RESOURCE:VERB NAME, such as service:write web")
-    with failing("Error asking who can"):
+        raise UsageError("give the permission as RESOURCE:VERB NAME, such as service:write web")
+    with failing("Error listing tokens and roles"):
         found = call.client.get(path("acl", "who-can"), {"resource": question, "verb": verb, "name": name})
     if call.said_as_json(found):
         return
@@ -376,7 +376,7 @@ def _lint(call: Call, kind: str) -> int:
     from rostra.wire.hcl import SyntaxProblem, parse_entries
 
     if not call.args:
-        raise UsageError("which file? - is stdin")
+        raise UsageError("give a FILE, or - for stdin")
     source = call.args[0]
     text = read_text(source)
     try:
@@ -386,11 +386,13 @@ def _lint(call: Call, kind: str) -> int:
         raise Failed(str(e)) from None
     except BadRule as e:
         raise Failed(f"{document.where(e.container, e.key)}: {e}") from None
-    for remark in rules.remarks:
-        say(f"{document.where(remark.container, remark.key)}: {remark.text}")
+    found = [(str(document.where(remark.container, remark.key)), remark.text) for remark in rules.remarks]
     if not rules.grants:
-        say(f"{source}: it grants nothing")
-    return 1 if rules.remarks or not rules.grants else 0
+        found.append((source, "it grants nothing"))
+    if not call.said_as_json([{"Where": where, "Message": message} for where, message in found]):
+        for where, message in found:
+            say(f"{where}: {message}")
+    return 1 if found else 0
 
 
 def _templates(call: Call, kind: str) -> None:
@@ -413,7 +415,7 @@ def _template(call: Call, kind: str) -> None:
             raise Failed(f"{file}: it has {len(others) + 1} templated policies; only one can be previewed at a time")
         template, name = link["TemplateName"], link["TemplateVariables"]["Name"]
     if not template:
-        raise UsageError("give -name; rostra acl templated-policy list has them")
+        raise UsageError("-name is required; `rostra acl templated-policy list` lists the names")
     with failing(f"Error reading templated policy {template!r}"):
         found = call.client.get(path("acl", "templated-policy", "name", template))
     if "var" in call.flags:
@@ -424,6 +426,29 @@ def _template(call: Call, kind: str) -> None:
         say(tabbed_json(json.loads(found["Template"])))
         if call.flags.get("meta") and found.get("Schema"):
             say("Schema:", block(found["Schema"]))
+
+
+#: The flags and arguments of each command's example.
+_EXAMPLES = {
+    "set-agent-token": "agent - < agent.token",
+    "explain": "service:write:web",
+    "who-can": "service:write web",
+    "templated-policy read": "-name=builtin/service",
+    "templated-policy preview": "-name=builtin/service -var=name:web",
+    "policy create": "-name=readers -rules=@readers.hcl",
+    "policy read": "-name=readers",
+    "policy update": "-name=readers -rules=@readers.hcl",
+    "policy delete": "-name=readers",
+    "role create": "-name=ops -policy-name=readers",
+    "role read": "-name=ops",
+    "role update": "-name=ops -policy-name=writers",
+    "role delete": "-name=ops",
+    "token create": "-service-identity=web",
+    "token read": "-self -expanded",
+    "token update": "-id=6a1253d2 -append-policy-name=readers",
+    "token delete": "-id=6a1253d2",
+    "token clone": "-id=6a1253d2",
+}
 
 
 def _command(words: str, summary: str, run: Any, *flags: Flag, takes: int = 0, text: str = "", usage: str = "") -> Any:
@@ -438,28 +463,33 @@ def _command(words: str, summary: str, run: Any, *flags: Flag, takes: int = 0, t
         reach="server",
         takes=takes,
         text=text,
+        example=f"rostra acl {words} {_EXAMPLES.get(words, '')}".rstrip(),
     )
 
 
 _ACCESSOR_ID = Flag("accessor-id", "The same as -id.")
-_DESCRIPTION = Flag("description", "What it is for.")
+_DESCRIPTION = Flag("description", "Free-text description.")
 _RULES = (
-    Flag("rules", "Its rules: as they are, from a file with @FILE, or from stdin with -."),
-    Flag("valid-datacenter", "Datacenter in which it counts. Repeatable; default: all.", "texts"),
+    Flag("rules", "Rules of the policy: inline, as @FILE, or as - for stdin."),
+    Flag("valid-datacenter", "Datacenter in which the policy applies. Default: all.", "texts"),
 )
-_VAR = Flag("var", "name:VALUE, for a templated policy that takes a name. Give one for each, in order.", "texts")
+_VAR = Flag(
+    "var",
+    "Variable of a templated policy, as name:VALUE. Repeat it for each template that takes a name, in order.",
+    "texts",
+)
 _LINKS = (
-    Flag("policy-id", "ID of a policy. Repeatable.", "texts"),
-    Flag("policy-name", "Name of a policy. Repeatable.", "texts"),
-    Flag("service-identity", "NAME or NAME:DATACENTER,…: the rights of that service. Repeatable.", "texts"),
-    Flag("node-identity", "NAME:DATACENTER: the rights of that node's agent. Repeatable.", "texts"),
-    Flag("templated-policy", "NAME or NAME:DATACENTER,…: the rights of that template, see -var. Repeatable.", "texts"),
+    Flag("policy-id", "ID of a policy to attach.", "texts"),
+    Flag("policy-name", "Name of a policy to attach.", "texts"),
+    Flag("service-identity", "Grant the permissions of a service, given as NAME or NAME:DC1,DC2.", "texts"),
+    Flag("node-identity", "Grant the permissions of a node's agent, given as NAME:DATACENTER.", "texts"),
+    Flag("templated-policy", "Attach a templated policy, given as NAME or NAME:DC1,DC2. See -var.", "texts"),
     Flag("templated-policy-file", 'File with blocks like TemplatedPolicy "builtin/service" { Name = "web" }.', "texts"),
     _VAR,
 )
 _ROLES = (
-    Flag("role-id", "ID of a role. Repeatable.", "texts"),
-    Flag("role-name", "Name of a role. Repeatable.", "texts"),
+    Flag("role-id", "ID of a role to attach.", "texts"),
+    Flag("role-name", "Name of a role to attach.", "texts"),
 )
 _REPLACE_TEMPLATES = (
     Flag("replace-templated-policy", "Replace the templated policies with this one.", "texts"),
@@ -505,13 +535,13 @@ Lists that no flag names are kept. To add to a list, use an -append-… or -merg
     ),
 }
 _CREATES["token"] = (
-    Flag("accessor", "AccessorID, where it must be a certain one."),
-    Flag("secret", "SecretID, where it must be a certain one."),
-    Flag("local", "It counts in this datacenter only.", "switch"),
-    Flag("expires-ttl", "How long it is good for: 1m to 24h. Default: until it is deleted.", "duration"),
+    Flag("accessor", "AccessorID of the new token. Default: a random UUID."),
+    Flag("secret", "SecretID of the new token. Default: a random UUID."),
+    Flag("local", "Make the token valid only in this datacenter.", "switch"),
+    Flag("expires-ttl", "Time until the token expires, from 1m to 24h. Default: it never expires.", "duration"),
 )
 _READ_TOKEN = (
-    Flag("self", "The token that asks.", "switch"),
+    Flag("self", "Read the token that is used for this request.", "switch"),
     Flag("expanded", "Also show its roles, the rules of its policies, and the agent's defaults.", "switch"),
 )
 
@@ -520,15 +550,15 @@ def _commands() -> dict[str, Command]:
     found = {
         "bootstrap": _command(
             "bootstrap",
-            "Makes the first token that may do everything, once",
+            "Create the first management token (works only once)",
             _bootstrap,
             takes=1,
             usage=" [FILE|-]",
-            text="FILE, or stdin with -, holds the SecretID that the token gets. Default: a random one.",
+            text="FILE, or stdin with -, holds the SecretID for the token. By default it is random.",
         ),
         "set-agent-token": _command(
             "set-agent-token",
-            "Gives an agent the token that it uses by itself",
+            "Set a token that an agent uses for its own requests",
             _set_agent_token,
             takes=2,
             usage=" TYPE TOKEN|-",
@@ -536,41 +566,44 @@ def _commands() -> dict[str, Command]:
         )._replace(second_is_data=always),
         "explain": _command(
             "explain",
-            "Says whether a token may do something, and which rule decides",
+            "Show whether a token has a permission, and which rule decides",
             _explain,
-            Flag("id", "AccessorID of the token. Default: the one that asks, see -token."),
+            Flag("id", "AccessorID of the token to check. Default: the token that is used for this request."),
             takes=1,
             usage=" RESOURCE:VERB:NAME",
-            text="Such as service:write:web, key:read:app/config or operator:read. Exit status 1: it may not.",
+            text="Permissions look like service:write:web, key:read:app/config or operator:read. Exit status 1:"
+            " the permission is denied.",
         ),
     }
     found["who-can"] = _command(
         "who-can",
-        "Lists the tokens and roles that may do something",
+        "List the tokens and roles that have a permission",
         _who_can,
         takes=2,
         usage=" RESOURCE:VERB [NAME]",
-        text="Such as service:write web.",
+        text="Permissions look like service:write web, key:read app/config or operator:read.",
     )._replace(second_is_data=_needs_name)
     found["policy lint"] = Command(
         "acl policy lint FILE",
-        "Says what is wrong with the rules in a file, and what of them does nothing",
+        "Check a policy file for errors and rules that have no effect",
         lambda call: _lint(call, "policy"),
+        (FORMAT,),
+        example="rostra acl policy lint web.hcl",
         takes=1,
-        text="Exit status 1: something is. No agent is asked.",
+        text="Needs no agent. Exit status 1: a problem was found.",
     )
     template = Flag("name", "Name of the templated policy, such as builtin/service.")
     schema = Flag("meta", "Also show the schema of its variables, if it has one.", "switch")
     file = Flag("file", "File with one templated policy, as for -templated-policy-file.")
     for verb, summary, run, *its in (
-        ("list", "Lists the templated policies", _templates),
-        ("read", "Shows the rules of a templated policy", _template, template, schema),
-        ("preview", "Shows the rules that a templated policy gives for a name", _template, template, _VAR, file),
+        ("list", "List the templated policies", _templates),
+        ("read", "Show the rules of a templated policy", _template, template, schema),
+        ("preview", "Show the rules that a templated policy produces for a name", _template, template, _VAR, file),
     ):
         found[f"templated-policy {verb}"] = _command(f"templated-policy {verb}", summary, run, *its)
     for kind, flags in (("policy", _RULES), ("role", _LINKS), ("token", (*_LINKS, *_ROLES))):
         ids = (
-            Flag("id", f"{_IDS[kind]} of the {kind}, or how it begins."),
+            Flag("id", f"{_IDS[kind]} of the {kind}, or a unique prefix of it."),
             *([_ACCESSOR_ID] if kind == "token" else []),
         )
         updating, text = _UPDATES[kind]
@@ -579,19 +612,21 @@ def _commands() -> dict[str, Command]:
         new = _CREATES.get(kind, ())
         own = _READ_TOKEN if kind == "token" else ()
         found |= {
-            f"{kind} create": _command(f"{kind} create", f"Makes a {kind}", _create, _DESCRIPTION, named, *flags, *new),
-            f"{kind} read": _command(f"{kind} read", f"Shows a {kind}", _read, *ids, *name, *own),
-            f"{kind} update": _command(
-                f"{kind} update", f"Changes a {kind}", _update, *ids, _DESCRIPTION, named, *flags, *updating, text=text
+            f"{kind} create": _command(
+                f"{kind} create", f"Create a {kind}", _create, _DESCRIPTION, named, *flags, *new
             ),
-            f"{kind} delete": _command(f"{kind} delete", f"Removes a {kind}", _delete, *ids, *name),
-            f"{kind} list": _command(f"{kind} list", f"Lists all of them: each {kind}", _list),
+            f"{kind} read": _command(f"{kind} read", f"Show a {kind}", _read, *ids, *name, *own),
+            f"{kind} update": _command(
+                f"{kind} update", f"Update a {kind}", _update, *ids, _DESCRIPTION, named, *flags, *updating, text=text
+            ),
+            f"{kind} delete": _command(f"{kind} delete", f"Delete a {kind}", _delete, *ids, *name),
+            f"{kind} list": _command(f"{kind} list", f"List every {kind}", _list),
         }
     clone = _command(
         "token clone",
-        "Makes another token with the same rights",
+        "Create a token with the same permissions as another",
         _clone,
-        Flag("id", "As in token read."),
+        Flag("id", "AccessorID of the token to clone, or a unique prefix of it."),
         _ACCESSOR_ID,
         _DESCRIPTION,
     )

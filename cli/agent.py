@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rostra.cli.command import Command
 
-_ABOUT = "Runs the agent of this host until it is interrupted; with -server or -dev, a server with it."
+_ABOUT = "Run the agent of this host until it is interrupted. With -server or -dev, also run a server."
 
 
 def _run(argv: list[str]) -> int:
@@ -25,8 +25,9 @@ def help_with_settings(noun: str, about: str) -> str:
 COMMANDS = {
     "": Command(
         "agent [options]",
-        "Runs a Rostra agent",
+        "Run an agent",
         program=_run,
         program_help=lambda: help_with_settings("agent", _ABOUT),
+        example="rostra agent -dev\nrostra agent -config-dir=/etc/rostra.d",
     )
 }

@@ -207,7 +207,9 @@ class Client:
         try:
             return json.loads(answer.body)
         except ValueError:
-            raise Failed(f"{self.address} does not answer like an agent: no JSON ({answer.text[:60]!r})") from None
+            raise Failed(
+                f"{self.address} does not respond like an agent: the response is not JSON ({answer.text[:60]!r})"
+            ) from None
 
     def _connection(self) -> HTTPConnection:
         scheme, _, rest = self.address.partition("://")
@@ -229,13 +231,17 @@ class Client:
                 "or name another with -http-addr or CONSUL_HTTP_ADDR"
             )
         if isinstance(error, TimeoutError):
-            return f"{where} did not answer in time; give another with -http-addr or CONSUL_HTTP_ADDR"
+            return f"{where} did not respond in time; give another address with -http-addr or CONSUL_HTTP_ADDR"
         if isinstance(error, socket.gaierror):
             return f"cannot find {where}: unknown host name; see -http-addr and CONSUL_HTTP_ADDR"
         if "SSL" in type(error).__name__:
-            return f"no TLS with {where}: {_reason(error)}; see -ca-file, -client-cert and the scheme of the address"
+            return (
+                f"TLS with {where} failed: {_reason(error)}; check -ca-file, -client-cert and the scheme of the address"
+            )
         # In TLS 1.3 a listener that wants a certificate hangs up only after the handshake.
-        hint = "; it may want -client-cert and -client-key" if scheme == "https" and not self._tls.get("cert") else ""
+        hint = (
+            "; it may require -client-cert and -client-key" if scheme == "https" and not self._tls.get("cert") else ""
+        )
         return f"cannot talk to {where}: {_reason(error)}{hint}"
 
 
@@ -243,7 +249,9 @@ def _whole(response: HTTPResponse) -> HttpReply:
     """Raises Failed for one without end."""
     body = response.read(ANSWER_BYTES_MAX + 1)
     if len(body) > ANSWER_BYTES_MAX:
-        raise Failed(f"the answer has more than {ANSWER_BYTES_MAX >> 20} MiB: this is no agent, or ask for less")
+        raise Failed(
+            f"the response exceeds {ANSWER_BYTES_MAX >> 20} MiB: check the agent's address, or request less data"
+        )
     return HttpReply(response.status, dict(response.headers), body)
 
 
@@ -317,7 +325,7 @@ def _host_port(text: str, default: int) -> tuple[str, int]:
     if text.endswith("]") or not colon:
         return text.strip("[]"), default
     if not is_port(port):
-        raise Failed(f"{text}: {port!r} is no port; the address of an agent is host:port")
+        raise Failed(f"{text}: {port!r} is not a port; the address of an agent is host:port")
     return host.strip("[]"), int(port)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import as_json, columns, say
 from rostra.runtime.inputs import InputError, read_lines
@@ -20,12 +20,12 @@ SILENT_S = 300.0
 def _lines(call: Call, **asked: Any) -> Iterator[bytes]:
     """The answer's lines; the last one is signed."""
     rest = b""
-    with failing("Error reading the audit"):
+    with failing("Error reading the audit log"):
         for data in call.client.follow(path("operator", "audit"), asked, silent_s=SILENT_S):
             *lines, rest = (rest + data).split(b"\n")
             yield from lines
     if rest:
-        raise Failed("Error reading the audit: the answer ends in the middle of a line")
+        raise Failed("Error reading the audit log: the response ends in the middle of a line")
 
 
 def _show(call: Call) -> None:
@@ -37,12 +37,12 @@ def _show(call: Call) -> None:
             say(as_json(one, ensure_ascii=True))
         return
     rows = [[one["At"], one["Actor"], one["Source"], one["Kind"], " ".join(one["On"])] for one in entries]
-    say(columns([["At", "Actor", "From", "Kind", "On"], *rows]) if rows else "Nothing fits.")
+    say(columns([["At", "Actor", "From", "Kind", "On"], *rows]) if rows else "No entries match.")
 
 
 def _export(call: Call) -> None:
     if not call.args:
-        raise Failed("Which file? rostra audit export FILE")
+        raise Failed("Missing FILE argument: rostra audit export FILE")
     target, count = Path(call.args[0]), -1
     partial = target.with_name(f"{target.name}.partial")
     try:
@@ -54,19 +54,24 @@ def _export(call: Call) -> None:
         raise Failed(f"{e.filename}: {e.strerror}") from None
     finally:
         partial.unlink(missing_ok=True)
-    say(f"{count} entries in {target}. rostra audit verify {target} checks them anywhere.")
+    say(f"{count} entries in {target}. Verify them on any host with: rostra audit verify {target}")
 
 
 def _verify(call: Call) -> int:
     if call.args:
-        return _verify_file(call.args[0])
+        return _verify_file(call, call.args[0])
     found = [json.loads(line) for line in _lines(call, verify="1")]
     rows = [[one["Segment"], one["State"], one.get("Problem", "")] for one in found if "Segment" in one]
-    say(columns([["Part of the log", "State", "Problem"], *rows]) if rows else "All is in the present log still.")
+    if not call.said_as_json([one for one in found if "Segment" in one]):
+        say(
+            columns([["Part of the log", "State", "Problem"], *rows])
+            if rows
+            else "All entries are still in the current Raft log; there are no archived segments to verify."
+        )
     return 1 if any(row[1] == "changed" for row in rows) else 0
 
 
-def _verify_file(name: str) -> int:
+def _verify_file(call: Call, name: str) -> int:
     from rostra.server.audit.read import check_lines
 
     try:
@@ -78,42 +83,52 @@ def _verify_file(name: str) -> int:
     from cryptography import x509
 
     signer = x509.load_pem_x509_certificate(certificate.encode())
-    say(f"{count} entries, as server {signer.subject.rfc4514_string()} has signed them")
+    if not call.said_as_json({"Entries": count, "Signer": signer.subject.rfc4514_string()}):
+        say(f"{count} entries, unchanged since server {signer.subject.rfc4514_string()} signed them")
     return 0
 
 
 _FILTERS = (
-    Flag("actor", "Part of the AccessorID or node that wrote."),
-    Flag("kind", "Part of the command's kind, such as kv or acl.set."),
-    Flag("name", "Part of what it was done on, such as key=config/."),
-    Flag("format", "pretty or json. Default: pretty.", default="pretty", values=("pretty", "json")),
+    Flag("actor", "Only changes by an AccessorID or node that contains this text."),
+    Flag("kind", "Only changes whose kind contains this text, such as kv or acl.set."),
+    Flag("name", "Only changes whose target contains this text, such as key=config/."),
+    FORMAT._replace(help="Output format. With json, each entry is one line."),
 )
 COMMANDS = {
     "tail": Command(
         "audit tail [options]",
-        "Shows the last changes, and who made them",
+        "Show the latest changes and who made them",
         _show,
-        (Flag("n", "How many.", "whole", 20), *_FILTERS),
+        (Flag("n", "Number of entries to show.", "whole", 20), *_FILTERS),
         reach="agent",
         takes=0,
+        example="rostra audit tail -n=50",
     ),
     "search": Command(
         "audit search [options]",
-        "Finds changes in all of the log that is kept",
+        "Search the whole retained audit log",
         _show,
-        (Flag("n", "The last so many; 0: all.", "whole", 0), *_FILTERS),
+        (Flag("n", "Show only this many of the latest matches. Default: 0, which shows all.", "whole", 0), *_FILTERS),
         reach="agent",
         takes=0,
+        example="rostra audit search -kind=kv -name=key=config/",
     ),
     "export": Command(
-        "audit export FILE", "Saves all that is kept, signed by the server", _export, reach="agent", takes=1
+        "audit export FILE",
+        "Save the retained audit log to a file, signed by the server",
+        _export,
+        reach="agent",
+        takes=1,
+        example="rostra audit export audit.jsonl",
     ),
     "verify": Command(
         "audit verify [FILE]",
-        "Says whether the kept log, or an export of it, is as it was written",
+        "Check that the audit log, or an export of it, has not been altered",
         _verify,
+        (FORMAT,),
         reach="agent",
         takes=1,
-        text="Exit status 1: something was changed, and it says where.",
+        text="Exit status 1: the log was altered; the output says where.",
+        example="rostra audit verify audit.jsonl",
     ),
 }

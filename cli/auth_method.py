@@ -165,48 +165,62 @@ def _delete_rule(call: Call) -> None:
     say(f'Binding rule "{rule}" deleted successfully')
 
 
-def _command(words: str, summary: str, run: Any, *flags: Flag, text: str = "") -> tuple[str, Command]:
+#: The flags of each command's example.
+_EXAMPLES = {
+    "auth-method create": "-name=ci -type=jwt -config=@ci.json",
+    "auth-method read": "-name=ci",
+    "auth-method update": "-name=ci -max-token-ttl=1h",
+    "auth-method delete": "-name=ci",
+    "binding-rule create": "-method=ci -bind-type=role -bind-name=deploy",
+    "binding-rule read": "-id=0f3c9a7e",
+    "binding-rule update": "-id=0f3c9a7e -bind-name=release",
+    "binding-rule delete": "-id=0f3c9a7e",
+}
+
+
+def _command(words: str, summary: str, run: Any, *flags: Flag) -> tuple[str, Command]:
     flags += () if words.endswith("delete") else (META,)
-    return words, Command(f"acl {words} [options]", summary, run, (*flags, FORMAT), reach="server", takes=0, text=text)
+    example = f"rostra acl {words} {_EXAMPLES.get(words, '')}".rstrip()
+    return words, Command(f"acl {words} [options]", summary, run, (*flags, FORMAT), "server", takes=0, example=example)
 
 
 _NAME = Flag("name", "Name of the auth method.")
-_TYPE = Flag("type", "jwt for tokens that another system signs, oidc for people with a browser.")
+_TYPE = Flag("type", "jwt for tokens that another system signs, or oidc for login with a browser. Required.")
 _SETTINGS = (
-    Flag("description", "What it is for."),
-    Flag("display-name", "Name that people are shown."),
-    Flag(
-        "max-token-ttl", "How long the tokens of its logins are good for. Default: until they are deleted.", "duration"
-    ),
-    Flag("token-locality", "local or global. Default: local.", values=("", "local", "global")),
-    Flag("config", "Its settings as JSON: as they are, from a file with @FILE, or from stdin with -."),
+    Flag("description", "Free-text description."),
+    Flag("display-name", "Name that is shown to users."),
+    Flag("max-token-ttl", "Time until the tokens of a login expire. Default: they never expire.", "duration"),
+    Flag("token-locality", "Whether tokens are local or global. Default: local.", values=("", "local", "global")),
+    Flag("config", "Configuration as JSON: inline, as @FILE, or as - for stdin."),
     *unsupported(
         "kubernetes-host kubernetes-ca-cert kubernetes-service-account-jwt",
         "there is no kubernetes auth method; use -type=jwt with the cluster's OIDCDiscoveryURL in -config",
     ),
 )
-_NO_MERGE = Flag("no-merge", "Replace all of it, instead of what flags say.", "switch")
-_ID = Flag("id", "ID of the binding rule, or how it begins.")
+_NO_MERGE = Flag("no-merge", "Replace the whole object, instead of only the fields that flags set.", "switch")
+_ID = Flag("id", "ID of the binding rule, or a unique prefix of it.")
 _BINDS = (
-    Flag("description", "What it is for."),
-    Flag("selector", 'For whose tokens it counts, such as value.team=="ops". Default: for all.'),
-    Flag("bind-type", "What a login gets: service, node, role, policy or templated-policy."),
-    Flag("bind-name", "Name of that; ${value.NAME} stands for what the token says."),
-    Flag("bind-vars", "Name=TEXT of a templated policy.", "pairs"),
+    Flag("description", "Free-text description."),
+    Flag("selector", 'Expression that selects the logins to bind, such as value.team=="ops". Default: all logins.'),
+    Flag("bind-type", "What a login is bound to: service, node, role, policy or templated-policy."),
+    Flag("bind-name", "Name of the service, node, role or policy. ${value.NAME} is replaced by that claim of the JWT."),
+    Flag("bind-vars", "Variable of a templated policy, as Name=TEXT.", "pairs"),
 )
 _OF_METHODS = Flag("method", "Name of the auth method.")
 
 COMMANDS = dict(
     (
-        _command("auth-method create", "Makes an auth method", _create_method, _NAME, _TYPE, *_SETTINGS),
-        _command("auth-method read", "Shows an auth method", _read_method, _NAME),
-        _command("auth-method update", "Changes an auth method", _update_method, _NAME, *_SETTINGS, _NO_MERGE),
-        _command("auth-method delete", "Removes an auth method, and the tokens of its logins", _delete_method, _NAME),
-        _command("auth-method list", "Lists all auth methods", lambda call: _list(call, "auth-method")),
-        _command("binding-rule create", "Says what a login gets", _create_rule, _OF_METHODS, *_BINDS),
-        _command("binding-rule read", "Shows a binding rule", _read_rule, _ID),
-        _command("binding-rule update", "Changes a binding rule", _update_rule, _ID, *_BINDS, _NO_MERGE),
-        _command("binding-rule delete", "Removes a binding rule", _delete_rule, _ID),
-        _command("binding-rule list", "Lists all binding rules", lambda call: _list(call, "binding-rule"), _OF_METHODS),
+        _command("auth-method create", "Create an auth method", _create_method, _NAME, _TYPE, *_SETTINGS),
+        _command("auth-method read", "Show an auth method", _read_method, _NAME),
+        _command("auth-method update", "Update an auth method", _update_method, _NAME, *_SETTINGS, _NO_MERGE),
+        _command("auth-method delete", "Delete an auth method and the tokens of its logins", _delete_method, _NAME),
+        _command("auth-method list", "List the auth methods", lambda call: _list(call, "auth-method")),
+        _command(
+            "binding-rule create", "Create a rule that grants permissions to logins", _create_rule, _OF_METHODS, *_BINDS
+        ),
+        _command("binding-rule read", "Show a binding rule", _read_rule, _ID),
+        _command("binding-rule update", "Update a binding rule", _update_rule, _ID, *_BINDS, _NO_MERGE),
+        _command("binding-rule delete", "Delete a binding rule", _delete_rule, _ID),
+        _command("binding-rule list", "List the binding rules", lambda call: _list(call, "binding-rule"), _OF_METHODS),
     )
 )

@@ -9,7 +9,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, note, pairs, say, wide_columns
 
-_NODE_META = Flag("node-meta", "Only nodes with this metadata. Repeatable.", "pairs")
+_NODE_META = Flag("node-meta", "Only nodes with this metadata.", "pairs")
 
 
 def _datacenters(call: Call) -> None:
@@ -44,7 +44,7 @@ def _nodes(call: Call) -> None:
 
 def _services(call: Call) -> None:
     if call["filter"] and not call["node"]:
-        raise Failed("-filter is for the services of one node: name it with -node")
+        raise Failed("-filter applies to the services of one node: name it with -node")
     if call["node"]:
         query = {"node-meta": _meta(call), "filter": call["filter"]}
         found = _ask(call, "services", path("catalog", "node", call["node"]), query) or {}
@@ -76,35 +76,43 @@ def _meta(call: Call) -> list[str] | None:
 
 COMMANDS = {
     "datacenters": Command(
-        "catalog datacenters [options]", "Lists all known datacenters", _datacenters, (FORMAT,), reach="server", takes=0
+        "catalog datacenters [options]",
+        "List the known datacenters",
+        _datacenters,
+        (FORMAT,),
+        reach="server",
+        takes=0,
+        example="rostra catalog datacenters",
     ),
     "nodes": Command(
         "catalog nodes [options]",
-        "Lists all nodes in the given datacenter",
+        "List the nodes of a datacenter",
         _nodes,
         (
             Flag("detailed", "Show full IDs, all addresses and metadata.", "switch"),
             Flag("filter", "Filter expression."),
             FORMAT,
-            Flag("near", "Sort by round-trip time from this node; _agent is the agent's own."),
+            Flag("near", "Sort by round-trip time from this node. _agent means the queried agent's node."),
             _NODE_META,
             Flag("service", "Only nodes that provide this service."),
         ),
         reach="server",
         takes=0,
+        example="rostra catalog nodes -service=web",
     ),
     "services": Command(
         "catalog services [options]",
-        "Lists all registered services in a datacenter",
+        "List the services of a datacenter",
         _services,
         (
-            Flag("filter", "Filter expression, with -node."),
+            Flag("filter", "Filter expression. Requires -node."),
             FORMAT,
             Flag("node", "Only services of this node (name or ID)."),
             _NODE_META,
-            Flag("tags", "Show the tags of each service beside it.", "switch"),
+            Flag("tags", "Show the tags of each service.", "switch"),
         ),
         reach="server",
         takes=0,
+        example="rostra catalog services -tags",
     ),
 }

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterator
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import failing
 from rostra.cli.output import columns, note, say
+from rostra.cli.rotation_progress import RotationProgress
 
 _CA = path("operator", "cluster-ca")
 _STEPS = {
-    "known": "The new CA is made known to all nodes.",
-    "used": "The new CA issues the certificates, and each node gets one.",
-    "": "One CA is trusted, and all certificates are of it.",
+    "known": "Distributing the new CA to all nodes.",
+    "used": "Issuing a certificate from the new CA to each node.",
+    "": "One CA is trusted, and it has issued all node certificates.",
 }
 
 
@@ -22,96 +23,96 @@ def _status(call: Call) -> None:
         found = call.client.get(_CA)
     if call.said_as_json(found):
         return
-    secret = "lets nodes in, where the servers have it" if found["TrustsSecret"] else "lets nobody in"
+    secret = "admits nodes, if it is set on the servers" if found["TrustsSecret"] else "admits no nodes"
     say(f"CA:        {found['Hash']}", f"encrypt:   {secret}", _STEPS[found["Step"]])
-    _say_awaited(found)
-
-
-def _say_awaited(found: dict[str, Any]) -> None:
     if found["Awaited"]:
         rows = [[one["Node"], one["Status"], one["Version"]] for one in found["Awaited"]]
         say(columns([["Waits for", "Status", "Version"], *rows]))
-        if found["More"]:
-            say(f"and {found['More']} more")
-        gone = [one for one in found["Awaited"] if one["Status"] != "alive"]
-        if any(one["Role"] == "server" for one in gone):
-            note("Start the servers that are off.")
-        if any(one["Role"] != "server" for one in gone):
-            note(
-                "Start the nodes that are off. `rostra force-leave NODE` goes on without one, which has to join again."
-            )
-        if len(gone) < len(found["Awaited"]):
-            note("A node that is alive and stays here reaches no server, or has an older agent: upgrade that.")
+    if found["More"]:
+        say(f"and {found['More']} more")
+    for line in _advice(found["Awaited"]):
+        note(line)
+
+
+def _advice(awaited: list[dict[str, str]]) -> Iterator[str]:
+    down = [one for one in awaited if one["Status"] != "alive"]
+    if any(one["Role"] == "server" for one in down):
+        yield "Start the servers that are down."
+    if any(one["Role"] != "server" for one in down):
+        yield "Start the clients that are down, or skip one with `rostra force-leave NODE`; it must then join again."
+    if len(down) < len(awaited):
+        yield "If a live node stays on this list, check that it can reach a server, and upgrade its agent if it is old."
 
 
 def _rotate(call: Call) -> None:
     with failing("Error changing the cluster CA"):
         call.client.put(path("operator", "cluster-ca", "rotate"))
-    asking = "`rostra operator cluster-ca status` says how far it is."
+    follow = "Follow it with `rostra operator cluster-ca status`."
     if call["detach"]:
-        say(f"{_STEPS['known']} {asking}")
+        say(f"Rotation started. {follow}")
         return
-    step, awaited = "", None
-    for found in call.client.again_and_again(_CA, f"The change goes on: {asking}"):
-        names = [one["Node"] for one in found["Awaited"]]
-        if found["Step"] != step:
-            step, awaited = found["Step"], None
-            say(_STEPS[step])
-        elif names != awaited:
-            awaited = names
-            _say_awaited(found)
-        if not step:
-            _say_what_is_left(found)
-            return
-
-
-def _say_what_is_left(found: dict[str, Any]) -> None:
-    note("Join tokens from before open nothing now. HTTPS clients need tls/anchors.pem anew.")
+    shown = RotationProgress("nodes")
+    for found in call.client.again_and_again(_CA, f"The rotation continues. {follow}"):
+        if not found["Step"]:
+            break
+        if shown.poll(_STEPS[found["Step"]], len(found["Awaited"]) + found["More"]):
+            shown.print_once(f"Waiting for {one['Node']} ({one['Status']})" for one in found["Awaited"])
+            shown.print_once(_advice(found["Awaited"]), note)
+    say(f"Rotation complete. {_STEPS['']}")
+    note("Join tokens created before the rotation no longer work. Give HTTPS clients the new tls/anchors.pem.")
     if found["TrustsSecret"]:
-        note("Did somebody else have the former CA's key? Look for nodes that you do not know in `rostra members`.")
+        note("If the previous CA's key was compromised, check `rostra members` for nodes that you do not know.")
 
 
 def _drop_secret(call: Call) -> None:
     with failing("Error dropping the secret"):
         call.client.put(path("operator", "cluster-ca", "secret"), method="DELETE")
-    say("`encrypt` lets no node in any more: rostra join-token create makes what does.")
+    say("The `encrypt` secret no longer admits nodes. Use `rostra join-token create` to admit new ones.")
 
 
 def _take_secret(call: Call) -> None:
-    with failing("Error taking the secret back"):
+    with failing("Error restoring the secret"):
         call.client.put(path("operator", "cluster-ca", "secret"))
-    say("`encrypt` lets nodes in again.")
+    say("The `encrypt` secret admits nodes again.")
 
 
 COMMANDS = {
     "cluster-ca status": Command(
         "operator cluster-ca status [options]",
-        "Display which CA issues the nodes' certificates",
+        "Show which CA issues the nodes' certificates",
         _status,
         (FORMAT,),
         reach="agent",
         takes=0,
+        example="rostra operator cluster-ca status",
     ),
     "cluster-ca rotate": Command(
         "operator cluster-ca rotate [options]",
-        "Exchange the CA of the nodes' certificates, and wait until it is done",
+        "Rotate the CA of the nodes' certificates, and wait until it is done",
         _rotate,
-        (Flag("detach", "Do not wait. It goes on by itself in any case.", "switch"),),
+        (Flag("detach", "Do not wait. The rotation continues in the background.", "switch"),),
         reach="agent",
         takes=0,
-        text="""
-The former CA's key, which every removed server has, opens no door afterwards. It waits for
-nodes that are off, and names them.""",
+        text="Afterwards the previous CA's key, which every removed server still has, grants no access. The"
+        " rotation waits for nodes that are down, and names them after about 15 seconds.",
+        example="rostra operator cluster-ca rotate",
     ),
     "cluster-ca drop-secret": Command(
         "operator cluster-ca drop-secret",
-        "Let no node in by `encrypt` any more",
+        "Stop admitting nodes by the `encrypt` secret",
         _drop_secret,
         reach="agent",
         takes=0,
-        text="Join tokens go on. It is refused while a node that has not left has no certificate of the cluster CA.",
+        text="Join tokens keep working. The command is refused while any node that has not left lacks a"
+        " certificate from the cluster CA.",
+        example="rostra operator cluster-ca drop-secret",
     ),
     "cluster-ca take-secret": Command(
-        "operator cluster-ca take-secret", "Let nodes in by `encrypt` again", _take_secret, reach="agent", takes=0
+        "operator cluster-ca take-secret",
+        "Admit nodes by the `encrypt` secret again",
+        _take_secret,
+        reach="agent",
+        takes=0,
+        example="rostra operator cluster-ca take-secret",
     ),
 }

@@ -44,6 +44,8 @@ def unsupported(names: str, reason: str, kind: str = "text", *, accepts: str = "
 
 #: Of commands that show something: "json" is what the agent answered, for programs.
 FORMAT = Flag("format", "Output format.", default="pretty", values=("pretty", "json"))
+#: Of commands whose only output is JSON, so that `-format=json` works for them too.
+ALWAYS_JSON = FORMAT._replace(help="The output is JSON with either value, and by default.")
 
 AGENT_FLAGS = (
     Flag(
@@ -214,7 +216,7 @@ def _dashed(name: str) -> str:
 def check_arguments(call: Call, takes: int | None) -> None:
     """Raises UsageError for an argument that nobody would look at. `-flag false` leaves "false" over, too."""
     if takes == 0 and call.args:
-        raise UsageError(f"unexpected argument {call.args[0]!r}: only flags are taken, as -flag=value")
+        raise UsageError(f"unexpected argument {call.args[0]!r}: this command takes only flags, written as -flag=value")
     if takes is not None and len(call.args) > takes:
         raise UsageError(f"too many arguments (expected {takes}, got {len(call.args)})")
 

@@ -109,8 +109,8 @@ def install() -> None:
             _write(file, text + ("" if not text or text.endswith("\n") else "\n") + line)
             done.append(file)
     if not done:
-        raise Failed("Completion is installed already: begin a new shell to have it")
-    say(f"Completion is installed in {', '.join(map(str, done))}: begin a new shell to have it")
+        raise Failed("Completion is already installed: open a new shell to use it")
+    say(f"Completion is installed in {', '.join(map(str, done))}: open a new shell to use it")
 
 
 def uninstall() -> None:
@@ -136,7 +136,9 @@ def _places() -> list[tuple[Path, str]]:
     ]
     found = [(file, line) for sign, file, line in places if sign.exists()]
     if not found:
-        raise Failed(f"No shell of yours has a file for it: add what 'rostra completion {'|'.join(_SCRIPTS)}' prints")
+        raise Failed(
+            f"No shell startup file found: add the output of 'rostra completion {'|'.join(_SCRIPTS)}' to yours"
+        )
     return found
 
 
@@ -161,11 +163,17 @@ def _write(file: Path, text: str) -> None:
 COMMANDS = {
     "": Command(
         f"completion {'|'.join(_SCRIPTS)}",
-        "Prints what a shell needs to complete the command lines of rostra",
+        "Print the completion script for a shell",
         _script,
-        text="""
-Try it with: source <(rostra completion bash)
-'rostra -autocomplete-install' makes your shells load it, '-autocomplete-uninstall' takes that back.""",
+        example="source <(rostra completion bash)",
+        text="'rostra -autocomplete-install' adds the script to your shells' startup files, and"
+        " '-autocomplete-uninstall' removes it.",
     ),
-    "words": Command("completion words LINE", "Prints what the last word of a line may become", _words, takes=1),
+    "words": Command(
+        "completion words LINE",
+        "Print the completions of a command line's last word",
+        _words,
+        takes=1,
+        example="rostra completion words 'rostra kv g'",
+    ),
 }

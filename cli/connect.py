@@ -25,7 +25,11 @@ def _proxies(argv: list[str]) -> int:
     return proxy_processes.main(argv)
 
 
-_PROXIES = "Runs the proxies of this host apart from its agent, whose restart ends no connection then. Start it first."
+_PROXIES = (
+    "Run this host's proxies in their own process, so that restarting the agent closes no"
+    " connection.\n"
+    "  Start it before the agent."
+)
 
 COMMANDS = {
     **mesh_ca.COMMANDS,
@@ -34,14 +38,16 @@ COMMANDS = {
     "redirect-traffic": redirect.COMMAND,
     "proxies": Command(
         "connect proxies [options]",
-        "Runs the proxies of this host apart from its agent",
+        "Run this host's proxies independently of its agent",
         program=_proxies,
         program_help=lambda: help_with_settings("connect proxies", _PROXIES),
+        example="rostra connect proxies -config-dir=/etc/rostra.d",
     ),
     "proxy": Command(
         "connect proxy -sidecar-for ID [options]",
-        "Runs the built-in proxy",
+        "Run the built-in proxy",
         program=_proxy,
         program_help=_proxy_help,
+        example="rostra connect proxy -sidecar-for=web",
     ),
 }

@@ -1,4 +1,4 @@
-"""`rostra connections ls|kill`: the connections that go through the built-in proxies, by who is at their ends."""
+"""`rostra connections list|kill`: the connections that go through the built-in proxies, by who is at their ends."""
 
 from __future__ import annotations
 
@@ -18,14 +18,19 @@ def _list(call: Call) -> int:
         rows = [[str(row[name]) for name in _COLUMNS] for row in told["Connections"]]
         say(columns([_COLUMNS, *rows]) if rows else "No open connections")
     if told["Truncated"]:
-        note(f"not all of the {told['Open']} are shown: name a -node, a -source or a -destination")
+        note(
+            f"only some of the {told['Open']} connections are shown: narrow the list with -node, -source or"
+            " -destination"
+        )
     _say_what_is_missing(told)
     return 2 if told["Silent"] else 0
 
 
 def _kill(call: Call) -> int:
     if not call["source"] and not call["destination"]:
-        raise UsageError("say whose connections are to end: -source, -destination or both; '*' is every service")
+        raise UsageError(
+            "select the connections to close with -source, -destination or both; '*' matches every service"
+        )
     told = _ask(call, "DELETE")
     if not call.said_as_json(told):
         say(f"Connections ended: {told['Open']}")
@@ -36,32 +41,52 @@ def _kill(call: Call) -> int:
 def _ask(call: Call, method: str) -> Any:
     query = {"source": call["source"], "destination": call["destination"], "host": call["node"]}
     query |= {"local": ""} if call["local"] else {}
-    with failing("Error asking the proxies"):
+    with failing("Error querying the proxies"):
         return call.client.decoded(call.client.request(method, path("connect", "connections"), query))
 
 
 def _say_what_is_missing(told: Any) -> None:
     for one in told["Silent"]:
-        why = "it does not run, or is no built-in proxy of this version" if one["Proxy"] else "ask it there with -local"
+        why = (
+            "it is not running, or is not a built-in proxy of this version"
+            if one["Proxy"]
+            else "run this command on that node with -local"
+        )
         note(f"{one['Node']}: {one['Proxy'] or 'its agent'} did not answer: {why}")
     for one in told["OfEnvoy"]:
-        note(f"{one['Node']}: {one['Proxy']} has listeners in Envoy, which neither lists nor ends connections")
+        note(f"{one['Node']}: {one['Proxy']} has listeners in Envoy, whose connections cannot be listed or closed")
     if told["FilteredByACLs"]:
-        note("the proxies of some services were not asked: the token lacks the right to them")
+        note("results were filtered by ACLs: the token lacks permission for the proxies of some services")
 
 
 _FLAGS = (
-    Flag("source", "Only those of this service."),
-    Flag("destination", "Only those to this service."),
-    Flag("node", "Only those at the proxies of this node."),
-    Flag("local", "Only those of the agent that is asked; this needs no server.", "switch"),
+    Flag("source", "Only connections from this service."),
+    Flag("destination", "Only connections to this service."),
+    Flag("node", "Only connections at the proxies of this node."),
+    Flag("local", "Only connections at the proxies of the queried agent. Works without a server.", "switch"),
     FORMAT,
 )
-_TEXT = "Each proxy counts its end of a connection. Exit status 2: a host or a proxy was left out."
+_TEXT = "Each proxy reports its own end of a connection. Exit status 2: a host or a proxy could not be included."
 
 COMMANDS = {
-    "ls": Command("connections ls [options]", "Show open connections of the mesh", _list, _FLAGS, "agent", _TEXT, 0),
+    "list": Command(
+        "connections list [options]",
+        "List the open connections of the mesh",
+        _list,
+        _FLAGS,
+        "agent",
+        _TEXT,
+        0,
+        example="rostra connections list -destination=db",
+    ),
     "kill": Command(
-        "connections kill [options]", "End them; only an intention keeps new ones out", _kill, _FLAGS, "agent", _TEXT, 0
+        "connections kill [options]",
+        "Close open connections (only an intention blocks new ones)",
+        _kill,
+        _FLAGS,
+        "agent",
+        _TEXT,
+        0,
+        example="rostra connections kill -source=web -destination=db",
     ),
 }

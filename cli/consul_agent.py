@@ -48,15 +48,15 @@ def definitions(source: Client, besides: Container[str] = (), *, takes_over: boo
     notes, unknown, found = list[str](), list[str](), list[Json]()
     for service_id, row in sorted(services.items()):
         if row.get("Kind") == "mesh-gateway":
-            notes.append(f"service {service_id} is of kind {row['Kind']}, which there is not here")
+            notes.append(f"service {service_id} is of kind {row['Kind']}, which Rostra does not support")
         if row.get("Kind") == "mesh-gateway" or _parent(row, services):
             continue
         sidecar = services.get(service_id + _SIDECAR)
         for upstream in ((sidecar or row).get("Proxy") or {}).get("Upstreams") or ():
             if upstream.get("DestinationPeer"):  # without its peer, it would reach the local service of that name
                 raise Failed(
-                    f"the upstream {upstream['DestinationName']} of {service_id} is in a peer, and there is no "
-                    "peering. Define the service in another file of Rostra's agent: then it is left out here"
+                    f"the upstream {upstream['DestinationName']} of {service_id} is in a peer, and Rostra has no"
+                    " peering. Define the service in another file of Rostra's agent, so that this command skips it"
                 )
         one = _service(row, sidecar, schema)
         own = {key: state for key, state in states.items() if state["ServiceID"] == service_id}
@@ -77,12 +77,13 @@ def definitions(source: Client, besides: Container[str] = (), *, takes_over: boo
         elif takes_over:
             unknown.append(f"{key} of the node")
         else:
-            notes.append(f"check {key} of the node is known to Consul alone until -take-over")
+            notes.append(f"node check {key} stays with Consul until -take-over")
     if unknown:
         raise Failed(
-            f"Consul does not say how it runs {', '.join(sorted(unknown))}. Run this as root on the host of its agent, "
-            "with a token that has agent:read, and end maintenance first. Where a header is secret, or a program came "
-            "over HTTP, define the service in another file of our agent: then it is left out here"
+            f"Consul does not report how it runs {', '.join(sorted(unknown))}. Run this as root on the Consul"
+            " agent's host, with a token that has agent:read, and disable maintenance mode first. If a check"
+            " has a secret header, or is a script that was registered over HTTP, define its service in"
+            " another file of Rostra's agent, so that this command skips it"
         )
     return Taken({"services": found, "checks": checks}, notes, bool(told.get("ServerMode")))
 
@@ -207,7 +208,7 @@ def defined_besides(file: str) -> set[str]:
         found = config.validate([directory])
     except config.ConfigErrors as e:
         raise Failed(
-            joined([f"{directory} is not the configuration of an agent", joined(map(str, e.problems))], ": ")
+            joined([f"{directory} is not a valid agent configuration", joined(map(str, e.problems))], ": ")
         ) from None
     own = os.path.join(directory, os.path.basename(file)) + ":"
     others = [one.value for one in (*found.services, *found.checks) if not one.where.startswith(own)]
@@ -242,7 +243,7 @@ def write(file: str, taken: Json, *, is_preview: bool = False) -> bool:
             with suppress(FileNotFoundError):
                 os.unlink(new)
     except config.ConfigErrors as e:
-        refusal = f"the agent would refuse what Consul has, so {file} stays as it was"
+        refusal = f"the agent would refuse Consul's definitions, so {file} was not changed"
         raise Failed(joined([refusal, joined(map(str, e.problems))], ": ")) from None
     except OSError as e:
         raise Failed(f"cannot write {file}: {e.strerror}") from None

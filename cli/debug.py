@@ -31,12 +31,12 @@ def _debug(call: Call) -> int:
     seconds, targets, client, missing = _duration(call), _targets(call), call.client, 0
     archive = Path(f"{directory}.tar.gz")
     if call["archive"] and os.path.lexists(archive):
-        raise Failed(f"{archive} exists already; name another with -output")
+        raise Failed(f"{archive} already exists; choose another name with -output")
     client.get(path("agent", "self"))  # without an agent there is no directory either
     try:
         directory.mkdir(mode=0o700)
     except OSError as e:
-        raise Failed(f"cannot make the directory {directory}: {e.strerror}; name another with -output") from e
+        raise Failed(f"cannot create the directory {directory}: {e.strerror}; choose another with -output") from e
 
     def keep(name: str, pieces: Iterable[bytes]) -> None:
         nonlocal missing
@@ -46,7 +46,7 @@ def _debug(call: Call) -> int:
                     file.write(piece)
         except Failed as e:
             missing += 1
-            note(f"{name} is not whole: {e}")
+            note(f"{name} is incomplete: {e}")
         except OSError as e:
             raise Failed(f"cannot write {directory / name}: {e.strerror}") from e
 
@@ -69,9 +69,9 @@ def _debug(call: Call) -> int:
             stopped.set()
     if call["archive"]:
         _archive(directory, archive)
-    values = "every key of the store with its value" if call["state"] else "no value of the store"
+    values = "all KV keys and values" if call["state"] else "no KV values"
     saved = archive if call["archive"] else directory
-    say(f"Saved to {saved}: it holds {values}, and no secret of the cluster in plain")
+    say(f"Saved to {saved}: it contains {values}, and no unencrypted cluster secrets")
     return 1 if missing else 0
 
 
@@ -130,19 +130,20 @@ def _at_most(size: int, pieces: Iterable[bytes]) -> Iterable[bytes]:
 COMMANDS = {
     "": Command(
         "debug [options]",
-        "Saves the agent's figures and some seconds of the log to a directory, and the whole state if asked to.",
+        "Collect an agent's state, metrics and logs in a directory, for a bug report",
         _debug,
         (
-            Flag("output", "Directory to make; default: rostra-debug- and the time."),
-            Flag("state", "Save a snapshot of the whole state, too: it has every key with its value.", "switch"),
-            Flag("seconds", "How long to follow the log.", "whole", 10),
-            Flag("duration", "The same as a duration, such as 2m. At most 24h.", "duration"),
+            Flag("output", "Directory to create. Default: rostra-debug-TIMESTAMP."),
+            Flag("state", "Also save a snapshot of the cluster's state. It contains all KV keys and values.", "switch"),
+            Flag("seconds", "How many seconds to record the log.", "whole", 10),
+            Flag("duration", "How long to record the log, such as 2m. At most 24h. Overrides -seconds.", "duration"),
             Flag("since", "The same as -duration.", "duration"),
-            Flag("interval", "Also save the metrics this often, as metrics-1.json and so on.", "duration"),
-            Flag("capture", "Save only this: agent, host, members, metrics or logs. Repeatable.", "texts"),
+            Flag("interval", "Also save the metrics at this interval, as metrics-1.json and so on.", "duration"),
+            Flag("capture", "Capture only this target: agent, host, members, metrics or logs.", "texts"),
             Flag("archive", "Write OUTPUT.tar.gz instead of a directory.", "switch"),
         ),
         reach="agent",
         takes=0,
+        example="rostra debug -duration=1m -interval=10s -archive",
     )
 }

@@ -94,7 +94,7 @@ class Host:
 
         place = self.root / file[1:]
         if not Path(os.path.realpath(place.parent)).is_relative_to(os.path.realpath(self.root)):
-            raise Failed(f"{place} is not written: a link leads out of {self.root}")
+            raise Failed(f"{place} was not written: a symbolic link points outside {self.root}")
         try:
             if text is None:
                 place.unlink(missing_ok=True)
@@ -128,7 +128,7 @@ class Host:
 def _setup(call: Call) -> None:
     target, host = _target(call), Host(call["root"] or "/")
     if call["root"] and not call["resolver"]:
-        raise UsageError("-root needs -resolver: nothing runs there that could be asked")
+        raise UsageError("-root needs -resolver, because the resolver of an image cannot be detected")
     with failing("Error setting up DNS"):
         name = call["resolver"] or choose(host)
         file, text = RESOLVERS[name].file, target.text_for(name)
@@ -142,22 +142,22 @@ def _setup(call: Call) -> None:
         return
     if not call["apply"]:
         say(block(text.rstrip()))
-        note(f"With -apply this is written to {file}, and {name} is restarted" if is_changed else f"{file} has this")
+        note(f"-apply writes this to {file} and restarts {name}" if is_changed else f"{file} already has this content")
     elif call["root"]:
-        say(f"Wrote {host.root / file[1:]}; nothing was restarted or tried")
+        say(f"Wrote {host.root / file[1:]}; nothing was restarted or tested")
     else:
-        say(f"Wrote {file} and restarted {name}" if is_changed else f"{file} is as it should be")
-        say(f"Applications of this host find names below {' and '.join(target.domains)}")
+        say(f"Wrote {file} and restarted {name}" if is_changed else f"{file} is already up to date")
+        say(f"Applications on this host can resolve names under {' and '.join(target.domains)}")
 
 
 def _target(call: Call) -> Target:
     """From the flags; the agent is asked for what they leave open."""
     address, domains = call["dns-addr"], call["domain"]
     if not address or not domains:
-        with failing("Error asking the agent where it answers DNS (-dns-addr and -domain say it instead)"):
+        with failing("Error reading the agent's DNS settings (you can give -dns-addr and -domain instead)"):
             told = call.client.get(path("agent", "self"))["DebugConfig"]
         if not address and not told["DNSAddrs"]:
-            raise Failed("The agent answers no DNS: set ports.dns")
+            raise Failed("DNS is disabled on the agent: set ports.dns")
         address = address or told["DNSAddrs"][0].partition("://")[2]
         domains = domains or [one for one in (told["DNSDomain"], told["DNSAltDomain"]) if one]
     host, _, port = address.rpartition(":")
@@ -166,7 +166,7 @@ def _target(call: Call) -> Target:
         if "%" in host or not 0 < int(port) < 65536:
             raise ValueError
     except ValueError:
-        raise UsageError(f"-dns-addr: {address!r} is no address with a port, such as 127.0.0.1:8600") from None
+        raise UsageError(f"-dns-addr: {address!r} is not an IP address with a port, such as 127.0.0.1:8600") from None
     domains = [one.lower().strip(".") for one in domains]
     for one in domains:
         if not _DOMAIN.fullmatch(one):
@@ -190,7 +190,7 @@ def choose(host: Host) -> str:
     for name in RESOLVERS:
         if _runs(host, name):
             return name
-    raise Failed(f"none of {', '.join(RESOLVERS)} runs here: install and start one, and have /etc/resolv.conf name it")
+    raise Failed(f"none of {', '.join(RESOLVERS)} is running: install and start one, and point /etc/resolv.conf at it")
 
 
 def _runs(host: Host, name: str) -> bool:
@@ -206,7 +206,7 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
     resolver = RESOLVERS[name]
     before, text = host.read(resolver.file), target.text_for(name)
     if not _runs(host, name):
-        raise Failed(f"{name} does not run: start it, and have /etc/resolv.conf name it")
+        raise Failed(f"{name} is not running: start it, and point /etc/resolv.conf at it")
     if name == RESOLVED:
         _refuse_mixing(host, target, before or "")
     if before == text and not any(map(host.misses, target.domains)):
@@ -225,7 +225,7 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
             if is_restarted and before != text:
                 host.run("systemctl", "restart", name)
         except Failed as e:
-            raise Failed(f"{first} Its file is as before, but {name} may be down now ({e})".lstrip()) from None
+            raise Failed(f"{first} Its file was restored, but {name} may be down now ({e})".lstrip()) from None
         raise
     return True
 
@@ -236,8 +236,9 @@ def _refuse_mixing(host: Host, target: Target, before: str) -> None:
     ours = {one.removesuffix(":53").strip("[]") for one in (target.address, *re.findall(r"(?m)^DNS=(\S+)", before))}
     if others := [one for one in (listed[1].split() if listed else ()) if one.strip("[]") not in ours]:
         raise Failed(
-            f"{RESOLVED} would ask {', '.join(others)} for {target.domains[0]}, too, because its DNS= or"
-            " /etc/resolv.conf names them: give them to the network's link instead, or use dnsmasq or unbound"
+            f"{RESOLVED} would also query {', '.join(others)} for {target.domains[0]}, because they are in its"
+            " DNS= setting or in /etc/resolv.conf: set them on the network link instead, or use dnsmasq or"
+            " unbound"
         )
 
 
@@ -246,8 +247,8 @@ def _prove(host: Host, name: str, domains: Sequence[str], deadline: float) -> No
         while why := host.misses(domain):
             if time.monotonic() >= deadline:
                 raise Failed(
-                    f"applications do not find names below {domain} ({why}), so {name} is left as it was:"
-                    f" does /etc/resolv.conf name it, and does it read {Path(RESOLVERS[name].file).parent}?"
+                    f"applications cannot resolve names under {domain} ({why}), so the change to {name} was undone:"
+                    f" check that /etc/resolv.conf points at it, and that it reads {Path(RESOLVERS[name].file).parent}"
                 )
             time.sleep(0.2)
 
@@ -256,18 +257,19 @@ COMMANDS = {
     "explain": explain.COMMANDS["dns"]._replace(usage="dns explain [options] NAME"),
     "setup": Command(
         "dns setup [options]",
-        "Has the resolver of this host ask the agent for the names of services",
+        "Configure this host's resolver to forward service names to the agent",
         _setup,
         (
-            Flag("apply", "Write the file, restart the resolver, and prove that a name is found.", "switch"),
-            Flag("dns-addr", "Address and port of the agent's DNS. Default: what the agent says."),
-            Flag("domain", "Domain of the agent. Repeatable. Default: what the agent says.", "texts"),
+            Flag("apply", "Write the file, restart the resolver, and test that a name resolves.", "switch"),
+            Flag("dns-addr", "Address and port of the agent's DNS listener. Default: read from the agent."),
+            Flag("domain", "DNS domain of the agent. Default: read from the agent.", "texts"),
             FORMAT,
-            Flag("resolver", f"One of {', '.join(RESOLVERS)}. Default: the one in use.", values=tuple(RESOLVERS)),
-            Flag("root", "Write below this directory, as for an image; nothing is restarted or tried."),
+            Flag("resolver", "Resolver to configure. Default: the one that is running.", values=tuple(RESOLVERS)),
+            Flag("root", "Write under this directory, for example to build an image. Nothing is restarted or tested."),
         ),
         reach="agent",
-        text="Without -apply it only shows the file. To undo it, remove the file and restart the resolver.",
+        text="Without -apply, only prints the file. To undo the setup, delete the file and restart the resolver.",
         takes=0,
+        example="rostra dns setup -apply",
     ),
 }

@@ -19,9 +19,13 @@ from rostra.wire.hcl import Document, SyntaxProblem, parse_hcl
 #: The key in `Meta` by which `apply -prune` knows its own.
 OWNER = "rostra-owner"
 OWNERSHIP = (
-    Flag("owner", "Name of this set, which its entries are marked with. Default: that of the directory, if it is one."),
-    Flag("prune", "Delete the entries of this owner that the files no longer have.", "switch"),
-    Flag("force", "Take over entries of another owner; with -prune and no files, delete all of this one.", "switch"),
+    Flag("owner", "Owner name to mark these entries with. Default: the directory's name, if one directory is given."),
+    Flag("prune", "Delete this owner's entries that are no longer in the files.", "switch"),
+    Flag(
+        "force",
+        "Take over entries of another owner. With -prune and no files, delete all entries of this owner.",
+        "switch",
+    ),
 )
 _FILE_CHARS_MAX = 1 << 20
 
@@ -63,7 +67,7 @@ def read_files(names: Sequence[str]) -> Files:
     from rostra.agent.mesh.entries import read_entry
 
     if not names:
-        raise UsageError("name the files with the entries, or their directory")
+        raise UsageError("give the files that hold the entries, or their directory")
     found = Files({}, [])
     for name in dict.fromkeys(file for given in names for file in _files(given)):
         try:
@@ -82,7 +86,7 @@ def read_files(names: Sequence[str]) -> Files:
         problems = [(one.where(fault.path), str(fault)) for fault in faults]
         problems += [(document.where(block, key), f"{key} is given twice") for block, key in document.repeated]
         if not problems and (first := found.written.setdefault(key_of(entry), one)) is not one:
-            problems = [(name, f"{title(entry)} is in {first.document.file}, too")]
+            problems = [(name, f"{title(entry)} is also defined in {first.document.file}")]
         found.faults.extend(problems)
     return found
 
@@ -126,16 +130,17 @@ def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Js
     is_directory = len(call.args) == 1 and os.path.isdir(call.args[0])
     owner = call["owner"] or (os.path.basename(os.path.abspath(call.args[0])) if is_directory else "")
     if call["prune"] and not owner:
-        raise UsageError("-prune has to know whose entries it may delete: give -owner, or one directory")
+        raise UsageError("-prune needs an owner whose entries it may delete: give -owner, or a single directory")
     if not call["force"]:
         if not wanted:
             raise Failed(
-                f"{', '.join(call.args)}: no file ends in .hcl or .json; -prune -force would delete all of its owner"
+                f"{', '.join(call.args)}: no file ends in .hcl or .json; to delete all of this owner's entries,"
+                " use -prune -force"
             )
         for entry in (present[key] for key in wanted if owner and key in present):
             if owner_of(entry) not in ("", owner):
                 raise Failed(
-                    f'{title(entry)} belongs to "{owner_of(entry)}": give that as -owner, or take it by -force'
+                    f'{title(entry)} belongs to "{owner_of(entry)}": give that as -owner, or take it over with -force'
                 )
     after = {key: entry for key, entry in present.items() if not call["prune"] or owner_of(entry) != owner}
     for key, entry in wanted.items():

@@ -107,7 +107,7 @@ def _host_port(text: str) -> Json:
     text = _expanded(text)
     found = re.fullmatch(r"\[?([^\[\]{]*?)\]?:([0-9]{1,5})", text)
     if found is None:
-        raise UsageError(f'"{text}" is no host:port')
+        raise UsageError(f'"{text}" must have the form host:port')
     return {"Address": found[1], "Port": int(found[2])}
 
 
@@ -150,43 +150,51 @@ def _grpc_address(call: Call) -> str:
             if address.startswith("unix://"):
                 return str(address)
             return str(address).replace("tcp", scheme, 1).replace("//0.0.0.0", "//127.0.0.1").replace("[::]", "[::1]")
-    raise Failed("the agent has no port for an Envoy that is started by hand: set ports { grpc = 8502 } there")
+    raise Failed(
+        "the agent has no gRPC port for a manually started Envoy: set ports { grpc = 8502 } in its configuration"
+    )
 
 
 def _roots(call: Call, *, is_needed: bool) -> str:
     file = call["grpc-ca-file"] or os.environ.get("CONSUL_GRPC_CACERT")
     directory = call["grpc-ca-path"] or os.environ.get("CONSUL_GRPC_CAPATH")
     if is_needed and not (file or directory) and not (file := call["ca-file"] or os.environ.get("CONSUL_CACERT")):
-        raise Failed("who signs the agent's certificate? Give -grpc-ca-file")
+        raise Failed("the agent's gRPC port uses TLS: give the CA of its certificate with -grpc-ca-file")
     files = [Path(file)] if file else sorted(filter(Path.is_file, Path(directory).iterdir())) if directory else []
     return "\n".join(read_pem(str(one)) for one in files)
 
 
-_IDLE = "Accepted, without effect."
+_IDLE = "Accepted for compatibility; has no effect."
 _FLAGS = (
-    Flag("sidecar-for", "ID of the service whose sidecar it is. Also CONNECT_SIDECAR_FOR."),
-    Flag("proxy-id", "ID of the proxy itself. Also CONNECT_PROXY_ID."),
-    Flag("gateway", "It is a gateway: api, ingress or terminating.", values=("api", "ingress", "terminating", "mesh")),
-    Flag("service", "Name of that gateway."),
-    Flag("register", "Register that gateway first.", "switch"),
-    Flag("address", "host:port with which it is registered. Default: the node's, and 8443."),
-    Flag("bind-address", "name=host:port at which it listens instead. Repeatable.", "pairs"),
-    Flag("deregister-after-critical", "It leaves the catalog after so long. Default: 6h.", default="6h"),
-    Flag("bootstrap", "Print the bootstrap, which has the token, and end.", "switch"),
-    Flag("dump", "Print the resources that Envoy gets, without keys, and end.", "switch"),
+    Flag("sidecar-for", "ID of the service to be the sidecar of. Default: CONNECT_SIDECAR_FOR."),
+    Flag("proxy-id", "Service ID of the proxy itself. Default: CONNECT_PROXY_ID."),
     Flag(
-        "admin-bind", "host:port or unix://PATH of Envoy's admin. Default: localhost:19000.", default="localhost:19000"
+        "gateway",
+        "Run a gateway of this kind. Mesh gateways are not supported.",
+        values=("api", "ingress", "terminating", "mesh"),
     ),
-    Flag("grpc-addr", "The agent's gRPC: host:port, https://… or unix://PATH. Also CONSUL_GRPC_ADDR."),
-    Flag("grpc-ca-file", "CA certificates to trust there. Also CONSUL_GRPC_CACERT."),
-    Flag("grpc-ca-path", "Directory of such. Also CONSUL_GRPC_CAPATH."),
-    Flag("envoy-binary", "The program. Default: that of the wheel, or on the path."),
-    Flag("ignore-envoy-compatibility", "Take any version of it.", "switch"),
-    Flag("no-central-config", "Leave the keys of proxy.config out of the bootstrap.", "switch"),
-    Flag("envoy-ready-bind-address", "Where /ready is answered. Default: 127.0.0.1.", default="127.0.0.1"),
-    Flag("envoy-ready-bind-port", "Its port.", "whole"),
-    Flag("prometheus-scrape-path", "At envoy_prometheus_bind_addr. Default: /metrics.", default="/metrics"),
-    Flag("mesh-gateway", "Not yet available.", "switch"),
+    Flag("service", "Service name of the gateway."),
+    Flag("register", "Register the gateway before starting it.", "switch"),
+    Flag("address", "host:port to register the gateway with. Default: the node's address and port 8443."),
+    Flag("bind-address", "Address for the gateway to listen on instead, as name=host:port.", "pairs"),
+    Flag(
+        "deregister-after-critical",
+        "Deregister the gateway after its check has been critical for this long.",
+        default="6h",
+    ),
+    Flag("bootstrap", "Print Envoy's bootstrap configuration, which contains the token, and exit.", "switch"),
+    Flag("dump", "Print the xDS resources for Envoy, without private keys, and exit.", "switch"),
+    Flag("admin-bind", "Address of Envoy's admin API: host:port or unix://PATH.", default="localhost:19000"),
+    Flag("grpc-addr", "The agent's gRPC address: host:port, https://host:port or unix://PATH. Also CONSUL_GRPC_ADDR."),
+    Flag("grpc-ca-file", "File of CA certificates to trust for gRPC. Also CONSUL_GRPC_CACERT."),
+    Flag("grpc-ca-path", "Directory of CA certificates to trust for gRPC. Also CONSUL_GRPC_CAPATH."),
+    Flag("envoy-binary", "Path of the Envoy binary. Default: the one installed with Rostra, or envoy on the PATH."),
+    Flag("ignore-envoy-compatibility", "Accept any Envoy version.", "switch"),
+    Flag("no-central-config", "Leave the keys of proxy.config out of the bootstrap configuration.", "switch"),
+    Flag("envoy-ready-bind-address", "Address of the listener that serves /ready.", default="127.0.0.1"),
+    Flag("envoy-ready-bind-port", "Port of the listener that serves /ready.", "whole"),
+    Flag("prometheus-scrape-path", "Path of the metrics at envoy_prometheus_bind_addr.", default="/metrics"),
+    Flag("mesh-gateway", "Not supported: there is one datacenter.", "switch"),
     *unsupported("expose-servers", "there is no federation through mesh gateways; omit the flag", "switch"),
     *unsupported("node-name", "proxies belong to an agent; name that agent with -http-addr"),
     *unsupported("prometheus-backend-port", "metrics are not merged; scrape Envoy and the application separately"),
@@ -197,7 +205,17 @@ _FLAGS = (
     *(Flag(name, _IDLE) for name in ("admin-access-log-path", "envoy-version", "partition", "wan-address")),
     *(Flag(name, _IDLE, "switch") for name in ("enable-config-gen-logging", "omit-deprecated-tags")),
 )
-_TEXT = "The agent runs Envoy by itself where it is needed. While this one is connected, it runs none for that proxy."
+_TEXT = (
+    "The agent normally starts Envoy itself. While a manually started Envoy is connected, the agent"
+    " runs none for that proxy. Options after -- are passed to Envoy."
+)
 COMMAND = Command(
-    "connect envoy [options] [-- ENVOY'S OPTIONS]", "Runs Envoy by hand", _run, _FLAGS, "server", _TEXT, child_at=0
+    "connect envoy [options] [-- ENVOY'S OPTIONS]",
+    "Start Envoy manually",
+    _run,
+    _FLAGS,
+    "server",
+    _TEXT,
+    child_at=0,
+    example="rostra connect envoy -sidecar-for=web -- -l debug",
 )

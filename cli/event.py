@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import say
 
@@ -16,22 +16,26 @@ def _fire(call: Call) -> None:
     filters = {name: call[name] for name in ("node", "service", "tag") if call[name]}
     with failing("Error firing event"):
         answer = call.client.put(path("event", "fire", call["name"]), "".join(call.args).encode(), filters)
-    say(f"Event ID: {json.loads(answer.body)['ID']}")
+    event = json.loads(answer.body)
+    if not call.said_as_json(event):
+        say(f"Event ID: {event['ID']}")
 
 
 COMMANDS = {
     "": Command(
         "event [options] [PAYLOAD]",
-        "Fire a new event",
+        "Fire a user event",
         _fire,
         (
-            Flag("name", "Name of the event."),
-            Flag("node", "Regular expression: only nodes of such a name show it."),
-            Flag("service", "Regular expression: only nodes with a service of such an ID show it."),
-            Flag("tag", "Regular expression for a tag of that service."),
+            Flag("name", "Name of the event. Required."),
+            Flag("node", "Deliver only to nodes whose name matches this regular expression."),
+            Flag("service", "Deliver only to nodes with a service whose ID matches this regular expression."),
+            Flag("tag", "With -service, only services with a tag that matches this regular expression."),
+            FORMAT,
         ),
         reach="agent",
-        text="/v1/event/list shows the last 256 events, and blocks as any other list.",
+        text="/v1/event/list returns the last 256 events, and supports blocking queries.",
         takes=1,
+        example="rostra event -name=deploy -service=web v1.4.2",
     )
 }

@@ -22,7 +22,7 @@ from rostra.runtime.inputs import STDIN, read_bytes
 
 _AGAIN_S = 0.5
 _SCRIPT_BYTES_MAX = 16 << 20
-_NO_ANSWER = "No node has answered: agents run commands only with disable_remote_exec = false in their configuration"
+_NO_ANSWER = "No node responded: agents run commands only if their configuration has disable_remote_exec = false"
 
 
 def _exec(call: Call) -> int:
@@ -96,14 +96,14 @@ class _Answers:
                     raise
                 time.sleep(_AGAIN_S)
                 until += _AGAIN_S
-            progress(f"{len(self.exits)} of {len(self.acks)} nodes have ended")
+            progress(f"{len(self.exits)} of {len(self.acks)} nodes done")
 
     def _look(self, wait_s: float) -> bool:
         """Show what is new, and wait so long for it. Whether anything was."""
         query = {"keys": "", "index": self._index or None, "wait": f"{int(wait_s * 1000) + 1}ms"}
         answer = self._client.request("GET", key_path(self._above), query)
         if answer.status == 404:
-            raise _SessionOver("The session of this execution has ended, and its keys with it")
+            raise _SessionOver("The session of this execution was invalidated, and its keys were deleted")
         keys = [key for key in self._client.decoded(answer) if key not in self._seen]
         for key in sorted(keys, key=lambda key: key.endswith("/exit")):  # after all that was written
             self._take(key)
@@ -155,22 +155,23 @@ class _Answers:
 COMMANDS = {
     "": Command(
         "exec [options] [-|COMMAND...]",
-        "Runs a command on the nodes of the cluster",
+        "Run a command on the nodes of the cluster",
         _exec,
         (
-            Flag("node", "Regular expression: only nodes of such a name."),
-            Flag("service", "Regular expression: only nodes with a service of such an ID."),
-            Flag("tag", "Regular expression for a tag of that service."),
-            Flag("prefix", "Where in the KV store job and answers are kept. Default: _rexec.", default="_rexec"),
-            Flag("shell", "Run COMMAND by the node's $SHELL, or /bin/sh. Default: true.", "choice", True),
-            Flag("wait", "End when no node has written anything for so long. Default: 2s.", "duration", 2.0),
-            Flag("wait-repl", "Time for servers to agree before nodes are told. Default: 200ms.", "duration", 0.2),
-            Flag("verbose", "Say what is done.", "switch"),
+            Flag("node", "Only nodes whose name matches this regular expression."),
+            Flag("service", "Only nodes with a service whose ID matches this regular expression."),
+            Flag("tag", "With -service, only services with a tag that matches this regular expression."),
+            Flag("prefix", "KV prefix under which the job and its results are stored.", default="_rexec"),
+            Flag("shell", "Run COMMAND with the node's $SHELL, or /bin/sh. Default: true.", "choice", True),
+            Flag("wait", "Stop waiting when no node has written anything for this long.", "duration", 2.0),
+            Flag("wait-repl", "Time to let the job replicate before the nodes are notified.", "duration", 0.2),
+            Flag("verbose", "Print each step.", "switch"),
         ),
         reach="server",
         child_at=0,
-        text="""
-With - it sends stdin as a script. Only agents with disable_remote_exec = false run anything, as their
-own user. Exit status: 0, and 2 where a command failed or did not come to its end.""",
+        text="With -, stdin is sent as a script. Only agents with disable_remote_exec = false run commands, as"
+        " the agent's user. Flags must come before COMMAND. Exit status 2: the command failed or did not"
+        " finish on some node.",
+        example="rostra exec -service=web uptime",
     )
 }

@@ -68,18 +68,18 @@ def _add_service(call: Call, entry: Json, name: str) -> None:
 
 COMMAND = Command(
     "connect expose -ingress-gateway=NAME -service=NAME -port=PORT [options]",
-    "Exposes a service of the mesh through an ingress gateway",
+    "Expose a mesh service through an ingress gateway",
     _expose,
     (
         Flag("ingress-gateway", "Name of the gateway. Required.", default=""),
         Flag("service", "Name of the service. Required.", default=""),
         Flag("port", "Port of the gateway's listener. Required.", "whole", 0),
         Flag("protocol", "Protocol of the listener: tcp, http, http2 or grpc. Default: tcp.", default="tcp"),
-        Flag("host", "Host name that is routed to the service. Repeatable.", "texts"),
+        Flag("host", "Host name to route to the service.", "texts"),
     ),
     reach="server",
     takes=0,
-    text="""
-It writes the gateway's ingress-gateway entry, and an intention that allows the gateway to reach the service. An
-intention that denies this is replaced; one with permissions is kept.""",
+    text="Writes the gateway's ingress-gateway entry, and an intention that allows the gateway to reach"
+    " the service. An existing deny intention is replaced; one with L7 permissions is kept.",
+    example="rostra connect expose -ingress-gateway=ingress -service=web -port=8080",
 )

@@ -17,15 +17,16 @@ def _force_leave(call: Call) -> None:
 COMMANDS = {
     "": Command(
         "force-leave [options] NODE",
-        "Marks a failed node as left and removes it, with its services, from the catalog.",
+        "Mark a failed node as left, and remove it and its services from the catalog",
         _force_leave,
         (
-            Flag("prune", "Remove the node from the list of members, too.", "switch"),
+            Flag("prune", "Also remove the node from the member list.", "switch"),
             *unsupported(
                 "wan", "there is no WAN pool; omit the flag, and name the node without its datacenter", "switch"
             ),
         ),
         reach="agent",
-        text="A node that is alive is refused. One that comes back later is a member again.",
+        text="A live node is refused. If the node comes back later, it becomes a member again.",
+        example="rostra force-leave web-3 -prune",
     )
 }

@@ -11,21 +11,24 @@ _GUARD = path("operator", "guard")
 
 
 def _status(call: Call) -> None:
-    with failing("Error reading the guard"):
+    with failing("Error reading the health guard"):
         found = call.client.get(_GUARD)
     if call.said_as_json(found):
         return
     if found["Percent"] == 100:
-        say("The guard is off: a service may lose all of its instances at once.")
+        say("The health guard is off: a service may lose all of its instances at once.")
     else:
-        share = f"{found['Percent']} % of its instances, and at least {found['AtLeast']}"
-        say(f"Within {found['Window']} a service may lose {share}, by health alone.")
+        share = f"{found['Percent']}% of a service's instances (but at least {found['AtLeast']})"
+        say(f"Failing health checks may remove up to {share} within {found['Window']}.")
     if not found["Held"]:
         say("No instance is held.")
         return
     rows = sorted([one["Service"], one["Node"], one["ServiceID"]] for one in found["Held"])
     say(columns([["Held", "Node", "Service ID"], *rows]))
-    note("They fail, and clients still find them. `rostra operator guard release [SERVICE]` takes them out now.")
+    note(
+        "These instances are failing, but clients still receive them. Remove them now with `rostra"
+        " operator guard release [SERVICE]`."
+    )
 
 
 def _release(call: Call) -> None:
@@ -48,31 +51,46 @@ def _set_config(call: Call) -> None:
 COMMANDS = {
     "guard status": Command(
         "operator guard status [options]",
-        "Display how many instances a service may lose at once, and which are held",
+        "Show the health guard's limits, and the failing instances that it holds",
         _status,
         (FORMAT,),
         reach="agent",
         takes=0,
+        example="rostra operator guard status",
     ),
     "guard release": Command(
         "operator guard release [SERVICE]",
-        "Take the failing instances that the guard holds out of answers now",
+        "Remove the failing instances that the health guard holds from query results",
         _release,
         reach="agent",
         takes=1,
-        text="With a name, those of that service and its sidecars; without, those of all services.",
+        text="With SERVICE, release the instances of that service and its sidecars. Otherwise release all.",
+        example="rostra operator guard release web",
     ),
     "guard set-config": Command(
         "operator guard set-config [options]",
         "Change how many instances a service may lose at once",
         _set_config,
         (
-            Flag("at-least", "So many may always go, however small the service is. At first 3.", "whole"),
-            Flag("percent", "The share that may go within a window; 100 switches the guard off. At first 50.", "whole"),
-            Flag("window", "For so long a loss counts, and an instance is held. At first 10s.", "duration"),
+            Flag(
+                "at-least",
+                "Number of instances that may always be removed, however small the service is. Initially 3.",
+                "whole",
+            ),
+            Flag(
+                "percent",
+                "Percentage of instances that may be removed within a window. 100 disables the guard. Initially 50.",
+                "whole",
+            ),
+            Flag(
+                "window",
+                "How long a removal counts against the limit, and how long an instance is held. Initially 10s.",
+                "duration",
+            ),
         ),
         reach="agent",
         takes=0,
-        text="Settings that are not given stay as they are.",
+        text="Settings that you omit keep their values.",
+        example="rostra operator guard set-config -percent=30 -window=30s",
     ),
 }

@@ -90,7 +90,10 @@ class HandlersProgram:
                     tail = (tail + data)[-_TAIL_BYTES:]
                     if time.monotonic() > slow_at:
                         self.tell(
-                            "warn", "watch handler still runs, its watch waits for it", watch=name, program=argv[0]
+                            "warn",
+                            "watch handler is still running; the watch is waiting for it",
+                            watch=name,
+                            program=argv[0],
                         )
                         slow_at = float("inf")
                 status = program.wait()
@@ -116,7 +119,7 @@ class HandlersProgram:
             run_job(client, self._settings["node"], event, self.tell)
         except Exception as e:
             reason = str(e) if isinstance(e, Failed) else repr(e)
-            self.tell("err", "a command for somebody else was not run to its end", id=event["ID"], reason=reason)
+            self.tell("err", "remote command did not finish", id=event["ID"], reason=reason)
         finally:
             self._jobs.release()
 
@@ -153,14 +156,14 @@ def main(argv: list[str]) -> int:
     from rostra.runtime.service import EXIT_FAIL_STOP
 
     if len(argv) != 2 or argv[0] != FLAG:
-        note("an agent starts this program for its `watches`; rostra watch is for people")
+        note("this program is started by the agent for its `watches`; use `rostra watch` instead")
         return 1
     lifeline = Lifeline(int(argv[1]))
     signal.signal(signal.SIGINT, lambda *_: None)  # what is ignored, handlers would ignore too
     program = HandlersProgram(lifeline.receive(), lifeline.send)
 
     def died(args: threading.ExceptHookArgs) -> None:
-        program.tell("err", "a thread of the handlers has died", error=repr(args.exc_value))
+        program.tell("err", "handler thread crashed", error=repr(args.exc_value))
         os._exit(EXIT_FAIL_STOP)
 
     def end(*_: object) -> None:

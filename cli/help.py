@@ -6,6 +6,7 @@ The CLI reference in the manual is generated with the same functions.
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Sequence
 
@@ -27,14 +28,21 @@ def help_text(command: Command) -> str:
     if command.program_help:
         return "\n".join([command.program_help().rstrip(), "", *examples]).rstrip() + "\n"
     lines = [f"Usage: rostra {command.usage}", "", f"  {command.summary}", ""]
-    if command.text:
-        lines += [*(f"  {line}".rstrip() for line in command.text.strip().splitlines()), ""]
+    for paragraph in paragraphs(command):
+        wrapped = paragraph.splitlines() if "\n" in paragraph else _wrapped(paragraph)
+        lines += [*(f"  {line}".rstrip() for line in wrapped), ""]
     lines += examples
     if command.flags:
         lines += ["Command Options", "", *_flag_lines(command.flags)]
     if command.reach:
         lines += ["HTTP API Options", "", *_flag_lines(command.all_flags[len(command.flags) :])]
     return "\n".join(lines).rstrip() + "\n"
+
+
+def paragraphs(command: Command) -> list[str]:
+    """Return the paragraphs of a command's description. Only those with indented lines keep their line breaks."""
+    found = re.split(r"\n\n|\s(?=Exit status)", command.text.strip())
+    return [text if re.search(r"^ ", text, re.MULTILINE) else " ".join(text.split("\n")) for text in found if text]
 
 
 def example_lines(command: Command) -> list[str]:
@@ -49,7 +57,7 @@ def in_order(flags: Sequence[Flag]) -> list[Flag]:
 
 def synopsis(flag: Flag) -> str:
     """Return a flag with the form of its value, such as `-ttl=<duration>`."""
-    value = f"=<{'|'.join(flag.values)}>" if flag.values else _PLACEHOLDERS.get(flag.kind, "=<string>")
+    value = f"=<{'|'.join(filter(None, flag.values))}>" if flag.values else _PLACEHOLDERS.get(flag.kind, "=<string>")
     return f"-{flag.name}{value}"
 
 
@@ -72,9 +80,12 @@ def _duration(seconds: float) -> str:
     return f"{seconds * 1000:g}ms"
 
 
+def _wrapped(text: str) -> list[str]:
+    return textwrap.wrap(text, _WIDTH, break_on_hyphens=False, break_long_words=False)
+
+
 def _flag_lines(flags: Sequence[Flag]) -> list[str]:
     lines = []
     for flag in in_order(flags):
-        wrapped = textwrap.wrap(description(flag), _WIDTH, break_on_hyphens=False, break_long_words=False)
-        lines += [f"  {synopsis(flag)}", *(f"     {line}" for line in wrapped), ""]
+        lines += [f"  {synopsis(flag)}", *(f"     {line}" for line in _wrapped(description(flag))), ""]
     return lines

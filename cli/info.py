@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command
+from rostra.cli.command import FORMAT, Call, Command
 from rostra.cli.errors import failing
 from rostra.cli.output import joined, say
 
@@ -11,6 +11,8 @@ from rostra.cli.output import joined, say
 def _info(call: Call) -> None:
     with failing("Error querying agent"):
         stats = call.client.get(path("agent", "self")).get("Stats") or {}
+    if call.said_as_json(stats):
+        return
     for group, values in sorted(stats.items()):
         say(f"{group}:")
         for key, value in sorted(values.items()):
@@ -18,5 +20,13 @@ def _info(call: Call) -> None:
 
 
 COMMANDS = {
-    "": Command("info [options]", "Provides debugging information for operators", _info, reach="agent", takes=0)
+    "": Command(
+        "info [options]",
+        "Show an agent's runtime statistics",
+        _info,
+        (FORMAT,),
+        reach="agent",
+        takes=0,
+        example="rostra info",
+    )
 }

@@ -15,7 +15,7 @@ from rostra.cli import flows, rehearsal
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns, note, say
+from rostra.cli.output import columns, note, paint, say
 from rostra.runtime.inputs import InputError, parse_json, read_text
 
 _LIST = path("connect", "intentions")
@@ -31,7 +31,10 @@ def _create(call: Call) -> None:
         with failing(f'Error creating intention "{title}"'):
             old = _find(call.client, source, destination)
             if old and not call["replace"]:
-                raise Failed(f"there is one already: {source} => {destination} ({_action(old)}); -replace replaces it")
+                raise Failed(
+                    f"an intention already exists: {source} => {destination} ({_action(old)}); use -replace to replace"
+                    " it"
+                )
             _write(call.client, wanted, old)
         say(f"{'Replaced' if old else 'Created'}: {title}")
 
@@ -98,7 +101,8 @@ def _check(call: Call) -> int:
     query = {"source": call.args[0], "destination": call.args[1], "source-type": "consul"}
     with failing("Error checking the connection", 2):
         allowed = call.client.get(path("connect", "intentions", "check"), query)["Allowed"]
-    say("Allowed" if allowed else "Denied")
+    if not call.said_as_json({"Allowed": allowed}):
+        say(paint("Allowed", "green") if allowed else paint("Denied", "red"))
     return 0 if allowed else 1
 
 
@@ -110,7 +114,10 @@ def _match(call: Call) -> None:
     query = {"by": "source" if call["source"] else "destination", "name": call.args[0]}
     with failing("Error matching the connection"):
         found = call.client.get(path("connect", "intentions", "match"), query)
-    for row in found.get(call.args[0]) or []:
+    rows = found.get(call.args[0]) or []
+    if call.said_as_json(rows):
+        return
+    for row in rows:
         say(f"{row['SourceName']} => {row['DestinationName']} ({_action(row)})")
 
 
@@ -218,15 +225,19 @@ COMMANDS = {
         "Create intentions",
         _create,
         (
-            Flag("allow", "Connections are allowed (this is the default).", "switch"),
-            Flag("deny", "Connections are denied; open ones are closed.", "switch"),
-            Flag("open-connections", "With -deny: close, keep, or how long they may drain, such as 30s."),
-            Flag("replace", "Replace the intention that is there.", "switch"),
-            Flag("file", "The arguments are JSON files with one intention each; - is stdin.", "switch"),
-            Flag("meta", "Metadata of the intention. Repeatable.", "pairs"),
+            Flag("allow", "Allow connections. This is the default.", "switch"),
+            Flag("deny", "Deny connections, and close those that are open.", "switch"),
+            Flag(
+                "open-connections",
+                "With -deny, what happens to open connections: close, keep, or a time to drain such as 30s.",
+            ),
+            Flag("replace", "Replace an existing intention between the two services.", "switch"),
+            Flag("file", "Read the arguments as JSON files with one intention each, or - for stdin.", "switch"),
+            Flag("meta", "Metadata of the intention.", "pairs"),
         ),
         reach="server",
         second_is_data=_is_source,
+        example="rostra intention create web db\nrostra intention create reports db -deny",
     ),
     "get": Command(
         "intention get [options] SRC DST | ID",
@@ -235,24 +246,29 @@ COMMANDS = {
         (FORMAT,),
         reach="server",
         second_is_data=_is_source,
+        example="rostra intention get web db",
     ),
     "check": Command(
         "intention check [options] SRC DST",
         "Check whether a connection between two services is allowed",
         _check,
+        (FORMAT,),
         reach="server",
-        text="Exit status: 0 allowed, 1 denied, 2 not known.",
+        text="Exit status: 0 allowed, 1 denied, 2 the check failed.",
         second_is_data=_is_source,
+        example="rostra intention check web db",
     ),
     "match": Command(
         "intention match [options] SRC|DST",
         "Show intentions that match a source or destination",
         _match,
         (
-            Flag("source", "The argument is a source.", "switch"),
-            Flag("destination", "The argument is a destination (this is the default).", "switch"),
+            Flag("source", "Match the argument as a source.", "switch"),
+            Flag("destination", "Match the argument as a destination. This is the default.", "switch"),
+            FORMAT,
         ),
         reach="server",
+        example="rostra intention match db",
     ),
     "delete": Command(
         "intention delete [options] SRC DST | ID",
@@ -260,6 +276,7 @@ COMMANDS = {
         _delete,
         reach="server",
         second_is_data=_is_source,
+        example="rostra intention delete web db",
     ),
     "list": Command(
         "intention list [options]",
@@ -268,5 +285,6 @@ COMMANDS = {
         (Flag("filter", "Filter expression."), FORMAT),
         reach="server",
         takes=0,
+        example="rostra intention list",
     ),
 }

@@ -26,31 +26,33 @@ def _join(call: Call) -> int:
 
 def _why(call: Call) -> None:
     if not call.args:
-        raise Failed("Which node? rostra join why NODE")
-    with failing("Failed to ask"):
+        raise Failed("Missing NODE argument: rostra join why NODE")
+    with failing("Error reading the join attempts"):
         found = call.client.get(path("operator", "join", call.args[0]))
     if call.said_as_json(found):
         return
     rows = [["At", "Address", "Join Token", "Server", "Outcome"]]
     rows += [[one[name] for name in ("At", "Address", "JoinToken", "Server", "Outcome")] for one in found]
-    say(columns(rows) if found else f"No server remembers that {call.args[0]} came with a join token.")
+    say(columns(rows) if found else f"No server has a record of {call.args[0]} joining with a join token.")
 
 
 COMMANDS = {
     "why": Command(
         "join why NODE",
-        "Says what became of a node that came with a join token",
+        "Show the outcome of a node's attempts to join with a join token",
         _why,
         (FORMAT,),
         reach="agent",
         takes=1,
+        example="rostra join why web-3",
     ),
     "": Command(
         "join [options] ADDRESS…",
-        "Tells a running agent the addresses of others, to find its servers there.",
+        "Join a running agent to a cluster through the addresses of other nodes",
         _join,
         (Flag("wan", "Join another datacenter.", "switch"),),
         reach="agent",
-        text="It remembers them until it is started again; retry_join in its configuration is for longer.",
+        text="The agent remembers the addresses until it restarts. To keep them, set retry_join in its configuration.",
+        example="rostra join 10.0.0.11 10.0.0.12",
     ),
 }

@@ -17,13 +17,13 @@ _ACTIONS = {
 }
 
 
-_HINT = "Nodes speak TLS, not gossip: `encrypt` is changed in their files (docs/operate/shared-secret.md)"
+_HINT = "Nodes use TLS, not gossip keys: to change `encrypt`, edit their configuration (docs/operate/shared-secret.md)"
 
 
 def _keyring(call: Call) -> None:
     wanted = [name for name in _ACTIONS if call[name]]
     if len(wanted) != 1:
-        raise Failed("Only a single action is allowed" if wanted else "Say what to do: -list, -install, -use, -remove")
+        raise Failed("Only a single action is allowed" if wanted else "Give one of -list, -install, -use and -remove")
     doing, method = _ACTIONS[wanted[0]]
     if call["relay-factor"] > 5:
         raise Failed("Error parsing relay factor: Relay factor must be in range: [0, 5]")
@@ -42,7 +42,7 @@ def _keyring(call: Call) -> None:
 COMMANDS = {
     "": Command(
         "keyring [options]",
-        "Manages the keys of Consul's gossip; Rostra has none, and says so.",
+        "Accept Consul's keyring command, and report that Rostra has no gossip keys",
         _keyring,
         (
             Flag("install", "Install this key."),
@@ -50,10 +50,11 @@ COMMANDS = {
             Flag("remove", "Remove this key."),
             Flag("list", "List the keys.", "switch"),
             Flag("list-primary", "List the keys that are in use.", "switch"),
-            Flag("local-only", "Ask no other datacenter.", "switch"),
-            Flag("relay-factor", "Through how many nodes answers are passed on, 0 to 5.", "whole", 0),
+            Flag("local-only", "Do not query other datacenters.", "switch"),
+            Flag("relay-factor", "Number of nodes that relay responses, from 0 to 5.", "whole", 0),
         ),
         reach="agent",
         takes=0,
+        example="rostra keyring -list",
     )
 }

@@ -8,7 +8,7 @@ from typing import Any
 
 from rostra.cli.api import ApiError, key_path
 from rostra.cli.arguments import bytes_argument, json_argument, text_argument
-from rostra.cli.command import Call, Command, Flag, always
+from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag, always
 from rostra.cli.errors import Failed, failing
 from rostra.cli.kv_keys import delete_keys, list_keys, read_keys, write_key
 from rostra.cli.output import block, is_terminal, joined, progress, say, say_raw, tabbed, tabbed_json, wide_columns
@@ -23,14 +23,16 @@ def _get(call: Call) -> int | None:
     client = call.client
     with failing("Error querying the agent"):
         if call["keys"]:
-            for name in list_keys(client, key, call["separator"]):
-                say(name)
+            names = list_keys(client, key, call["separator"])
+            if not call.said_as_json(names):
+                for name in names:
+                    say(name)
             return 0
         rows = read_keys(client, key, recurse=call["recurse"])
-    if not rows:
-        if call["recurse"]:
-            return 0
+    if not rows and not call["recurse"]:
         raise Failed(f"Error! No key exists at: {key}")
+    if call.said_as_json(rows if call["recurse"] else rows[0]):
+        return 0
     for i, row in enumerate(rows):
         value = (row["Value"] or "").encode() if call["base64"] else binascii.a2b_base64(row["Value"] or "")
         # A value from a file ends with a line break. It cannot forge a line, so it is printed as Consul prints it.
@@ -171,62 +173,74 @@ def _key(call: Call, *, is_read: bool = True, optional: bool = False) -> str:
     return key
 
 
-_BASE64 = Flag("base64", "The value is shown, or was given, in base 64.", "switch")
-_CAS = Flag("cas", "Check-and-set: only if the key still has the index given by -modify-index.", "switch")
-_RECURSE = Flag("recurse", "All keys that begin with the argument.", "switch")
+_BASE64 = Flag("base64", "Show or read the value in base64.", "switch")
+_CAS = Flag("cas", "Check-and-set: proceed only if the key still has the index given with -modify-index.", "switch")
+_RECURSE = Flag("recurse", "Treat the argument as a prefix, and include all keys that start with it.", "switch")
 
 COMMANDS = {
     "get": Command(
         "kv get [options] [KEY_OR_PREFIX]",
-        "Retrieves or lists data from the KV store",
+        "Read or list keys",
         _get,
         (
             _BASE64,
             _RECURSE,
-            Flag("detailed", "Show indexes, flags and session too.", "switch"),
-            Flag("keys", "List the names of the keys only.", "switch"),
-            Flag("separator", 'With -keys, stop at this character. Default: "/".', default="/"),
+            FORMAT,
+            Flag("detailed", "Also show indexes, flags and the lock session.", "switch"),
+            Flag("keys", "List only the names of the keys.", "switch"),
+            Flag("separator", 'With -keys, cut each name after this separator. Default: "/".', default="/"),
         ),
         reach="server",
         takes=1,
+        text="With -format=json, entries have the fields of the HTTP API, and values are in base64.",
+        example="rostra kv get app/port\nrostra kv get app/ -recurse",
     ),
     "put": Command(
         "kv put [options] KEY [DATA]",
-        "Sets or updates data in the KV store",
+        "Write a key",
         _put,
         (
             _BASE64,
             _CAS,
-            Flag("modify-index", "Index for -cas; 0 writes only where there is no such key.", "whole"),
-            Flag("flags", "A number to keep beside the value.", "whole", 0),
-            Flag("acquire", "Take the lock on the key for -session.", "switch"),
-            Flag("release", "Give up the lock on the key held by -session.", "switch"),
-            Flag("session", "ID of a session."),
+            Flag("modify-index", "Expected index for -cas. 0 writes only if the key does not exist.", "whole"),
+            Flag("flags", "Unsigned number to store with the value.", "whole", 0),
+            Flag("acquire", "Acquire the lock on the key for -session.", "switch"),
+            Flag("release", "Release the lock that -session holds on the key.", "switch"),
+            Flag("session", "ID of the session for -acquire and -release."),
         ),
         reach="server",
         takes=2,
         second_is_data=always,
-        text="DATA is taken as it is, from a file with @FILE, or from stdin with -. Without it the value is empty.",
+        text="Give DATA inline, as @FILE, or as - for stdin. Without DATA the value is empty. A single word"
+        " after KEY is always the value, even if it looks like a flag.",
+        example="rostra kv put app/port 8080\nrostra kv put app/config @config.json -cas -modify-index=0",
     ),
     "delete": Command(
         "kv delete [options] KEY_OR_PREFIX",
-        "Removes data from the KV store",
+        "Delete a key, or all keys with a prefix",
         _delete,
-        (_CAS, _RECURSE, Flag("modify-index", "Index for -cas.", "whole")),
+        (_CAS, _RECURSE, Flag("modify-index", "Expected index for -cas.", "whole")),
         reach="server",
         takes=1,
+        example="rostra kv delete app/ -recurse",
     ),
     "export": Command(
-        "kv export [KEY_OR_PREFIX]", "Exports a tree from the KV store as JSON", _export, reach="server", takes=1
+        "kv export [KEY_OR_PREFIX]",
+        "Export keys as JSON",
+        _export,
+        (ALWAYS_JSON,),
+        reach="server",
+        takes=1,
+        example="rostra kv export app/ > app.json",
     ),
     "import": Command(
         "kv import [options] [DATA]",
-        "Imports a tree stored as JSON to the KV store",
+        "Import keys from JSON",
         _import,
-        (Flag("prefix", "Import the keys below this path.", default=""),),
+        (Flag("prefix", "Import the keys under this prefix.", default=""),),
         reach="server",
         takes=1,
-        text="""
-DATA is what 'kv export' or /v1/kv/?recurse prints: as it is, from a file with @FILE, or from stdin with -.""",
+        text="DATA is the output of 'kv export' or /v1/kv/?recurse. Give it inline, as @FILE, or as - for stdin.",
+        example="rostra kv import @app.json",
     ),
 }

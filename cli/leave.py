@@ -17,12 +17,12 @@ def _leave(call: Call) -> None:
 COMMANDS = {
     "": Command(
         "leave [options]",
-        "Takes the node out of the cluster and the catalog, and stops its agent.",
+        "Remove this node from the cluster and the catalog, and stop its agent",
         _leave,
         reach="agent",
-        text="""
-A server leaves the list of servers, too, unless the others could not go on without it.
-One that is started again afterwards has to be let in (rostra operator raft add-peer).""",
+        text="A server also leaves the Raft configuration, unless the others would lose their quorum. If you"
+        " start it again, admit it with 'rostra operator raft add-peer'.",
         takes=0,
+        example="rostra leave",
     )
 }

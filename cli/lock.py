@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any
 
 from rostra.cli.api import Client, client_for, key_path
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.kept_session import TTL_S, WAIT_S, Session
 from rostra.cli.mutex import Lock, Semaphore, below, holders_in
@@ -133,7 +133,7 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
     threading.Thread(target=_watch, args=(mutex, call["monitor-retry"], tell), daemon=True).start()
     why = _wait(child, told, woken)
     if why:
-        note(f"{why}, ending the child")
+        note(f"{why}, terminating the child")
         _end(partial(os.killpg if has_group else os.kill, child.pid), running, told)
     code = child.wait()
     if code:
@@ -145,7 +145,7 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
 
 def _watch(mutex: Lock | Semaphore, retries: int, tell: int) -> None:
     """Keep the session and watch the lock until it is lost: why is written to `tell`."""
-    why, index, failures = "nobody watches it any more", 0, 0
+    why, index, failures = "monitoring stopped", 0, 0
     try:
         while True:
             left_s = mutex.session.renewed_at + TTL_S - time.monotonic()  # so long nobody else may take it
@@ -155,7 +155,7 @@ def _watch(mutex: Lock | Semaphore, retries: int, tell: int) -> None:
                 rows, index = mutex.look(index, WAIT_S, consistent="")
                 failures = 0
                 if not mutex.is_held(rows):
-                    why = "another session or none holds it"
+                    why = "this session no longer holds it"
                     return
             except Failed as e:
                 failures, index = failures + 1, 0
@@ -195,8 +195,9 @@ def _why(call: Call) -> None:
     with failing("Error querying the agent"):
         found = [about for name in (key, below(key, ".lock")) for about in _about(call.client, name)]
     if not found:
-        raise Failed(f"Nobody holds a lock at {key}, and none is remembered")
-    say(joined(map(_shown, found), "\n\n"))
+        raise Failed(f"No lock is held at {key}, and no earlier holder is recorded")
+    if not call.said_as_json(found):
+        say(joined(map(_shown, found), "\n\n"))
 
 
 def _about(client: Client, key: str) -> Iterator[dict[str, Any]]:
@@ -206,7 +207,7 @@ def _about(client: Client, key: str) -> Iterator[dict[str, Any]]:
     for name in [key] if semaphore is None else [key.removesuffix(".lock") + holder for holder in semaphore["Holders"]]:
         about = client.find(key_path(name), {"why": ""})
         if isinstance(about, list):
-            raise Failed(f"{client.address} is Consul's: it does not know why")
+            raise Failed(f"{client.address} is a Consul agent, which does not record the history of locks")
         if about and (about["Holder"] or about["LastHold"]):
             yield about
 
@@ -214,19 +215,19 @@ def _about(client: Client, key: str) -> Iterator[dict[str, Any]]:
 def _shown(about: dict[str, Any]) -> str:
     lines = [("Key", about["Key"])]
     if holder := about["Holder"]:
-        ends = f"TTL {holder['TTL']}, ends in {holder['EndsIn']} unless it is renewed" if holder["TTL"] else "no TTL"
+        ends = f"TTL {holder['TTL']}, expires in {holder['EndsIn']} unless it is renewed" if holder["TTL"] else "no TTL"
         checks = [f"{check['CheckID']} ({check['Status']})" for check in holder["Checks"]]
         lines += [
             ("Held by", _session(holder)),
-            ("Since", holder["Since"] or "before the servers noted it"),
+            ("Since", holder["Since"] or "unknown"),
             ("Session", ends),
             ("Relies on", ", ".join([f"node {holder['Node']}", *checks])),
-            ("Lock-delay", f"{holder['LockDelay'] or '0s'} after the session's end"),
+            ("Lock-delay", f"{holder['LockDelay'] or '0s'} after the session is invalidated"),
         ]
     else:
         lines.append(("Held by", "nobody"))
         if about["ClosedFor"]:
-            lines.append(("Closed", f"for {about['ClosedFor']} yet: the lock-delay of the last session"))
+            lines.append(("Closed", f"for another {about['ClosedFor']}: the lock-delay of the last session"))
     if last := about["LastHold"]:
         lines += [("Last hold", f"{last['Since'] or '?'} to {last['Until']}: {last['Reason']}"), ("By", _session(last))]
     return wide_columns(lines)
@@ -240,34 +241,43 @@ def _session(hold: dict[str, Any]) -> str:
 COMMANDS = {
     "": Command(
         "lock [options] PREFIX CHILD...",
-        "Runs a program while it holds a lock",
+        "Run a command while holding a lock",
         _lock,
         (
-            Flag("n", "So many may hold it at once; more than 1 makes it a semaphore. Default: 1.", "whole", 1),
-            Flag("name", "Name of the session. Default: one made of PREFIX and CHILD."),
-            Flag("timeout", "How long to wait for the lock, such as 10s. Default: for ever.", "duration"),
-            Flag("try", "The same as -timeout, which is newer.", "duration"),
-            Flag("monitor-retry", "So many failed questions in a row, one a second, lose no lock.", "whole", 3),
-            Flag("child-exit-code", "Exit 2 if CHILD fails, or loses the lock before its end.", "switch"),
-            Flag("pass-stdin", "CHILD reads our stdin.", "switch"),
-            Flag("shell", "Run CHILD by $SHELL, or /bin/sh. Default: true.", "choice", True),
-            Flag("verbose", "Say what is done.", "switch"),
+            Flag("n", "Maximum number of holders. More than 1 makes the lock a semaphore.", "whole", 1),
+            Flag("name", "Name of the session. Default: derived from PREFIX and CHILD."),
+            Flag("timeout", "How long to wait for the lock, such as 10s. Default: no limit.", "duration"),
+            Flag("try", "Older name of -timeout.", "duration"),
+            Flag(
+                "monitor-retry",
+                "Number of consecutive failed queries, one a second, to tolerate before the lock counts as lost.",
+                "whole",
+                3,
+            ),
+            Flag(
+                "child-exit-code", "Exit with status 2 if CHILD fails, or if the lock is lost while it runs.", "switch"
+            ),
+            Flag("pass-stdin", "Pass stdin to CHILD.", "switch"),
+            Flag("shell", "Run CHILD with $SHELL, or /bin/sh. Default: true.", "choice", True),
+            Flag("verbose", "Print each step.", "switch"),
         ),
         reach="server",
         child_at=1,
-        text="""
-Waits for the lock below PREFIX and runs CHILD, with CONSUL_LOCK_HELD=true and a number that
-rises with each holder in ROSTRA_LOCK_INDEX. Where the lock is lost, CHILD gets SIGTERM, and
-SIGKILL after 5 seconds. consul lock and rostra lock with the same PREFIX exclude each other.
-
-'rostra lock why KEY' says who holds a lock, and what ended the last hold.""",
+        text="Waits for the lock under PREFIX and runs CHILD. Its environment has CONSUL_LOCK_HELD=true, and"
+        " in ROSTRA_LOCK_INDEX a fencing number that increases with each holder. If the lock is lost,"
+        " CHILD gets SIGTERM, then SIGKILL after 5 seconds. 'consul lock' and 'rostra lock' with the same"
+        " PREFIX exclude each other.\n\n"
+        "Flags must come before CHILD. 'rostra lock why KEY' shows who holds a lock.",
+        example="rostra lock -timeout=30s locks/backup ./backup.sh",
     ),
     "why": Command(
         "lock why KEY",
-        "Says who holds a lock, since when, and what ended the last hold",
+        "Show who holds a lock, since when, and why the last holder lost it",
         _why,
+        (FORMAT,),
         reach="server",
         takes=1,
-        text="KEY is that of the lock, or the PREFIX that was given to 'rostra lock'.",
+        text="KEY is the lock's key, or the PREFIX that was given to 'rostra lock'.",
+        example="rostra lock why locks/backup",
     ),
 }

@@ -71,7 +71,7 @@ def _with_browser(call: Call) -> Any:
 
     host, _, port = call["oidc-callback-listen-addr"].rpartition(":")
     if not host or not is_port(port):
-        raise Failed("-oidc-callback-listen-addr has the form HOST:PORT")
+        raise Failed("-oidc-callback-listen-addr must have the form HOST:PORT")
     with HTTPServer((host, int(port)), Page) as server:
         nonce = secrets.token_urlsafe(24)
         redirect = f"http://{host}:{server.server_port}/oidc/callback"
@@ -87,7 +87,7 @@ def _with_browser(call: Call) -> Any:
         while not found:
             server.timeout = until - time.monotonic()
             if server.timeout <= 0:
-                raise Failed(f"nobody came back from the browser within {BROWSER_S:.0f} s")
+                raise Failed(f"the browser login was not completed within {BROWSER_S:.0f} s")
             server.handle_request()
     if "code" not in found:
         raise Failed(f"the identity provider says: {found.get('error_description') or found.get('error') or 'nothing'}")
@@ -100,26 +100,30 @@ _NO_AWS = "there is no aws-iam auth method; use a jwt method and -bearer-token-f
 COMMANDS = {
     "": Command(
         "login -method NAME -token-sink-file FILE [options]",
-        "Makes a token for what another system has signed",
+        "Log in with an auth method to get an ACL token",
         _login,
         (
-            Flag("method", "Name of the auth method."),
-            Flag("type", "oidc to log in with the browser.", default="", values=("", "jwt", "oidc")),
-            Flag("bearer-token-file", "File with the signed token."),
-            Flag("token-sink-file", "File that the SecretID of the new token is written to; only you may read it."),
-            Flag("meta", "key=value that the token's description has. Repeatable.", "pairs"),
+            Flag("method", "Name of the auth method. Required."),
+            Flag(
+                "type", "Type of the auth method. oidc logs in with a browser.", default="", values=("", "jwt", "oidc")
+            ),
+            Flag("bearer-token-file", "File that holds the JWT to log in with. Required unless -type=oidc."),
+            Flag("token-sink-file", "File to write the new token's SecretID to, readable only by you. Required."),
+            Flag("meta", "Metadata to add to the token's description.", "pairs"),
             Flag(
                 "oidc-callback-listen-addr",
-                "Where the browser comes back to, on this host.",
+                "Local address that the browser is redirected to after the login.",
                 default="localhost:8550",
             ),
-            Flag("oidc-skip-browser", "Print the address, and open no browser.", "switch"),
+            Flag("oidc-skip-browser", "Print the login URL without opening a browser.", "switch"),
             *unsupported("aws-auto-bearer-token aws-include-entity", _NO_AWS, "switch"),
             *unsupported("aws-access-key-id aws-secret-access-key aws-session-token aws-region", _NO_AWS),
             *unsupported("aws-iam-endpoint aws-sts-endpoint aws-server-id-header-value", _NO_AWS),
         ),
         reach="server",
         takes=0,
-        text="Use the token with -token-file=FILE or CONSUL_HTTP_TOKEN_FILE; rostra logout removes it.",
+        text="Use the token with -token-file=FILE or CONSUL_HTTP_TOKEN_FILE. 'rostra logout' deletes it.",
+        example="rostra login -method=ci -bearer-token-file=job.jwt -token-sink-file=token\n"
+        "rostra login -method=sso -type=oidc -token-sink-file=token",
     )
 }

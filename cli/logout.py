@@ -12,4 +12,13 @@ def _logout(call: Call) -> None:
         call.client.put(path("acl", "logout"), method="POST")
 
 
-COMMANDS = {"": Command("logout [options]", "Removes a token that a login has made", _logout, reach="server", takes=0)}
+COMMANDS = {
+    "": Command(
+        "logout [options]",
+        "Delete a token that was created by login",
+        _logout,
+        reach="server",
+        takes=0,
+        example="rostra logout -token-file=token",
+    )
+}

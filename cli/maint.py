@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import say
 
@@ -28,6 +28,8 @@ def _maint(call: Call) -> None:
     where = path("agent", "service", "maintenance", service) if service else path("agent", "maintenance")
     with failing(f"Error {doing} {what} maintenance"):
         call.client.put(where, query=query)
+    if call.said_as_json({"Enabled": enable, "Service": service}):
+        return
     say(f"{what.capitalize()} maintenance is now {done}" + (f' for "{service}"' if service else ""))
 
 
@@ -35,26 +37,39 @@ def _show(call: Call) -> None:
     with failing("Error getting checks"):
         checks = call.client.get(path("agent", "checks"))
         name = call.client.get(path("agent", "self"))["Config"]["NodeName"] if _NODE_CHECK in checks else ""
-    if _NODE_CHECK in checks:
-        say("Node:", f"  Name:   {name}", f"  Reason: {checks[_NODE_CHECK]['Notes']}", "")
-    for check_id, check in sorted(checks.items()):
-        if check_id.startswith(_SERVICE_CHECK):
-            say("Service:", f"  ID:     {check['ServiceID']}", f"  Reason: {check['Notes']}", "")
+    node = {"Name": name, "Reason": checks[_NODE_CHECK]["Notes"]} if _NODE_CHECK in checks else None
+    services = [
+        {"ID": check["ServiceID"], "Reason": check["Notes"]}
+        for check_id, check in sorted(checks.items())
+        if check_id.startswith(_SERVICE_CHECK)
+    ]
+    if call.said_as_json({"Node": node, "Services": services}):
+        return
+    if node:
+        say("Node:", f"  Name:   {node['Name']}", f"  Reason: {node['Reason']}", "")
+    for service in services:
+        say("Service:", f"  ID:     {service['ID']}", f"  Reason: {service['Reason']}", "")
 
 
 COMMANDS = {
     "": Command(
         "maint [options]",
-        "Controls node or service maintenance mode",
+        "Put a node or service into maintenance mode, or take it out",
         _maint,
         (
-            Flag("enable", "Begin maintenance: a critical check keeps it out of health queries and DNS.", "switch"),
-            Flag("disable", "End maintenance.", "switch"),
-            Flag("reason", "Text that says why; shown in the check's notes."),
-            Flag("service", "ID of a service of this agent, in the place of the node."),
+            Flag(
+                "enable",
+                "Enable maintenance mode: a critical check removes the target from health queries and DNS.",
+                "switch",
+            ),
+            Flag("disable", "Disable maintenance mode.", "switch"),
+            Flag("reason", "Reason for the maintenance, shown in the check's notes."),
+            Flag("service", "ID of a service on this agent. Default: the whole node."),
+            FORMAT,
         ),
         reach="agent",
-        text="Without flags it shows what is under maintenance. It outlives a restart of the agent.",
+        text="Without flags, lists what is in maintenance mode. The mode survives a restart of the agent.",
         takes=0,
+        example="rostra maint -enable -service=web -reason='kernel upgrade'\nrostra maint -disable -service=web",
     )
 }

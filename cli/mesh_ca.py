@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, columns, note, say, tabbed_json
+from rostra.cli.rotation_progress import RotationProgress
 from rostra.runtime.inputs import read_json, read_pem
 
 _STATUS = path("connect", "ca", "status")
 _NAMED_MAX = 8
 _STEPS = {
     "": "No rotation is under way.",
-    "distributing": "The new root is handed out. It signs once all trust it.",
-    "paused": "The new root is handed out, and the rotation is paused: rostra connect ca rotate -resume",
-    "renewing": "The active root signs. Leaves of a former one are being replaced.",
-    "retiring": "The active root signs, and nobody is waited for. A former root goes with its last leaf.",
+    "distributing": "Distributing the new root. It starts signing once every node trusts it.",
+    "paused": "The rotation is paused before the new root signs. Resume it with: rostra connect ca rotate -resume",
+    "renewing": "The active root is signing. Replacing the leaf certificates of the previous root.",
+    "retiring": "Rotation complete.",
 }
-_BEGUN = "A rotation to the new root has begun, and goes on by itself: rostra connect ca status"
+_BEGUN = "A rotation to the new root has started and continues in the background: see rostra connect ca status"
 _OTHER_STEPS = ("pause", "resume", "rollback", "finish")
 
 
@@ -40,18 +40,18 @@ def _set_config(call: Call) -> None:
 
 
 def _csr(call: Call) -> None:
-    with failing("Error making the request"):
+    with failing("Error creating the signing request"):
         say(block(call.client.decoded(call.client.put(path("connect", "ca", "csr")))["CSR"].strip()))
 
 
 def _import(call: Call) -> None:
     if not call.args:
-        raise UsageError("name the files with the certificates: the intermediate first, the root last")
+        raise UsageError("give the certificate files: the intermediate first, the root last")
     chain = "\n".join(map(read_pem, call.args))
     if "PRIVATE KEY" in chain:
-        raise Failed("there is a private key in these files; it stays with you: give certificates only")
+        raise Failed("these files contain a private key, which must stay with you: give only certificates")
     with failing("Error importing the chain"):
-        say(_BEGUN if _change(call, "chain", {"Chain": chain}) else "The new intermediate signs.")
+        say(_BEGUN if _change(call, "chain", {"Chain": chain}) else "The new intermediate certificate is now signing.")
 
 
 def _status(call: Call) -> int:
@@ -64,37 +64,61 @@ def _status(call: Call) -> int:
 def _rotate(call: Call) -> int:
     step, *more = [name for name in ("plan", *_OTHER_STEPS) if call[name]] or ["begin"]
     if more:
-        raise UsageError(f"-{step} and -{more[0]} exclude each other")
+        raise UsageError(f"-{step} and -{more[0]} cannot be combined")
     if step == "plan":
-        _say_status(_look(call))
+        _say_plan(_look(call))
         return 0
     with failing("Error rotating the root"):
         has_begun = _change(call, "rotation", step=step)
     if step == "begin" and not has_begun:
-        say("The provider's root is the same as before. A new intermediate signs.")
-        say("The former one is good until it ends. After a theft, make a new root at the provider and repeat this.")
+        say("The provider's root is the same as before. A new intermediate certificate is now signing.")
+        say(
+            "The previous intermediate stays valid until it expires. If it was compromised, create a new root"
+            " at the provider and rotate again."
+        )
     elif call["detach"] or step not in ("begin", "resume"):
-        say(_STEPS[_look(call)["Step"]])
+        say(_step_of(_look(call)))
     else:
         return _follow(call)
     return 0
 
 
 def _follow(call: Call) -> int:
-    """Names those who stay behind for three looks: agents report once a second."""
-    step, named = None, None
-    behind: deque[Any] = deque(maxlen=3)
-    for found in call.client.again_and_again(_STATUS, "The rotation goes on: rostra connect ca status"):
-        behind.append(found["Stragglers"])
-        if found["Step"] != step:
-            step = found["Step"]
-            say(_STEPS[step])
-        elif behind.count(behind[-1]) == behind.maxlen and behind[-1] != named:
-            named = behind[-1]
-            _say_stragglers(found)
-        if step not in ("distributing", "renewing"):
+    """Wait for the rotation. Return 2 if it was paused or cancelled meanwhile."""
+    shown = RotationProgress("agents and proxies")
+    for found in call.client.again_and_again(_STATUS, "The rotation continues: see rostra connect ca status"):
+        if found["Step"] not in ("distributing", "renewing"):
             break
-    return 0 if step == "retiring" else 2
+        if shown.poll(_step_of(found), len(found["Stragglers"]) + found["More"]):
+            shown.print_once(f"Waiting for {_straggler(one)}" for one in found["Stragglers"])
+            shown.print_once(_how_to_skip(found))
+    say(_step_of(found))
+    return 0 if found["Step"] == "retiring" else 2
+
+
+def _step_of(found: dict[str, Any]) -> str:
+    ends = [root["TrustedUntil"] for root in found["Roots"] if root["Role"] == "former"]
+    if found["Step"] == "retiring" and ends:
+        return f"{_STEPS['retiring']} The old root stays trusted until {max(ends)}."
+    return _STEPS[found["Step"]]
+
+
+def _say_plan(found: dict[str, Any]) -> None:
+    if found["Step"] not in ("", "retiring"):
+        say(f"A rotation is already under way. {_step_of(found)}")
+        _say_stragglers(found)
+        return
+    active = next(root["ID"][:11] for root in found["Roots"] if root["Role"] == "active")
+    source = "Create a new root" if found["MakesRoots"] else "Take the new root, which you must supply first,"
+    say(
+        "A rotation would:",
+        f"  1. {source} to replace {active} (provider: {found['Provider']}).",
+        f"  2. Distribute it to {sum(bundle['Count'] for bundle in found['Bundles'])} node(s) and their proxies.",
+        "  3. Sign with it once they all trust it, and replace the leaf certificates.",
+        "  4. Keep trusting the old root until its last leaf certificate expires.",
+    )
+    _say_stragglers(found)
+    say("Nothing was changed.")
 
 
 def _say_status(found: dict[str, Any]) -> None:
@@ -118,7 +142,7 @@ def _say_status(found: dict[str, Any]) -> None:
         )
         for one in found["Bundles"]
     ]
-    say("", columns([("Bundle", "Count", "Nodes"), *bundles]), "", _STEPS[found["Step"]])
+    say("", columns([("Bundle", "Count", "Nodes"), *bundles]), "", _step_of(found))
     _say_stragglers(found)
 
 
@@ -127,16 +151,25 @@ def _say_stragglers(found: dict[str, Any]) -> None:
         return
     say(
         {"": "A rotation would wait for:", "retiring": "-finish would be refused for:"}.get(
-            found["Step"], "It waits for:"
+            found["Step"], "Waiting for:"
         )
     )
-    for one in found["Stragglers"]:
-        say(f"  {one['Node']}: {one['Holder'] or 'its agent'} {one['Why']}")
+    say(*(f"  {_straggler(one)}" for one in found["Stragglers"]))
     if found["More"]:
         say(f"  and {found['More']} more")
-    if found["Step"] == "distributing":
-        fate = "It still takes new leaves" if found["CrossSigned"] else "It is cut off until it has the new root"
-        say(f"To go on without a node: rostra connect ca rotate -resume -force=NODE. {fate}.")
+    for line in _how_to_skip(found):
+        say(line)
+
+
+def _straggler(one: dict[str, str]) -> str:
+    return f"{one['Node']}: {one['Holder'] or 'its agent'} {one['Why']}"
+
+
+def _how_to_skip(found: dict[str, Any]) -> list[str]:
+    if found["Step"] != "distributing":
+        return []
+    fate = "still accepts new leaf certificates" if found["CrossSigned"] else "is cut off until it has the new root"
+    return [f"To continue without a node: rostra connect ca rotate -resume -force=NODE. That node {fate}."]
 
 
 def _look(call: Call) -> Any:
@@ -153,38 +186,60 @@ def _change(call: Call, what: str, body: Any = None, **query: str) -> bool:
 
 
 def _command(usage: str, summary: str, run: Any, *flags: Flag, text: str = "", takes: int | None = 0) -> Command:
-    return Command(f"connect ca {usage}", summary, run, flags, "server", text, takes)
+    example = "\n".join(f"rostra connect ca {line}" for line in _EXAMPLES[usage.split()[0]])
+    return Command(f"connect ca {usage}", summary, run, flags, "server", text, takes, example=example)
 
 
-_FORCE = Flag("force", "Do not wait for this node, though it may be cut off. Can be repeated.", "texts")
+_EXAMPLES = {
+    "get-config": ["get-config > ca.json"],
+    "set-config": ["set-config -config-file=ca.json"],
+    "status": ["status"],
+    "rotate": ["rotate -plan", "rotate"],
+    "csr": ["csr > intermediate.csr"],
+    "import": ["import intermediate.pem root.pem"],
+}
+_FORCE = Flag("force", "Do not wait for this node, even if that cuts it off from the mesh.", "texts")
 COMMANDS = {
-    "ca get-config": _command("get-config [options]", "Display the configuration of the CA", _get_config),
+    "ca get-config": _command(
+        "get-config [options]", "Show the configuration of the mesh CA", _get_config, ALWAYS_JSON
+    ),
     "ca set-config": _command(
         "set-config -config-file FILE [options]",
-        "Replace the configuration of the CA",
+        "Replace the configuration of the mesh CA",
         _set_config,
-        Flag("config-file", "JSON, as get-config prints it; - is standard input."),
-        Flag("force-without-cross-signing", "Without effect: nodes are forced by name.", "switch"),
+        Flag("config-file", "JSON file in the format that get-config prints, or - for stdin. Required."),
+        Flag("force-without-cross-signing", "Accepted for compatibility; has no effect. Use -force=NODE.", "switch"),
         _FORCE,
     ),
     "ca status": _command(
-        "status [options]", "Display the roots, and who holds them", _status, FORMAT, text="Exit status 2: an alarm."
+        "status [options]",
+        "Show the roots of the mesh CA, and which nodes trust them",
+        _status,
+        FORMAT,
+        text="Exit status 2: the CA's health is warning or critical.",
     ),
     "ca rotate": _command(
         "rotate [options]",
-        "Change to a new root once all trust it",
+        "Rotate the root of the mesh CA without interrupting traffic",
         _rotate,
-        Flag("plan", "Only show who holds which bundle, and for whom a rotation would wait.", "switch"),
-        Flag("detach", "Do not wait. It goes on by itself in any case.", "switch"),
-        Flag("pause", "Keep the new root from signing.", "switch"),
-        Flag("resume", "Go on, also without the nodes of -force.", "switch"),
-        Flag("rollback", "Give the new root up. Where it signs already, the former one does again.", "switch"),
-        Flag("finish", "Stop trusting former roots now, as after a theft of their key.", "switch"),
+        Flag("plan", "Show what a rotation would do and which nodes it would wait for. Changes nothing.", "switch"),
+        Flag("detach", "Do not wait. The rotation continues in the background.", "switch"),
+        Flag("pause", "Pause the rotation before the new root starts signing.", "switch"),
+        Flag("resume", "Resume the rotation, without waiting for the nodes given with -force.", "switch"),
+        Flag("rollback", "Abandon the new root. If it is already signing, the previous root signs again.", "switch"),
+        Flag("finish", "Stop trusting previous roots now, for example after their key was compromised.", "switch"),
         _FORCE,
-        text="It waits until all built-in proxies have new leaves. Exit status 2: somebody has paused or ended it.",
+        text="Waits until all built-in proxies have new leaf certificates, and names those that are still"
+        " behind after about 15 seconds. Exit status 2: the rotation was paused or cancelled meanwhile.",
     ),
-    "ca csr": _command("csr [options]", "Print a request for an intermediate, for your own root to sign", _csr),
+    "ca csr": _command(
+        "csr [options]", "Print a signing request for an intermediate, to be signed by your own root", _csr
+    ),
     "ca import": _command(
-        "import [options] FILE...", "Take that intermediate, and the chain up to its root", _import, _FORCE, takes=None
+        "import [options] FILE...",
+        "Import the signed intermediate and its chain up to the root",
+        _import,
+        _FORCE,
+        takes=None,
     ),
 }

@@ -89,11 +89,13 @@ def _go_over(
             raise
         return Pass(0, 0, {}, [])
     here = resource.listed(resource.target)
+    done = 0
     written, differ, names = 0, dict[str, str](), iter(sorted(there))
     while batch := list(islice(names, resource.batch)):
         if time.monotonic() > until:
-            raise Failed("not done in the time of -within; run it again: it goes on where it ended")
-        progress(f"{resource.name}: {batch[0][:60]}")
+            raise Failed("the time limit of -within was reached; run the command again to resume")
+        progress(f"{done} of {len(there)} {resource.name}")
+        done += len(batch)
         wanted = resource.load(resource.source, {name: there[name] for name in batch})
         present = resource.load(resource.target, {name: here[name] for name in batch if name in here})
         other = {}
@@ -131,12 +133,12 @@ def _why_kept(resource: Resource, gone: dict[str, Any], copied: dict[str, str], 
         return dict.fromkeys(gone, "was deleted in Consul, and is still here")
     if gone and may_miss(resource.source):
         return dict.fromkeys(
-            gone, "was deleted in Consul, or its token may not see it: give one with global-management"
+            gone, "was deleted in Consul, or the Consul token cannot read it: use a token with global-management"
         )
     if not resource.can_prune:
         return {}  # a right that was taken back goes, whatever happened to it here
     return {
-        name: "was deleted in Consul, and has changed here: delete it here, or write it there"
+        name: "was deleted in Consul, but has changed here: delete it here, or recreate it in Consul"
         for name, there in gone.items()
         if digest(resource.load(resource.target, {name: there}).get(name)) != copied[name]
     }
@@ -180,6 +182,8 @@ def _agent(call: Call) -> None:
         say(as_json(taken.definitions, 2))
         return
     is_new = write(call["out"], taken.definitions, is_preview=call["preview"])
+    if call.said_as_json({"File": call["out"], "Changed": is_new, "Services": len(taken.definitions["services"])}):
+        return
     done = "Unchanged" if not is_new else "It would be written" if call["preview"] else "Written"
     of = "a server" if taken.is_server else "a client"
     say(f"{done}: {call['out']} ({len(taken.definitions['services'])} services of {of})")
@@ -209,7 +213,7 @@ def _check(call: Call) -> int:
 def _source(call: Call) -> Client:
     """Of the environment nothing counts for it: that is about this cluster, and so are its secrets."""
     if not call["from"]:
-        raise Failed("-from is missing: the address of an agent of Consul, such as http://127.0.0.1:8500")
+        raise Failed("-from is missing: give the address of a Consul agent, such as http://127.0.0.1:8500")
     tls = {name: call[f"from-{flag}"] or "" for name, flag in _TLS.items()}
     token = read_token_file(call["from-token-file"]) if call["from-token-file"] else ""
     tls |= {"ca_path": "", "server_name": "", "verify": ""}
@@ -219,56 +223,66 @@ def _source(call: Call) -> Client:
 
 _TLS = {"ca_file": "ca-file", "cert": "client-cert", "key": "client-key"}
 _FROM = (
-    Flag("from", "Address of an agent of Consul: host:port, http://…, https://… or unix://PATH."),
-    Flag("from-token-file", "File that holds a token of Consul."),
-    Flag("from-ca-file", "CA certificates to trust for Consul's https."),
-    Flag("from-client-cert", "Client certificate for Consul's https."),
-    Flag("from-client-key", "Key of that certificate."),
+    Flag("from", "Address of a Consul agent: HOST:PORT, http://HOST:PORT, https://HOST:PORT or unix://PATH. Required."),
+    Flag("from-token-file", "File that holds a Consul ACL token."),
+    Flag("from-ca-file", "File of CA certificates to trust for Consul's HTTPS API."),
+    Flag("from-client-cert", "Client certificate file for Consul's HTTPS API."),
+    Flag("from-client-key", "Private key file of that certificate."),
 )
 
 COMMANDS = {
     "check": Command(
         "migrate check [options] FILE_OR_DIRECTORY...",
-        "Says, key by key, what Rostra does with a Consul agent's configuration",
+        "Show how Rostra treats each key of a Consul agent's configuration",
         _check,
-        (Flag("config-format", "Format of all files, whatever their names end in.", values=("hcl", "json")), FORMAT),
-        text="""
-Give all files of one agent, on its own host: addresses and certificate files are checked too. No agent is asked.
-Exit status: 0 nothing needs a change, 2 a key is refused or unsupported, 1 a file cannot be read.""",
+        (Flag("config-format", "Format of all files, regardless of their extension.", values=("hcl", "json")), FORMAT),
+        text="Give all files of one agent, and run this on its host: addresses and certificate files are"
+        " checked too. Needs no running agent. Exit status: 0 nothing needs a change, 2 a key is refused"
+        " or unsupported, 1 a file cannot be read.",
+        example="rostra migrate check /etc/consul.d",
     ),
     "cluster": Command(
         "migrate cluster -from=ADDRESS [options]",
-        "Copies ACLs, auth methods, keys, external nodes, entries, intentions and queries from Consul",
+        "Copy ACLs, keys, external nodes, configuration entries, intentions and queries from Consul",
         _cluster,
         (
             *_FROM,
-            Flag("preview", "Change nothing, and say what differs.", "switch"),
+            Flag("preview", "Show the differences without changing anything.", "switch"),
             Flag("prune", "Delete what Consul does not have, except ACL objects and JWT requirements.", "switch"),
-            Flag("record", "File that remembers what was copied: deletions follow, and changes made here stay."),
-            Flag("within", "End after this time, in good order. Default: 1h.", "duration", 3600.0),
+            Flag(
+                "record",
+                "File that records what was copied. With it, deletions in Consul are copied, and changes made in"
+                " Rostra are kept.",
+            ),
+            Flag("within", "Stop cleanly after this time.", "duration", 3600.0),
             FORMAT,
         ),
         reach="agent",
         takes=0,
-        text="""
-Both go on running. It writes what differs, so it may be run again at any time: while
-clients of Consul still write, and a last time before they come over.
-Exit status: 0 both have the same, 2 something differs, 1 it did not work.""",
+        text="Both clusters keep running. Only differences are written, so you can repeat the command while"
+        " Consul's clients are still writing. Run it a last time before you move them. Exit status: 0"
+        " both have the same data, 2 something differs, 1 error.",
+        example="rostra migrate cluster -from=10.0.0.5:8500 -from-token-file=consul.token -preview",
     ),
     "agent": Command(
         "migrate agent -from=ADDRESS [options]",
-        "Writes the services and checks of this host's Consul agent into a file for ours",
+        "Convert the services and checks of this host's Consul agent to a Rostra configuration file",
         _agent,
         (
             *_FROM,
-            Flag("out", "File in the agent's -config-dir. It is written where it differs. Default: print it."),
-            Flag("preview", "Write nothing, and say whether it would.", "switch"),
-            Flag("take-over", "Consul's agent ends now: ours runs all checks, and services report to it.", "switch"),
+            Flag("out", "File in the agent's -config-dir. It is written only if its content differs. Default: stdout."),
+            Flag("preview", "Report whether the file would change, without writing it.", "switch"),
+            Flag(
+                "take-over",
+                "Use when Consul's agent is about to stop: Rostra's agent runs all checks, and services report to it.",
+                "switch",
+            ),
+            FORMAT,
         ),
         takes=0,
-        text="""
-Run it on the agent's own host as root: Consul keeps in its data directory how checks are run.
-What only Consul's agent can know before -take-over, such as the checks with a TTL, ours asks of it.
-Then let the agent read its configuration: systemctl reload rostra.""",
+        text="Run this as root on the agent's host, because check definitions are read from Consul's data"
+        " directory. Until -take-over, Rostra's agent asks Consul's agent for the results that only it"
+        " has, such as those of TTL checks. Afterwards reload Rostra's agent: systemctl reload rostra.",
+        example="rostra migrate agent -from=127.0.0.1:8500 -out=/etc/rostra.d/from-consul.json",
     ),
 }

@@ -38,4 +38,4 @@ def advice(source: Client, target: Client) -> list[str]:
     wanted, present = closest_to(source), closest_to(target)
     if None in (wanted, present) or wanted == present:
         return []
-    return [f'To answer as this Consul does, agents need consul_api = "{wanted}"; this one has "{present}".']
+    return [(f'To respond like this Consul version, agents need consul_api = "{wanted}"; this agent has "{present}".')]

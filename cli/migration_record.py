@@ -30,7 +30,9 @@ class Record:
             if found and found["sides"] == sides:
                 self.of.update({resource: dict(digests) for resource, digests in found["copied"].items()})
         except (OSError, ValueError, LookupError, TypeError, AttributeError) as e:
-            raise Failed(f"-record: {file} cannot be read ({e}): without it, Consul's side counts in all") from None
+            raise Failed(
+                f"-record: {file} cannot be read ({e}); without a record, Consul's data overwrites every difference"
+            ) from None
 
     def save(self) -> None:
         from rostra.runtime.files import write_if_changed

@@ -42,7 +42,7 @@ class Lock:
     def take(self, rows: list[dict[str, Any]]) -> bool | None:
         """Whether it is ours now; None where others hold it. False: try again after `again_s`. Raises Failed."""
         if rows and rows[0]["Flags"] != LOCK_FLAGS:
-            raise Failed(f"{self.key} is there and no lock; a semaphore needs its -n")
+            raise Failed(f"{self.key} exists and is not a lock; for a semaphore, give -n")
         if rows and rows[0].get("Session"):
             return None
         return _put(self.client, self.key, b"", acquire=self.session.id, flags=LOCK_FLAGS)
@@ -99,7 +99,7 @@ class Semaphore:
             return set()
         said = holders_in(lock)
         if said is None:
-            raise Failed(f"{self.key} is there and no semaphore; a lock has no -n")
+            raise Failed(f"{self.key} exists and is not a semaphore; for a lock, omit -n")
         if said["Limit"] != self.limit:
             raise Failed(f"semaphore limit conflict (lock: {said['Limit']}, local: {self.limit})")
         return set(said["Holders"]) & _sessions(rows)

@@ -60,8 +60,8 @@ def _list_peers(call: Call) -> None:
         name = server["Node"]
         which = name if names.count(name) == 1 else f"-id={server['ID']}"
         step = server.get("Problem") or f"rostra operator raft add-peer {which}"
-        heard = f", heard {server['LastHeard']} ago" if server.get("LastHeard") else ""
-        note(f"{name} ({server['Address']}, id {server['ID']}{heard}) waits to be let in: {step}")
+        heard = f", last seen {server['LastHeard']} ago" if server.get("LastHeard") else ""
+        note(f"{name} ({server['Address']}, id {server['ID']}{heard}) is waiting to be admitted: {step}")
 
 
 def _state_of(server: dict[str, Any]) -> str:
@@ -74,7 +74,7 @@ def _state_of(server: dict[str, Any]) -> str:
 def _remove_peer(call: Call) -> None:
     address, server_id = call["address"], call["id"]
     if call.args and (address or server_id):
-        raise Failed("Error removing peer: give a name, an -id or an -address, and only one of them")
+        raise Failed("Error removing peer: give exactly one of a name, -id and -address")
     server_id = server_id or "".join(call.args)  # agents take a name for an id
     with failing("Error removing peer"):
         if not address and not server_id:
@@ -90,13 +90,13 @@ def _remove_peer(call: Call) -> None:
 
 def _add_peer(call: Call) -> None:
     if len(call.args) + bool(call["id"]) != 1:
-        raise Failed("Error adding peer: the name of one waiting server, or its -id, must be given")
+        raise Failed("Error adding peer: give the name of one waiting server, or its -id")
     query = {"id": call["id"]} if call["id"] else {"name": call.args[0]}
     with failing("Error adding peer"):
         server = call.client.post(_PEER, query)
     say(f"Added {server['Node']} ({server['Address']}) as {server['Suffrage']}")
     if server["Suffrage"] == "learner":
-        note("It gets a vote once it has caught up and been stable for autopilot's ServerStabilizationTime.")
+        note("It becomes a voter once it has caught up and been stable for autopilot's ServerStabilizationTime.")
 
 
 def _transfer_leader(call: Call) -> None:
@@ -134,15 +134,17 @@ def _shown(value: Any) -> str:
 
 #: `min-quorum` is `MinQuorum` in the API.
 _SETTINGS = (
-    Flag("cleanup-dead-servers", "Remove failed servers when others keep the majority.", "choice"),
-    Flag("last-contact-threshold", 'A server not heard for longer is not healthy, such as "200ms".'),
-    Flag("max-trailing-logs", "A server that is more log entries behind is not healthy.", "whole"),
-    Flag("min-quorum", "Never clean up below this many voting servers.", "whole"),
-    Flag("server-stabilization-time", 'How long a new server must be healthy to get a vote, such as "10s".'),
-    Flag("auto-admit-servers", "Let in new servers that hold the cluster secret, unasked.", "choice"),
-    Flag("redundancy-zone-tag", "Of Consul Enterprise."),
-    Flag("disable-upgrade-migration", "Of Consul Enterprise.", "choice"),
-    Flag("upgrade-version-tag", "Of Consul Enterprise."),
+    Flag("cleanup-dead-servers", "Remove failed servers, as long as the others keep a quorum.", "choice"),
+    Flag(
+        "last-contact-threshold", 'Longest time without contact with the leader for a healthy server, such as "200ms".'
+    ),
+    Flag("max-trailing-logs", "Most Raft log entries that a healthy server may lag behind.", "whole"),
+    Flag("min-quorum", "Do not remove failed servers if fewer voters than this would remain.", "whole"),
+    Flag("server-stabilization-time", 'How long a new server must be healthy before it votes, such as "10s".'),
+    Flag("auto-admit-servers", "Automatically admit new servers that hold the cluster secret.", "choice"),
+    Flag("redundancy-zone-tag", "Consul Enterprise setting; has no effect."),
+    Flag("disable-upgrade-migration", "Consul Enterprise setting; has no effect.", "choice"),
+    Flag("upgrade-version-tag", "Consul Enterprise setting; has no effect."),
 )
 
 
@@ -164,7 +166,7 @@ def _state(call: Call) -> None:
     try:
         state = call.client.get(_STATE)
     except ApiError as e:
-        hint = "; Consul has it from 1.9 on" if e.code == 404 else ""
+        hint = "; Consul supports this from version 1.9" if e.code == 404 else ""
         raise Failed(f"Error querying Autopilot state: {e}{hint}") from e
     except Failed as e:
         raise Failed(f"Error querying Autopilot state: {e}") from e
@@ -219,7 +221,7 @@ def _list_features(call: Call) -> None:
     for row in found["Features"]:
         rows.append([row["Name"], str(row["Level"]), _shown(row["InForce"]), row["Reason"] or "-"])
     say(columns(rows))
-    note(f"Level {found['Level']} is in force, {found['Wanted']} is wanted.")
+    note(f"Feature level {found['Level']} is in force; the target is {found['Wanted']}.")
 
 
 # -- usage -------------------------------------------------------------------------------------------------------------
@@ -227,10 +229,10 @@ def _list_features(call: Call) -> None:
 
 def _revoke(call: Call) -> None:
     if not call.args:
-        raise Failed("Which node? rostra operator node revoke NODE")
+        raise Failed("Missing NODE argument: rostra operator node revoke NODE")
     with failing("Error revoking the node"):
         call.client.put(path("operator", "node", call.args[0], "revoke"))
-    say(f"{call.args[0]} is cut off, and its key is let in no more.")
+    say(f"{call.args[0]} is disconnected, and its key is revoked.")
 
 
 def _list_revoked(call: Call) -> None:
@@ -242,16 +244,22 @@ def _list_revoked(call: Call) -> None:
 
 def _restore(call: Call) -> None:
     if not call.args:
-        raise Failed("Which key? rostra operator node list-revoked shows them")
+        raise Failed("Missing KEY argument; `rostra operator node list-revoked` lists the revoked keys")
     with failing("Error restoring the key"):
         answer = call.client.put(path("operator", "revoked-key", call.args[0]), method="DELETE")
-    say("It may come back." if answer.body.strip() == b"true" else "That key is not revoked.")
+    say(
+        "The key is restored: its node may join again."
+        if answer.body.strip() == b"true"
+        else "That key is not revoked."
+    )
 
 
 def _instances(call: Call) -> None:
     is_everywhere = call["all-datacenters"]
     with failing("Error fetching usage information"):
         answer = call.client.get(path("operator", "usage"), {"global": "1"} if is_everywhere else None)
+    if call.said_as_json(answer["Usage"]):
+        return
     found = sorted(answer["Usage"].items())
     say(f"Billable Service Instances Total: {sum(usage['BillableServiceInstances'] for _, usage in found)}")
     for datacenter, usage in found:
@@ -278,12 +286,13 @@ COMMANDS = {
     **guard.COMMANDS,
     "raft list-peers": Command(
         "operator raft list-peers [options]",
-        "Display the servers, and those that wait to be let in",
+        "List the Raft peers, and the servers that are waiting to be admitted",
         _list_peers,
         (FORMAT, Flag("detailed", "Also show each server's Raft index, and how far it trails the leader.", "switch")),
         reach="server",
         takes=0,
-        text="With -stale any server answers, also where there is no leader.",
+        text="With -stale, any server responds, even if the cluster has no leader.",
+        example="rostra operator raft list-peers -detailed",
     ),
     "raft remove-peer": Command(
         "operator raft remove-peer [options] [NAME]",
@@ -295,34 +304,37 @@ COMMANDS = {
         ),
         reach="server",
         takes=1,
-        text="The others refuse it from then on, alive or not, until it is let in again.",
+        text="The other servers then refuse it, even if it is running, until it is admitted again.",
+        example="rostra operator raft remove-peer s3",
     ),
     "raft add-peer": Command(
         "operator raft add-peer [options] NAME",
-        "Let a server in that waits for it",
+        "Admit a server that is waiting to join",
         _add_peer,
-        (Flag("id", "ID of the waiting server, where two have its name."),),
+        (Flag("id", "ID of the waiting server, if two have the same name."),),
         reach="server",
         takes=1,
-        text="""
-It becomes a learner and gets every secret of the cluster: be sure that it is yours.
-Only the agents of servers' hosts take this command.""",
+        text="The server joins as a learner and receives all cluster secrets, so make sure that it is yours."
+        " Only an agent on a server's host accepts this command.",
+        example="rostra operator raft add-peer s4",
     ),
     "raft transfer-leader": Command(
         "operator raft transfer-leader [options]",
         "Make another server the leader",
         _transfer_leader,
-        (Flag("id", "ID or name of the server to lead; default: the one that has the most of the log."),),
+        (Flag("id", "ID or name of the new leader. Default: the server with the most complete Raft log."),),
         reach="server",
         takes=0,
+        example="rostra operator raft transfer-leader -id=s2",
     ),
     "autopilot get-config": Command(
         "operator autopilot get-config [options]",
-        "Display autopilot's configuration",
+        "Show autopilot's configuration",
         _get_config,
         (FORMAT,),
         reach="server",
         takes=0,
+        example="rostra operator autopilot get-config",
     ),
     "autopilot set-config": Command(
         "operator autopilot set-config [options]",
@@ -331,54 +343,67 @@ Only the agents of servers' hosts take this command.""",
         _SETTINGS,
         reach="server",
         takes=0,
-        text="Settings that are not given stay as they are.",
+        text="Settings that you omit keep their values.",
+        example="rostra operator autopilot set-config -min-quorum=3",
     ),
     "autopilot state": Command(
         "operator autopilot state [options]",
-        "Display how autopilot judges the servers",
+        "Show the servers' health as autopilot sees it",
         _state,
         (FORMAT,),
         reach="server",
         takes=0,
+        example="rostra operator autopilot state",
     ),
     "feature list": Command(
         "operator feature list [options]",
-        "Display what older servers keep from being used",
+        "List the features, and which of them older servers block",
         _list_features,
         (FORMAT,),
         reach="server",
         takes=0,
-        text="A feature is in force when every server of the cluster knows it.",
+        text="A feature is enabled once every server of the cluster supports it.",
+        example="rostra operator feature list",
     ),
     "node revoke": Command(
         "operator node revoke NODE",
-        "Cut a node off at once, and never let its key in again",
+        "Disconnect a node immediately and revoke its key",
         _revoke,
         reach="agent",
         takes=1,
-        text="For a host that was taken over or stolen. A server has to be removed first (raft remove-peer).",
+        text="Use this for a compromised or stolen host. Remove a server first with `rostra operator raft"
+        " remove-peer`.",
+        example="rostra operator node revoke web-3",
     ),
     "node list-revoked": Command(
         "operator node list-revoked",
-        "Display the keys that are let in no more",
+        "List the revoked node keys",
         _list_revoked,
         (FORMAT,),
         reach="agent",
         takes=0,
+        example="rostra operator node list-revoked",
     ),
     "node restore": Command(
-        "operator node restore KEY", "Let a node in again, by the hash of its key", _restore, reach="agent", takes=1
+        "operator node restore KEY",
+        "Restore a revoked node key, given by its hash",
+        _restore,
+        reach="agent",
+        takes=1,
+        example='rostra operator node restore "$KEY_HASH"',
     ),
     "usage instances": Command(
         "operator usage instances [options]",
-        "Display how many services, instances and nodes there are",
+        "Count services, service instances and nodes",
         _instances,
         (
-            Flag("all-datacenters", "Of all datacenters.", "switch"),
-            Flag("billable", "Only services that are no part of the mesh itself.", "switch"),
-            Flag("connect", "Only parts of the mesh.", "switch"),
+            Flag("all-datacenters", "Count in all datacenters.", "switch"),
+            Flag("billable", "Count only ordinary services, not proxies and gateways.", "switch"),
+            Flag("connect", "Count only mesh instances, such as proxies and gateways.", "switch"),
+            FORMAT,
         ),
         reach="server",
         takes=0,
+        example="rostra operator usage instances -billable",
     ),
 }

@@ -7,7 +7,7 @@ from typing import Any
 
 from rostra.cli.api import path
 from rostra.cli.arguments import json_argument
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, note, say, tabbed_json
 from rostra.runtime.inputs import InputError
@@ -16,6 +16,8 @@ from rostra.runtime.inputs import InputError
 def _list(call: Call) -> None:
     with failing("Error listing prepared queries"):
         queries = call.client.get(path("query"))
+    if call.said_as_json(queries):
+        return
     if not queries:
         note("There are no prepared queries.")
         return
@@ -27,14 +29,14 @@ def _list(call: Call) -> None:
 
 def _set(call: Call) -> None:
     if not call.args:
-        raise Failed("Error setting prepared query: give its JSON, as @FILE, - for stdin, or itself")
+        raise Failed("Error setting prepared query: give its JSON inline, as @FILE, or as - for stdin")
     with failing("Error setting prepared query"):
         try:
             query = json_argument(call.args[0])
         except InputError as e:
-            raise Failed(f"it is no JSON: {e}") from None
+            raise Failed(f"invalid JSON: {e}") from None
         if not isinstance(query, dict):
-            raise Failed("it must be a JSON object, as /v1/query takes it")
+            raise Failed("it must be a JSON object in the format of /v1/query")
         old = _named(call, str(query.get("Name", "")))
         if old is None:
             query["ID"] = json.loads(call.client.put(path("query"), query, method="POST").body)["ID"]
@@ -61,8 +63,10 @@ def _execute(call: Call) -> None:
     with failing("Error executing prepared query"):
         query = {"near": call["near"], "limit": call["limit"]}
         found = call.client.get(path("query", _name(call), "execute"), query)["Nodes"]
+    if call.said_as_json(found):
+        return
     if not found:
-        note("No instance fits.")
+        note("No instances match the query.")
         return
     rows = [["Node", "ID", "Address", "Port", "Tags"]]
     for instance in found:
@@ -74,7 +78,7 @@ def _execute(call: Call) -> None:
 
 def _name(call: Call) -> str:
     if not call.args:
-        raise Failed("give the name or ID of a prepared query; rostra query list has them")
+        raise Failed("give the name or ID of a prepared query; `rostra query list` lists them")
     return call.args[0]
 
 
@@ -87,32 +91,52 @@ def _named(call: Call, name: str) -> dict[str, Any] | None:
 
 
 COMMANDS = {
-    "list": Command("query list [options]", "Lists the prepared queries", _list, reach="server", takes=0),
+    "list": Command(
+        "query list [options]",
+        "List the prepared queries",
+        _list,
+        (FORMAT,),
+        reach="server",
+        takes=0,
+        example="rostra query list",
+    ),
     "set": Command(
         "query set [options] JSON",
-        "Creates a prepared query, or replaces the one of its name",
+        "Create a prepared query, or replace the one with the same name",
         _set,
         reach="server",
-        text="JSON is what /v1/query takes: itself, from a file with @FILE, or from stdin with -.",
+        text="JSON has the format of /v1/query. Give it inline, as @FILE, or as - for stdin.",
         takes=1,
+        example="rostra query set @primary-db.json",
     ),
-    "delete": Command("query delete [options] NAME | ID", "Deletes a prepared query", _delete, reach="server", takes=1),
-    "explain": Command(
-        "query explain [options] NAME",
-        "Shows which query a name finds, with its template filled in",
-        _explain,
+    "delete": Command(
+        "query delete [options] NAME | ID",
+        "Delete a prepared query",
+        _delete,
         reach="server",
         takes=1,
+        example="rostra query delete primary-db",
+    ),
+    "explain": Command(
+        "query explain [options] NAME",
+        "Show which query a name resolves to, with its template filled in",
+        _explain,
+        (ALWAYS_JSON,),
+        reach="server",
+        takes=1,
+        example="rostra query explain primary-db",
     ),
     "execute": Command(
         "query execute [options] NAME | ID",
-        "Lists the instances that a prepared query chooses",
+        "Run a prepared query and list the matching instances",
         _execute,
         (
-            Flag("near", "Sort by round-trip time from this node; _agent is the agent's own."),
-            Flag("limit", "At most so many.", "whole"),
+            Flag("near", "Sort by round-trip time from this node. _agent means the queried agent's node."),
+            Flag("limit", "Maximum number of instances.", "whole"),
+            FORMAT,
         ),
         reach="server",
         takes=1,
+        example="rostra query execute primary-db -limit=1",
     ),
 }

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag, unsupported
+from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import block, joined, note, say
 from rostra.mesh.virtual import OUTBOUND_PORT
@@ -129,7 +129,8 @@ def _run(call: Call) -> None:
     _nft(call, "-f", "-", given=rules)
     if trial_s:
         return say(
-            f"Traffic is redirected for {trial_s}s. Try a new connection; the same command with -confirm keeps it."
+            f"Traffic is redirected for {trial_s}s. Test a new connection, then repeat the command with"
+            " -confirm to keep the rules."
         )
     _keep(call, table, rules)
     return say("Successfully applied traffic redirection rules")
@@ -139,7 +140,7 @@ def _checked(call: Call, outbound: int, inbound: int, service: int) -> Redirect:
     def matching(pattern: str, what: str, texts: list[str]) -> list[str]:
         for text in texts:
             if not re.fullmatch(pattern, text):
-                raise UsageError(f'"{text}" is no {what}')
+                raise UsageError(f'"{text}" is not a valid {what}')
         return [text.replace(":", "-") if text[0].isdigit() else f'"{text}"' for text in texts]
 
     users = (
@@ -149,7 +150,7 @@ def _checked(call: Call, outbound: int, inbound: int, service: int) -> Redirect:
     ports = (matching(r"[0-9]+([:-][0-9]+)?", "port", call[f"exclude-{way}-port"]) for way in ("inbound", "outbound"))
     for text in (str(outbound), str(inbound), *call["exclude-inbound-port"], *call["exclude-outbound-port"]):
         if (ends := [1, *map(int, re.findall("[0-9]{1,9}", text)), 65535]) != sorted(ends):
-            raise UsageError(f'"{text}" is no port from 1 to 65535, and no range of them')
+            raise UsageError(f'"{text}" is not a port from 1 to 65535, or a range of ports')
     try:
         networks = [str(ip_network(text.partition("%")[0], strict=False)) for text in call["exclude-outbound-cidr"]]
         return Redirect._make((int(outbound), int(inbound), int(service), *users, *ports, networks))
@@ -158,18 +159,24 @@ def _checked(call: Call, outbound: int, inbound: int, service: int) -> Redirect:
 
 
 def _status(call: Call, table: str) -> None:
-    if f"table inet {table}\n" not in _nft(call, "list", "tables"):
-        return say("Nothing is redirected")
-    listed = json.loads(_nft(call, "-j", "list", "table", "inet", table))["nftables"]
+    has_table = f"table inet {table}\n" in _nft(call, "list", "tables")
+    listed = json.loads(_nft(call, "-j", "list", "table", "inet", table))["nftables"] if has_table else []
     sets = {one["set"]["name"]: one["set"].get("elem", []) for one in listed if "set" in one}
     is_confirmed = any(one["rule"]["chain"] == "confirmed_output" for one in listed if "rule" in one)
-    if not (sets["trial"] or is_confirmed):
-        return say("Nothing is redirected: it was not confirmed. -undo removes its table")
-    then = "; then the confirmed rules count again" * is_confirmed
-    say(f"Redirected for {sets['trial'][0]['elem']['expires']}s more{then}" if sets["trial"] else "Redirected")
-    plain = sorted((86400 - one["elem"]["expires"], one["elem"]["val"]) for one in sets["plain4"] + sets["plain6"])
+    trial_s = sets["trial"][0]["elem"]["expires"] if sets.get("trial") else None
+    is_redirected = is_confirmed or trial_s is not None
+    seen = [*sets.get("plain4", ()), *sets.get("plain6", ())]
+    plain = sorted((86400 - one["elem"]["expires"], one["elem"]["val"]) for one in seen)
+    callers = [{"Address": address, "SecondsAgo": ago} for ago, address in plain]
+    found = {"Redirected": is_redirected, "Confirmed": is_confirmed, "TrialSeconds": trial_s, "PlainCallers": callers}
+    if call.said_as_json(found):
+        return None
+    if not is_redirected:
+        return say("Nothing is redirected" + ": the rules were not confirmed. -undo removes their table" * has_table)
+    then = "; then the confirmed rules apply again" * is_confirmed
+    say("Redirected" if trial_s is None else f"Redirected for {trial_s}s more{then}")
     lines = [f"{address} connected without the mesh {ago}s ago" for ago, address in plain]
-    return say(joined(lines) or "Nobody has connected without the mesh since the rules were set, or for a day")
+    return say(joined(lines) or "Nobody has connected without the mesh since the rules were set, or in the last day")
 
 
 def _files(call: Call, table: str) -> tuple[Path, Path, Path]:
@@ -181,7 +188,9 @@ def _files(call: Call, table: str) -> tuple[Path, Path, Path]:
 def _keep(call: Call, table: str, rules: str) -> None:
     file, unit, link = _files(call, table)
     if call["netns"] or not unit.parent.is_dir():
-        return note("The rules end with their network namespace, or at the next boot: -dry-run -confirm prints them")
+        return note(
+            "The rules last until their network namespace is deleted or the host reboots; -dry-run -confirm prints them"
+        )
     try:
         file.write_text(rules)
         unit.write_text(_UNIT.format(nft=_program(), rules=file))
@@ -201,7 +210,7 @@ def _undo(call: Call, table: str) -> None:
 
 def _program() -> str:
     if not (found := shutil.which("nft", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))):
-        raise Failed("there is no nft: install the package nftables")
+        raise Failed("nft was not found: install the nftables package")
     return found
 
 
@@ -210,44 +219,53 @@ def _nft(call: Call, *words: str, given: str = "") -> str:
     done = subprocess.run([*inside, _program(), *words], input=given, capture_output=True, text=True, timeout=60)
     if done.returncode:
         first = done.stderr.partition("\n")[0]
-        raise Failed(f"nft refuses, and nothing has changed: {first}" + "; it takes root" * bool(os.geteuid()))
+        raise Failed(f"nft failed, and nothing was changed: {first}" + "; run this as root" * bool(os.geteuid()))
     return done.stdout
 
 
 _FLAGS = (
     Flag(
-        "proxy-id", "The sidecar. The agent is asked for its ports, and only its service's port is redirected inwards."
+        "proxy-id",
+        "ID of the sidecar. Its ports are read from the agent, and only its service's port is redirected inbound.",
     ),
-    Flag("proxy-uid", "The user of Envoy, whose connections are left alone. Required."),
-    Flag("proxy-inbound-port", "Its public listener. Without -proxy-id all ports are redirected there.", "whole"),
-    Flag("proxy-outbound-port", "Its listener for applications. Default: 15001.", "whole"),
-    Flag("uid", "Only the connections of this user speak as the service. Repeatable. Default: of all users.", "texts"),
-    Flag("exclude-uid", "Leave the connections of this user alone. Repeatable.", "texts"),
-    Flag("exclude-inbound-port", "Leave this port, or FROM-TO, alone. Repeatable.", "texts"),
-    Flag("exclude-outbound-port", "Leave connections to this port alone. Repeatable.", "texts"),
-    Flag("exclude-outbound-cidr", "Leave connections to this network alone. Repeatable.", "texts"),
-    Flag("netns", "Path of the network namespace that is meant."),
-    Flag("undo-after", "So long it lasts without -confirm. Default: 60s.", "duration", 60.0),
-    Flag("confirm", "Keep it, also after a boot.", "switch"),
+    Flag("proxy-uid", "User that Envoy runs as. Its connections are not redirected. Required."),
     Flag(
-        "unit-dir", "Where the unit for that is written. Default: /etc/systemd/system.", default="/etc/systemd/system"
+        "proxy-inbound-port",
+        "Port of the proxy's public listener. Without -proxy-id, all inbound ports are redirected to it.",
+        "whole",
     ),
-    Flag("undo", "Remove rules and unit.", "switch"),
-    Flag("status", "Say whether it is in force, and who still connects without the mesh.", "switch"),
-    Flag("dry-run", "Print the rules, and change nothing.", "switch"),
+    Flag("proxy-outbound-port", "Port of the proxy's outbound listener. Default: 15001.", "whole"),
+    Flag(
+        "uid", "Redirect only this user's connections, which get the service's identity. Default: all users.", "texts"
+    ),
+    Flag("exclude-uid", "Do not redirect this user's connections.", "texts"),
+    Flag("exclude-inbound-port", "Do not redirect inbound connections to this port or FROM-TO range.", "texts"),
+    Flag("exclude-outbound-port", "Do not redirect outbound connections to this port.", "texts"),
+    Flag("exclude-outbound-cidr", "Do not redirect outbound connections to this network.", "texts"),
+    Flag("netns", "Path of the network namespace to apply the rules in."),
+    Flag("undo-after", "How long the rules last without -confirm.", "duration", 60.0),
+    Flag("confirm", "Keep the rules permanently, also across reboots.", "switch"),
+    Flag("unit-dir", "Directory for the systemd unit that loads the rules at boot.", default="/etc/systemd/system"),
+    Flag("undo", "Remove the rules and the unit.", "switch"),
+    Flag("status", "Show whether traffic is redirected, and who still connects without the mesh.", "switch"),
+    FORMAT._replace(help="Output format of -status."),
+    Flag("dry-run", "Print the rules without applying them.", "switch"),
     *unsupported("consul-dns-ip consul-dns-port", "DNS is not redirected; use `rostra dns setup`"),
     *unsupported("node-name", "proxies belong to an agent; name that agent with -http-addr"),
     *unsupported("namespace", "there are no namespaces; omit the flag", accepts="default"),
 )
 _TEXT = (
-    f"These ports are left alone: {', '.join(LEFT_ALONE)}. So are connections that are open, and those within the host."
+    f"These ports are not redirected: {', '.join(LEFT_ALONE)}. Neither are open connections, or"
+    " connections within the host."
 )
 COMMAND = Command(
     "connect redirect-traffic [options]",
-    "Sends connections through a transparent proxy",
+    "Redirect this host's connections through a transparent proxy",
     _run,
     _FLAGS,
     "agent",
     _TEXT,
     0,
+    example="rostra connect redirect-traffic -proxy-id=web-sidecar-proxy -proxy-uid=60900\n"
+    "rostra connect redirect-traffic -status",
 )

@@ -14,7 +14,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.entry_files import OWNERSHIP, applied, decoded, read_cluster, read_files, read_snapshot
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import Finding, report
-from rostra.cli.output import note, say
+from rostra.cli.output import note, paint, say
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
 from rostra.mesh.explain import explain_call
 from rostra.mesh.fields import Json
@@ -31,7 +31,7 @@ def _explain(call: Call) -> int:
     if len(call.args) != 2:
         raise Failed("Error: command requires exactly two arguments: src and dst", 2)
     source, destination = call.args
-    with failing("Error explaining", 2):
+    with failing("Error explaining the call", 2):
         keys = [(INTENTIONS, destination), (INTENTIONS, ANY), ("service-defaults", destination), GLOBAL]
         entries = {key_of(one): decoded(one) for key in keys if (one := call.client.find(path("config", *key)))}
         policy = Policy(entries, default_allows(call.client))
@@ -39,7 +39,7 @@ def _explain(call: Call) -> int:
     told = explain_call(policy, source, destination, request)
     allowed = told.pop("Allowed")
     if not call.said_as_json({"Allowed": allowed} | told):
-        say("Allowed" if allowed else "Denied")
+        say(paint("Allowed", "green") if allowed else paint("Denied", "red"))
         for label, value in told.items():
             for i, line in enumerate(value if isinstance(value, list) else [value]):
                 say(f"  {'' if i else label + ':':<11}{line}")
@@ -67,7 +67,7 @@ def _verified(client: Client, token: str, providers: set[str]) -> Iterator[tuple
         provider = decoded(client.get(path("config", "jwt-provider", name)))
         given = provider["JSONWebKeySet"].get("Local", {}).get("JWKS")
         if not given:
-            note(f"Warning: the keys of {name} are not in its entry, so the signature is taken on trust")
+            note(f"Warning: the entry of {name} has no local keys, so the JWT's signature was not verified")
         checks: Any = dict.fromkeys(("verify_exp", "verify_nbf", "verify_iss"), True)
         checks |= {"verify_signature": bool(given), "verify_aud": "Audiences" in provider}
         wanted = {"issuer": provider.get("Issuer"), "audience": provider.get("Audiences")}
@@ -77,13 +77,13 @@ def _verified(client: Client, token: str, providers: set[str]) -> Iterator[tuple
             key, skew_s = (named or keys or [""])[0], provider.get("ClockSkewSeconds", 30)
             yield name.lower(), jwt.decode(token, key, options=checks, leeway=skew_s, **wanted)
         except (jwt.PyJWTError, ValueError, AttributeError) as e:
-            note(f"{name} does not take the token: {e}")
+            note(f"{name} rejects the JWT: {e}")
 
 
 def default_allows(client: Client) -> bool:
     answer = client.request("GET", path("config", INTENTIONS, ANY))
     if "X-Rostra-Default-Intention" not in answer.headers:
-        raise Failed(f"{client.address} does not say what holds without an intention: {answer.text[:200]}")
+        raise Failed(f"{client.address} does not report its default intention policy: {answer.text[:200]}")
     return answer.headers["X-Rostra-Default-Intention"] == "allow"
 
 
@@ -131,43 +131,48 @@ def _plan(call: Call) -> int:
 COMMANDS = {
     "explain": Command(
         "intention explain [options] SRC DST",
-        "Say which intention decides about a call, and what would change that",
+        "Explain which intention decides a call, and what would change the result",
         _explain,
         (
-            Flag("method", "Of the request. Default: GET.", default="GET"),
-            Flag("path", "Of the request. Default: /.", default="/"),
-            Flag("header", "Of the request, as Name:value. Repeatable.", "texts"),
-            Flag("jwt", "File with the token that the request has."),
+            Flag("method", "HTTP method of the request.", default="GET"),
+            Flag("path", 'Path of the request. Default: "/".', default="/"),
+            Flag("header", "Header of the request, as Name:value.", "texts"),
+            Flag("jwt", "File that holds the JWT of the request."),
             FORMAT,
         ),
         reach="server",
-        text="Exit status: 0 allowed, 1 denied, 2 not known.",
-        mixes=True,
+        text="Exit status: 0 allowed, 1 denied, 2 the check failed.",
+        example="rostra intention explain web api -method=POST -path=/orders",
     ),
     "lint": Command(
         "intention lint [options] FILE|DIR...",
-        "Find what is wrong, unreachable or wide open in configuration entries",
+        "Check configuration entries for invalid, unreachable or overly broad rules",
         _lint,
         (
-            Flag("default", "The cluster's default intention policy. Default: not known.", values=("allow", "deny")),
+            Flag("default", "The cluster's default intention policy. Default: unknown.", values=("allow", "deny")),
             findings.FORMAT,
         ),
-        text="""
-It needs no cluster, and takes the files for all entries that there are.
-Exit status: 0 nothing, 2 warnings, 1 errors.""",
+        text="Needs no cluster: the files are treated as the complete set of entries. Exit status: 0 no"
+        " findings, 2 warnings, 1 errors.",
+        example="rostra intention lint mesh/ -default=deny",
     ),
     "plan": Command(
         "intention plan [options] FILE|DIR...",
-        "Show who could newly call whom after `config apply`, and who no longer",
+        "Show which calls `config apply` would newly allow or deny",
         _plan,
         (
-            Flag("against", "Files or a directory that these replace, in place of the cluster. Repeatable.", "texts"),
-            Flag("snapshot", "A saved snapshot, in place of the cluster."),
-            Flag("default", "Without an intention. Default: the cluster's, or deny.", values=("allow", "deny")),
+            Flag("against", "Compare with this file or directory instead of the cluster.", "texts"),
+            Flag("snapshot", "Compare with this snapshot file instead of the cluster."),
+            Flag(
+                "default",
+                "Policy for calls that match no intention. Default: the cluster's, or deny without a cluster.",
+                values=("allow", "deny"),
+            ),
             *(flag for flag in OWNERSHIP if flag.name != "force"),
             findings.FORMAT,
         ),
         reach="server",
-        text="Exit status: 0 nothing changes, 2 something does, 1 it did not work.",
+        text="Exit status: 0 no changes, 2 changes, 1 error.",
+        example="rostra intention plan mesh/",
     ),
 }

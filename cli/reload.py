@@ -19,12 +19,12 @@ def _reload(call: Call) -> None:
 COMMANDS = {
     "": Command(
         "reload [options]",
-        "Makes the agent read its configuration anew, as SIGHUP does.",
+        "Reload the agent's configuration, as SIGHUP does",
         _reload,
         reach="agent",
-        text="""
-A faulty file changes nothing, and is named. Settings that need a restart are named, too;
-docs/reference/configuration.md lists the others.""",
+        text="If a file has an error, it is reported and nothing changes. Changed settings that need a restart"
+        " are reported too. docs/reference/configuration.md lists the reloadable settings.",
         takes=0,
+        example="rostra reload",
     )
 }

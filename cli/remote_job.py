@@ -48,7 +48,7 @@ def run_job(client: Client, node: str, event: Mapping[str, Any], tell: Callable[
     session, above = str(payload["Session"]), f"{payload['Prefix']}/{payload['Session']}"
     rows = client.find(key_path(f"{above}/job"))
     if not rows:
-        raise Failed("its job is gone")
+        raise Failed("the job no longer exists")
     job = json.loads(binascii.a2b_base64(rows[0]["Value"]))
     beat_s = min(_BEAT_S_MAX, max(_BEAT_S_MIN, job["Wait"] / SECOND))
 
@@ -70,7 +70,7 @@ def run_job(client: Client, node: str, event: Mapping[str, Any], tell: Callable[
         put("ack", b"")
         try:
             with _program(job) as argv:
-                tell("info", "runs a command for somebody else", command=argv, session=session)
+                tell("info", "running remote command", command=argv, session=session)
                 with started(argv) as program:
                     _send_output(program, beat_s, put)
                     status = program.wait()
@@ -80,7 +80,7 @@ def run_job(client: Client, node: str, event: Mapping[str, Any], tell: Callable[
             status = _NOT_STARTED
         put("exit", str(status).encode())
     except Abandoned:
-        tell("warn", "who asked for a command is gone, it was ended", session=session)
+        tell("warn", "remote command terminated: its caller is gone", session=session)
 
 
 @contextmanager

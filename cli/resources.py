@@ -153,7 +153,7 @@ class Tokens(Resource):
             return
         shown = self.source.get(path("acl", "token", name))
         if shown["SecretID"] == HIDDEN:
-            raise ApiError(403, "Consul does not show its secret: the token given for it needs acl:write there")
+            raise ApiError(403, "Consul hides its secret: the Consul token needs acl:write")
         body = {**wanted, "AccessorID": name, "SecretID": shown["SecretID"]}
         if ends := shown.get("ExpirationTime"):
             body["ExpirationTTL"] = f"{_seconds_until(ends)}s"
@@ -183,7 +183,7 @@ class AuthMethods(Resource):
     def write(self, name: str, wanted: Any, there: Any) -> None:
         config = self.source.get(path("acl", "auth-method", name)).get("Config") or {}
         if any(one == HIDDEN for key, one in config.items() if key.lower() in SECRETS):
-            raise ApiError(403, "Consul does not show its client secret: the token given for it needs acl:write there")
+            raise ApiError(403, "Consul hides its client secret: the Consul token needs acl:write")
         self.target.put(path("acl", "auth-method", *([name] if there else [])), {**wanted, "Config": config})
 
     def delete(self, name: str, there: Any) -> None:
@@ -318,7 +318,7 @@ class ExternalNodes(Resource):
 
     def write(self, name: str, wanted: Any, there: Any) -> None:
         if name.lower() in self.with_agent[self.target]:
-            raise ApiError(409, "there is an agent of this name here, which says itself what its node has")
+            raise ApiError(409, "a Rostra agent has this node name, and manages the node's registrations itself")
         present = self.load(self.target, {name: there})[name] if there else {"Services": {}, "Checks": {}}
         operations: list[Json] = [{"Node": {"Verb": "set", "Node": wanted["Node"]}}]
         operations += [
@@ -478,7 +478,7 @@ class Queries(Resource):
     def write(self, name: str, wanted: Any, there: Any) -> None:
         token = self.listed(self.source)[name]["Token"] if wanted.get("Token") else ""
         if token == HIDDEN:
-            raise ApiError(403, "Consul does not show the token that it runs with: acl:write there does")
+            raise ApiError(403, "Consul hides the query's token: the Consul token needs acl:write")
         body = {**wanted, "Token": token}
         if there:
             self.target.put(path("query", there["ID"]), body)
@@ -535,17 +535,19 @@ _OTHER_KINDS = ("sameness-group", "control-plane-request-limit", "rate-limit")
 def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[str]:
     """What Consul has and no other cluster can take over, one line for each kind of it."""
     if may_miss(source):
-        yield "what the token of Consul may not read: lists leave it out in silence, so give one with global-management"
+        yield (
+            "anything that the Consul token cannot read: lists omit it silently, so use a token with global-management"
+        )
     there, here = ({row["Datacenter"] for row in client.get(path("catalog", "nodes"))} for client in (source, target))
     if there != here:
-        yield f"the datacenter's name: {some_of(there)} in Consul, {some_of(here)} here; names in DNS may have it"
+        yield f"the datacenter's name: {some_of(there)} in Consul, {some_of(here)} here; DNS names may contain it"
     if sessions := source.get(path("session", "list")):
-        yield f"{len(sessions)} sessions: their owners make new ones"
+        yield f"{len(sessions)} sessions: their owners must create new ones"
     if locked:
-        yield f"{len(locked)} locks, whose keys are here without them: {some_of(locked)}"
+        yield f"{len(locked)} locks, whose keys were copied unlocked: {some_of(locked)}"
     idle = [title(one) for kind in _ENTRY_KINDS if not KINDS[kind].is_obeyed for one in _list(source, "config", kind)]
     if idle:
-        yield f"the effect of {len(idle)} configuration entries, which no proxy obeys: {some_of(idle)}"
+        yield f"the effect of {len(idle)} configuration entries, which no proxy applies: {some_of(idle)}"
     if others := [title(one) for kind in _OTHER_KINDS for one in _list(source, "config", kind)]:
         yield f"{len(others)} configuration entries of kinds that Rostra cannot apply: {some_of(others)}"
     foreign = [row for row in _list(source, "connect", "intentions") if _is_foreign(row)]
@@ -556,9 +558,9 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
         yield f"{len(names)} auth methods with their binding rules; replace them with jwt methods: {some_of(names)}"
     rows = _list(source, "acl", "tokens")
     if logins := sum(bool(row.get("AuthMethod")) for row in rows):
-        yield f"{logins} tokens of logins: their owners log in anew"
+        yield f"{logins} tokens of logins: their owners must log in again"
     if legacy := sum(bool(row.get("Legacy")) for row in rows):
-        yield f"{legacy} tokens of before Consul 1.4: make new ones"
+        yield f"{legacy} legacy tokens from before Consul 1.4: create new ones"
 
 
 def may_miss(source: Client) -> bool:
@@ -587,6 +589,6 @@ def check_sides(source: Client, target: Client) -> None:
     """CONSUL_HTTP_ADDR may name either. Raises Failed."""
     version = path("agent", "version")
     if "Rostra" in (source.find(version) or {}):
-        raise Failed(f"{source.address} is no Consul but Rostra: -from is the address of Consul's agent")
+        raise Failed(f"{source.address} is Rostra, not Consul: -from must be the address of a Consul agent")
     if "Rostra" not in (target.find(version) or {}):
-        raise Failed(f"{target.address} is no Rostra: give its agent with -http-addr; Consul's is -from")
+        raise Failed(f"{target.address} is not Rostra: give Rostra's agent with -http-addr, and Consul's with -from")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from rostra.cli.api import path
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import say
 from rostra.wire.coordinate import Coordinate, round_trip_s
@@ -20,6 +20,8 @@ def _estimate(call: Call) -> None:
             agent = call.client.get(path("agent", "self"))["Config"]
             call.args.append(f"{agent['NodeName']}.{agent['Datacenter']}" if call["wan"] else agent["NodeName"])
     one, other = (_find(known, name) for name in call.args)
+    if call.said_as_json({"Nodes": call.args, "Milliseconds": round_trip_s(one, other) * 1000, "Pool": _kind(call)}):
+        return
     names = " <-> ".join(call.args)
     say(f"Estimated {names} rtt: {round_trip_s(one, other) * 1000:.3f} ms (using {_kind(call)} coordinates)")
 
@@ -45,7 +47,7 @@ def _coordinate(row: dict[str, Any]) -> Coordinate:
 
 def _find(known: dict[str, Coordinate], name: str) -> Coordinate:
     if name.lower() not in known:
-        raise Failed(f'Could not find a coordinate for node "{name}": a node has one some seconds after its start')
+        raise Failed(f'Could not find a coordinate for node "{name}": a node gets one a few seconds after it starts')
     return known[name.lower()]
 
 
@@ -56,10 +58,11 @@ def _kind(call: Call) -> str:
 COMMANDS = {
     "": Command(
         "rtt [options] NODE1 [NODE2]",
-        "Estimates network round trip time between nodes",
+        "Estimate the network round-trip time between two nodes",
         _estimate,
-        (Flag("wan", "Between servers, given as NAME.DATACENTER.", "switch"),),
+        (Flag("wan", "Use the WAN coordinates of servers, given as NAME.DATACENTER.", "switch"), FORMAT),
         reach="agent",
-        text="Without NODE2 it is the way from the node of the agent that is asked.",
+        text="NODE2 defaults to the node of the queried agent.",
+        example="rostra rtt web-1 db-1",
     )
 }

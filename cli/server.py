@@ -5,7 +5,7 @@ from __future__ import annotations
 from rostra.cli.agent import help_with_settings
 from rostra.cli.command import Command
 
-_ABOUT = "Runs a server's core alone; the agent of this host attaches to it. Takes the agent's flags."
+_ABOUT = "Run only the server process. The agent of this host connects to it. Takes the agent's flags."
 
 
 def _run(argv: list[str]) -> int:
@@ -17,8 +17,9 @@ def _run(argv: list[str]) -> int:
 COMMANDS = {
     "": Command(
         "server [options]",
-        "Runs a server's core alone",
+        "Run a server process without its agent",
         program=_run,
         program_help=lambda: help_with_settings("server", _ABOUT),
+        example="rostra server -config-dir=/etc/rostra.d",
     )
 }

@@ -31,7 +31,7 @@ def _show(call: Call, sessions: list[dict[str, Any]]) -> None:
 
 def _id(call: Call) -> str:
     if not call.args or len(call.args[0]) != 36:
-        raise UsageError("give the whole ID of a session; rostra session list has them")
+        raise UsageError("give the full ID of a session; `rostra session list` lists them")
     return call.args[0]
 
 
@@ -42,7 +42,7 @@ def _list(call: Call) -> None:
 
 def _node(call: Call) -> None:
     if not call.args:
-        raise UsageError("give the name of a node; rostra catalog nodes has them")
+        raise UsageError("give the name of a node; `rostra catalog nodes` lists them")
     with failing("Error listing sessions"):
         _show(call, call.client.get(path("session", "node", call.args[0])))
 
@@ -51,7 +51,7 @@ def _info(call: Call) -> None:
     session_id = _id(call)
     with failing("Error reading session"):
         if not (found := call.client.get(path("session", "info", session_id))):
-            raise Failed(f"{session_id} has ended, never was, or the token may not read it")
+            raise Failed(f"session {session_id} does not exist, has expired, or is not readable with this token")
     _show(call, found)
 
 
@@ -74,34 +74,79 @@ def _destroy(call: Call) -> None:
     session_id = _id(call)
     with failing("Error destroying session"):
         call.client.put(path("session", "destroy", session_id))
-    say(f"Session {session_id} is gone")
+    say(f"Session {session_id} destroyed")
 
 
 _NEW = (
-    Flag("name", "What it is for."),
-    Flag("node", "The node with which it ends. Default: the agent's."),
-    Flag("ttl", "10s to 24h; it ends when nobody renews it for twice as long. Default: none."),
-    Flag("lock-delay", "How long its locks stay closed after its end. Default: 15s."),
-    Flag("behavior", "What becomes of its keys: release or delete. Default: release.", values=("release", "delete")),
-    Flag("check", "ID of a check of that node, with whose failure it ends, too. Repeatable.", "texts"),
+    Flag("name", "Descriptive name of the session."),
+    Flag("node", "Node whose failure invalidates the session. Default: the agent's node."),
+    Flag(
+        "ttl", "TTL, from 10s to 24h. The session expires if it is not renewed within twice this time. Default: none."
+    ),
+    Flag("lock-delay", "How long its locks cannot be acquired after the session is invalidated. Default: 15s."),
+    Flag(
+        "behavior",
+        "What happens to its locked keys when the session is invalidated. Default: release.",
+        values=("release", "delete"),
+    ),
+    Flag("check", "ID of a check on that node whose failure also invalidates the session.", "texts"),
     FORMAT,
 )
 
 COMMANDS = {
-    "list": Command("session list [options]", "Lists all sessions", _list, (FORMAT,), "server", takes=0),
-    "node": Command("session node [options] NODE", "Lists the sessions of a node", _node, (FORMAT,), "server", takes=1),
-    "info": Command("session info [options] ID", "Shows a session", _info, (FORMAT,), "server", takes=1),
+    "list": Command(
+        "session list [options]",
+        "List all sessions",
+        _list,
+        (FORMAT,),
+        "server",
+        takes=0,
+        example="rostra session list",
+    ),
+    "node": Command(
+        "session node [options] NODE",
+        "List the sessions of a node",
+        _node,
+        (FORMAT,),
+        "server",
+        takes=1,
+        example="rostra session node web-1",
+    ),
+    "info": Command(
+        "session info [options] ID",
+        "Show a session",
+        _info,
+        (FORMAT,),
+        "server",
+        takes=1,
+        example='rostra session info "$SESSION"',
+    ),
     "create": Command(
         "session create [options]",
-        "Begins a session, and prints its ID",
+        "Create a session and print its ID",
         _create,
         _NEW,
         "server",
-        text="It holds a lock after: rostra kv put -acquire -session=ID KEY",
+        text="Acquire a lock with it: rostra kv put -acquire -session=ID KEY",
         takes=0,
+        example="rostra session create -name=deploy -ttl=30s",
     ),
-    "renew": Command("session renew [options] ID", "Lets its TTL begin anew", _renew, (FORMAT,), "server", takes=1),
+    "renew": Command(
+        "session renew [options] ID",
+        "Renew a session's TTL",
+        _renew,
+        (FORMAT,),
+        "server",
+        takes=1,
+        example='rostra session renew "$SESSION"',
+    ),
     "destroy": Command(
-        "session destroy [options] ID", "Ends a session, and its locks", _destroy, (), "server", takes=1
+        "session destroy [options] ID",
+        "Destroy a session and release its locks",
+        _destroy,
+        (),
+        "server",
+        takes=1,
+        example='rostra session destroy "$SESSION"',
     ),
 }

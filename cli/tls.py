@@ -21,7 +21,7 @@ _CA, _CA_KEY = "{}-agent-ca.pem", "{}-agent-ca-key.pem"
 _SEALED = b"rostra tls seal v1"
 _SEALED_BYTES_MAX = 64 << 10
 _DAYS_MAX = 1_000_000
-_NO_CA = " (rostra tls ca create makes a CA)"
+_NO_CA = " (create a CA with: rostra tls ca create)"
 
 
 def _create_ca(call: Call) -> None:
@@ -159,13 +159,13 @@ def _seal(call: Call) -> None:
     from cryptography import x509
 
     if not call.args:
-        raise UsageError("name the FILE that is to be sealed")
+        raise UsageError("give the FILE to encrypt")
     secret = read_bytes(call.args[0], _SEALED_BYTES_MAX)
     try:
         key = x509.load_pem_x509_certificate(_pem(call["for"])).public_key()
         say(_suite().encrypt(secret, key, info=_SEALED).hex())
     except (ValueError, TypeError):
-        raise Failed("-for is no certificate of a node: give tls/issued.pem of its data directory") from None
+        raise Failed("-for is not a node certificate: give tls/issued.pem from the node's data directory") from None
 
 
 def _unseal(call: Call) -> None:
@@ -177,13 +177,13 @@ def _unseal(call: Call) -> None:
     from rostra.runtime.files import write_durably
 
     if not call.args or not call["key"]:
-        raise UsageError("give -key, and name the FILE that is to be written")
+        raise UsageError("give -key and the FILE to write")
     sealed = read_text(STDIN)
     try:
         key = load_pem_private_key(_pem(call["key"]), None)
         write_durably(Path(call.args[0]), _suite().decrypt(bytes.fromhex(sealed), key, info=_SEALED))
     except (ValueError, TypeError, InvalidTag):
-        raise Failed(f"{call['key']} does not open it: it was sealed for another node, or is damaged") from None
+        raise Failed(f"{call['key']} cannot decrypt the input: it was sealed for another node, or is damaged") from None
     except OSError as e:
         raise Failed(f"{call.args[0]}: {e.strerror}") from None
 
@@ -200,50 +200,57 @@ _DOMAIN = Flag("domain", "Domain of the cluster. Default: consul.", default="con
 COMMANDS = {
     "ca create": Command(
         "tls ca create [options]",
-        "Creates a CA for HTTPS",
+        "Create a CA for HTTPS",
         _create_ca,
         (
             _DOMAIN,
-            Flag("days", "For how many days it is valid. Default: 1825.", "whole", 1825),
-            Flag("common-name", "Common name of the CA. Default: Agent CA and its serial number.", default=""),
+            Flag("days", "Validity in days.", "whole", 1825),
+            Flag("common-name", 'Common name of the CA. Default: "Agent CA" and its serial number.', default=""),
             Flag("cluster-id", "Add the URI spiffe://ID.DOMAIN to the certificate."),
-            Flag("name-constraint", "Let it sign for localhost and -domain only.", "switch"),
-            Flag("additional-name-constraint", "And for this domain. Repeatable.", "texts"),
+            Flag("name-constraint", "Restrict the CA to signing for localhost and -domain.", "switch"),
+            Flag(
+                "additional-name-constraint", "With -name-constraint, another domain that the CA may sign for.", "texts"
+            ),
         ),
         takes=0,
-        text="In this directory. Keep the key where nobody else can read it: whoever has it speaks as any agent.",
+        text="Writes the certificate and key to the current directory. Keep the key secret: anyone who has it"
+        " can impersonate any agent's HTTPS API.",
+        example="rostra tls ca create",
     ),
     "cert create": Command(
         "tls cert create [options]",
-        "Creates a certificate for an agent's HTTPS, or for a client of it",
+        "Create an HTTPS certificate for an agent or an API client",
         _create_cert,
         (
             _DOMAIN,
-            Flag("server", "For the agent of a server.", "switch"),
-            Flag("client", "For another agent.", "switch"),
-            Flag("cli", "For whoever asks agents.", "switch"),
-            Flag("dc", "Datacenter, which its name has. Default: dc1.", default="dc1"),
-            Flag("node", "Name of the server's node, which gets a name of its own."),
-            Flag("days", "For how many days it is valid. Default: 365.", "whole", 365),
-            Flag("additional-dnsname", "Another name by which it is reached. Repeatable.", "texts"),
-            Flag("additional-ipaddress", "An address at which it is reached. Repeatable.", "texts"),
+            Flag("server", "Create a certificate for a server's agent.", "switch"),
+            Flag("client", "Create a certificate for a client agent.", "switch"),
+            Flag("cli", "Create a client certificate for the CLI or another API client.", "switch"),
+            Flag("dc", "Datacenter, which is part of the certificate's name.", default="dc1"),
+            Flag("node", "With -server, a node name to add as a DNS name."),
+            Flag("days", "Validity in days.", "whole", 365),
+            Flag("additional-dnsname", "Additional DNS name for the certificate.", "texts"),
+            Flag("additional-ipaddress", "Additional IP address for the certificate.", "texts"),
             Flag("ca", "Certificate of the CA. Default: DOMAIN-agent-ca.pem."),
             Flag("key", "Key of the CA. Default: DOMAIN-agent-ca-key.pem."),
         ),
         takes=0,
+        example="rostra tls cert create -server -additional-dnsname=rostra.example.com",
     ),
     "seal": Command(
         "tls seal [options] FILE",
-        "Prints a small file so that only one node can read it",
+        "Encrypt a small file so that only one node can read it, and print the result",
         _seal,
-        (Flag("for", "That node's tls/issued.pem. Default: stdin.", default="-"),),
+        (Flag("for", "Certificate of that node (its tls/issued.pem). Default: stdin.", default="-"),),
         takes=1,
+        example="rostra tls seal -for=issued.pem secret.txt > secret.sealed",
     ),
     "unseal": Command(
         "tls unseal -key=KEY FILE",
-        "Writes into a file what was sealed for this node, and comes on stdin",
+        "Decrypt the output of 'tls seal' from stdin, and write it to a file",
         _unseal,
-        (Flag("key", "This node's tls/node.key."),),
+        (Flag("key", "Private key of this node (its tls/node.key). Required."),),
         takes=1,
+        example="rostra tls unseal -key=/var/lib/rostra/tls/node.key secret.txt < secret.sealed",
     ),
 }

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import note, say
 from rostra.runtime.inputs import InputError, read_lines
@@ -26,7 +26,10 @@ class _Span(NamedTuple):
 
 
 def _list(call: Call) -> None:
-    for trace, spans in _traces(call, ""):
+    traces = _traces(call, "")
+    if call.said_as_json([_summary(trace, spans) for trace, spans in traces]):
+        return
+    for trace, spans in traces:
         say(f"{_title(trace, spans)}  {spans[0].label}")
 
 
@@ -34,8 +37,10 @@ def _show(call: Call) -> None:
     wanted = "".join(call.args[1:]).lower()
     traces = _traces(call, wanted)
     if wanted and len(traces) > 1:
-        raise Failed(f"{len(traces)} traces begin with {wanted}: give more of its id")
+        raise Failed(f"{len(traces)} trace IDs start with {wanted}: give more of the ID")
     trace, spans = traces[-1]
+    if call.said_as_json(_summary(trace, spans) | {"Spans": [_span_as_json(span) for span in spans]}):
+        return
     start_ns, by_id = spans[0].start_ns, {span.id: span for span in spans}
     scale = _BAR_CHARS / max(1, max(span.end_ns for span in spans) - start_ns)
     rows = [(("  " * min(depth, _DEPTH_MAX) + span.label)[:_LABEL_CHARS_MAX], span) for depth, span in _tree(spans)]
@@ -48,7 +53,7 @@ def _show(call: Call) -> None:
         if span.parent and span.parent not in by_id:
             remarks.append("(its parent is not in the file)")
         elif span.parent and (early_ns := by_id[span.parent].start_ns - span.start_ns) > 0:
-            remarks.append(f"(skew of clocks: {_ms(early_ns)} or more)")
+            remarks.append(f"(clock skew: {_ms(early_ns)} or more)")
         took = _ms(span.end_ns - span.start_ns)
         say(" ".join([f"{label:<{width}} {took:>11} |{bar:<{_BAR_CHARS}}|", *remarks]))
         for key, value in span.tags if call["tags"] else ():
@@ -72,7 +77,7 @@ def _tree(spans: list[_Span]) -> Iterator[tuple[int, _Span]]:
 def _traces(call: Call, prefix: str) -> list[tuple[str, list[_Span]]]:
     """The oldest first, and so are their spans."""
     if not call.args:
-        raise UsageError("name the file that the collector's exporter `file` writes, or - for stdin")
+        raise UsageError("give the file that the collector's `file` exporter writes, or - for stdin")
     name, found, unread = call.args[0], dict[str, set[_Span]](), 0
     try:
         for line in filter(str.strip, read_lines(name, _LINE_CHARS_MAX)):
@@ -85,7 +90,7 @@ def _traces(call: Call, prefix: str) -> list[tuple[str, list[_Span]]]:
     except InputError as error:
         raise Failed(f"cannot read {error}") from None
     if unread:
-        note(f"lines of {name} that are not OTLP as JSON, and are left out: {unread}")
+        note(f"lines of {name} that were skipped because they are not OTLP JSON: {unread}")
     if not found:
         raise Failed(f"{name} has no trace {prefix}".rstrip())
     return sorted(((trace, sorted(spans)) for trace, spans in found.items()), key=lambda pair: pair[1][0])
@@ -107,26 +112,56 @@ def _tags(holder: Any) -> tuple[tuple[str, str], ...]:
     return tuple((str(pair["key"]), str(value)) for pair in pairs for value in pair.get("value", {}).values())
 
 
+def _summary(trace: str, spans: list[_Span]) -> dict[str, Any]:
+    return {
+        "TraceID": trace,
+        "Name": spans[0].label,
+        "DurationNs": max(span.end_ns for span in spans) - spans[0].start_ns,
+        "SpanCount": len(spans),
+        "FailedCount": sum(bool(span.error) for span in spans),
+    }
+
+
+def _span_as_json(span: _Span) -> dict[str, Any]:
+    return {
+        "SpanID": span.id,
+        "ParentID": span.parent,
+        "Name": span.label,
+        "StartNs": span.start_ns,
+        "DurationNs": span.end_ns - span.start_ns,
+        "Error": span.error,
+        "Tags": dict(span.tags),
+    }
+
+
 def _title(trace: str, spans: list[_Span]) -> str:
-    took_ns, failed = max(span.end_ns for span in spans) - spans[0].start_ns, sum(bool(span.error) for span in spans)
-    return f"{trace}  {_ms(took_ns)}  {len(spans)} spans, {failed} failed"
+    summary = _summary(trace, spans)
+    return f"{trace}  {_ms(summary['DurationNs'])}  {len(spans)} spans, {summary['FailedCount']} failed"
 
 
 def _ms(ns: int) -> str:
     return f"{ns / 1e6:.2f} ms"
 
 
-_TEXT = "FILE is what the exporter `file` of an OpenTelemetry collector writes, or - for stdin."
+_TEXT = "FILE is the output of an OpenTelemetry collector's `file` exporter, or - for stdin."
 
 COMMANDS = {
-    "list": Command("trace list FILE", "Lists the traces of a file", _list, text=_TEXT, takes=1),
+    "list": Command(
+        "trace list FILE",
+        "List the traces in a file",
+        _list,
+        (FORMAT,),
+        text=_TEXT,
+        takes=1,
+        example="rostra trace list traces.json",
+    ),
     "show": Command(
         "trace show FILE [ID] [options]",
-        "Draws one trace as a tree",
+        "Show one trace as a tree",
         _show,
-        (Flag("tags", "With the attributes of each span.", "switch"),),
-        text=f"{_TEXT} The beginning of an ID will do; without one it is the newest trace.",
+        (Flag("tags", "Also show the attributes of each span.", "switch"), FORMAT),
+        text=f"{_TEXT} ID may be a prefix. Without it, the newest trace is shown.",
         takes=2,
-        mixes=True,
+        example="rostra trace show traces.json 4bf92f -tags",
     ),
 }

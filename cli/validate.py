@@ -26,11 +26,12 @@ def _validate(call: Call) -> None:
 COMMANDS = {
     "": Command(
         "validate [options] FILE_OR_DIRECTORY...",
-        "Checks configuration files and directories as the agent would",
+        "Check configuration files and directories without starting an agent",
         _validate,
         (
-            Flag("config-format", "hcl or json, whatever the names of the files end in."),
-            Flag("quiet", "Print nothing where all is well.", "switch"),
+            Flag("config-format", "Format of all files, regardless of their extension: hcl or json."),
+            Flag("quiet", "Print nothing if the configuration is valid.", "switch"),
         ),
+        example="rostra validate /etc/rostra.d",
     )
 }

@@ -26,9 +26,10 @@ def _version(call: Call) -> None:
 COMMANDS = {
     "": Command(
         "version [options]",
-        "Prints the version",
+        "Print the version",
         _version,
         (FORMAT,),
         takes=0,
+        example="rostra version",
     )
 }

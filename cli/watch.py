@@ -7,7 +7,7 @@ import subprocess
 from contextlib import suppress
 
 from rostra.agent.definitions.watch import TYPES, read_watch
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import ALWAYS_JSON, Call, Command, Flag
 from rostra.cli.errors import Failed
 from rostra.cli.follow import News, news
 from rostra.cli.output import as_json, flush, note, say
@@ -65,27 +65,30 @@ def _handle(argv: list[str], change: News) -> None:
 COMMANDS = {
     "": Command(
         "watch -type=TYPE [options] [CHILD...]",
-        "Shows what there is of something, or runs a program whenever it changes",
+        "Print the current data, or run a command whenever it changes",
         _watch,
         (
-            Flag("type", "What to watch: see below.", values=tuple(TYPES)),
-            Flag("key", "Key to watch, for key."),
-            Flag("prefix", "What the keys begin with, for keyprefix."),
-            Flag("service", "Name of a service, for service, checks and connect_leaf; its ID for agent_service."),
-            Flag("tag", "Only instances with this tag, for service. Repeatable.", "texts"),
-            Flag("passingonly", "true: only instances whose checks all pass, for service.", default="false"),
-            Flag("state", "Only checks with this status, for checks."),
-            Flag("name", "Only events of this name, for event."),
-            Flag("filter", "Filter expression, for services, nodes, service and checks."),
-            Flag("shell", "Run CHILD by $SHELL, or /bin/sh. Default: true.", "choice", True),
+            Flag("type", "What to watch. Required.", values=tuple(TYPES)),
+            Flag("key", "Key to watch, for -type=key."),
+            Flag("prefix", "Key prefix to watch, for -type=keyprefix."),
+            Flag(
+                "service",
+                "Service name, for the types service, checks and connect_leaf. Service ID, for agent_service.",
+            ),
+            Flag("tag", "Only instances with this tag, for -type=service.", "texts"),
+            Flag("passingonly", "If true, only instances whose checks all pass, for -type=service.", default="false"),
+            Flag("state", "Only checks with this status, for -type=checks."),
+            Flag("name", "Only events with this name, for -type=event."),
+            Flag("filter", "Filter expression, for the types services, nodes, service and checks."),
+            Flag("shell", "Run CHILD with $SHELL, or /bin/sh. Default: true.", "choice", True),
+            ALWAYS_JSON,
         ),
         reach="server",
         child_at=0,
-        text=f"""
-Types: {", ".join(TYPES)}.
-
-Without CHILD it prints the present state as JSON and ends. CHILD is run at once and at each change, one
-at a time; it reads the new state as one line of JSON from stdin and its index from CONSUL_INDEX. When it
-fails, the watch ends with status 1. Agents run handlers for good: see `watches` in their configuration.""",
+        text="Without CHILD, prints the current data as JSON and exits. CHILD runs at the start and after each"
+        " change, one run at a time. It gets the data as one line of JSON on stdin, and the index in"
+        " CONSUL_INDEX. If it fails, the watch exits with status 1.\n\n"
+        "Flags must come before CHILD. For a permanent watch, use `watches` in the agent's configuration.",
+        example="rostra watch -type=service -service=web ./update-upstreams.sh",
     )
 }

@@ -84,7 +84,7 @@ def test_intentions_are_created_checked_listed_and_deleted(agent: Agent) -> None
     assert agent.said("intention", "create", "-deny", "cli-web", "cli-db") == "Created: cli-web => cli-db (deny)\n"
     again = agent.rostra("intention", "create", "-allow", "cli-web", "cli-db")
     assert again.status == 1
-    assert again.err.startswith('Error creating intention "cli-web => cli-db (allow)": there is one already')
+    assert again.err.startswith('Error creating intention "cli-web => cli-db (allow)": an intention already exists')
     checked = agent.rostra("intention", "check", "cli-web", "cli-db")
     assert (checked.status, checked.out) == (1, "Denied\n")
     agent.said("intention", "create", "-replace", "-allow", "cli-web", "cli-db")
@@ -132,18 +132,18 @@ def test_monitor_shows_the_log_of_agent_and_core_until_it_is_interrupted(
 def test_debug_saves_figures_and_log_for_their_owner_only(agent: Agent, tmp_path: Path) -> None:
     where = tmp_path / "found"
     said = agent.said("debug", "-seconds=1", f"-output={where}")
-    assert said.endswith(f"Saved to {where}: it holds no value of the store, and no secret of the cluster in plain\n")
+    assert said.endswith(f"Saved to {where}: it contains no KV values, and no unencrypted cluster secrets\n")
     files = {file.name: file for file in where.iterdir()}
     assert files.keys() == {"self.json", "metrics.json", "members.json", "host.json", "agent.log"}
     assert {file.stat().st_mode & 0o777 for file in files.values()} == {0o600}
     assert where.stat().st_mode & 0o777 == 0o700
     assert json.loads(files["self.json"].read_text())["Config"]["NodeName"] == "cli-node"
     again = agent.rostra("debug", f"-output={where}")
-    assert (again.status, "name another with -output" in again.err) == (1, True)
+    assert (again.status, "choose another with -output" in again.err) == (1, True)
     agent.said("kv", "put", "cli/debug", "a value that is saved")
     whole = tmp_path / "whole"
     said = agent.said("debug", "-state", "-seconds=1", f"-output={whole}")
-    assert "it holds every key of the store with its value, and no secret of the cluster in plain" in said
+    assert "it contains all KV keys and values, and no unencrypted cluster secrets" in said
     assert re.search("[1-9] kv", agent.said("snapshot", "inspect", str(whole / "state.snap")))
     agent.said("kv", "delete", "cli/debug")
 

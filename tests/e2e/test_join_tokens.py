@@ -287,5 +287,5 @@ def test_a_node_whose_key_was_revoked_is_cut_off_and_does_not_come_back(
     listed = founded.server.rostra("operator", "node", "list-revoked", "-format=json", token=founded.management).out
     (key,) = [one["KeyHash"] for one in json.loads(listed) if one["Node"] == "lost"]
     done = founded.server.rostra("operator", "node", "restore", key, token=founded.management)
-    assert "may come back" in done.out, done.err
+    assert "may join again" in done.out, done.err
     eventually("it is a member again", lambda: founded.members().get("lost") == "client", 40)

@@ -263,7 +263,7 @@ def test_a_session_is_made_shown_renewed_and_ended_by_hand(agent: Agent) -> None
     done(agent, "session", "destroy", session)
     for words, why in (
         (("session", "info", session), "has ended"),
-        (("session", "destroy", "backup"), "give the whole ID"),
+        (("session", "destroy", "backup"), "give the full ID"),
         (("session", "create", "-check=none"), "none"),
         (("kv", "get", "held"), "No key exists"),
     ):

@@ -99,7 +99,10 @@ def test_lifetimes_change_under_the_same_root_and_another_key_brings_a_new_one(a
 
 def test_rotate_tells_its_steps_and_ends_when_nobody_is_waited_for(agent: Agent) -> None:
     first, done = active(agent), ca(agent, "rotate")
-    assert (done.status, "nobody is waited for" in done.out.splitlines()[-1]) == (0, True), done.out
+    assert (done.status, "Rotation complete. The old root stays trusted until 2" in done.out.splitlines()[-1]) == (
+        0,
+        True,
+    ), done.out
     assert active(agent)["ID"] != first["ID"]
 
 
@@ -141,7 +144,8 @@ def test_an_external_root_is_tried_before_the_mesh_gets_it(agent: Agent, tmp_pat
     assert "A rotation" in ca(agent, "import", "-", given=outside.sign(request) + root).out
     assert active(agent)["RootCert"] == root
     assert (
-        ca(agent, "import", "-", given=outside.sign(ca(agent, "csr").out) + root).out == "The new intermediate signs.\n"
+        ca(agent, "import", "-", given=outside.sign(ca(agent, "csr").out) + root).out
+        == "The new intermediate certificate is now signing.\n"
     )
     assert [new_leaf_is_good_under(agent, one) for one in (first["RootCert"], root)] == [True, True]
     assert "the root is external" in ca(agent, "rotate").err

@@ -285,6 +285,6 @@ def test_services_of_an_agent_are_as_healthy_here_before_and_after_ours_takes_ov
 def test_the_two_sides_are_not_mixed_up(sides: Sides) -> None:
     consul = sides.source[0].removeprefix("-from=")
     done = sides.agent.rostra("migrate", "cluster", f"-http-addr={consul}", *sides.source)
-    assert (done.status, "is no Rostra" in done.err) == (1, True), done
+    assert (done.status, "is not Rostra" in done.err) == (1, True), done
     done = sides.agent.rostra("migrate", "cluster", f"-from={sides.agent.api.address}")
-    assert (done.status, "is no Consul" in done.err) == (1, True), done
+    assert (done.status, "is Rostra, not Consul" in done.err) == (1, True), done

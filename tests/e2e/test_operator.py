@@ -53,7 +53,7 @@ def health(cluster: Cluster) -> Any:
 def waits(agent: Agent, name: str) -> bool:
     """Whether that server is listed as one that nothing hinders to be let in."""
     listed = agent.rostra("operator", "raft", "list-peers")
-    return listed.status == 0 and f"waits to be let in: rostra operator raft add-peer {name}" in listed.err
+    return listed.status == 0 and f"is waiting to be admitted: rostra operator raft add-peer {name}" in listed.err
 
 
 def consul(agent: Agent, *words: str) -> Done:

@@ -60,7 +60,7 @@ def agent(module_processes: Processes, page: HealthPage, seen: Path) -> Agent:
 
 def jobs_refused(agent: Agent) -> int:
     log = agent.process.log
-    return log.count("was not run to its end") + log.count("who asked for a command")
+    return log.count("remote command did not finish") + log.count("its caller is gone")
 
 
 def wait_until_it_takes_jobs(agent: Agent) -> None:
@@ -167,7 +167,7 @@ def test_a_command_ends_with_who_asked_for_it(agent: Agent, module_processes: Pr
     (pid,) = eventually("it runs", lambda: running(agent, "sleep 4321"))
     asking.stop(signal.SIGINT)
     eventually("it has ended", lambda: not is_alive(pid))
-    eventually("the log says why", lambda: "who asked for a command is gone" in agent.process.log)
+    eventually("the log says why", lambda: "its caller is gone" in agent.process.log)
 
 
 @pytest.mark.skipif(not CONSUL, reason="ROSTRA_CONSUL_BIN names no consul binary")

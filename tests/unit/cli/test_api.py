@@ -71,7 +71,7 @@ def test_a_missing_unix_socket_is_one_line(rostra_cli: Any) -> None:
     ("address", "words"),
     [
         ("ftp://x:1", "the address of an agent is host:port, http://…, https://… or unix://PATH"),
-        ("127.0.0.1:http", "'http' is no port"),
+        ("127.0.0.1:http", "'http' is not a port"),
         ("host.invalid:8500", "unknown host name"),
     ],
 )
@@ -84,7 +84,7 @@ def test_an_address_that_is_none_is_one_line(rostra_cli: Any, address: str, word
 
 def test_http_spoken_to_a_tls_client_is_one_line(rostra_cli: Any, datacenters: Any) -> None:
     done = rostra_cli("members", f"-http-addr=https://{datacenters.address}")
-    assert "no TLS with the agent at https://" in done.err
+    assert "TLS with the agent at https://" in done.err
     assert done.err.count("\n") == 1
 
 
@@ -132,7 +132,7 @@ def test_a_refusal_shows_the_agents_reason(rostra_cli: Any, agent: Any) -> None:
 
 def test_something_that_is_no_agent_is_recognised(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", "/v1/agent/self", b"<html>hello</html>")
-    assert "does not answer like an agent: no JSON" in rostra_cli("info", f"-http-addr={agent.address}").err
+    assert "the response is not JSON" in rostra_cli("info", f"-http-addr={agent.address}").err
 
 
 def test_an_address_without_a_port_is_told_which_port_agents_use(rostra_cli: Any) -> None:

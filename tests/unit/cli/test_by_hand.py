@@ -60,14 +60,14 @@ def test_the_keyring_says_that_there_is_none(
     agent.on(method, "/v1/operator/keyring", b"Keyring is empty", 500)
     done = rostra_cli("keyring", flag, "-relay-factor=2")
     assert (done.status, done.out) == (1, f"==> {said}\n")
-    assert done.err.startswith("error: Unexpected response code: 500 (Keyring is empty)\nNodes speak TLS, not gossip")
+    assert done.err.startswith("error: Unexpected response code: 500 (Keyring is empty)\nNodes use TLS, not gossip")
     assert (agent.asked[-1].body, agent.asked[-1].query) == (body, {"relay-factor": "2"})
 
 
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        ([], "Say what to do: -list, -install, -use, -remove"),
+        ([], "Give one of -list, -install, -use and -remove"),
         (["-list", "-use=x"], "Only a single action is allowed"),
         (["-list", "-relay-factor=9"], "Error parsing relay factor: Relay factor must be in range: [0, 5]"),
         (["-use=x", "-local-only"], "Error validating local-only: local-only can only be set for list requests"),

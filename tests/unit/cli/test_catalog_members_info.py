@@ -140,7 +140,7 @@ def test_services_are_filtered_on_one_node_only(rostra_cli: Any, agent: Any) -> 
     assert agent.asked[-1].query == {"filter": "Service==web"}
     assert json.loads(rostra_cli("catalog", "services", "-node=n1", "-format=json").out) == {"web": ["a"]}
     refused = rostra_cli("catalog", "services", "-filter=Service==web")
-    assert (refused.status, refused.err) == (1, "-filter is for the services of one node: name it with -node\n")
+    assert (refused.status, refused.err) == (1, "-filter applies to the services of one node: name it with -node\n")
 
 
 def test_a_namespace_is_told_to_the_agent(rostra_cli: Any, agent: Any) -> None:

@@ -167,7 +167,7 @@ def test_debug_archives_what_was_captured(rostra_cli, agent, tmp_path):
     with tarfile.open(archive) as tar:
         assert sorted(tar.getnames()) == ["d", "d/metrics-1.json", "d/metrics.json"]
     assert (archive.name, archive.stat().st_mode & 0o777) == ("d.tar.gz", 0o600)
-    assert "exists already" in rostra_cli(*words).err
+    assert "already exists" in rostra_cli(*words).err
     assert "-capture=pprof is not supported" in rostra_cli("debug", "-capture=pprof").err
 
 

@@ -71,7 +71,7 @@ def test_migration_chooses_by_the_version_unless_the_operator_has(rostra_cli, ag
     assert setting_for(source, file) == setting_for(source, "") == {"consul_api": "1.22"}
     assert advice(source, source) == []
     older = SimpleNamespace(get=lambda path: {"Config": {"Version": "1.8.7"}})
-    assert 'need consul_api = "1.22"; this one has "1.8"' in advice(source, older)[0]
+    assert 'need consul_api = "1.22"; this agent has "1.8"' in advice(source, older)[0]
     for listed in ("services", "checks"):
         agent.on("GET", f"/v1/agent/{listed}", {})
     assert json.loads(rostra_cli("migrate", "agent", f"-from={agent.address}").out)["consul_api"] == "1.22"

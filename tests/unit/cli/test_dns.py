@@ -61,8 +61,8 @@ def test_it_shows_the_file_for_what_the_agent_says_and_writes_it_only_with_apply
 @pytest.mark.parametrize(
     ("flag", "said"),
     [
-        ("-dns-addr=localhost:53", "is no address with a port"),
-        ("-dns-addr=127.0.0.1:70000", "is no address with a port"),
+        ("-dns-addr=localhost:53", "is not an IP address with a port"),
+        ("-dns-addr=127.0.0.1:70000", "is not an IP address with a port"),
         ("-domain=a\nserver=x", "is not a DNS domain"),
         ("-resolver=bind", "must be dnsmasq, unbound or systemd-resolved"),
         ("-root=/nowhere", "-root needs -resolver"),
@@ -85,7 +85,7 @@ def test_nothing_is_written_where_no_agent_answers(rostra_cli: Any, tmp_path: Pa
 
 
 def test_the_resolver_is_the_one_that_the_host_asks(tmp_path: Path) -> None:
-    with pytest.raises(Failed, match="none of dnsmasq, unbound, systemd-resolved runs here"):
+    with pytest.raises(Failed, match="none of dnsmasq, unbound, systemd-resolved is running"):
         choose(Booted(tmp_path))
     host = Booted(tmp_path, RESOLVED, "unbound")
     host.write("/etc/resolv.conf", "# nameserver 127.0.0.53\nnameserver 127.0.0.1\n")
@@ -108,7 +108,7 @@ def test_a_resolver_is_restarted_once_and_again_only_where_it_does_not_find_the_
 def test_a_file_that_does_not_help_or_is_refused_is_taken_back(tmp_path: Path) -> None:
     host, file = Booted(tmp_path, "dnsmasq"), RESOLVERS["dnsmasq"].file
     host.is_asked = False
-    with pytest.raises(Failed, match=r"do not find names below consul .* does /etc/resolv.conf name it"):
+    with pytest.raises(Failed, match=r"cannot resolve names under consul .* /etc/resolv.conf points at it"):
         apply(host, "dnsmasq", TARGET, within_s=0)
     assert (host.read(file), host.restarted_with[1:]) == (None, [None])
     host.write(file, "former")
@@ -127,7 +127,7 @@ def test_a_resolver_that_does_not_come_back_is_named_beside_what_went_wrong_firs
 
     host = Broken(tmp_path, "dnsmasq")
     host.is_asked = False
-    with pytest.raises(Failed, match=r"do not find names .* dnsmasq may be down now \(start limit hit\)"):
+    with pytest.raises(Failed, match=r"cannot resolve names .* dnsmasq may be down now \(start limit hit\)"):
         apply(host, "dnsmasq", TARGET, within_s=0)
     assert host.read(RESOLVERS["dnsmasq"].file) is None
 
@@ -138,14 +138,14 @@ def test_no_link_of_an_image_leads_the_file_out_of_it(rostra_cli: Any, tmp_path:
     outside.mkdir()
     (image / "etc").symlink_to(outside)
     done = rostra_cli("dns", "setup", *GIVEN, "-apply", "-resolver=dnsmasq", f"-root={image}")
-    assert "a link leads out of" in done.err
+    assert "a symbolic link points outside" in done.err
     assert not list(outside.iterdir())
 
 
 def test_resolved_is_not_told_to_ask_the_agent_beside_other_servers(tmp_path: Path) -> None:
     host = Booted(tmp_path, RESOLVED)
     host.servers = "9.9.9.9"
-    with pytest.raises(Failed, match=r"would ask 9\.9\.9\.9 for consul, too"):
+    with pytest.raises(Failed, match=r"would also query 9\.9\.9\.9 for consul"):
         apply(host, RESOLVED, TARGET)
     host.servers = "127.0.0.1:18600"  # our own, of before
     host.write(RESOLVERS[RESOLVED].file, TARGET._replace(port=18600).text_for(RESOLVED))

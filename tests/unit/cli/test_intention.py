@@ -30,7 +30,8 @@ def test_create_of_one_that_is_there_needs_replace(rostra_cli: Any, agent: Any) 
     assert rostra_cli("intention", "create", "web", "db") == (
         1,
         "",
-        'Error creating intention "web => db (allow)": there is one already: web => db (deny); -replace replaces it\n',
+        'Error creating intention "web => db (allow)": an intention already exists: web => db (deny);'
+        " use -replace to replace it\n",
     )
     assert all(a.method == "GET" for a in agent.asked)
     assert rostra_cli("intention", "create", "-replace", "-allow", "web", "db").out == "Replaced: web => db (allow)\n"

@@ -114,7 +114,7 @@ async def test_a_lost_lock_ends_the_program_with_all_that_it_has_started(locks: 
     assert status == 2
     _, out, err = await locks.ended(process)
     assert out == ""
-    assert "Lock lost (another session or none holds it), ending the child" in err
+    assert "Lock lost (this session no longer holds it), terminating the child" in err
 
 
 async def test_a_lock_is_lost_when_there_is_no_leader_for_longer_than_was_allowed(locks: Locks) -> None:
@@ -130,7 +130,7 @@ async def test_who_is_told_to_stop_ends_the_program_and_gives_the_lock_back(lock
     process = await locks.started("x", "trap 'echo bye; exit 0' TERM; echo up; read line")
     process.send_signal(signal.SIGTERM)
     await asyncio.to_thread(process.wait)
-    assert await locks.ended(process) == (0, "bye\n", "Shutdown triggered, ending the child\n")
+    assert await locks.ended(process) == (0, "bye\n", "Shutdown triggered, terminating the child\n")
     assert (locks.rows(), locks.sessions()) == ({}, [])
 
 
@@ -144,8 +144,8 @@ async def test_who_is_told_to_stop_ends_the_program_and_gives_the_lock_back(lock
         (("-n=0", "x", "true"), 1, "Lock holder limit must be positive"),
         (("-timeout=-1s", "x", "true"), 1, 'rostra lock: invalid value "-1s" for flag -timeout: it must be 0 or more'),
         (("-timeout=soon", "x", "true"), 1, 'rostra lock: invalid value "soon" for flag -timeout'),
-        (("taken", "true"), 1, "Lock acquisition failed: taken/.lock is there and no lock"),
-        (("-n=2", "taken", "true"), 1, "Lock acquisition failed: taken/.lock is there and no semaphore"),
+        (("taken", "true"), 1, "Lock acquisition failed: taken/.lock exists and is not a lock"),
+        (("-n=2", "taken", "true"), 1, "Lock acquisition failed: taken/.lock exists and is not a semaphore"),
     ],
 )
 async def test_what_goes_wrong_is_one_line(locks: Locks, words: tuple[str, ...], status: int, err: str) -> None:
@@ -172,12 +172,12 @@ async def test_a_semaphore_has_as_many_holders_as_it_says(locks: Locks) -> None:
 
 
 async def test_why_names_the_holder_and_what_ended_the_last_hold(locks: Locks) -> None:
-    assert await locks.run("why", "x") == (1, "", "Nobody holds a lock at x, and none is remembered\n")
+    assert await locks.run("why", "x") == (1, "", "No lock is held at x, and no earlier holder is recorded\n")
     process = await locks.started("-name=backup", "x", HOLD)
     (session,) = locks.sessions()
     _, told, _ = await locks.run("why", "x")
     assert f'{session} on s1 "backup"' in told
-    assert "TTL 15s, ends in 26.5s unless it is renewed" in told
+    assert "TTL 15s, expires in 26.5s unless it is renewed" in told
     assert "node s1, serfHealth (passing)" in told
     await locks.ended(process)
     _, told, _ = await locks.run("why", "x/.lock")

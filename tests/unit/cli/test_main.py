@@ -130,7 +130,7 @@ def test_a_wrong_command_line_is_one_line_and_exit_1(rostra_cli: Any, words: Any
 def test_an_argument_that_nobody_looks_at_is_refused(rostra_cli: Any, agent: Any, words: list[str]) -> None:
     done = rostra_cli(*words, "x")
     assert (done.status, done.out) == (1, "")
-    assert "unexpected argument 'x': only flags are taken" in done.err
+    assert "unexpected argument 'x': this command takes only flags" in done.err
     assert not agent.asked
 
 
@@ -143,7 +143,7 @@ def test_help_before_a_command_is_help_of_that_command(rostra_cli: Any) -> None:
 def test_a_group_without_a_subcommand_shows_what_there_is(rostra_cli: Any) -> None:
     done = rostra_cli("kv")
     assert (done.status, done.out) == (1, "")
-    assert "Exports a tree" in done.err
+    assert "Export keys" in done.err
 
 
 def test_a_refused_connection_says_what_where_and_what_to_do(rostra_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -59,7 +59,7 @@ def test_what_consul_alone_knows_is_asked_of_it_and_refused_at_the_end(rostra_cl
     (only,) = json.loads(rostra_cli("migrate", "agent", there).out)["services"][0]["checks"]
     assert only["http"].endswith("/v1/agent/health/service/id/web?format=text")
     refused = rostra_cli("migrate", "agent", there, "-take-over")
-    assert (refused.status, "does not say how it runs service:web of web" in refused.err) == (1, True)
+    assert (refused.status, "does not report how it runs service:web of web" in refused.err) == (1, True)
 
 
 def test_a_mesh_gateway_stays_behind_and_a_sidecar_comes_with_its_service(rostra_cli: Any, consul: Any) -> None:
@@ -70,7 +70,7 @@ def test_a_mesh_gateway_stays_behind_and_a_sidecar_comes_with_its_service(rostra
     (web,) = json.loads(done.out)["services"]
     upstreams = [{"destination_name": "db", "local_bind_port": 9191}]
     assert web["connect"] == {"sidecar_service": {"proxy": {"upstreams": upstreams}}}
-    assert done.err == "service in is of kind mesh-gateway, which there is not here\n"
+    assert done.err == "service in is of kind mesh-gateway, which Rostra does not support\n"
 
 
 def test_a_file_that_the_agent_would_refuse_is_not_written(rostra_cli: Any, consul: Any, tmp_path: Path) -> None:

@@ -49,10 +49,10 @@ def test_what_has_no_vote_says_why_and_who_waits_is_named_beside_the_table(rostr
     agent.on("GET", RAFT, {"Servers": [learner], "Waiting": [waiting]})
     done = rostra_cli("operator", "raft", "list-peers")
     assert done.out.splitlines()[1].split()[3:] == ["learner", "false", "3"]
-    assert done.err == "s4 (10.0.0.4:8300, id i4) waits to be let in: rostra operator raft add-peer s4\n"
+    assert done.err == "s4 (10.0.0.4:8300, id i4) is waiting to be admitted: rostra operator raft add-peer s4\n"
     agent.on("GET", RAFT, {"Servers": [learner], "Waiting": [waiting | {"Problem": "remove the old s4 first"}]})
     done = rostra_cli("operator", "raft", "list-peers")
-    assert done.err == "s4 (10.0.0.4:8300, id i4) waits to be let in: remove the old s4 first\n"
+    assert done.err == "s4 (10.0.0.4:8300, id i4) is waiting to be admitted: remove the old s4 first\n"
 
 
 def test_of_two_that_wait_under_one_name_each_is_named_by_its_id(rostra_cli: Any, agent: Any) -> None:
@@ -63,7 +63,8 @@ def test_of_two_that_wait_under_one_name_each_is_named_by_its_id(rostra_cli: Any
     agent.on("GET", RAFT, {"Servers": SERVERS, "Waiting": waiting})
     first, second = rostra_cli("operator", "raft", "list-peers").err.splitlines()
     assert (
-        first == "s4 (10.0.0.4:8300, id i4, heard 400ms ago) waits to be let in: rostra operator raft add-peer -id=i4"
+        first == "s4 (10.0.0.4:8300, id i4, last seen 400ms ago) is waiting to be admitted: "
+        "rostra operator raft add-peer -id=i4"
     )
     assert second.endswith("rostra operator raft add-peer -id=i5")
 
@@ -102,7 +103,7 @@ def test_a_server_is_removed_by_address_or_id(rostra_cli: Any, agent: Any) -> No
         ([], "Error removing peer: an address or id is required for the peer to remove"),
         (["-address=", "-id="], "Error removing peer: an address or id is required for the peer to remove"),
         (["-address=a", "-id=b"], "Error removing peer: cannot give both an address and id"),
-        (["-id=b", "s2"], "Error removing peer: give a name, an -id or an -address, and only one of them"),
+        (["-id=b", "s2"], "Error removing peer: give exactly one of a name, -id and -address"),
     ],
 )
 def test_what_to_remove_must_be_said_in_one_way(rostra_cli: Any, agent: Any, flags: list[str], message: str) -> None:
@@ -121,7 +122,7 @@ def test_a_waiting_server_is_let_in(rostra_cli: Any, agent: Any) -> None:
     agent.on("POST", PEER, {"ID": "i4", "Node": "s4", "Address": "10.0.0.4:8300", "Suffrage": "learner"})
     done = rostra_cli("operator", "raft", "add-peer", "s4")
     assert (done.status, done.out) == (0, "Added s4 (10.0.0.4:8300) as learner\n")
-    assert "It gets a vote once it has caught up" in done.err
+    assert "It becomes a voter once it has caught up" in done.err
     assert agent.asked[-1].query == {"name": "s4"}
     rostra_cli("operator", "raft", "add-peer", "-id=i4")
     assert agent.asked[-1].query == {"id": "i4"}
@@ -209,4 +210,4 @@ def test_autopilots_state_is_shown_for_people_and_for_programs(rostra_cli: Any, 
 
 def test_an_agent_of_consul_1_8_has_no_state_to_show(rostra_cli: Any, agent: Any) -> None:
     done = rostra_cli("operator", "autopilot", "state")
-    assert (done.status, "Consul has it from 1.9 on" in done.err) == (1, True)
+    assert (done.status, "Consul supports this from version 1.9" in done.err) == (1, True)

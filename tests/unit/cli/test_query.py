@@ -26,7 +26,7 @@ def test_a_prepared_query_takes_the_place_of_the_one_of_its_name(rostra_cli: Any
     assert agent.asked[-1].json() == {**given, "ID": "id-Q"}
     assert rostra_cli("query", "set", json.dumps({**given, "Name": "other"})).out == "Created prepared query: new\n"
     assert agent.asked[-1].method == "POST"
-    for wrong, said in (("{", "it is no JSON"), ("[]", "it must be a JSON object"), ("@/nope", "/nope")):
+    for wrong, said in (("{", "invalid JSON"), ("[]", "it must be a JSON object"), ("@/nope", "/nope")):
         done = rostra_cli("query", "set", wrong)
         assert (done.status, done.err.count("\n")) == (1, 1)
         assert said in done.err
@@ -48,6 +48,6 @@ def test_what_a_prepared_query_chooses_is_a_table(rostra_cli: Any, agent: Any) -
     )
     assert agent.asked[-1].query == {"near": "_agent", "limit": "3"}
     agent.on("GET", "/v1/query/q/execute", {"Nodes": []})
-    assert rostra_cli("query", "execute", "q") == (0, "", "No instance fits.\n")
+    assert rostra_cli("query", "execute", "q") == (0, "", "No instances match the query.\n")
     agent.on("GET", "/v1/query/q/explain", {"Query": query("q")})
     assert json.loads(rostra_cli("query", "explain", "q").out) == query("q")

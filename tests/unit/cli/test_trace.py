@@ -25,7 +25,7 @@ def test_circles_orphans_skew_and_damaged_lines_are_shown_for_what_they_are(
     title, _, b, c, _, _ = out.splitlines()
     assert title == "trace ab  8.00 ms  5 spans, 0 failed"
     assert b.startswith("  unknown: b")
-    assert b.endswith("(skew of clocks: 3.00 ms or more)")
+    assert b.endswith("(clock skew: 3.00 ms or more)")
     assert c.endswith("(its parent is not in the file)")
-    assert ("\x1b" in out, "-" in out, "left out: 2" in err) == (False, False, True)
+    assert ("\x1b" in out, "-" in out, "not OTLP JSON: 2" in err) == (False, False, True)
     assert main(["trace", "show", str(file), "ff"]) == main(["trace", "list", str(tmp_path)]) == 1

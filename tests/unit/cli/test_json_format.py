@@ -1,0 +1,48 @@
+"""`-format=json` prints one JSON document, and keeps the exit status of the text form."""
+
+import json
+
+import pytest
+
+ROW = {"Key": "a", "Value": "eA==", "Flags": 0}
+MAINTENANCE = {"_service_maintenance:web": {"ServiceID": "web", "Notes": "disk"}}
+COORDINATE = {"Node": "a", "Coord": {"Vec": [0.0] * 8, "Error": 1.0, "Adjustment": 0.0, "Height": 0.001}}
+
+
+@pytest.mark.parametrize(
+    ("line", "path", "response", "expected", "status"),
+    [
+        ("kv get a", "kv/a", [ROW], ROW, 0),
+        ("kv get a -recurse", "kv/a", [ROW], [ROW], 0),
+        ("kv get b -recurse", "kv/a", [ROW], [], 0),
+        ("kv get a -keys", "kv/a", ["a", "ab"], ["a", "ab"], 0),
+        ("info", "agent/self", {"Stats": {"raft": {"term": "2"}}}, {"raft": {"term": "2"}}, 0),
+        ("intention check a b", "connect/intentions/check", {"Allowed": False}, {"Allowed": False}, 1),
+        ("intention match a", "connect/intentions/match", {"a": None}, [], 0),
+        ("query list", "query", [], [], 0),
+        ("query execute q", "query/q/execute", {"Nodes": []}, [], 0),
+        ("maint", "agent/checks", MAINTENANCE, {"Node": None, "Services": [{"ID": "web", "Reason": "disk"}]}, 0),
+        ("operator usage instances", "operator/usage", {"Usage": {"dc1": {"Nodes": 1}}}, {"dc1": {"Nodes": 1}}, 0),
+        ("rtt a a", "coordinate/nodes", [COORDINATE], {"Nodes": ["a", "a"], "Milliseconds": 2.0, "Pool": "LAN"}, 0),
+        ("audit verify", "operator/audit", b'{"End": 1}\n', [], 0),
+    ],
+)
+def test_json_of_what_the_agent_returns(agent, rostra_cli, line, path, response, expected, status):
+    agent.on("GET", f"/v1/{path}", response)
+    done = rostra_cli(*line.split(), "-format=json")
+    assert (done.status, json.loads(done.out), done.err) == (status, expected, "")
+
+
+def test_json_of_policy_lint(rostra_cli, tmp_path):
+    (file := tmp_path / "empty.hcl").write_text("")
+    done = rostra_cli("acl", "policy", "lint", str(file), "-format=json")
+    assert (done.status, json.loads(done.out)) == (1, [{"Where": str(file), "Message": "it grants nothing"}])
+
+
+def test_json_of_traces(rostra_cli, tmp_path):
+    span = {"traceId": "ab", "spanId": "1", "name": "GET", "startTimeUnixNano": "5", "endTimeUnixNano": "12"}
+    (file := tmp_path / "traces").write_text(json.dumps({"resourceSpans": [{"scopeSpans": [{"spans": [span]}]}]}))
+    summary = {"TraceID": "ab", "Name": "unknown: GET", "DurationNs": 7, "SpanCount": 1, "FailedCount": 0}
+    assert json.loads(rostra_cli("trace", "list", str(file), "-format=json").out) == [summary]
+    shown = json.loads(rostra_cli("trace", "show", str(file), "-format=json").out)
+    assert [(one["SpanID"], one["StartNs"]) for one in shown["Spans"]] == [("1", 5)]
