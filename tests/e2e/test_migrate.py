@@ -268,6 +268,7 @@ def test_services_of_an_agent_are_as_healthy_here_before_and_after_ours_takes_ov
             assert words or differs == {f"{name} on o": "is not here" for name in ("up", "down")}
             done = sides.migrate("agent", f"-out={file}", *words)
             assert (done.status, done.out[:8]) == (0, "Written:"), done
+            assert "of a server" in done.out  # the Ansible role finds Consul's servers by these words
             assert file.stat().st_mode & 0o777 == 0o640
             assert sides.migrate("agent", f"-out={file}", *words).out.startswith("Unchanged")
             assert sides.agent.rostra("reload", f"-token={MANAGEMENT}").status == 0

@@ -1,6 +1,6 @@
 ---
 # The next one is in a file beside the present one, until all other servers have it. Its accessor ID follows from the
-# present one: a run that broke off is gone on with by the next.
+# present one: the next run can therefore resume an interrupted one.
 - name: Require all servers to take part
   ansible.builtin.assert:
     that: groups['rostra_servers'] | difference(ansible_play_hosts) | length == 0

@@ -23,7 +23,8 @@ rostra_on_the_way: "/run/rostra-secret-{{ rostra_node_name }}"
 # What a token of tasks/token.yml is called.
 rostra_purpose: "{{ rostra_wanted.policy }} on {{ rostra_node_name }}"
 rostra_rotates: "rostra-rotates-{{ rostra_node_name | regex_replace('[^A-Za-z0-9_-]', '-') }}"
-# What the tokens of rotate.yml are called that may do everything; the accessor ID of the one before follows.
+# Description of the management tokens that rotate.yml creates, followed by the previous token's accessor ID.
+# Later runs find these tokens by this text, so do not change it.
 rostra_management_purpose: may do everything, for the plays of Ansible, after
 # Whether upgrade.yml has something to do on this host.
 rostra_is_due: "{{ [rostra_proven.stat.lnk_target, rostra_current.stat.lnk_target] != [rostra_version, rostra_version] }}"
@@ -37,7 +38,7 @@ rostra_directories:
   rostra_data_dir: "{{ rostra_data_dir }}"
   rostra_backup_dir: "{{ rostra_backup_dir }}"
   rostra_token_file: "{{ rostra_token_file | dirname }}"
-# What an upgrade writes anew besides the program, and puts back where it fails.
+# What an upgrade rewrites besides the program, and puts back where it fails.
 rostra_rewritten: >-
   {{ [rostra_config_dir ~ '/rostra.json']
   + ([] if rostra_is_packaged else rostra_unit_files | map('regex_replace', '^', '/etc/systemd/system/') | list) }}
