@@ -22,6 +22,7 @@ from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import joined, say
+from rostra.cli.recovery_key import create_key
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.inputs import STDIN, read_secret
 
@@ -92,6 +93,11 @@ def _join(call: Call, file: Path, data_dir: Path, node: str) -> int:
 
 
 def _found(call: Call, file: Path, data_dir: Path, node: str) -> int:
+    key_file = Path(call["recovery-key"] or file.parent / "recovery.key")
+    if key_file.exists():
+        raise Failed(f"{key_file} already exists and is never overwritten: move it away, or use -recovery-key=FILE")
+    if call["recovery-key"] and not os.access(key_file.parent, os.W_OK | os.X_OK):
+        raise Failed(f"cannot create {key_file}: its directory is missing, or this user may not write there")
     _write(file, call, data_dir, node, call["datacenter"], server=True, bootstrap=True)
     try:
         client, has_encrypt = _prepare_bootstrap(call, file, data_dir)
@@ -104,6 +110,7 @@ def _found(call: Call, file: Path, data_dir: Path, node: str) -> int:
     agent = _spawn(file, log)
     try:
         management, own, invitation = _first_tokens(call, client, agent, node, has_encrypt=has_encrypt)
+        create_key(client.with_token(management), key_file)
         if call["management-token-file"]:
             _save_secret(Path(call["management-token-file"]), management)
     except BaseException as e:
@@ -118,6 +125,8 @@ def _found(call: Call, file: Path, data_dir: Path, node: str) -> int:
     else:
         say("The management token has every permission. Store it safely; it is not shown again:", "")
         say(f"    {management}", "")
+    say(f"The recovery key is saved in {key_file}. Move it off the servers and keep it safe:")
+    say("if all servers are lost, you need this key and a snapshot to rebuild the cluster.", "")
     say("This join token admits one client, not a server, and expires in an hour:", "", f"    {invitation}", "")
     # The log so far is of an agent that had no token yet. Its warnings and hints no longer apply.
     if call["run"]:
@@ -324,6 +333,9 @@ COMMANDS = {
             Flag("data-dir", "Directory for this node's state. It must be empty or absent.", default="/var/lib/rostra"),
             Flag("config-dir", f"Directory in which {FILE_NAME} is written.", default="/etc/rostra.d"),
             Flag("management-token-file", "Save a new cluster's management token in this file, and do not print it."),
+            Flag(
+                "recovery-key", "Save a new cluster's recovery key in this file. Default: recovery.key in -config-dir."
+            ),
             Flag("run", "Run the agent in the foreground afterwards.", "switch"),
             Flag(
                 "start",

@@ -69,6 +69,7 @@ GROUPS = {
         "operator": "Manage Raft peers, autopilot and the cluster CA",
         "snapshot": "Save, restore and inspect snapshots of the cluster's state",
         "recover": "Recover a cluster after losing servers",
+        "recovery-key": "Manage the key that rebuilds a cluster from a snapshot",
     },
     "Troubleshooting": {
         "doctor": "Find problems on this host and suggest fixes",

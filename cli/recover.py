@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from rostra.cli import recover_rebuild
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import note, say
@@ -19,7 +20,7 @@ from rostra.wire.errors import RostraError
 
 def _plan(call: Call) -> int:
     if not call.args:
-        raise UsageError("give the data directories of the servers, as many as there are")
+        raise UsageError("give the data directories of all surviving servers")
     found = _look(call.args)
     from rostra.server.raft.recovery import plan_recovery
     from rostra.server.raft.recovery_text import as_object, describe, describe_plan
@@ -29,14 +30,14 @@ def _plan(call: Call) -> int:
     plans = plan_recovery(found)
     _say(line for each in found for line in describe(each, found))
     if len(plans) > 1:
-        note(f"These are directories of {len(plans)} different clusters; each is planned for itself.")
+        note(f"These are directories of {len(plans)} different clusters; each cluster gets its own plan.")
     _say(line for plan in plans for line in describe_plan(plan))
     return 0 if plans else 1
 
 
 def _apply(call: Call) -> None:
     if not call["keep"]:
-        raise UsageError("-keep=DIR is required: the data directory to go on from (`rostra recover plan` compares)")
+        raise UsageError("-keep=DIR is required: the data directory to continue from (see `rostra recover plan`)")
     if bool(call["members"]) == bool(call["peers"]):
         raise UsageError("say who the members are: -members=NAME,… or -peers=FILE")
     found = _look([call["keep"], *call.args])
@@ -88,33 +89,35 @@ DIR is the data directory of a server, or a copy of it from another host. No ser
 """
 
 COMMANDS = {
+    "rebuild": recover_rebuild.COMMAND,
     "plan": Command(
         "recover plan DIR...",
-        "Compares data directories, says which one is safe to keep and what each choice loses",
+        "Compares the data directories of surviving servers, and shows what each choice loses",
         _plan,
         (FORMAT,),
         text=_DIRECTORIES
         + """
-Give all there are. Nothing is changed. With -format=json it says what is in each directory, and compares nothing.
-docs/operate/quorum-recovery.md has the whole story.
+Name all directories that survived. Nothing is changed. With -format=json it describes each directory without comparing.
+See docs/operate/quorum-recovery.md.
 """,
+        example="rostra recover plan /restore/s1 /restore/s2",
     ),
     "apply": Command(
         "recover apply -keep=DIR -members=NAME[,NAME...] [options] [DIR...]",
-        "Makes a data directory the one that the cluster goes on from",
+        "Restores quorum by continuing the cluster from one data directory",
         _apply,
         (
-            Flag("keep", "The data directory to go on from."),
-            Flag("members", "Names of the servers that are members from now on, the kept one among them."),
-            Flag("peers", "Consul's peers.json, in the place of -members."),
-            Flag("lose", "Name of a server whose entries are given up. May be repeated.", "texts"),
+            Flag("keep", "The data directory to continue from."),
+            Flag("members", "Names of the servers that remain members, including the kept one."),
+            Flag("peers", "Consul's peers.json, instead of -members."),
+            Flag("lose", "Name of a server whose extra entries may be discarded. May be repeated.", "texts"),
         ),
         text=_DIRECTORIES
         + """
-The other DIRs are compared with the kept one: give all there are. Entries that another one has are given up only where
--lose names its server. Each member but the kept one must be among the DIRs and its log agree. Empty the servers whose
-data is lost, and add them afterwards (rostra operator raft add-peer). docs/operate/quorum-recovery.md has the whole
-story.
+Name all other directories that survived; they are compared with the kept one. Entries that only another server has are
+discarded only if -lose names it. Every other member must be among the DIRs, with a log that agrees with the kept one.
+Afterwards, add the remaining servers again with empty data directories. See docs/operate/quorum-recovery.md.
 """,
+        example="rostra recover apply -keep=/var/lib/rostra -members=s1",
     ),
 }

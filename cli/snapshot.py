@@ -1,4 +1,4 @@
-"""`rostra snapshot save|restore|inspect|decode|agent`: the servers' state in a file, and back.
+"""`rostra snapshot save|restore|verify|inspect|decode|agent`: the servers' state in a file, and back.
 
 A thin edge over `server/saved.py`, which proves that a file can be restored from, and says what is in it.
 `snapshot_agent.py` saves by the clock.
@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, Any
 
 from rostra.cli import snapshot_contents
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, columns, note, progress, say, wide_columns
+from rostra.cli.recovery_key import KEY_FLAG, read_key
 from rostra.cli.snapshot_agent import run
 from rostra.wire.errors import RostraError
 
@@ -31,14 +32,16 @@ def _save(call: Call) -> None:
 
     where = _with_appended(call, Path(_file(call)))
     if where.exists() and not where.is_file():
-        raise Failed(f"{where}: is there and no file; nothing was saved")
+        raise Failed(f"{where}: exists and is not a regular file; nothing was saved")
     with failing("Error saving snapshot"), _told(where):
         saved = save(where, _counted(call.client.follow(path("snapshot"))))
     say(f"Saved and verified snapshot to index {saved.origin.at_index}")
     note(f"{where}: {saved.bytes} bytes, {saved.rows}")
-    if not saved.tables.roots.rows:
-        note("It has nothing of the mesh's CA, as the servers have no `encrypt`; a restore leaves the CA that is there")
-        note("If they have one, they cannot open the CA's key: rostra connect ca status")
+    if saved.recovery is not None:
+        note(f"Recovery key {saved.recovery.key_id} can rebuild the cluster from this snapshot.")
+    elif not saved.tables.roots.rows:
+        note("Warning: this snapshot does not include the CAs, so the cluster cannot be rebuilt from it.")
+        note("Create a recovery key, then save again: rostra recovery-key create FILE")
 
 
 def _with_appended(call: Call, file: Path) -> Path:
@@ -74,7 +77,7 @@ def _preview(call: Call, file: IO[bytes]) -> None:
     from rostra.server.state.resource import parts
 
     where = Path(tempfile.gettempdir())
-    with failing("Error reading the present state"), _told(where), tempfile.TemporaryFile(dir=where) as present:
+    with failing("Error reading the current state"), _told(where), tempfile.TemporaryFile(dir=where) as present:
         present.writelines(_counted(call.client.follow(path("snapshot"))))
         now = look(present)
     with failing("Error verifying snapshot"), _told(Path(call.args[0])):
@@ -92,6 +95,54 @@ def _verified(call: Call) -> Saved:
 
     with _opened(call) as file, failing("Error verifying snapshot"), _told(Path(call.args[0])):
         return look(file)
+
+
+def opened_with_key(call: Call) -> Saved:
+    """Return the snapshot that the argument names, with what the key of -recovery-key decrypts. Raises Failed."""
+    from rostra.server.saved import open_with_key
+
+    key = read_key(call["recovery-key"])
+    with _opened(call) as file, _told(Path(call.args[0])):
+        return open_with_key(file, key)
+
+
+def _verify(call: Call) -> None:
+    from rostra.runtime.wall import show_time
+    from rostra.server.rebuild import Rebuild
+    from rostra.server.state.cluster_ca import trust_of
+
+    if not call["recovery-key"]:
+        raise UsageError("-recovery-key=FILE is required; `rostra snapshot inspect` checks a snapshot without a key")
+    with failing("Error verifying snapshot"):
+        saved = opened_with_key(call)
+        with _told(Path(call.args[0])):
+            rebuild = Rebuild(saved)  # in memory, as a trial
+    assert saved.recovery is not None
+    origin, tables = saved.origin, rebuild.tables
+    found: dict[str, Any] = {
+        "ID": origin.id,
+        "SaveTime": show_time(origin.saved_at_ms / 1000),
+        "ClusterID": origin.cluster_id,
+        "Datacenter": origin.datacenter,
+        "RecoveryKeyID": saved.recovery.key_id,
+        "Servers": [{"Name": server.name, "Address": server.address} for server in rebuild.lost],
+        "Clients": sum(row.status != "left" for row in tables.members.rows.values()),
+        "Keys": len(tables.kv.rows),
+        "Tokens": len(tables.tokens.rows),
+        "ClusterCAs": list(trust_of(tables).anchors),
+        "MeshCA": bool(tables.roots.rows),
+    }
+    if call.said_as_json(found):
+        return
+    rows = [
+        ("Cluster", f"{origin.cluster_id} ({origin.datacenter})"),
+        ("Saved", found["SaveTime"]),
+        ("Recovery key", found["RecoveryKeyID"]),
+        ("Servers", ", ".join(f"{server.name} ({server.address})" for server in rebuild.lost)),
+        *((name, str(found[name])) for name in ("Clients", "Keys", "Tokens")),
+        ("CAs", "cluster CA, mesh CA" if found["MeshCA"] else "cluster CA only; a rebuild creates a new mesh CA"),
+    ]
+    say(wide_columns(rows), "", "Verified: this snapshot and this recovery key can rebuild the cluster.")
 
 
 def _decode(call: Call) -> None:
@@ -157,7 +208,7 @@ def _counted(pieces: Iterable[bytes]) -> Iterator[bytes]:
 COMMANDS = {
     "save": Command(
         "snapshot save [options] FILE",
-        "Saves snapshot of Consul server state",
+        "Saves a snapshot of the cluster's state",
         _save,
         (
             Flag(
@@ -169,27 +220,39 @@ COMMANDS = {
         reach="server",
         takes=1,
         text="""
-FILE gets its name when it is whole, on the disk, and was restored into an empty store as a trial. It holds all that
-users have in the state, with every value: only its owner can read it. The keys of the mesh's CA open with the servers'
-`encrypt` alone.""",
+FILE appears only after the snapshot is complete, on disk and verified by a trial restore. It contains every stored
+value, so it gets mode 0600. The CAs' private keys and token secrets are encrypted.""",
+        example="rostra snapshot save backup.snap",
     ),
     "restore": Command(
         "snapshot restore [options] FILE",
-        "Restores snapshot of Consul server state",
+        "Restores a snapshot into the running cluster",
         _restore,
         (
-            Flag("keep", "Parts of the present state that stay, with commas between: acl, ca, operator.", default=""),
+            Flag("keep", "Parts of the current state to keep, separated by commas: acl, ca, operator.", default=""),
             Flag("preview", "Show what would change, and change nothing.", "switch"),
         ),
         reach="server",
         takes=1,
         text="""
-All that users have in the state now is replaced, at one index, on all servers. A file that is not as it was saved is
-refused, and nothing changes. docs/operate/backup.md says how a lost cluster is built anew from it.""",
+Replaces the cluster's data atomically on all servers. A damaged file is refused, and nothing changes. If all servers
+are lost, use `rostra recover rebuild` instead.""",
+        example="rostra snapshot restore -preview backup.snap",
+    ),
+    "verify": Command(
+        "snapshot verify -recovery-key=FILE [options] SNAPSHOT",
+        "Checks that a snapshot and a recovery key can rebuild the cluster",
+        _verify,
+        (KEY_FLAG, FORMAT),
+        takes=1,
+        text="""
+Decrypts the snapshot's recovery data, checks that nothing was modified, and rebuilds the cluster's state in memory.
+It needs no agent and writes nothing.""",
+        example="rostra snapshot verify -recovery-key=recovery.key backup.snap",
     ),
     "inspect": Command(
         "snapshot inspect [options] FILE",
-        "Displays information about a Consul snapshot file",
+        "Shows information about a snapshot file",
         _inspect,
         (
             FORMAT,
@@ -198,7 +261,8 @@ refused, and nothing changes. docs/operate/backup.md says how a lost cluster is 
             Flag("kvfilter", "Count only the keys with this prefix.", default=""),
         ),
         takes=1,
-        text="The snapshot is restored into an empty store as a trial. No agent is asked.",
+        text="The snapshot is restored into an empty store as a trial. It needs no agent.",
+        example="rostra snapshot inspect backup.snap",
     ),
     "decode": Command(
         "snapshot decode FILE",
@@ -206,24 +270,26 @@ refused, and nothing changes. docs/operate/backup.md says how a lost cluster is 
         _decode,
         takes=1,
         text="""
-Each line is {"Type": …, "Data": …}; the first is the SnapshotHeader. No agent is asked. The output includes every
+Each line is {"Type": …, "Data": …}; the first is the SnapshotHeader. It needs no agent. The output includes every
 value and stored credential: protect it like the file.""",
+        example="rostra snapshot decode backup.snap",
     ),
     "agent": Command(
         "snapshot agent [options]",
-        "Periodically saves snapshots of Consul server state",
+        "Saves snapshots on a schedule",
         run,
         (
-            Flag("interval", "How often to save; 0 saves once and ends. Default: 1h.", "duration", 3600.0),
+            Flag("interval", "How often to save; 0 saves once and exits. Default: 1h.", "duration", 3600.0),
             Flag("retain", "How many snapshots to keep; 0 keeps all. Default: 30.", "whole", 30),
-            Flag("local-path", "Directory for them. Default: the present one.", default="."),
-            Flag("while-leading", "IP of this host's server: save only if it leads. With -interval=0.", default=""),
+            Flag("local-path", "Directory for the snapshots. Default: the current directory.", default="."),
+            Flag("while-leading", "Save only if the server at this IP is the leader. Needs -interval=0.", default=""),
         ),
         reach="server",
         takes=0,
         text="""
-Each snapshot is verified as 'snapshot save' does it, and is called rostra-TIME.snap. Files with other names are never
-removed. A save that fails is tried again, and the log says why. A timer on each server's host may run it with
--interval=0 -while-leading=IP: one of them saves then, also after the loss of a host.""",
+Each snapshot is verified as by `snapshot save`, and is named rostra-TIME.snap. Files with other names are never
+removed. A failed save is logged and retried. If a timer on every server runs it with -interval=0 -while-leading=IP,
+only the leader saves, so backups continue after the loss of a host.""",
+        example="rostra snapshot agent -local-path=/var/backups/rostra -interval=1h -retain=30",
     ),
 }

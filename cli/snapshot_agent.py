@@ -57,9 +57,9 @@ def run(call: Call) -> int:
     if not directory.is_dir():
         raise Failed(f"-local-path={directory}: there is no such directory")
     if call["while-leading"] and call["interval"]:
-        raise UsageError("-while-leading is for -interval=0: it asks who leads once")
+        raise UsageError("-while-leading is for -interval=0: it checks the leader only once")
     if call["while-leading"] and (leader := _leader(call.client)) != call["while-leading"]:
-        say(f"{leader} leads: it saves, and not this host")
+        say(f"Skipped: the leader is {leader}, and only the leader saves")
         return 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with suppress(KeyboardInterrupt):
@@ -73,7 +73,7 @@ def run(call: Call) -> int:
 
 def _leader(client: Client) -> str:
     """The host of its address. Raises Failed where there is none."""
-    with failing("Error asking who leads"):
+    with failing("Error querying the leader"):
         address = str(client.get(path("status", "leader")))
     if not address:
         raise Failed("No cluster leader: nothing was saved")
@@ -88,6 +88,6 @@ def _keep_saving(client: Client, directory: Path, interval_s: float, retain: int
             save(client, directory, retain)
             retry_s = RETRY_MIN_S
         except Failed as e:
-            note(f"Error saving snapshot, tried again in {retry_s:g} s: {e}")
+            note(f"Error saving snapshot, retrying in {retry_s:g} s: {e}")
             time.sleep(retry_s)
             retry_s = min(retry_s * 2, RETRY_MAX_S)

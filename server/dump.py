@@ -15,6 +15,7 @@ import msgpack
 from rostra.mesh.entries import INTENTIONS
 from rostra.runtime.secret import Secret
 from rostra.server.ca.settings import read_config
+from rostra.server.recovery_data import RECOVERY, RecoveryData
 from rostra.server.state.acl import TOKEN_KEY
 from rostra.server.state.authority import SECRETS, signing_key_name
 from rostra.server.state.capture import CHUNK_ROWS, FORMAT, Dump, Loader
@@ -39,6 +40,7 @@ _OF_NODES = {"services": 0, "checks": 0, "sessions": 1, "losses": 0}
 _TAIL = (tuple, str, int)
 #: Made once: tables hold each other, and a core collects no cycles.
 _EMPTY = Tables().all
+CA_TABLES = tuple(table.name for table in _EMPTY if table.part == "ca")
 
 
 def sealed(dump: Dump, secrets: Sequence[Secret], *, with_ca: bool = True) -> Dump:
@@ -48,9 +50,8 @@ def sealed(dump: Dump, secrets: Sequence[Secret], *, with_ca: bool = True) -> Du
     """
     rows = dict(dump.rows)
     if not (secrets and with_ca):
-        for table in _EMPTY:
-            if table.part == "ca":
-                rows.pop(table.name, None)
+        for name in CA_TABLES:
+            rows.pop(name, None)
     if not (secrets and rows["token-keys"]):
         rows["token-keys"], rows["token-secrets"] = [], []
     for name, prefix in (("secrets", ""), ("token-keys", TOKEN_KEY)):
@@ -86,6 +87,8 @@ class DumpReader:
         self._ca: CaRow | None = None
         self._keys: dict[str, str] = {}
         self._has_ended = False
+        self._offset = 0  # of the chunk that is being read
+        self.recovery: RecoveryData | None = None  # never goes into the log
 
     def feed(self, data: bytes) -> Iterator[bytes]:
         try:
@@ -95,7 +98,8 @@ class DumpReader:
                     chunk = self._unpacker.unpack()
                 except msgpack.OutOfData:
                     return
-                if taken := self._checked(chunk):
+                taken, self._offset = self._checked(chunk), self._unpacker.tell()
+                if taken:
                     yield taken
         except RostraError:
             raise
@@ -117,6 +121,9 @@ class DumpReader:
                 raise BadRequest(f"this is no dump of a state in format {FORMAT}")
         elif name == "end":
             self._has_ended = True
+        elif name == RECOVERY:
+            self._take_recovery_data(*rest)
+            return b""
         else:
             if name not in self._tables:
                 raise BadRequest(f"table {str(name)[:64]!r} does not belong into a dump, or not there")
@@ -135,6 +142,14 @@ class DumpReader:
                 rows = [row for one in rows for row in self._token_key(*one)]
                 return pack((name, rows)) if rows else b""
         return pack(chunk)
+
+    def _take_recovery_data(self, rows: Any) -> None:
+        self._tables.clear()  # it authenticates only what precedes it, so no table may follow
+        for key_id, piece in rows:
+            if type(key_id) is not str or type(piece) is not bytes:
+                raise BadRequest("recovery: a row must be a key ID and bytes")
+            self.recovery = self.recovery or RecoveryData(key_id[:64], self._offset)
+            self.recovery.pieces.append(piece)
 
     def _check(self, table: str, row: Any) -> None:
         make, width = self._tables[table].make, self._widths[table]
@@ -249,7 +264,12 @@ def _of_requests(row: IntentionRow) -> list[str]:
 
 def dry_restore(pieces: Iterable[bytes], level: int, keep: Collection[str] = ()) -> Tables:
     """What an empty store has after a restore of this dump. Raises BadRequest, TooLarge where a server would."""
-    reader, loader = DumpReader(level, keep), Loader(Tables())
+    return load_dump(pieces, DumpReader(level, keep))
+
+
+def load_dump(pieces: Iterable[bytes], reader: DumpReader) -> Tables:
+    """As `dry_restore`, with a reader that the caller can inspect afterwards."""
+    loader = Loader(Tables())
     for piece in pieces:
         for chunk in reader.feed(piece):
             try:

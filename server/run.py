@@ -68,6 +68,7 @@ from rostra.server.raft.journal import Place, has_journal
 from rostra.server.raft.log import RaftLog, Timing
 from rostra.server.raft.members import LEARNER, REPLICA, Members, voters
 from rostra.server.raft.recovery_disk import peers_files
+from rostra.server.recovery_key import RecoveryKeys
 from rostra.server.requests import Peer
 from rostra.server.rights import AclSettings, TokenRights
 from rostra.server.settings import CoreSettings
@@ -262,6 +263,7 @@ class Core:
                 **self._acts.table,
                 **joining.table,
                 **self._audit.table,
+                **RecoveryKeys(node).table,
                 **Glance(node, self._directory, self._peers.clients, self._identity).table,
                 **self._mesh_ca.table,
                 **self._seal_keys.table,

@@ -9,15 +9,20 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from rostra.runtime.files import placing
 from rostra.runtime.wall import show_time
-from rostra.server.dump import dry_restore
+from rostra.server.dump import DumpReader, load_dump
+from rostra.server.recovery_data import RecoveryData
 from rostra.server.state.replacement import take_over
 from rostra.server.state.resource import Table
 from rostra.server.state.tables import Tables
 from rostra.wire.archive import FORMAT, Archive, Origin
+from rostra.wire.errors import BadRequest
+
+if TYPE_CHECKING:
+    from rostra.runtime.recovery_key import RecoveryKey
 
 _INDEXES = frozenset(("create_index", "modify_index"))
 #: So many names of what a restore would change are shown, of each kind.
@@ -31,6 +36,7 @@ class Saved:
     origin: Origin
     bytes: int  # of the file
     tables: Tables
+    recovery: RecoveryData | None = None  # if the cluster had a recovery key
 
     @property
     def rows(self) -> str:
@@ -49,6 +55,7 @@ class Saved:
             ("Saved", f"{show_time(origin.saved_at_ms / 1000)} by Rostra {origin.version}"),
             ("Cluster", f"{origin.cluster_id} ({origin.datacenter})"),
             ("Rows", self.rows),
+            ("Recovery key", self.recovery.key_id if self.recovery else "none"),
         ]
 
 
@@ -76,8 +83,34 @@ class Change:
 def look(file: IO[bytes], keep: Collection[str] = ()) -> Saved:
     """Restore it into an empty store, without the parts to `keep`. Raises BadRequest, TooLarge."""
     archive = Archive(file)
-    tables = dry_restore(archive.state(), archive.origin.level, keep)
-    return Saved(archive.origin, file.seek(0, 2), tables)
+    reader = DumpReader(archive.origin.level, keep)
+    tables = load_dump(archive.state(), reader)
+    return Saved(archive.origin, file.seek(0, 2), tables, reader.recovery)
+
+
+def open_with_key(file: IO[bytes], key: RecoveryKey) -> Saved:
+    """As `look`, with the recovery data in its tables: private keys are in the clear. Raises BadRequest, TooLarge."""
+    saved = look(file)
+    cluster_id, data = saved.origin.cluster_id, saved.recovery
+    if data is None:
+        raise BadRequest(
+            f"the snapshot of cluster {cluster_id} was saved before that cluster had a recovery key; key {key.id}"
+            f" belongs to cluster {key.cluster_id}. Use a later snapshot, or see docs/operate/disaster-recovery.md"
+        )
+    if data.key_id != key.id:
+        advice = "the key that the cluster had at that time" if key.cluster_id == cluster_id else "a matching pair"
+        raise BadRequest(
+            f"wrong recovery key: the snapshot belongs to cluster {cluster_id} and needs key {data.key_id}, but key"
+            f" {key.id} belongs to cluster {key.cluster_id}. Use {advice}"
+        )
+    private = data.open(key, Archive(file).state())
+    cluster = private.cluster.get("")
+    if cluster is None or (cluster.cluster_id, cluster.datacenter) != (cluster_id, saved.origin.datacenter):
+        raise BadRequest("the snapshot was modified after it was saved: its header names another cluster")
+    for table, recovered in zip(saved.tables.all, private.all):
+        if table.stays or table.part == "ca" or table.name in ("token-keys", "token-secrets"):
+            table.take_over(recovered, wholly=True)
+    return saved
 
 
 def save(path: Path, pieces: Iterable[bytes]) -> Saved:

@@ -19,9 +19,10 @@ from rostra.runtime.log import get
 from rostra.runtime.log_lines import LogLines, follow_log
 from rostra.runtime.secret import Secret
 from rostra.server.ca.seal_keys import SealKeys
-from rostra.server.dump import DumpReader, sealed
+from rostra.server.dump import CA_TABLES, DumpReader, sealed
 from rostra.server.endpoint import Act
 from rostra.server.node import ServerNode
+from rostra.server.recovery_data import with_recovery_data
 from rostra.server.requests import Peer
 from rostra.server.state.acl import TOKEN_KEY
 from rostra.server.state.authority import SetAuthority, signing_key_name
@@ -131,12 +132,19 @@ class Streams:
 
     async def _to_leave(self, dump: Dump) -> Dump:
         """Secrets that cannot be opened stay behind. Where the active root's is one of them, the whole CA does."""
-        opened = await self._keys.opened(dump.rows["secrets"]) if self._secrets else {}
+        opened = await self._keys.opened(dump.rows["secrets"]) if self._secrets or dump.own_rows else {}
         is_whole = all(signing_key_name(RootRow(*row)) in opened for row in dump.rows["roots"] if RootRow(*row).active)
         keys = await self._keys.opened((TOKEN_KEY + key_id, key) for key_id, key in dump.rows["token-keys"])
         token_keys = [(name.removeprefix(TOKEN_KEY), key) for name, key in keys.items()]
-        dump = Dump(dump.index, dump.history, {**dump.rows, "secrets": list(opened.items()), "token-keys": token_keys})
-        return sealed(dump, self._secrets, with_ca=is_whole)
+        rows = {**dump.rows, "secrets": list(opened.items()), "token-keys": token_keys}
+        public = sealed(Dump(dump.index, dump.history, rows), self._secrets, with_ca=is_whole)
+        if not dump.own_rows:
+            return public
+        names = [*(CA_TABLES if is_whole else ()), *(("token-keys", "token-secrets") if token_keys else ())]
+        private = {name: rows[name] for name in names}
+        for name, own in dump.own_rows.items():
+            private[name] = private.get(name, []) + own
+        return await with_recovery_data(public, private)
 
     async def restore(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
         """{level, cluster_id, keep} and what `save` gave behind its map -> the index at which it is the state.

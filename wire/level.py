@@ -23,7 +23,7 @@ from typing import Any
 #:    Vault's auth methods and TLS settings in the mesh CA's configuration. Sealed secrets of tokens.
 #:    Transactions with `get-or-empty` or up to 128 operations. A token's name, and an auth method's format for it.
 #:    Checks that follow a session. A prepared query's `Failover.Targets`. `Defaults` and `TLS` of an api-gateway, and
-#:    `Limits` and `TLS` of a tcp-route's service.
+#:    `Limits` and `TLS` of a tcp-route's service. The recovery key, and recovery data in saved snapshots.
 LEVEL = 4
 #: What says nothing exists since release 0.1.0, at whose level every cluster begins.
 FIRST_LEVEL = 2

@@ -39,6 +39,13 @@ def is_sealed(stored: str) -> bool:
     return bool(_SEALED.match(stored))
 
 
+def first_sealer(data_dir: Path) -> Sealer:
+    """Create a key in the data directory of a cluster's only server, which is not running. Raises OSError."""
+    key = os.urandom(_KEY_BYTES)
+    _write(data_dir / DIRECTORY, key)
+    return _sealer(key)
+
+
 class SealKeys:
     """Those of one server. `table` is as that of `Acts`."""
 
@@ -58,7 +65,7 @@ class SealKeys:
                 "too few servers have stored the key that seals the CA: see `rostra operator autopilot state`"
             )
         await self._keep(key)
-        return lambda name, secret: f"sealed:{_name_of(key)}:{seal(Secret(key), name, secret)}"
+        return _sealer(key)
 
     async def opened(self, secrets: Iterable[tuple[str, str]]) -> dict[str, str]:
         """By name; without those whose key no server gives. What version 0.1 has stored is open already."""
@@ -89,13 +96,8 @@ class SealKeys:
         return self._keys.get(name)
 
     async def _keep(self, key: bytes) -> None:
-        def write() -> None:
-            self._directory.mkdir(mode=0o700, exist_ok=True)
-            write_durably(self._directory / _name_of(key), key)
-            sync(self._directory.parent)
-
         try:
-            await asyncio.to_thread(write)
+            await asyncio.to_thread(_write, self._directory, key)
         except OSError as error:
             raise Internal(f"server {self._node.name} cannot write {self._directory}: {error.strerror}") from None
         self._keys[_name_of(key)] = key
@@ -132,6 +134,16 @@ class SealKeys:
         members = self._node.raft.members if self._node.raft else ()
         if peer.role != "server" or not any(one.key_hash == peer.key_hash for one in members):
             raise Denied("only servers of this cluster have the keys that seal its CA")
+
+
+def _sealer(key: bytes) -> Sealer:
+    return lambda name, secret: f"sealed:{_name_of(key)}:{seal(Secret(key), name, secret)}"
+
+
+def _write(directory: Path, key: bytes) -> None:
+    directory.mkdir(mode=0o700, exist_ok=True)
+    write_durably(directory / _name_of(key), key)
+    sync(directory.parent)
 
 
 def _name_of(key: bytes) -> str:

@@ -13,7 +13,7 @@ chunk is a msgpack array:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Protocol
 
@@ -77,6 +77,8 @@ class Dump:
     index: int
     history: int
     rows: dict[str, list[Any]]  # by table
+    #: The rows that belong to the cluster itself, if it has a recovery key. `chunks` does not include them.
+    own_rows: dict[str, list[Any]] = field(default_factory=dict)
 
     def chunks(self) -> Iterator[bytes]:
         yield _pack(("state", FORMAT, self.index, self.history))
@@ -88,7 +90,16 @@ class Dump:
 def dump(store: State) -> Iterator[Dump | None]:
     """As `capture`, without what belongs to the cluster itself."""
     index, history = store.index, store.history
-    yield Dump(index, history, dict((yield from _copied(store, lambda table: table.of_users()))))
+    rows = dict((yield from _copied(store, lambda table: table.of_users())))
+    own = (yield from _copied(store, _own_rows)) if store.tables.recovery_key.rows else []
+    yield Dump(index, history, rows, {name: found for name, found in own if found})
+
+
+def _own_rows(table: Table[Any, Any]) -> dict[Any, Any]:
+    """Return the rows that `Table.of_users` leaves out, except those of a restore in progress."""
+    if callable(stays := table.stays):
+        return {key: row for key, row in table.rows.items() if stays(key)}
+    return table.rows if stays and table.name != "staged" else {}
 
 
 def _copied(

@@ -21,6 +21,7 @@ from rostra.server.state.kv import KVResource
 from rostra.server.state.lock import LockResource
 from rostra.server.state.operator import OperatorResource
 from rostra.server.state.query import QueryResource
+from rostra.server.state.recovery_key import RecoveryKeyResource
 from rostra.server.state.replacement import ReplacementResource
 from rostra.server.state.revoked import RevokedResource
 from rostra.server.state.session import SessionResource
@@ -51,5 +52,6 @@ class Tables(
     GatewayResource,
     AuthorityResource,
     GuardResource,
+    RecoveryKeyResource,
 ):
     """All that is replicated, and what follows from it."""

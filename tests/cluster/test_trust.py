@@ -555,6 +555,7 @@ async def test_requests_that_make_no_sense_are_answered_and_the_server_lives_on(
         harmless = {"ping", "status.leader", "status.peers", "servers", "server.metrics", "node.certificate"}
         harmless |= {"cluster-ca.status", "cluster-ca.rotate", "ca.status", "ca.request"}
         harmless |= {"glance.changes", "glance.disks", "glance.services"}  # they need no arguments
+        harmless |= {"recovery-key.status"}
         harmless |= {"member.leave", "member.restart"}  # whatever is said with them: of the node that asks
         harmless |= {"raft.configuration", "raft.waiting", "raft.transfer-leader", "autopilot.health", "feature.list"}
         async with line(core, enrolled(cluster, "c1")) as caller:

@@ -79,7 +79,7 @@ def test_a_development_agent_takes_over_what_another_one_had(processes: Processe
     first.said("kv", "put", "a", "1")
     file = str(tmp_path / "a.snap")
     assert trust_domain(first) != trust_domain(second)
-    assert "nothing of the mesh's CA" in first.rostra("snapshot", "save", file).err
+    assert "does not include the CAs" in first.rostra("snapshot", "save", file).err
     domain = trust_domain(second)
     second.said("snapshot", "restore", file)
     assert second.said("kv", "get", "a") == "1\n"

@@ -40,14 +40,14 @@ def test_save_verifies_and_says_so(rostra_cli: Any, data: bytes, log: Log, tmp_p
     done = rostra_cli("snapshot", "save", str(file))
     assert (done.status, done.out) == (0, f"Saved and verified snapshot to index {log.store.index}\n")
     assert "1 kv" in done.err
-    assert "nothing of the mesh's CA" in done.err
+    assert "does not include the CAs" in done.err
     assert file.read_bytes() == data
 
 
 def test_save_replaces_no_device_and_no_directory(rostra_cli: Any, data: bytes, tmp_path: Path) -> None:
     for where in ("/dev/null", str(tmp_path)):
         done = rostra_cli("snapshot", "save", where)
-        assert (done.status, done.err) == (1, f"{where}: is there and no file; nothing was saved\n")
+        assert (done.status, done.err) == (1, f"{where}: exists and is not a regular file; nothing was saved\n")
 
 
 def test_a_disk_that_fills_up_leaves_no_partial_file_and_the_older_one_whole(data: bytes, tmp_path: Path) -> None:
@@ -146,7 +146,7 @@ def test_of_several_hosts_only_that_of_the_leader_saves(
     words = ("snapshot", "agent", "-interval=0", f"-local-path={tmp_path}")
     agent.on("GET", "/v1/status/leader", b'"10.0.0.11:8300"')
     done = rostra_cli(*words, "-while-leading=10.0.0.12")
-    assert (done.status, done.out) == (0, "10.0.0.11 leads: it saves, and not this host\n")
+    assert (done.status, done.out) == (0, "Skipped: the leader is 10.0.0.11, and only the leader saves\n")
     assert not list(tmp_path.iterdir())
     assert rostra_cli(*words, "-while-leading=10.0.0.11").status == 0
     assert len(list(tmp_path.iterdir())) == 1
@@ -177,6 +177,6 @@ def test_a_save_that_fails_is_tried_again_and_a_signal_ends_it(
     assert done.status == 0
     assert waited[:4] == [0, 5, 0, 10]
     assert waited[5] == pytest.approx(3600, abs=60)
-    assert done.err.count("Error saving snapshot, tried again in") == 2
+    assert done.err.count("Error saving snapshot, retrying in") == 2
     assert done.out.startswith(f"Saved and verified snapshot to index {log.store.index}")
     assert len(list(tmp_path.iterdir())) == 1

@@ -126,7 +126,7 @@ def test_a_dump_has_nothing_of_the_cluster_itself(log) -> None:
 def test_who_adds_a_table_says_whether_it_belongs_to_the_cluster_itself() -> None:
     stay = {table.name for table in Tables().all if table.stays}
     of_the_cluster = {"cluster", "cluster_ca", "members", "join_tokens", "revoked", "secrets", "bundles"}
-    assert stay == of_the_cluster | {"counters", "staged", "replaced", "guard-trips"}
+    assert stay == of_the_cluster | {"counters", "staged", "replaced", "guard-trips", "recovery-key"}
 
 
 def test_the_meshs_ca_comes_with_its_key_and_that_of_the_cluster_stays(log, make_log) -> None:

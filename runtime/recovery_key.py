@@ -1,0 +1,80 @@
+"""A recovery key and its file. Servers know only the public half, and encrypt to it with HPKE (RFC 9180).
+
+The file has one line: `rostra-recovery1.CLUSTER_ID.BASE64URL(X25519 private key)`. The cluster's ID only serves error
+messages. A key's ID is the start of the SHA-256 of its public half.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives import hpke
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+
+from rostra.runtime.files import placing
+from rostra.wire.errors import BadRequest
+
+PREFIX = "rostra-recovery1"
+_LINE = re.compile(PREFIX + r"\.([0-9A-Za-z-]{1,64})\.([0-9A-Za-z_-]{43})")
+_INFO = b"rostra recovery v1"
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveryKey:
+    cluster_id: str
+    private_key: X25519PrivateKey = field(repr=False)
+
+    @classmethod
+    def generate(cls, cluster_id: str) -> RecoveryKey:
+        return cls(cluster_id, X25519PrivateKey.generate())
+
+    @classmethod
+    def parse(cls, text: str) -> RecoveryKey:
+        """Raises BadRequest, which does not repeat the text."""
+        if (found := _LINE.fullmatch(text.strip())) is None:
+            raise BadRequest(f"not a recovery key, or a damaged one: expected one line that starts with {PREFIX}")
+        return cls(found[1], X25519PrivateKey.from_private_bytes(base64.urlsafe_b64decode(found[2] + "=")))
+
+    @property
+    def public_key(self) -> bytes:
+        return self.private_key.public_key().public_bytes_raw()
+
+    @property
+    def id(self) -> str:
+        return key_id(self.public_key)
+
+    def write(self, path: Path) -> None:
+        """Create the file durably, with mode 0600. Raises OSError, and FileExistsError instead of overwriting."""
+        secret = base64.urlsafe_b64encode(self.private_key.private_bytes_raw()).decode().rstrip("=")
+        with placing(path, put=os.link) as file:
+            file.write(f"{PREFIX}.{self.cluster_id}.{secret}\n".encode())
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Raises BadRequest."""
+        try:
+            return bytes(_suite().decrypt(data, self.private_key, info=_INFO))
+        except (InvalidTag, ValueError):
+            raise BadRequest(f"recovery key {self.id} cannot decrypt the snapshot: it was modified") from None
+
+
+def key_id(public_key: bytes) -> str:
+    return hashlib.sha256(public_key).hexdigest()[:16]
+
+
+def encrypt(public_key: bytes, data: bytes) -> bytes:
+    """Raises BadRequest if `public_key` is not usable."""
+    try:
+        return bytes(_suite().encrypt(data, X25519PublicKey.from_public_bytes(public_key), info=_INFO))
+    except (ValueError, TypeError):
+        raise BadRequest("the public key is not a valid X25519 key of 32 bytes") from None
+
+
+def _suite() -> Any:
+    return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
