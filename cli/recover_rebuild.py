@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import socket
 import uuid
 from collections.abc import Iterator
@@ -34,6 +35,7 @@ FILE_NAME = "rostra.hcl"
 def _rebuild(call: Call) -> None:
     from rostra.agent import tokens
     from rostra.agent.node_settings import keeps_tokens
+    from rostra.runtime.files import write_once
     from rostra.server.rebuild import Rebuild, check_empty
 
     if not call.args or not call["recovery-key"]:
@@ -47,7 +49,7 @@ def _rebuild(call: Call) -> None:
         check_empty(directory)
         rebuild.check_name(name)
         _check_no_server_runs(rebuild, origin.cluster_id)
-        management, files = "", {}
+        management, token_file, files = "", call["management-token-file"], {}
         if rebuild.tables.acl.rows:
             management = _management_secret(call)
             rebuild.add_management_token(management)
@@ -56,16 +58,25 @@ def _rebuild(call: Call) -> None:
         others = 0 if call["no-join-token"] else len(rebuild.lost) - 1
         invitation = rebuild.add_join_token(others) if others > 0 else b""
     with failing("Error rebuilding the server"), _reported():
+        if management and token_file and not os.path.lexists(token_file):
+            write_once(Path(token_file), f"{management}\n".encode())
         if new_text:
             _write_configuration(Path(call["config-dir"]) / FILE_NAME, new_text, directory)
         with _as_owner_of(directory):
             place: dict[str, Any] = {"node_id": config.node_id, "address": address, "rpc_port": config.server_port}
             server = rebuild.write(directory, name, files=files, **place)
     say(f"Rebuilt cluster {origin.cluster_id} from snapshot {origin.id}, with {name} as its only server.")
-    if management and not call["management-token-file"]:
+    if management and token_file:
+        say("", f"The snapshot's tokens still work, and so does the management token in {token_file}.")
+    elif management:
         say("", "The snapshot's tokens still work. This new management token is shown only once:", "")
         say(f"    {management}")
-    say("", "Start the server:", "", f"    rostra agent -config-dir={call['config-dir']}")
+    say(
+        "",
+        "Start the server, or its systemd units:",
+        "",
+        f"    rostra agent -config-dir={shlex.quote(call['config-dir'])}",
+    )
     if invitation:
         say("", f"Then, within an hour, run `rostra init -join=-` on each other server ({others}), and paste this:", "")
         say(f"    {rebuild.join_token(invitation, server)}")
@@ -93,6 +104,7 @@ def _configuration(call: Call, rebuild: Rebuild, datacenter: str) -> tuple[Confi
         "datacenter": datacenter,
         "data_dir": str(Path(call["data-dir"]).absolute()),
         "bind_addr": call["bind"],
+        "client_addr": call["client"],
         "consul_api": call["consul-api"] or (CURRENT if is_called_consul() else ""),
         "server": True,
     }
@@ -118,6 +130,8 @@ def _check_configuration(call: Call, config: Config, rebuild: Rebuild, datacente
             raise Failed(
                 f"-{flag}={call[flag]} contradicts {where}, which has {value}: omit the flag, or edit the file"
             )
+    if call["client"] and tuple(call["client"].split()) != tuple(config.client_addrs):
+        raise Failed(f"-client={call['client']} contradicts {where}: omit the flag, or edit the file")
     if not config.server or config.non_voting_server:
         raise Failed(f"{where} is not that of a voting server")
     if config.datacenter != datacenter:
@@ -160,7 +174,7 @@ def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
 
 
 def _management_secret(call: Call) -> str:
-    if not (file := call["management-token-file"]):
+    if not (file := call["management-token-file"]) or not os.path.lexists(file):
         return str(uuid.uuid4())
     secret = read_secret(file)
     try:
@@ -215,10 +229,9 @@ COMMAND = Command(
         Flag("data-dir", "Data directory, for a new configuration. It must be empty.", default="/var/lib/rostra"),
         Flag("node", "Node name, for a new configuration. Default: the host name, up to its first dot."),
         Flag("bind", "Address for other nodes, for a new configuration. Default: this host's private address."),
+        Flag("client", "Address of the HTTP API and DNS, for a new configuration. Default: 127.0.0.1."),
         Flag("consul-api", "Consul API version, for a new configuration: 1.8 or 1.22.", values=tuple(ANNOUNCED)),
-        Flag(
-            "management-token-file", "File with a UUID to use as the management token, instead of printing a new one."
-        ),
+        Flag("management-token-file", "Save the new management token in this file, or use the one that it has."),
         Flag("no-join-token", "Do not create a join token for the other servers.", "switch"),
     ),
     takes=1,

@@ -92,7 +92,7 @@ def test_inspect_shows_what_consul_shows_and_whose_it_is(rostra_cli: Any, data: 
     done = rostra_cli("snapshot", "inspect", str(file))
     assert done.status == 0
     names = [line.split()[0] for line in done.out.splitlines()]
-    assert names == ["ID", "Size", "Index", "Term", "Version", "Saved", "Cluster", "Rows"]
+    assert names == ["ID", "Size", "Index", "Term", "Version", "Saved", "Cluster", "Rows", "Recovery"]
 
 
 def test_restore_sends_the_file_and_what_to_keep(rostra_cli: Any, agent: Agent, log: Log, tmp_path: Path) -> None:
