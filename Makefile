@@ -55,9 +55,10 @@ check: venv  ## lint and types
 check-ansible:  ## the collection by ansible-lint's production profile, and by ansible-test sanity
 	@sh deploy/ansible/tests/check.sh
 
-docs: venv  ## the tables of docs/reference/api.md and docs/reference/config-entries.md, from the code
+docs: venv  ## generate docs/reference/cli.md, and the tables of api.md and config-entries.md, from the code
 	@$(VENV)/bin/python -m tests.support.api_page
 	@$(VENV)/bin/python -m tests.support.entries_page
+	@$(VENV)/bin/python -m tests.support.cli_page
 
 wheelhouse: venv  ## build/rostra-VERSION-pyX.Y.tar.gz: all that hosts without a network need, for this architecture and Python; FOR=3.13 for another
 	@rm -rf build/wheels* build/lib && $(VENV)/bin/python -m pip wheel --quiet --disable-pip-version-check -c constraints.txt -w build/wheels .

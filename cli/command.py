@@ -45,7 +45,7 @@ def unsupported(names: str, reason: str, kind: str = "text", *, accepts: str = "
 #: Of commands that show something: "json" is what the agent answered, for programs.
 FORMAT = Flag("format", "Output format.", default="pretty", values=("pretty", "json"))
 #: Of commands whose only output is JSON, so that `-format=json` works for them too.
-ALWAYS_JSON = FORMAT._replace(help="The output is JSON with either value, and by default.")
+ALWAYS_JSON = Flag("format", "Has no effect: the output is always JSON.", values=FORMAT.values)
 
 AGENT_FLAGS = (
     Flag(

@@ -26,7 +26,8 @@ def help_text(command: Command) -> str:
     """Return the help of a command."""
     examples = ["Examples", "", *(f"  {line}" for line in example_lines(command)), ""] if command.example else []
     if command.program_help:
-        return "\n".join([command.program_help().rstrip(), "", *examples]).rstrip() + "\n"
+        about, heading, options = command.program_help().partition("Command Options")
+        return "\n".join([about.rstrip(), "", *examples, heading + options]).rstrip() + "\n"
     lines = [f"Usage: rostra {command.usage}", "", f"  {command.summary}", ""]
     for paragraph in paragraphs(command):
         wrapped = paragraph.splitlines() if "\n" in paragraph else _wrapped(paragraph)

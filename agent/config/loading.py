@@ -80,14 +80,28 @@ def usage() -> str:
     lines = []
     extra = [
         ("config-file", "<path>", "JSON or HCL file to read. Repeatable."),
-        ("config-dir", "<path>", "Directory whose *.json and *.hcl are read in the order of their names. Repeatable."),
-        ("config-format", "<hcl|json>", "Format of all configuration files, whatever their names end in."),
+        ("config-dir", "<path>", "Directory whose *.json and *.hcl files are read in name order. Repeatable."),
+        ("config-format", "<hcl|json>", "Format of all configuration files, regardless of their extension."),
         ("hcl", "<text>", "Configuration as HCL text. Repeatable."),
     ]
-    known = [(s.flag, "" if s.kind.is_switch else "=<value>", s.help) for s in SETTINGS.values() if s.flag]
+    known = [
+        (s.flag, "" if s.kind.is_switch else "=<value>", s.help + _default_for_help(name))
+        for name, s in SETTINGS.items()
+        if s.flag
+    ]
     for flag, value, help in sorted(known + [(f, f"={v}", h) for f, v, h in extra]):
         lines.append(f"  -{flag}{value}\n     {help}\n")
     return "\n".join(lines)
+
+
+def _default_for_help(name: str) -> str:
+    """Return the sentence that states a setting's default, unless it has none or its help states it."""
+    default = DEFAULTS[name]
+    if not default or "Default" in SETTINGS[name].help or not isinstance(default, str | int | float | tuple):
+        return ""
+    if isinstance(default, float):
+        return f" Default: {default:g}s."
+    return f" Default: {' '.join(default) if isinstance(default, tuple) else default}."
 
 
 class Loading(Found):

@@ -122,150 +122,161 @@ class Config:
     # fmt: off
     # Who and where
     dev: bool = setting(False, SWITCH, "", "dev",
-        "Development mode: one server in memory on 127.0.0.1, open to this host.")
+        "Development mode: run one in-memory server on 127.0.0.1, open to every user of this host.")
     server: bool = setting(False, SWITCH, "server", "server", "Run a server on this node.")
-    bootstrap: bool = setting(False, SWITCH, "bootstrap", "bootstrap", "Form a cluster of one server.")
+    bootstrap: bool = setting(False, SWITCH, "bootstrap", "bootstrap",
+        "Bootstrap a cluster with this node as its only server.")
     bootstrap_expect: int = setting(0, WHOLE, "bootstrap_expect", "bootstrap-expect",
-        "Number of servers that form the cluster at its first start.")
+        "Number of servers to wait for before bootstrapping a new cluster.")
     non_voting_server: bool = setting(False, SWITCH, "read_replica non_voting_server", "non-voting-server",
-        "Run a server that has everything and never votes.")
+        "Run a read replica: a server that receives all data but never votes.")
     node_name: str = setting("", TEXT, "node_name", "node",
         "Name of this node, unique in the cluster. Default: the host name.")
     node_id: str = setting("", TEXT, "node_id", "node-id",
-        "UUID of this node. Default: a random one kept in the data directory.")
+        "UUID of this node. Default: a random one, stored in the data directory.")
     node_meta: dict[str, str] = reloadable({}, TEXT_MAP, "node_meta", "node-meta",
-        "key:value to attach to this node. Repeatable.")
+        "Metadata of this node, as key:value. Repeatable.")
     datacenter: str = setting("dc1", TEXT, "datacenter", "datacenter", "Datacenter of this node.")
     primary_datacenter: str = setting("", TEXT, "primary_datacenter acl_datacenter", "",
-        "Any other than this node's own gets a warning. acl_datacenter also enables ACLs, unless acl.enabled is given.")
+        "Warns unless it is this node's datacenter. acl_datacenter also enables ACLs, unless acl.enabled is set.")
     domain: str = reloadable("consul", TEXT, "domain", "domain", "DNS domain.")
-    alt_domain: str = reloadable("", TEXT, "alt_domain", "alt-domain", "A second DNS domain.")
+    alt_domain: str = reloadable("", TEXT, "alt_domain", "alt-domain", "Additional DNS domain.")
     data_dir: str = setting("", TEXT, "data_dir", "data-dir", "Directory for the state of this node.")
     disable_coordinates: bool = setting(False, SWITCH, "disable_coordinates", "",
-        "Measure no ways to the servers: this node is then far from every other.")
+        "Do not measure round-trip times. This node then sorts as far from every other node.")
     access_log_dir: str = reloadable("", TEXT, "access_log_dir", "",
-        "Where access logs of the type file are written; by default access-logs in the data directory.")
-    pid_file: str = setting("", TEXT, "pid_file", "pid-file", "File to write the process id to.")
+        "Directory for access logs of the type file. Default: access-logs in the data directory.")
+    pid_file: str = setting("", TEXT, "pid_file", "pid-file", "File to write the process ID to.")
     auto_reload: bool = reloadable(False, QUOTABLE_SWITCH, "auto_reload_config", "auto-reload-config",
         "Reload when a configuration file, certificate, key or CA file changes.")
 
     # Addresses and ports
-    bind_addr: str = setting("0.0.0.0", ADDRESS, "bind_addr", "bind", "Address for cluster communication.")
+    bind_addr: str = setting("0.0.0.0", ADDRESS, "bind_addr", "bind", "Address to listen on for cluster communication.")
     advertise_addr: str = setting("", ADDRESS, "advertise_addr", "advertise",
-        "Address that other nodes are told. Default: -bind, or this host's private address.")
+        "Address that other nodes use to reach this one. Default: -bind, or this host's private address.")
     advertise_ipv4: str = setting("", advertised(4), "advertise_addr_ipv4", "",
-        "The tagged address lan_ipv4, which DNS gives for A queries.")
+        "The tagged address lan_ipv4, which DNS returns for A queries.")
     advertise_ipv6: str = setting("", advertised(6), "advertise_addr_ipv6", "",
-        "The tagged address lan_ipv6, which DNS gives for AAAA queries.")
+        "The tagged address lan_ipv6, which DNS returns for AAAA queries.")
     advertise_wan: str = setting("", advertised(), "advertise_addr_wan", "advertise-wan",
         "The tagged address wan. Default: -advertise.")
     advertise_wan_ipv4: str = setting("", advertised(4), "advertise_addr_wan_ipv4", "", "The tagged address wan_ipv4.")
     advertise_wan_ipv6: str = setting("", advertised(6), "advertise_addr_wan_ipv6", "", "The tagged address wan_ipv6.")
     tagged_addresses: dict[str, str] = setting({}, TEXT_MAP, "tagged_addresses", "",
-        "More addresses of this node in the catalog, by name.")
+        "Additional addresses of this node in the catalog, by name.")
     client_addrs: tuple[str, ...] = setting(("127.0.0.1",), ADDRESSES, "client_addr", "client",
-        "Addresses for HTTP and DNS, with spaces between them.")
-    unix_user: str = setting("", TEXT, "unix_sockets.user", "", "Owner of unix sockets for HTTP: a name or number.")
-    unix_group: str = setting("", TEXT, "unix_sockets.group", "", "Their group.")
-    unix_mode: str = setting("0660", TEXT, "unix_sockets.mode", "", "Their mode, in octal digits.")
+        "Addresses to listen on for HTTP and DNS, separated by spaces.")
+    unix_user: str = setting("", TEXT, "unix_sockets.user", "",
+        "Owner of the Unix sockets for HTTP: a user name or ID.")
+    unix_group: str = setting("", TEXT, "unix_sockets.group", "", "Group of the Unix sockets for HTTP.")
+    unix_mode: str = setting("0660", TEXT, "unix_sockets.mode", "", "File mode of the Unix sockets for HTTP, in octal.")
     http_addrs: tuple[str, ...] = setting((), ADDRESSES, "addresses.http", "",
         "Addresses for HTTP instead of client_addr; unix:///path for a socket.")
     dns_addrs: tuple[str, ...] = setting((), ADDRESSES, "addresses.dns", "",
         "Addresses for DNS instead of client_addr.")
     http_port: int = setting(8500, PORT, "ports.http", "http-port",
-        "HTTP port; -1 switches HTTP off, 0 takes any free one.")
+        "HTTP API port. -1 disables HTTP, and 0 picks a free port.")
     https_port: int = setting(-1, OPTIONAL_PORT, "ports.https", "https-port",
-        "HTTPS port; by default with the node's own certificate.")
+        "HTTPS API port. Uses the node's own certificate unless another is configured. Default: disabled.")
     https_addrs: tuple[str, ...] = setting((), LISTEN_ADDRESSES, "addresses.https", "",
         "Addresses for HTTPS instead of client_addr.")
     grpc_port: int = setting(-1, OPTIONAL_PORT, "ports.grpc", "grpc-port",
-        "Port for Envoys that are started by hand; 8502 with -dev. The agent's own need none.")
+        "gRPC port, needed only for manually started Envoys. Default: disabled, or 8502 with -dev.")
     grpc_tls_port: int = setting(-1, OPTIONAL_PORT, "ports.grpc_tls", "grpc-tls-port",
-        "The same with TLS, as tls.grpc configures it; usually 8503.")
+        "gRPC port with TLS as configured by tls.grpc, usually 8503. Default: disabled.")
     grpc_addrs: tuple[str, ...] = setting((), LISTEN_ADDRESSES, "addresses.grpc", "",
         "Addresses for gRPC instead of client_addr; unix:///path for a socket.")
-    grpc_tls_addrs: tuple[str, ...] = setting((), LISTEN_ADDRESSES, "addresses.grpc_tls", "", "The same with TLS.")
-    dns_port: int = setting(8600, PORT, "ports.dns", "dns-port", "DNS port; -1 switches DNS off, 0 takes any free one.")
-    server_port: int = setting(8300, PORT, "ports.server", "server-port", "Port of the servers' RPC and Raft.")
+    grpc_tls_addrs: tuple[str, ...] = setting((), LISTEN_ADDRESSES, "addresses.grpc_tls", "",
+        "Addresses for gRPC with TLS instead of client_addr.")
+    dns_port: int = setting(8600, PORT, "ports.dns", "dns-port", "DNS port. -1 disables DNS, and 0 picks a free port.")
+    server_port: int = setting(8300, PORT, "ports.server", "server-port", "Port for server RPC and Raft.")
     join_port: int = setting(8301, PORT, "ports.serf_lan", "serf-lan-port",
-        "Port on which agents answer probes and joins.")
-    join_addr: str = setting("", JOIN_ADDRESS, "serf_lan", "serf-lan-bind", "Address of that port instead of -bind.")
+        "Port on which agents accept health probes and joins.")
+    join_addr: str = setting("", JOIN_ADDRESS, "serf_lan", "serf-lan-bind",
+        "Address to bind -serf-lan-port to. Default: -bind.")
     node_networks: tuple[str, ...] = setting((), ONE_OR_MORE, "serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs",
         "Networks (CIDR) from which other nodes may connect to the join port and the server port. Repeatable.")
-    sidecar_min_port: int = setting(21000, PORT, "ports.sidecar_min_port", "", "First of the ports given to sidecars.")
-    sidecar_max_port: int = setting(21255, PORT, "ports.sidecar_max_port", "", "Last of the ports given to sidecars.")
+    sidecar_min_port: int = setting(21000, PORT, "ports.sidecar_min_port", "",
+        "Lowest port that is assigned to sidecars.")
+    sidecar_max_port: int = setting(21255, PORT, "ports.sidecar_max_port", "",
+        "Highest port that is assigned to sidecars.")
     expose_min_port: int = setting(21500, QUOTABLE_PORT, "ports.expose_min_port", "",
-        "First of the ports for exposed checks.")
+        "Lowest port for exposed checks.")
     expose_max_port: int = setting(21755, QUOTABLE_PORT, "ports.expose_max_port", "",
-        "Last of the ports for exposed checks.")
+        "Highest port for exposed checks.")
 
     # TLS of the HTTPS port and the gRPC port
     https_cert_file: str = reloadable("", TEXT, "tls.https.cert_file tls.defaults.cert_file cert_file", "",
         "Certificate for HTTPS, as PEM, followed by its intermediates.")
     https_key_file: str = reloadable("", TEXT, "tls.https.key_file tls.defaults.key_file key_file", "",
-        "Its private key.")
+        "Private key of the HTTPS certificate.")
     https_ca_file: str = reloadable("", TEXT, "tls.https.ca_file tls.defaults.ca_file ca_file", "",
-        "CA certificates that sign the certificates of clients.")
+        "CA certificates that client certificates are verified against.")
     https_ca_path: str = reloadable("", TEXT, "tls.https.ca_path tls.defaults.ca_path ca_path", "",
-        "Directory of such files, used if there is no ca_file.")
+        "Directory of CA certificates, used if there is no ca_file.")
     https_verify: bool = reloadable(False, SWITCH,
         "tls.https.verify_incoming verify_incoming_https tls.defaults.verify_incoming verify_incoming", "",
-        "Require a client certificate from those CAs.")
+        "Require a client certificate signed by one of the configured CAs.")
     tls_min_version: str = reloadable("TLSv1_2", _TLS_VERSION,
         "tls.https.tls_min_version tls.defaults.tls_min_version tls_min_version", "",
-        "TLSv1_3 refuses clients of TLS 1.2. Older versions are always refused.")
+        "Minimum TLS version: TLSv1_2 or TLSv1_3. Older versions are always refused.")
     https_ciphers: str = reloadable("", COMMA_SEPARATED,
         "tls.https.tls_cipher_suites tls.defaults.tls_cipher_suites tls_cipher_suites", "",
-        "Cipher suites allowed with TLS 1.2, by their IANA names, with commas between them.")
+        "Cipher suites allowed with TLS 1.2: IANA names, separated by commas.")
     https_handshake_s: float = setting(10.0, duration_up_to(3600, 10), "limits.https_handshake_timeout", "",
         "How long a TLS handshake on the HTTPS port may take.")
     # gRPC falls back on the certificate and version of tls.https, which configurations of earlier releases rely on.
-    grpc_cert_file: str = reloadable("", TEXT, "tls.grpc.cert_file", "", "As for HTTPS, for ports.grpc_tls.",
+    grpc_cert_file: str = reloadable("", TEXT, "tls.grpc.cert_file", "", "Certificate for ports.grpc_tls.",
         inherits="tls.defaults.cert_file cert_file tls.https.cert_file")
-    grpc_key_file: str = reloadable("", TEXT, "tls.grpc.key_file", "", "As for HTTPS.",
+    grpc_key_file: str = reloadable("", TEXT, "tls.grpc.key_file", "", "Private key of the gRPC certificate.",
         inherits="tls.defaults.key_file key_file tls.https.key_file")
-    grpc_ca_file: str = reloadable("", TEXT, "tls.grpc.ca_file", "", "As for HTTPS.",
+    grpc_ca_file: str = reloadable("", TEXT, "tls.grpc.ca_file", "",
+        "CA certificates that gRPC clients are verified against.",
         inherits="tls.defaults.ca_file ca_file")
-    grpc_ca_path: str = reloadable("", TEXT, "tls.grpc.ca_path", "", "As for HTTPS.",
+    grpc_ca_path: str = reloadable("", TEXT, "tls.grpc.ca_path", "", "Directory of CA certificates for gRPC.",
         inherits="tls.defaults.ca_path ca_path")
     grpc_verify: bool = reloadable(False, QUOTABLE_SWITCH, "tls.grpc.verify_incoming", "",
-        "As for HTTPS. As in Consul, the top-level verify_incoming does not apply.",
+        "Require a client certificate for gRPC. As in Consul, the top-level verify_incoming does not apply.",
         inherits="tls.defaults.verify_incoming")
-    grpc_min_version: str = reloadable("TLSv1_2", _TLS_VERSION, "tls.grpc.tls_min_version", "", "As for HTTPS.",
+    grpc_min_version: str = reloadable("TLSv1_2", _TLS_VERSION, "tls.grpc.tls_min_version", "",
+        "Minimum TLS version for gRPC.",
         inherits="tls.defaults.tls_min_version tls_min_version tls.https.tls_min_version")
-    grpc_ciphers: str = reloadable("", COMMA_SEPARATED, "tls.grpc.tls_cipher_suites", "", "As for HTTPS.",
+    grpc_ciphers: str = reloadable("", COMMA_SEPARATED, "tls.grpc.tls_cipher_suites", "",
+        "Cipher suites for gRPC with TLS 1.2.",
         inherits="tls.defaults.tls_cipher_suites tls_cipher_suites")
     auto_encrypt: bool = setting(False, QUOTABLE_SWITCH, "auto_encrypt.tls", "",
-        "Of a client: TLS ports without cert_file serve a certificate from the mesh CA.")
+        "On a client: TLS ports without cert_file serve a certificate from the mesh CA.")
     auto_encrypt_dns_san: tuple[str, ...] = setting((), ONE_OR_MORE, "auto_encrypt.dns_san", "",
-        "More DNS names for it.")
+        "Additional DNS names for the auto_encrypt certificate.")
     auto_encrypt_ip_san: tuple[str, ...] = setting((), ONE_OR_MORE, "auto_encrypt.ip_san", "",
-        "More addresses for it.")
+        "Additional IP addresses for the auto_encrypt certificate.")
     allow_auto_encrypt: bool = setting(False, QUOTABLE_SWITCH, "auto_encrypt.allow_tls", "",
-        "Of a server: sign such certificates.")
+        "On a server: sign auto_encrypt certificates.")
     check_tls: bool = reloadable(False, QUOTABLE_SWITCH, "enable_agent_tls_for_checks", "",
-        "Checks present the certificate below, and also trust its CAs.")
-    check_cert_file: str = reloadable("", TEXT, "tls.internal_rpc.cert_file", "", "The client certificate of checks.",
+        "Health checks present the tls.internal_rpc certificate, and also trust its CAs.")
+    check_cert_file: str = reloadable("", TEXT, "tls.internal_rpc.cert_file", "",
+        "Client certificate of health checks.",
         inherits="tls.defaults.cert_file cert_file")
-    check_key_file: str = reloadable("", TEXT, "tls.internal_rpc.key_file", "", "Its private key.",
+    check_key_file: str = reloadable("", TEXT, "tls.internal_rpc.key_file", "", "Private key of that certificate.",
         inherits="tls.defaults.key_file key_file")
     check_ca_file: str = reloadable("", TEXT, "tls.internal_rpc.ca_file", "", "CA certificates that checks trust.",
         inherits="tls.defaults.ca_file ca_file")
-    check_ca_path: str = reloadable("", TEXT, "tls.internal_rpc.ca_path", "", "Directory of such files.",
+    check_ca_path: str = reloadable("", TEXT, "tls.internal_rpc.ca_path", "", "Directory of CAs that checks trust.",
         inherits="tls.defaults.ca_path ca_path")
 
     # Joining
     retry_join: tuple[str, ...] = reloadable((), RETRY_JOINS, "retry_join", "retry-join",
-        "A server to join, tried until it works: host, host:port, exec=PROGRAM or provider=CLOUD .... Repeatable.")
+        "Server to join, retried until it works: HOST, HOST:PORT, exec=PROGRAM or provider=CLOUD. Repeatable.")
     start_join: tuple[str, ...] = setting((), START_JOINS, "start_join", "join",
-        "Like -retry-join, but the agent fails if none can be joined at the start. Repeatable.")
+        "Like -retry-join, but the agent exits if it cannot join any address at startup. Repeatable.")
     retry_interval_s: float = setting(30.0, DURATION, "retry_interval", "retry-interval",
         "Time between attempts to join.")
-    retry_max: int = setting(0, WHOLE, "retry_max", "retry-max", "Attempts to join before giving up; 0 never gives up.")
+    retry_max: int = setting(0, WHOLE, "retry_max", "retry-max",
+        "Number of attempts to join before exiting. Default: 0, which retries forever.")
     encrypt: Secret = setting(Secret(), SECRET_KEY, "encrypt", "encrypt",
         "The cluster secret, as printed by 'rostra keygen'.")
     join_token: Secret = setting(Secret(), TOKEN, "join_token", "",
-        "As printed by 'rostra join-token create': lets this node in at its first start.")
+        "Token from 'rostra join-token create' that admits this node at its first start.")
     raft_multiplier: int = setting(1, between(1, 10), "performance.raft_multiplier", "",
         "Scales the election timeouts.")
 
@@ -273,7 +284,7 @@ class Config:
     autopilot_cleanup: bool = setting(True, QUOTABLE_SWITCH, "autopilot.cleanup_dead_servers", "",
         "Remove failed servers.")
     autopilot_min_quorum: int = setting(0, whole_up_to(1 << 31), "autopilot.min_quorum", "",
-        "Remove no failed server if fewer voters would remain.")
+        "Do not remove a failed server if fewer voters than this would remain.")
     autopilot_contact_s: float = setting(0.2, duration_up_to(86_400, 0.2), "autopilot.last_contact_threshold", "",
         "How long a healthy server may be without contact with the leader.")
     autopilot_trailing: int = setting(250, whole_up_to(1 << 31), "autopilot.max_trailing_logs", "",
@@ -283,178 +294,179 @@ class Config:
 
     # Logs
     log_level: str = reloadable("info", LOG_LEVEL, "log_level", "log-level",
-        "trace, debug, info, warn or error.")
+        "Log level: trace, debug, info, warn or error.")
     log_json: bool = reloadable(False, SWITCH, "log_json", "log-json", "Write the log as JSON lines.")
     log_file: str = setting("", shaped(TEXT, r"[^\x00]*", "a path"), "log_file", "log-file",
         "Also write the log to this file, or to consul.log in this directory.")
     log_rotate_bytes: int = setting(0, whole_up_to(1 << 62), "log_rotate_bytes", "log-rotate-bytes",
-        "Rotate the log file at this size; 0 is no limit.")
+        "Rotate the log file at this size. Default: 0, no limit.")
     log_rotate_s: float = setting(86_400.0, duration_up_to(float("inf"), 86_400), "log_rotate_duration",
         "log-rotate-duration", "Rotate the log file after this time.")
     log_max_files: int = setting(0, whole_up_to(1 << 31, -1), "log_rotate_max_files", "log-rotate-max-files",
-        "How many rotated log files are kept; 0 keeps all, and -1 none.")
+        "Number of rotated log files to keep; -1 keeps none. Default: 0, which keeps all.")
     enable_syslog: bool = setting(False, QUOTABLE_SWITCH, "enable_syslog", "syslog", "Also send the log to syslog.")
     syslog_facility: str = setting("LOCAL0", _FACILITY, "syslog_facility", "", "The facility for syslog.")
 
     # HTTP
     consul_api: str = reloadable(default_consul_api(), one_of(*ANNOUNCED), "consul_api", "consul-api",
-        "Version of Consul that the agent announces and answers as: 1.8, or 1.22 (the default of the consul command).")
+        "Consul version to announce and behave as: 1.8 or 1.22. Default: 1.8, or 1.22 when run as consul.")
     ui: bool | None = reloadable(None, SWITCH, "ui_config.enabled ui", "ui",
-        "Serve the page at /ui. Default: on servers and with -dev.")
+        "Serve the web UI at /ui. Default: on servers and with -dev.")
     http_response_headers: dict[str, str] = reloadable({}, TEXT_MAP,
         "http_config.response_headers http_api_response_headers", "",
         "Headers to add to every HTTP response.")
     http_block_endpoints: tuple[str, ...] = reloadable((), TEXTS, "http_config.block_endpoints", "",
-        "HTTP path prefixes to answer with 403.")
+        "HTTP path prefixes to refuse with status 403.")
     allow_write_http_from: tuple[str, ...] = reloadable((), TEXTS,
         "http_config.allow_write_http_from", "allow-write-http-from",
         "Networks (CIDR) from which writes are accepted. Repeatable.")
     http_max_conns_per_client: int = reloadable(200, WHOLE, "limits.http_max_conns_per_client", "",
-        "Connections that one client address may have open to HTTP.")
+        "Maximum number of open HTTP connections per client address.")
     request_limits: str = reloadable("disabled", one_of("disabled", "permissive", "enforcing"),
         "limits.request_limits.mode", "",
-        "Whether the two rates below count.")
+        "Whether read_rate and write_rate are enforced.")
     read_rate: float = reloadable(-1.0, RATE, "limits.request_limits.read_rate", "",
-        "Reads that an address or a token may make in a second; -1 is no limit.")
-    write_rate: float = reloadable(-1.0, RATE, "limits.request_limits.write_rate", "", "The same of writes.")
+        "Maximum reads per second for each address or token; -1 is no limit.")
+    write_rate: float = reloadable(-1.0, RATE, "limits.request_limits.write_rate", "",
+        "Maximum writes per second for each address or token; -1 is no limit.")
     rpc_rate: float = reloadable(-1.0, RATE, "limits.rpc_rate", "",
-        "Requests for the servers that this agent takes in a second; -1 is no limit.")
-    rpc_max_burst: int = reloadable(1000, WHOLE, "limits.rpc_max_burst", "", "So many of them may come at once.")
+        "Maximum requests per second that this agent sends to the servers; -1 is no limit.")
+    rpc_max_burst: int = reloadable(1000, WHOLE, "limits.rpc_max_burst", "", "Burst size for limits.rpc_rate.")
     watches_per_token: int = reloadable(4096, WHOLE, "limits.watches_per_token", "",
-        "Blocking queries of one token that may wait at this agent; -1 is no limit.")
+        "Maximum concurrent blocking queries per token on this agent; -1 is no limit.")
     kv_max_value_bytes: int = reloadable(512 * 1024, WHOLE, "limits.kv_max_value_size", "",
         "Largest KV value, in bytes.")
     txn_max_bytes: int = reloadable(512 * 1024, WHOLE, "limits.txn_max_req_len", "",
         "Largest body of a transaction, in bytes.")
     default_query_time_s: float = reloadable(300.0, DURATION, "default_query_time", "default-query-time",
-        "How long a blocking query without 'wait' waits.")
+        "Timeout of a blocking query that has no 'wait' parameter.")
     max_query_time_s: float = reloadable(600.0, DURATION, "max_query_time", "max-query-time",
-        "How long a blocking query may wait.")
+        "Maximum timeout of a blocking query.")
 
     # DNS
     recursors: tuple[str, ...] = reloadable((), HOSTS, "recursors", "recursor",
-        "Upstream DNS server for other names. Repeatable.")
+        "Upstream DNS server for names outside the agent's domain. Repeatable.")
     dns_recursor_strategy: str = reloadable("sequential", _RECURSOR_STRATEGY,
-        "dns_config.recursor_strategy", "", "In which order recursors are asked.")
+        "dns_config.recursor_strategy", "", "Order in which recursors are queried.")
     dns_recursor_timeout_s: float = reloadable(2.0, duration_up_to(30, 2), "dns_config.recursor_timeout", "",
-        "How long a recursor may be silent before the next is asked.")
+        "How long to wait for a recursor before trying the next.")
     dns_trusted_networks: tuple[str, ...] = setting((), TEXTS, "dns_config.trusted_networks", "",
-        "Networks (CIDR) whose DNS clients are not limited; default: loopback and the private ones.")
+        "Networks (CIDR) whose DNS clients are not rate limited. Default: loopback and private networks.")
     dns_rate_limit: int = setting(100, WHOLE, "dns_config.rate_limit", "",
-        "Answers a second over UDP to each other /24 or /56; 0 is no limit.")
+        "Maximum UDP responses per second to each untrusted /24 or /56; 0 is no limit.")
     dns_node_ttl_s: float = reloadable(0.0, DURATION, "dns_config.node_ttl", "", "TTL of node answers.")
     dns_service_ttl_s: dict[str, float] = reloadable({}, DURATIONS, "dns_config.service_ttl", "",
         "TTL of service answers, by name or prefix*.")
     dns_only_passing: bool = reloadable(False, SWITCH, "dns_config.only_passing", "",
         "Leave instances with warnings out of DNS.")
     dns_enable_truncate: bool = reloadable(False, SWITCH, "dns_config.enable_truncate", "",
-        "Set TC on cut UDP answers.")
+        "Set the TC flag on truncated UDP responses.")
     dns_udp_answer_limit: int = reloadable(3, WHOLE, "dns_config.udp_answer_limit", "",
-        "Most answers to a UDP client without EDNS.")
+        "Maximum number of records in a UDP response without EDNS.")
     dns_a_record_limit: int = reloadable(0, WHOLE, "dns_config.a_record_limit", "",
-        "Most address records in an answer; 0 is no limit.")
+        "Maximum number of address records in a response; 0 is no limit.")
     dns_soa_refresh_s: int = reloadable(3600, WHOLE, "dns_config.soa.refresh", "", "SOA refresh.")
     dns_soa_retry_s: int = reloadable(600, WHOLE, "dns_config.soa.retry", "", "SOA retry.")
     dns_soa_expire_s: int = reloadable(86400, WHOLE, "dns_config.soa.expire", "", "SOA expire.")
     dns_soa_min_ttl_s: int = reloadable(0, WHOLE, "dns_config.soa.min_ttl", "",
-        "SOA minimum: how long 'no such name' is kept.")
+        "SOA minimum: how long resolvers cache NXDOMAIN.")
 
     # Checks and local state
     enable_script_checks: bool = setting(False, SWITCH, "enable_script_checks", "enable-script-checks",
-        "Allow script checks, from the API too.")
+        "Allow script checks, including those registered through the HTTP API.")
     enable_local_script_checks: bool = setting(False, SWITCH,
         "enable_local_script_checks", "enable-local-script-checks",
         "Allow script checks from configuration files. Default: as enable_script_checks.",
         inherits="enable_script_checks")
     check_update_interval_s: float = reloadable(300.0, DURATION, "check_update_interval", "",
-        "How often a check's output alone is written to the catalog.")
+        "How often a check's output is written to the catalog while its status is unchanged.")
     check_targets: tuple[str, ...] = reloadable((), TEXTS, "check_targets", "",
-        "Networks (CIDR) to which checks and proxies may connect; default: all but cloud metadata.")
+        "Networks (CIDR) that checks and proxies may connect to. Default: all except cloud metadata addresses.")
     check_output_bytes_max: int = reloadable(4096, WHOLE, "check_output_max_size", "check_output_max_size",
-        "Longest check output that is kept, in bytes.")
+        "Maximum size of stored check output, in bytes.")
     discard_check_output: bool = reloadable(False, SWITCH, "discard_check_output", "",
-        "Keep no check output at all.")
+        "Do not store check output.")
     disable_flap_damping: bool = reloadable(False, SWITCH, "disable_flap_damping", "",
-        "Hold no check of this agent, however often it flaps.")
+        "Disable flap damping for this agent's checks.")
     disable_remote_exec: bool = reloadable(True, SWITCH, "disable_remote_exec", "",
-        "Run nothing that 'rostra exec' asks for.")
+        "Do not run commands from 'rostra exec'.")
     proxy_shared: bool | None = setting(None, SWITCH, "proxy.shared", "",
-        "One process serves the sidecars of all services of this host. Default: one Envoy, a built-in proxy each.")
+        "Serve all sidecars of this host from one process. Default: one shared Envoy, separate built-in proxies.")
     proxy_escape_hatches: bool = setting(False, SWITCH, "proxy.escape_hatches", "",
-        "The agent's Envoys obey envoy_*_json and envoy_*_url. Whoever registers a service can then run code in Envoy.")
+        "Apply envoy_*_json and envoy_*_url. Anyone who can register a service can then run code in Envoy.")
     proxy_socket_dirs: tuple[str, ...] = setting((), shaped(TEXTS, "/.*", "/run/mesh"), "proxy.socket_dirs", "",
         "Directories in which proxies that are registered over HTTP may use Unix sockets.")
     envoy_threads: int = reloadable(2, between(1, 256), "proxy.envoy_threads", "", "Worker threads of each Envoy.")
     envoy_memory_mb: int = reloadable(2048, between(256, 1 << 20), "proxy.envoy_memory_mb", "",
-        "An Envoy that takes more ends, and is started again.")
+        "Memory limit of each Envoy. One that exceeds it is restarted.")
     ledger_mb: int = setting(256, between(0, 1 << 20), "proxy.ledger_mb", "",
-        "So much of the disk the flows of this host may take; 0: none are counted.")
+        "Disk space for this host's flow log; 0 disables it.")
     leave_on_terminate: bool = reloadable(False, SWITCH, "leave_on_terminate", "",
-        "Take the node out of the cluster at SIGTERM, and not only stop.")
+        "Leave the cluster on SIGTERM, instead of only stopping.")
     skip_leave_on_interrupt: bool = reloadable(True, QUOTABLE_SWITCH, "skip_leave_on_interrupt", "",
-        "With false, take the node out of the cluster at SIGINT, and not only stop.")
+        "If false, leave the cluster on SIGINT, instead of only stopping.")
     leave_drain_s: float = reloadable(0.0, duration_up_to(float("inf"), 0, may_be_zero=True),
         "performance.leave_drain_time", "",
-        "How long a node that leaves goes on serving, after its services were taken out of all answers.")
+        "How long a leaving node keeps serving after its services were removed from query results.")
     session_ttl_min_s: float = reloadable(10.0, DURATION, "session_ttl_min", "", "Shortest session TTL.")
 
     # Metrics
     metrics_prefix: str = setting("consul", _METRICS_PREFIX, "telemetry.metrics_prefix",
-        "", "What the names of metrics begin with.")
+        "", "Prefix of all metric names.")
     metrics_filter: tuple[str, ...] = reloadable((), tolerant_texts("[+-].*", "+consul.raft or -consul.api"),
-        "telemetry.prefix_filter", "", "Beginnings of the names of metrics that are shown (+) and left out (-).")
+        "telemetry.prefix_filter", "", "Prefixes of the metrics to include (+) and to exclude (-).")
     metrics_filter_default: bool = reloadable(True, SWITCH, "telemetry.filter_default", "",
-        "Show the metrics that prefix_filter does not name.")
+        "Include the metrics that prefix_filter does not match.")
     metrics_without_host: bool = setting(False, SWITCH, "telemetry.disable_hostname", "",
         "Leave the host name out of the keys of gauges for statsd and statsite.")
     statsd_address: str = setting("", _SINK, "telemetry.statsd_address", "", "Send metrics to statsd, by UDP.")
     statsite_address: str = setting("", _SINK, "telemetry.statsite_address", "", "Send metrics to statsite, by TCP.")
     dogstatsd_addr: str = setting("", _SINK, "telemetry.dogstatsd_addr", "", "Send metrics to DogStatsD, with tags.")
     dogstatsd_tags: tuple[str, ...] = setting((), tolerant_texts(r"[^|\n]+", "team:shop"), "telemetry.dogstatsd_tags",
-        "", "Tags of all that DogStatsD gets.")
+        "", "Tags added to every metric sent to DogStatsD.")
     certificate_critical_days: int = setting(7, WHOLE, "telemetry.certificate.critical_threshold_days", "",
-        "A certificate that must be replaced by hand is critical from so many days before its end.")
+        "Days before expiry at which a manually managed certificate becomes critical.")
     certificate_warning_days: int = setting(30, WHOLE, "telemetry.certificate.warning_threshold_days", "",
-        "The same for a warning.")
+        "Days before expiry at which a manually managed certificate causes a warning.")
 
     # Mesh
     mesh_enabled: bool = setting(True, QUOTABLE_SWITCH, "connect.enabled", "",
-        "With false, the mesh CA's endpoints answer with an error, and a server signs no certificates for services.")
+        "If false, the mesh CA's endpoints return an error, and servers sign no service certificates.")
     ca_provider: str = setting("consul", one_of("consul", "vault"), "connect.ca_provider", "",
-        "Of a server: the CA with which a cluster begins; `rostra connect ca set-config` chooses another later.")
-    ca_config: Secret = setting(Secret(), SECRET_BLOCKS, "connect.ca_config", "", "Its configuration.")
+        "On a server: CA provider of a new cluster. Change it later with `rostra connect ca set-config`.")
+    ca_config: Secret = setting(Secret(), SECRET_BLOCKS, "connect.ca_config", "", "Configuration of that provider.")
     token_dirs: str = setting("", TEXT, "token_dirs", "",
-        "Of a server: the only directories, with commas between, from which credentials for Vault are read.")
+        "On a server: comma-separated directories from which Vault credentials may be read.")
     first_entries: Secret = setting(Secret(), SECRET_BLOCKS, "config_entries.bootstrap", "",
-        "Of a server: configuration entries that it writes whenever it is elected, where they are missing.")
+        "On a server: configuration entries to create, if they are missing, whenever it becomes leader.")
     default_intention_policy: str = setting("", one_of("allow", "deny"), "default_intention_policy", "",
-        "What holds where no intention matches.")
-    acl_enabled: bool = setting(False, SWITCH, "acl.enabled", "", "Access control by tokens.")
+        "Policy for connections that match no intention.")
+    acl_enabled: bool = setting(False, SWITCH, "acl.enabled", "", "Enable ACLs.")
     acl_default_policy: str = setting("allow", one_of("allow", "deny"), "acl.default_policy acl_default_policy", "",
-        "What tokens may do that no rule names; decides unmatched intentions when acl.enabled.")
+        "Policy for requests that no rule matches. With acl.enabled, also for unmatched intentions.")
     acl_down_policy: str = setting("extend-cache", _DOWN_POLICY,
         "acl.down_policy acl_down_policy", "",
-        "What tokens may do here while no server can be asked: what was known last (the first two), nothing, all.")
+        "Policy while no server is reachable: use cached tokens (extend-cache, async-cache), deny or allow.")
     acl_lists_keys: bool = setting(False, SWITCH, "acl.enable_key_list_policy acl_enable_key_list_policy", "",
-        "To list keys takes the level 'list'.")
+        "Require the 'list' permission to list keys.")
     acl_token_secrets: str = setting("hashed", one_of("hashed", "sealed"), "acl.token_secrets", "",
-        "Of a server: with sealed, the secrets of tokens are also stored encrypted, and shown to acl:write.")
+        "On a server: with sealed, token secrets are also stored encrypted, and acl:write can read them.")
     token_management: Secret = setting(Secret(), TOKEN,
         "acl.tokens.initial_management acl.tokens.master acl_master_token", "",
-        "Of a server: the secret of a token that may do everything.")
+        "On a server: the SecretID of the initial management token.")
     token_default: Secret = reloadable(Secret(), TOKEN, "acl.tokens.default acl_token", "",
-        "For requests that bring no token, and for services without one.")
+        "Token for requests and services that have none.")
     token_agent: Secret = reloadable(Secret(), TOKEN, "acl.tokens.agent acl_agent_token", "",
-        "For what the agent itself writes and reads; default: the one before.")
+        "Token for the agent's own reads and writes. Default: acl.tokens.default.")
     token_files: Secret = reloadable(Secret(), TOKEN, "acl.tokens.config_file_service_registration", "",
-        "For services of the configuration files without a token; default: the two before.")
+        "Token for services in configuration files that have none. Default: the agent and default tokens.")
     token_dns: Secret = reloadable(Secret(), TOKEN, "acl.tokens.dns", "",
-        "For what DNS is answered with; default: acl.tokens.default, or that of the agent's joining.")
+        "Token for DNS queries. Default: acl.tokens.default, or the token that the agent got when it joined.")
     token_recovery: Secret = reloadable(Secret(), TOKEN,
         "acl.tokens.agent_recovery acl.tokens.agent_master acl_agent_master_token", "",
-        "Grants agent:write on this agent, and node:read, even while no server answers.")
+        "Token that grants agent:write on this agent, and node:read, even while no server is reachable.")
     keep_tokens: bool = setting(False, SWITCH, "acl.enable_token_persistence", "",
-        "Keep tokens that are set over HTTP in the data directory.")
+        "Store tokens that are set through the HTTP API in the data directory.")
     # fmt: on
 
     # Collected, not set

@@ -75,7 +75,7 @@ def test_a_token_that_was_signed_elsewhere_becomes_one_of_this_cluster(agent: Ag
     bearer.write_text(jwt.encode({"job": "root", "exp": time.time() + 60}, key, "EdDSA"))
     refused = rostra(agent, *login, token="")
     assert refused.status == 1
-    assert "no binding rule of ci fits" in refused.err
+    assert "no binding rule of ci matches" in refused.err
     bearer.write_text(jwt.encode({"job": "web", "exp": time.time() + 60}, key, "EdDSA"))
     assert rostra(agent, *login, token="").status == 0
     assert stat.S_IMODE(sink.stat().st_mode) == 0o600
@@ -262,7 +262,7 @@ def test_a_session_is_made_shown_renewed_and_ended_by_hand(agent: Agent) -> None
     assert [one["ID"] for one in json.loads(done(agent, "session", "info", "-format=json", session))] == [session]
     done(agent, "session", "destroy", session)
     for words, why in (
-        (("session", "info", session), "has ended"),
+        (("session", "info", session), "does not exist"),
         (("session", "destroy", "backup"), "give the full ID"),
         (("session", "create", "-check=none"), "none"),
         (("kv", "get", "held"), "No key exists"),

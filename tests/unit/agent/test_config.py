@@ -789,3 +789,9 @@ def test_the_first_ca_and_entries_of_a_server_are_judged_with_its_files_and_neve
         load(["-dev", f"-hcl=connect {{ {vault} }}"])
     config = load(["-dev", f"-hcl=connect {{ {vault} }}", '-hcl=connect { ca_config { token = "hvs.x" } }'])
     assert ("hvs.x" in config.ca_config.reveal(), "hvs.x" in repr(config)) == (True, False)
+
+
+def test_the_help_text_states_defaults() -> None:
+    text = config.usage()
+    for default in ("8500", "127.0.0.1", "30s", "dc1"):
+        assert f" Default: {default}.\n" in text

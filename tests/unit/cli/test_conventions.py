@@ -11,6 +11,7 @@ from rostra.cli.command import check_arguments, parse
 from rostra.cli.errors import UsageError
 from rostra.cli.help import example_lines, help_text
 from rostra.cli.main import GROUPS, NOUNS, choose, commands_of
+from tests.support import cli_page
 
 COMMANDS = {f"{noun} {name}".strip(): command for noun in NOUNS for name, command in commands_of(noun).items()}
 ID = "0b6f3c1e-52a4-4c0b-9d57-3f1c2a7e8d90"
@@ -118,6 +119,11 @@ def test_every_example_is_a_valid_command_line():
             assert found, f"{name}: no rostra command in the example {line!r}"
             if not command_and_words(shlex.split(found[1]))[0].program:
                 assert parsed(found[1]).warning == "", line
+
+
+def test_the_cli_reference_is_current():
+    is_current = cli_page.PAGE.read_text() == cli_page.page()
+    assert is_current, "docs/reference/cli.md is out of date: run `make docs`"
 
 
 @pytest.fixture
