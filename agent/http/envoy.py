@@ -60,9 +60,9 @@ async def log_level(request: Request, agent: Agent) -> Response:
 
 
 async def traffic(request: Request, agent: Agent) -> Response:
-    """Requests to each subset of a service that has a splitter, as each calling Envoy has counted them since its start.
+    """Counts the requests to each subset of a service with a splitter, for each calling Envoy since it started.
 
-    Better: Consul has no such figures.
+    Better: Consul has no such metrics.
     """
     service = request.require("service", "Missing service name")
     shown = [

@@ -44,12 +44,12 @@ _PROBLEM, _MEMBER = Shape(_problem), Shape(_member)
 
 
 async def services(request: Request, agent: Agent) -> Response:
-    """Each service that the caller may read: name, health (0 to 2), instances, passing ones, mesh, up to 32 tags."""
+    """Lists the readable services: name, health (0 to 2), instances, passing instances, mesh, and up to 32 tags."""
     return await _summed(request, agent, {})
 
 
 async def totals(request: Request, agent: Agent) -> Response:
-    """Four sums of that list: services, those with a problem, instances, passing ones."""
+    """Counts the readable services, those with a problem, their instances, and the passing instances."""
     return await _summed(request, agent, {"totals": True})
 
 
@@ -65,29 +65,29 @@ async def _summed(request: Request, agent: Agent, asked: dict[str, Any]) -> Resp
 
 
 async def problems(request: Request, agent: Agent) -> Response:
-    """The checks that do not pass, with the beginning of their output."""
+    """Lists the checks that are not passing, with the start of their output."""
     return await answer(request, agent, AilingChecks(), _PROBLEM.all)
 
 
 async def members(request: Request, agent: Agent) -> Response:
-    """The nodes that have an agent: its version, its key, and the CA of its certificate."""
+    """Lists the nodes that have an agent, with its version, its key, and the CA of its certificate."""
     return await answer(request, agent, Members(), _MEMBER.all)
 
 
 async def changes(request: Request, agent: Agent) -> Response:
-    """The last 200 changes of the last hour to nodes, instances, health and entries that the caller may read."""
+    """Lists the last hour's changes to readable nodes, instances, health and entries, at most 200."""
     found = await agent.servers.act("glance.changes", {}, caller=request.caller)
     return json_response([api_names(dict(zip(Change._fields, row))) for row in found])
 
 
 async def disks(request: Request, agent: Agent) -> Response:
-    """By the ID of each server that answers, the bytes of the disk that has its data. It takes `operator:read`."""
+    """Returns the disk space of each responding server's data directory, by server ID. It needs `operator:read`."""
     found = await agent.servers.act("glance.disks", {}, caller=request.caller)
     return json_response({server: {"Size": disk[0], "Free": disk[1]} for server, disk in found.items()})
 
 
 async def certificate(request: Request, agent: Agent) -> Response:
-    """When the certificate ends that a node shows to a server now. It takes `operator:read` and `node:read`."""
+    """Returns when a node's current certificate expires. It needs `operator:read` and `node:read`."""
     asked = {"node": request.require("node", "Missing node name")}
     return json_response({"EndsMs": await agent.servers.act("glance.certificate", asked, caller=request.caller)})
 

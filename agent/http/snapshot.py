@@ -30,9 +30,9 @@ T = TypeVar("T")
 
 
 async def save(request: Request, agent: Agent) -> Response:
-    """The state, as an archive that ends with a sum of all before: whoever saves it can prove that it is whole.
+    """Returns the state as an archive that ends with a checksum, so that the client can verify it.
 
-    Better: the keys of the mesh's CA in it open with `encrypt` alone.
+    Better: the private keys in it are encrypted.
     """
     mode = "stale" if request.query.has("stale") else "default"
     state = agent.servers.download("snapshot.save", {"mode": mode}, caller=request.caller)
@@ -57,9 +57,9 @@ async def _archived(state: AsyncGenerator[bytes, None], writer: ArchiveWriter) -
 
 
 async def restore(request: Request, agent: Agent) -> Response:
-    """The state in the archive takes the place of the present one, at one index; the parts in `?keep` stay.
+    """Replaces the state with the archive's, on all servers at one index. The parts in `?keep` are kept.
 
-    Better: any changed byte is found before anything is replaced, and no index goes back.
+    Better: any changed byte is detected before anything is replaced, and no index decreases.
     """
     assert request.pieces is not None
     if request.query.has("stale"):
