@@ -153,8 +153,7 @@ def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
     import tempfile
 
     from rostra.agent.cluster.join import AgentInfo, discover
-    from rostra.server.rebuild import certified_identity
-    from rostra.wire.address import host_port
+    from rostra.server.rebuild import certified_identity, join_addresses
 
     running: list[str] = []
 
@@ -164,8 +163,7 @@ def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
 
     with tempfile.TemporaryDirectory() as directory:
         identity = certified_identity(rebuild.tables, Path(directory), "rebuild")
-        addresses = [host_port(server.address, server.serf_port) for server in rebuild.lost]
-        asyncio.run(discover(addresses, identity, on_agent=answered))
+        asyncio.run(discover(join_addresses(rebuild.lost), identity, on_agent=answered))
     if running:
         raise Failed(
             f"cluster {cluster_id} still has a running server: {', '.join(sorted(running))}. Rebuild only one server,"

@@ -58,6 +58,10 @@ def lost_servers(tables: Tables) -> list[MemberRow]:
     return [row for _, row in sorted(tables.members.rows.items()) if row.role == "server" and row.status != "left"]
 
 
+def join_addresses(servers: list[MemberRow]) -> list[str]:
+    return [host_port(server.address, server.serf_port) for server in servers]
+
+
 def check_empty(directory: Path) -> None:
     """Raises Conflict, which names the cluster that the directory belongs to, if any."""
     if not directory.exists() or not any(entry.name != "lost+found" for entry in directory.iterdir()):

@@ -177,7 +177,7 @@ def test_an_emptied_directory_is_nothing_to_keep(rostra_cli: Any, tmp_path: Path
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
-        (["plan"], "rostra recover plan: give the data directories of the servers"),
+        (["plan"], "rostra recover plan: give the data directories of all surviving servers"),
         (["plan", "/nonexistent/d"], "/nonexistent/d: no such directory"),
         (["apply"], "-keep=DIR is required"),
         (["apply", "-keep=d"], "say who the members are: -members=NAME,… or -peers=FILE"),
