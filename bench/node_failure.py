@@ -67,7 +67,7 @@ def lose_packets(fleet: Fleet, network: Network, kinds: list[str], seconds: floa
         if kind in kinds:
             false = sum(f"node={node.name}" in line for line in failures)
             verdicts.add(f"{what} for {seconds:g} s: false failures", str(false), "0", false == 0)
-            left = sum("the server does not answer" in line for line in lines[node])
+            left = sum("the server does not respond" in line for line in lines[node])
             verdicts.add("  sessions that it lost", str(left))
             dropped = sum(map(int, re.findall(r"packets (\d+)", network.nft(node.name, "list table inet rsb"))))
             verdicts.add("  packets that were dropped there", str(dropped), "some", dropped > 0)

@@ -7,7 +7,7 @@ import hashlib
 import json
 
 from rostra.cli.api import HttpReply, Query, path
-from rostra.cli.command import Call, Command, Flag
+from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.entry_files import OWNERSHIP, applied, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, columns, joined, note, say
@@ -37,10 +37,12 @@ def _read(call: Call) -> None:
 
 
 def _list(call: Call) -> None:
+    kinds, query = [call["kind"]] if call["kind"] else KINDS, {"filter": call["filter"]}
     with failing("Error listing config entries"):
-        for kind in [call["kind"]] if call["kind"] else KINDS:
-            for entry in call.client.get(path("config", kind), {"filter": call["filter"]}) or ():
-                say(entry["Name"] if call["kind"] else title(entry))
+        entries = [entry for kind in kinds for entry in call.client.get(path("config", kind), query) or ()]
+    if not call.said_as_json(entries):
+        for entry in entries:
+            say(entry["Name"] if call["kind"] else title(entry))
 
 
 def _delete(call: Call) -> None:
@@ -155,14 +157,31 @@ _CAS = (
 _COMPLETE = Flag("complete", "Treat the files as the complete set, and check references between entries.", "switch")
 
 COMMANDS = {
-    "write": Command("config write [options] FILE|-", "Create or update an entry", _write, _CAS, "server", takes=1),
-    "read": Command("config read -kind=KIND -name=NAME", "Show an entry", _read, (_KIND, _NAME), "server", takes=0),
+    "write": Command(
+        "config write [options] FILE|-",
+        "Create or update an entry",
+        _write,
+        _CAS,
+        "server",
+        takes=1,
+        example="rostra config write api-defaults.hcl",
+    ),
+    "read": Command(
+        "config read -kind=KIND -name=NAME",
+        "Show an entry",
+        _read,
+        (_KIND, _NAME),
+        "server",
+        takes=0,
+        example="rostra config read -kind=service-defaults -name=api",
+    ),
     "list": Command(
         "config list [options]",
         "List the entries of a kind, or all",
         _list,
-        (_KIND, Flag("filter", "Filter expression.")),
+        (_KIND, Flag("filter", "Filter expression."), FORMAT),
         "server",
+        example="rostra config list -kind=service-defaults",
         takes=0,
     ),
     "delete": Command(
@@ -171,10 +190,15 @@ COMMANDS = {
         _delete,
         (_KIND, _NAME, Flag("filename", "File that defines the entry to delete."), *_CAS),
         "server",
+        example="rostra config delete -kind=service-splitter -name=api",
         takes=0,
     ),
     "validate": Command(
-        "config validate [options] FILE|DIR...", "Check files for errors, without a cluster", _validate, (_COMPLETE,)
+        "config validate [options] FILE|DIR...",
+        "Check files for errors, without a cluster",
+        _validate,
+        (_COMPLETE,),
+        example="rostra config validate -complete mesh/",
     ),
     "diff": Command(
         "config diff [options] FILE|DIR...",
@@ -183,6 +207,7 @@ COMMANDS = {
         OWNERSHIP,
         "server",
         text="Exit status: 0 if there are no changes, 2 if there are changes, 1 on an error.",
+        example="rostra config diff mesh/",
     ),
     "apply": Command(
         "config apply [options] FILE|DIR...",
@@ -191,6 +216,13 @@ COMMANDS = {
         OWNERSHIP,
         "server",
         text="Prints the changes, then applies all of them or none. The order of the files does not matter.",
+        example="rostra config apply -prune mesh/",
     ),
-    "schema": Command("config schema [KIND]", "List the kinds, or show the JSON Schema of one", _schema, takes=1),
+    "schema": Command(
+        "config schema [KIND]",
+        "List the kinds, or show the JSON Schema of one",
+        _schema,
+        takes=1,
+        example="rostra config schema service-router",
+    ),
 }

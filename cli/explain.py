@@ -43,7 +43,8 @@ def _show_refused(refused: list[dict[str, str]]) -> None:
     if any("Permission denied" in one["Reason"] or "ACL not found" in one["Reason"] for one in refused):
         say(
             "To fix it, give the service a token with service:write. On its node, do one of these:",
-            "  - Run `rostra services register -create-token FILE`, with FILE outside the configuration directory.",
+            "  - Move its file out of the configuration directory, and run"
+            " `rostra services register -create-token FILE`.",
             f"  - Run `rostra acl token create -service-identity={refused[0]['ServiceName']}`, set `token` in the"
             " definition, and run `rostra reload`.",
         )
@@ -107,6 +108,7 @@ COMMANDS = {
         reach="server",
         text="Without flags, it explains /v1/health/service/NAME?passing, the query that most clients use.\n"
         "It also lists instances whose registration the servers refuse, with the reason.",
+        example="rostra explain service web",
         takes=1,
     ),
     "dns": Command(
@@ -116,6 +118,7 @@ COMMANDS = {
         (FORMAT, Flag("type", "Record type, such as A, AAAA, SRV or ANY.", default="A")),
         reach="agent",
         text="Names outside the agent's domain are not followed to the recursors.",
+        example="rostra explain dns -type=SRV web.service.consul",
         takes=1,
     ),
 }

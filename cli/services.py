@@ -184,12 +184,15 @@ COMMANDS = {
         reach="server",
         text="FILE is a JSON or HCL file with service definitions. Without a file, the flags describe one service.\n"
         "With -create-token, the agent keeps the token's secret, and a repeated registration reuses the token.",
+        example="rostra services register -create-token -wait=30s web.hcl\n"
+        "rostra services register -name=web -port=8080",
     ),
     "deregister": Command(
         "services deregister [options] [FILE...]",
         "Deregister services with the local agent",
         _deregister,
         (Flag("id", "ID of the service."),),
+        example="rostra services deregister -id=web",
         reach="server",
     ),
 }

@@ -55,16 +55,16 @@ class CoreProcess:
             self.node_id = read_node_id(self._settings["data_dir"])
             if not self.node_id:
                 raise Conflict(
-                    f"{self._settings['data_dir']}/node-id is missing while a core runs on this data directory: stop"
-                    " the core; it says at its next start what else is lost"
+                    f"{self._settings['data_dir']}/node-id is missing while a server process uses this directory: stop"
+                    " that process; its next start reports what else is missing"
                 )
             self._path, self.attached = path, True
-            log.info("attached to the core that runs on this data directory", socket=path)
+            log.info("attached to the running server process", socket=path)
         else:
             try:
                 self._child = spawn(COMMAND)
             except OSError as e:
-                raise Internal(f"cannot start the core ({COMMAND[0]}): {e.strerror}") from None
+                raise Internal(f"cannot start the server process ({COMMAND[0]}): {e.strerror}") from None
 
     async def ready(self) -> None:
         """Wait until the core listens. Raises the error that it could not start for; then it has ended."""
@@ -85,11 +85,9 @@ class CoreProcess:
             async with asyncio.timeout(READY_S):
                 message = await child.receive()
         except LifelineClosed:
-            raise Internal(
-                f"the core ended while it started (exit status {await child.wait()}); see its lines above"
-            ) from None
+            raise Internal(f"the server process exited at startup (status {await child.wait()}); see its log") from None
         except TimeoutError:
-            raise Internal(f"the core did not become ready in {READY_S:.0f} s") from None
+            raise Internal(f"the server process did not become ready in {READY_S:.0f} s") from None
         if "error" in message:
             await child.wait()
             raise from_wire(*message["error"])
@@ -110,7 +108,7 @@ class CoreProcess:
             except RostraError:
                 await self._not_again_if_damaged(self.exit_status)
                 raise
-            log.info("the core runs again", pid=self.pid)
+            log.info("the server process was restarted", pid=self.pid)
         child = self._child
         status = await child.wait()
         self._child, self.is_up = None, False
@@ -121,7 +119,8 @@ class CoreProcess:
     async def _not_again_if_damaged(self, status: int) -> None:
         if status == EXIT_DAMAGED:
             log.err(
-                "the core refused its data and is not started again; HTTP answers `No cluster leader`", status=status
+                "the server process cannot use its data and is not restarted; HTTP returns `No cluster leader`",
+                status=status,
             )
             await asyncio.Event().wait()
 
@@ -131,7 +130,7 @@ class CoreProcess:
         try:
             await servers.act("log.configure", {"level": level, "as_json": as_json})
         except RostraError as e:
-            log.warn("the core logs as before until it is started again", reason=e.message)
+            log.warn("the server process keeps its log settings until it is restarted", reason=e.message)
 
     async def stop(self) -> None:
         if self._child is not None:

@@ -70,15 +70,15 @@ class Certificate:
                 if self._is_of_former_ca:
                     self._is_of_former_ca = False
                     await asyncio.to_thread(self._identity.enrol_anew)
-                    log.warn("the cluster CA was changed while this node was away: it enrols again, with `encrypt`")
+                    log.warn("the servers have another cluster CA; enrolling again with the shared secret")
                 await self.renew()
                 if self._wall.now() >= self._identity.renew_at:
                     raise BadRequest(
-                        "it is past its renewal already: the clocks of this host and of the servers differ"
+                        "the new certificate is already due for renewal: this host's clock differs from the servers'"
                     )
             except RostraError as e:
                 if not isinstance(e, (NoLeader, Timeout)):
-                    self._limited.warn("no certificate of the cluster CA yet, trying again", reason=e.message)
+                    self._limited.warn("no certificate from the cluster CA yet; retrying", reason=e.message)
                 await self._fall_back()
                 await self._wait(delay)
                 delay = min(delay * 2, RETRY_MAX_S)
@@ -106,7 +106,7 @@ class Certificate:
             try:
                 pem, anchors = str(answer["cert_pem"]), str(answer["anchors_pem"])
             except (TypeError, KeyError):
-                raise BadRequest("the server's answer is no certificate") from None
+                raise BadRequest("the server's response is not a certificate") from None
             trusts_secret = answer.get("trusts_secret") is not False
             await asyncio.to_thread(identity.install_certificate, pem, anchors, trust_enrolment=trusts_secret)
             log.info("renewed the certificate from the cluster CA", renew_at=show_time(identity.renew_at))
@@ -121,7 +121,7 @@ class Certificate:
             try:
                 await asyncio.to_thread(self._identity.reload)
             except RostraError as e:
-                self._limited.warn("this node cannot prove who it is", reason=e.message)
+                self._limited.warn("this node has no valid certificate", reason=e.message)
 
     async def _until_due(self) -> None:
         """Until the certificate is due or the servers have to be told again; or until kicked."""
@@ -142,7 +142,7 @@ async def _told(servers: Servers) -> AsyncIterator[TrustRow]:
                 if (trust := read_row(TrustRow, row)).ca_pem:  # else the cluster is only being founded
                     yield trust
     except RostraError as e:
-        log.debug("the cluster CA is not followed", reason=e.message)
+        log.debug("cannot watch the cluster CA", reason=e.message)
 
 
 async def follow_trust_of_core(identity: NodeIdentity, servers: Servers) -> None:
@@ -170,4 +170,4 @@ async def follow_core(identity: NodeIdentity, wall: Wall) -> None:
         try:
             await asyncio.to_thread(identity.reload)
         except (RostraError, OSError) as e:
-            limited.warn("this node's certificate cannot be read again", reason=str(e))
+            limited.warn("cannot reload this node's certificate", reason=str(e))

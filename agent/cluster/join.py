@@ -318,7 +318,7 @@ async def _ask(
             )
             key_hash = peer_key_hash(asking.ssl_object)
             if expected_key_hash and key_hash != expected_key_hash:
-                raise Denied(f"the node at {host}:{port} has another key than expected")
+                raise Denied(f"the node at {host}:{port} has an unexpected key")
             asking.send(pack(request))
             reply = unpack_first(await asking.answer())
     except BaseException:
@@ -334,7 +334,7 @@ async def _ask(
 
 
 def _no_join_port(port: int) -> str:
-    return f"not a join port; joins use {PORT}" if port != PORT else "another program than a Rostra agent answers there"
+    return f"not a join port; joins use {PORT}" if port != PORT else "the program at this address is not a Rostra agent"
 
 
 class _Asking(FrameConnection):
@@ -355,8 +355,8 @@ class _Asking(FrameConnection):
             raise self._error
         # What the peer said about it may have been lost with the connection (it is reset when our request is unread).
         raise ConnectionResetError(
-            "the peer ended the connection after the handshake: it may not trust our certificate"
-            " (is `encrypt` the same on both nodes?) or have no place for us"
+            "the peer ended the connection after the handshake: it may be at its connection limit, or not trust this"
+            " node's certificate (this node may need a join token; is `encrypt` the same on both nodes?)"
         )
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -392,13 +392,13 @@ def parse_address(address: str, port: int = PORT) -> tuple[str, int]:
 
 def _parse_info(data: Any) -> AgentInfo:
     if not isinstance(data, Mapping):
-        raise BadRequest("the answer does not say who gives it")
+        raise BadRequest("the response does not identify its sender")
     return AgentInfo(**_values(AgentInfo, data))
 
 
 def _parse_server(data: Any) -> ServerHint:
     if not isinstance(data, Mapping) or not data.get("host"):
-        raise BadRequest("the answer names a server without an address")
+        raise BadRequest("the response names a server without an address")
     return ServerHint(**_values(ServerHint, data))
 
 
@@ -409,19 +409,19 @@ def _values(kind: type[AgentInfo] | type[ServerHint], data: Mapping[str, Any]) -
 
 def _list(value: Any) -> Sequence[Any]:
     if not isinstance(value, (list, tuple)):
-        raise BadRequest("the answer lists no servers")
+        raise BadRequest("the response lists no servers")
     return value
 
 
 def _text(data: Mapping[str, Any], name: str) -> str:
     value = data.get(name, "")
     if not isinstance(value, str) or len(value) > 255 or not value.isprintable():
-        raise BadRequest(f"the answer's {name} is not a text")
+        raise BadRequest(f"the response's {name} is not a string")
     return value
 
 
 def _port(data: Mapping[str, Any], name: str) -> int:
     value = data.get(name, 0)
     if not isinstance(value, int) or not 0 <= value < 65536:
-        raise BadRequest(f"the answer's {name} is not a port")
+        raise BadRequest(f"the response's {name} is not a port")
     return value

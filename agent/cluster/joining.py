@@ -57,7 +57,7 @@ async def join(
             await asyncio.to_thread(_install, identity, data_dir, answer)
             return answer
     told = "; ".join(f"{server}: {reason}" for server, reason in reasons.items())
-    raise NoLeader(f"no server could be asked to let this node in: {told}")
+    raise NoLeader(f"no server accepted the join request: {told}")
 
 
 async def _ask(server: str, key: str, identity: NodeIdentity, about: dict[str, Any]) -> dict[str, Any]:
@@ -68,20 +68,20 @@ async def _ask(server: str, key: str, identity: NodeIdentity, about: dict[str, A
         async with asyncio.timeout(ASK_S):
             shown = peer_key_hash(await connection.dial(host.strip("[]"), int(port), identity.client_context()))
             if not shown.startswith(key):
-                raise NoLeader("a node of the cluster answers there, and not the server that the join token names")
+                raise NoLeader("the node at this address is not the server that the join token names")
             connection.send(hello("join", **about))
             client = RpcClient(connection, check_hello(await first))
             connection.on_frame, connection.on_lost = client.on_frame, client.on_lost
             answer = await client.call("join")
     except ssl.SSLCertVerificationError:
-        reason = "it is no server of the cluster that made the join token, or the cluster has another CA since"
-        raise NoLeader(f"{reason}: make another token") from None
+        reason = "it is not a server of the cluster that created the join token, or the cluster CA was rotated"
+        raise NoLeader(f"{reason}: create a new token") from None
     except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:
         raise NoLeader(_why(e)) from None
     finally:
         connection.close()
     if not isinstance(answer, dict) or not {"cert_pem", "anchors_pem", "servers", "role"} <= set(answer):
-        raise BadRequest(f"{server} answers what this version does not know")
+        raise BadRequest(f"{server} sent a response that this version cannot read")
     return answer
 
 
@@ -89,7 +89,7 @@ def _why(error: BaseException) -> str:
     """A server that does not know the token ends the connection, and cannot say more. So does one that stops."""
     is_ended = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
     if is_ended or isinstance(error, ssl.SSLError):
-        return "it does not know the join token (revoked, ended, or of another cluster), or is just starting"
+        return "it does not know the join token (revoked, expired, or from another cluster), or is still starting"
     return explain(error)
 
 
@@ -104,4 +104,4 @@ def _install(identity: NodeIdentity, data_dir: Path, answer: dict[str, Any]) -> 
     except OSError as e:
         raise BadRequest(f"{e.filename or data_dir}: {e.strerror}") from None
     except (TypeError, KeyError):
-        raise BadRequest("the servers' answer is not one that this version knows") from None
+        raise BadRequest("this version cannot read the servers' response") from None

@@ -346,7 +346,7 @@ class ServerLink:
                 await _by(trial.call("barrier", "default", 0), time.monotonic() + DIAL_S)
                 if self._connection is not None and self._may_move():
                     self._next = connection, server, address
-                    self._connection.abort("it moves to another server")
+                    self._connection.abort("switching to another server")
             finally:
                 if self._next is None:
                     connection.abort("it stays")
@@ -373,7 +373,7 @@ class ServerLink:
         if not refusal.message.startswith(_NOT_KNOWN):
             return refusal
         version, what = self.server_hello.get("version", ""), refusal.message.partition(":")[0]
-        return BadRequest(f"the server is of version {version}, which does not know this yet: {what}")
+        return BadRequest(f"the server runs version {version}, which does not support this: {what}")
 
     # -- the session ------------------------------------------------------------------------------------------
 
@@ -421,7 +421,7 @@ class ServerLink:
                 break
             if refused:
                 self.last_error = reason = "; ".join(refused)
-                refusals.err("the servers refuse this node, trying again", key=reason, reason=reason)
+                refusals.err("the servers refuse this node; retrying", key=reason, reason=reason)
                 for refused_by in self.on_refused:
                     refused_by(reason)
                 delay = REFUSED_RETRY_S
@@ -430,7 +430,7 @@ class ServerLink:
                 now = time.monotonic()
                 if now - told > 10.0:
                     told = now
-                    log.warn("no server can be reached, trying again", tried=self.last_error)
+                    log.warn("no server can be reached; retrying", tried=self.last_error)
             await asyncio.sleep(self._jitter(delay / 2, delay + self._spread_s(held)))
             if held or refused:
                 delay = RECONNECT_MIN_S
@@ -482,7 +482,7 @@ class ServerLink:
                         continue  # its answer is on the way, behind others that are coming
                     if self._loop.time() - asked > 2 * timeout_s:
                         continue  # it was this process that stood still; the answer may lie unread
-                    log.warn("the server does not answer, trying another", server=str(address))
+                    log.warn("the server does not respond; trying another", server=str(address))
                     return
                 now = self._loop.time()
                 if known_leader or address.path:
@@ -492,9 +492,7 @@ class ServerLink:
                         log.info("the servers have a leader again", server=str(address))
                 elif now - led > LEADERLESS_S:
                     self._leaderless = True
-                    self._quiet.warn(
-                        "the server knows no leader, trying another", key=str(address), server=str(address)
-                    )
+                    self._quiet.warn("the server has no leader; trying another", key=str(address), server=str(address))
                     return
                 with suppress(TimeoutError):
                     async with asyncio.timeout(PING_EVERY_S + respite_s(0 if address.path else self.fleet())):
@@ -525,7 +523,7 @@ class ServerLink:
                     shown = self._key_of(await connection.dial(address.host, address.port, self._context()))
                     if address.key_hash and shown != address.key_hash:
                         # The server that named it may not know yet that it was replaced. It refuses nobody.
-                        raise NoLeader("it has another key than the servers' list names: was it replaced?")
+                        raise NoLeader("its key differs from the one in the list of servers: was it replaced?")
                 connection.send(hello("rpc", **self._about()))
                 return connection, check_hello(await first)
         except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:  # the last two: no address at all

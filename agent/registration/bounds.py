@@ -71,11 +71,11 @@ def refuse_reserved(service_id: str, checks: Iterable[CheckSpec], *, is_server: 
     """
     if is_server and service_id.lower() == SERVERS_SERVICE:
         raise BadRequest(
-            f"service ID {service_id!r} is taken on this node: servers are found by it; give the service another ID"
+            f"service ID {service_id!r} is taken on this node: it identifies the servers; give the service another ID"
         )
     for spec in checks:
         if spec.id.lower() == SERF_HEALTH.lower():
-            raise BadRequest(f"check ID {spec.id!r} is taken: the servers say by it whether this node is alive")
+            raise BadRequest(f"check ID {spec.id!r} is taken: the servers use it for this node's liveness")
         if is_reserved(spec.id) and not from_file:
             raise BadRequest(
                 f"check ID {spec.id!r} is taken: the agent uses it for maintenance or for the problems of a proxy; "
@@ -148,4 +148,4 @@ def refuse_taken_ports(sidecar: LocalService, present: Inventory) -> None:
                 continue
             hosts = {its for its, same in upstream_listeners(other.row) if same == port}
             if host in hosts or {host, *hosts} & {"0.0.0.0", "::", "localhost"}:
-                raise BadRequest(f"an upstream of {other_id} has the port {port}: take another local_bind_port")
+                raise BadRequest(f"an upstream of {other_id} uses port {port}: choose another local_bind_port")

@@ -681,7 +681,7 @@ class LocalAgent:
         row = check.row
         level, service = "info" if row.status == PASSING else "warn", {"service": row.service_id}
         fields = {"check": row.id, **(service if row.service_id else {}), "status": row.status, "was": was}
-        event = "check flaps, and is held until it is calm" if row.definition else "check changed"
+        event = "check is flapping; its status is held until it is stable" if row.definition else "check changed"
         self._statuses.write(level, event, f"{row.id} {row.status} {event}", fields)
 
     def _announce_output(self, check: LocalCheck) -> None:
@@ -792,7 +792,7 @@ class LocalAgent:
     def _may_restore(self, spec: CheckSpec) -> bool:
         if not kinds.of(spec).runs_programs or self.scripts.remote:
             return True
-        log.warn("a script check of an earlier run is not started: scripts are disabled now", check=spec.id)
+        log.warn("a stored script check is not started, because script checks are disabled", check=spec.id)
         return False
 
     def limit(self, targets: Targets) -> None:

@@ -178,7 +178,7 @@ class Files:
         try:
             write_whole(path, data)
         except OSError as error:
-            log.warn("cannot keep the state of a check", path=str(path), error=str(error))
+            log.warn("cannot save the state of a check", path=str(path), error=str(error))
 
 
 def is_kept(directory: Path, kind: str, name: str) -> bool:

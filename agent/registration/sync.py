@@ -531,7 +531,7 @@ class Sync:
                 why = self.tokens.named(error, token).message
                 self._fail(why)
                 self._wake.clear()  # a watch that is refused wakes as one that has an answer does
-                self._behind.warn("the catalog could not be brought up to date, trying again", error=why)
+                self._behind.warn("cannot update the catalog; retrying", error=why)
                 await self._sleep(min(1.0, self._retry_pause_s()))
 
     async def _round(self, watches: _Watches) -> None:

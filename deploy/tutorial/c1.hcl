@@ -4,6 +4,7 @@ services {
   connect {
     sidecar_service {
       proxy {
+        local_service_address = "127.0.7.21"
         upstreams { destination_name = "api", local_bind_address = "127.0.7.21", local_bind_port = 9191 }
       }
     }

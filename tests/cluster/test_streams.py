@@ -286,12 +286,12 @@ async def test_streams_ask_for_rights_and_unknown_ones_are_told(tmp_path: Path) 
     async with servers(tmp_path, 1) as cluster:
         (core,) = cluster.cores.values()
         session = cluster.session(core)
-        with pytest.raises(BadRequest, match="of version test, which does not know this yet: unknown stream 'sing'"):
+        with pytest.raises(BadRequest, match="runs version test, which does not support this: unknown stream 'sing'"):
             await anext(session.download("sing", {}))
         with pytest.raises(BadRequest, match="unknown act"):
             await session.act("snapshot.save", {})
         for asked in (session.read(OfTomorrow()), anext(aiter(session.watch(OfTomorrow())))):
-            with pytest.raises(BadRequest, match="of version test, which does not know this yet: unknown kind 'sing'"):
+            with pytest.raises(BadRequest, match="runs version test, which does not support this: unknown kind 'sing'"):
                 await asked
         core.node._authorize = lambda caller: Nothing()
         for kind in ("snapshot.save", "server.log"):

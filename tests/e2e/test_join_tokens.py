@@ -259,11 +259,11 @@ def _write_leaf_of(issuer: str, identity: NodeIdentity, token: JoinToken) -> Non
 def test_a_server_of_another_cluster_is_not_believed(founded: Founded, tmp_path: Path) -> None:
     token = parse_join_token(founded.new_token())
     client = JoinToken(token.secret, token.ca_pem, ((token.servers[0][0], "ab" * 16),))
-    with pytest.raises(NoLeader, match="and not the server that the join token names"):
+    with pytest.raises(NoLeader, match="is not the server that the join token names"):
         asyncio.run(join(client, tmp_path / "node", "y1"))
     other = NodeIdentity.open(tmp_path / "other", "s1", [generate_secret()])
     false = JoinToken(token.secret, other.anchors_pem, token.servers)
-    with pytest.raises(NoLeader, match="no server of the cluster that made the join token"):
+    with pytest.raises(NoLeader, match="not a server of the cluster that created the join token"):
         asyncio.run(join(false, tmp_path / "node", "y1"))
 
 

@@ -361,7 +361,7 @@ def test_no_service_takes_or_opens_the_port_of_another(shop: Shop) -> None:
     agent = shop.agent
     upstream = {"DestinationName": "spare", "LocalBindAddress": "0.0.0.0", "LocalBindPort": shop.web[1]}
     thief = {"Name": "thief", "Connect": {"SidecarService": {"Proxy": {"Upstreams": [upstream]}}}}
-    assert "web-sidecar-proxy has the port" in agent.api.put("/v1/agent/service/register", thief).text
+    assert "web-sidecar-proxy uses port" in agent.api.put("/v1/agent/service/register", thief).text
     paths = [{"ListenerPort": shop.web[1]}, {"ListenerPort": free_port(agent.host), "LocalPathPort": agent.ports.http}]
     write(agent, entry("service-defaults", "spare", Expose={"Paths": [one | {"Path": "/"} for one in paths]}))
     eventually("both are told", lambda: str(status(agent, "spare")["Problems"]).count("is not exposed") == 2)

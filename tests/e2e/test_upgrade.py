@@ -108,7 +108,7 @@ def test_old_and_new_run_together_and_the_level_rises_with_the_last_server(proce
         status, why = fleet.fire("c1")
         assert (status, "event.fire needs level 3: upgrade server s" in why) == (409, True)
         saved = agents["c1"].api.get("/v1/snapshot")  # it knows no streams of bytes
-        assert (saved.status, "of version 0.1.0, which does not know this yet" in saved.text) == (400, True)
+        assert (saved.status, "runs version 0.1.0, which does not support this" in saved.text) == (400, True)
 
         fleet.change(NEW, "s1")
         eventually("a new leader says who holds it up", is_held_up, 20)

@@ -54,3 +54,10 @@ def test_a_plan_says_where_it_cannot_be_complete(rostra_cli: Any, tmp_path: Path
     done = rostra_cli("intention", "plan", "-format=json", f"-against={old}", new)
     rules = [one["Rule"] for one in json.loads(done.out)]
     assert (done.status, rules) == (2, ["may-differ" if may_differ else "newly-allowed"])
+
+
+def test_list_prints_the_entries_as_json_on_request(rostra_cli: Any, agent: Any) -> None:
+    entries = [entry("service-defaults", "api", Protocol="http")]
+    agent.on("GET", "/v1/config/service-defaults", entries)
+    assert rostra_cli("config", "list", "-kind=service-defaults").out == "api\n"
+    assert json.loads(rostra_cli("config", "list", "-kind=service-defaults", "-format=json").out) == entries

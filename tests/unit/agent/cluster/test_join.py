@@ -169,7 +169,7 @@ async def test_a_probe_says_whether_the_right_node_lives(tmp_path):
     async with listening(a) as (_, address):
         assert (await probe(address, a.key_hash, b)).name == "a"
         assert (await probe(address, "", b)).node_id == a.node_id
-        with pytest.raises(Denied, match="another key"):
+        with pytest.raises(Denied, match="an unexpected key"):
             await probe(address, b.key_hash, b)
     with pytest.raises(OSError):
         await probe(address, a.key_hash, b, timeout_s=0.5)

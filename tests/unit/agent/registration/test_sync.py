@@ -275,7 +275,7 @@ async def test_while_there_is_no_leader_it_is_told_once_and_not_at_every_attempt
             monkeypatch.setattr(w.servers, "write", write)
             await w.local.register_service({"Name": "web"})
             await eventually(lambda: len(attempts) >= 4)
-            assert told.getvalue().count("the catalog could not be brought up to date") == 1
+            assert told.getvalue().count("cannot update the catalog") == 1
     finally:
         log.configure("info")
 

@@ -1,15 +1,14 @@
-"""The application of docs/get-started/tutorial.md: two versions of an API, each of which responds with its name."""
+"""The applications of docs/get-started/tutorial.md: web, and two versions of api. Each responds with its name."""
 
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-ADDRESS = "127.0.7.22"
-VERSIONS = {9001: "v1", 9002: "v2"}
+APPS = {("127.0.7.21", 9000): "web", ("127.0.7.22", 9001): "api v1", ("127.0.7.22", 9002): "api v2"}
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        body = f"api {VERSIONS[self.connection.getsockname()[1]]}\n".encode()
+        body = f"{APPS[self.connection.getsockname()]}\n".encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -20,5 +19,5 @@ class Handler(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
-    for port in VERSIONS:
-        threading.Thread(target=ThreadingHTTPServer((ADDRESS, port), Handler).serve_forever).start()
+    for address in APPS:
+        threading.Thread(target=ThreadingHTTPServer(address, Handler).serve_forever).start()
