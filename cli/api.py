@@ -18,7 +18,7 @@ from typing import IO, Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 from rostra.cli.errors import Failed
-from rostra.cli.output import joined, tabbed
+from rostra.cli.output import joined, note, tabbed
 from rostra.runtime.client_settings import address_from, choose_token, tls_context
 from rostra.runtime.inputs import InputError, clean_secret
 
@@ -86,11 +86,15 @@ class Client:
             self._always["stale"] = ""
         self._tls = tls or {}
         self.silent_s = _TIMEOUT_S  # how long an agent may say nothing
+        #: Whether ACLs have, or may have, removed rows from the last response.
+        self.was_filtered = False
+        #: Print a note about the first such response. A command that reports it in its own way turns this off.
+        self.notes_filtering = True
 
     def with_token(self, token: str) -> Client:
         """The same agent, asked by whoever has that token."""
         other = Client(self.address, token=token, tls=self._tls)
-        other.silent_s = self.silent_s
+        other.silent_s, other.notes_filtering = self.silent_s, self.notes_filtering
         return other
 
     def get(self, path: str, query: Query | None = None) -> Any:
@@ -189,11 +193,24 @@ class Client:
                     raise  # else the agent wants no more of the body, and has said why
             sock = connection.sock  # it forgets it when the answer is the last one
             sock.settimeout(within_s or self.silent_s)
-            yield sock, connection.getresponse()
+            response = connection.getresponse()
+            self._notice_filtering(response)
+            yield sock, response
         except (OSError, HTTPException, ValueError) as e:
             raise Failed(self._unreachable(e)) from e
         finally:
             connection.close()
+
+    def _notice_filtering(self, response: HTTPResponse) -> None:
+        """Without a token the agent does not reveal whether it removed rows, only that it might have."""
+        is_anonymous = response.getheader("X-Rostra-Anonymous") == "true"
+        self.was_filtered = is_anonymous or response.getheader("X-Consul-Results-Filtered-By-ACLs") == "true"
+        if self.was_filtered and self.notes_filtering:
+            self.notes_filtering = False
+            if is_anonymous:
+                note("Note: no token was given, so results may be filtered by ACLs; set CONSUL_HTTP_TOKEN or -token")
+            else:
+                note("Note: results were filtered by ACLs; use a token with more read permissions to see all of them")
 
     def _done(self, answer: HttpReply) -> HttpReply:
         if answer.status // 100 != 2:

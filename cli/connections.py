@@ -55,8 +55,6 @@ def _say_what_is_missing(told: Any) -> None:
         note(f"{one['Node']}: {one['Proxy'] or 'its agent'} did not answer: {why}")
     for one in told["OfEnvoy"]:
         note(f"{one['Node']}: {one['Proxy']} has listeners in Envoy, whose connections cannot be listed or closed")
-    if told["FilteredByACLs"]:
-        note("results were filtered by ACLs: the token lacks permission for the proxies of some services")
 
 
 _FLAGS = (

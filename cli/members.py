@@ -10,6 +10,7 @@ from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, note, pairs, say
+from rostra.runtime.consul_version import is_called_consul
 
 _STATUS = {0: "none", 1: "alive", 2: "leaving", 3: "left", 4: "failed"}
 _TYPE = {"consul": "server", "node": "client"}
@@ -27,8 +28,8 @@ def _members(call: Call) -> int:
     if headers.get("X-Consul-KnownLeader") == "false":
         age = headers.get("X-Consul-LastContact", "")
         at = time.time() - int(age) / 1000 if age.isdigit() else None
-        since = f"as of {time.strftime('%H:%M:%S', time.localtime(at))}" if at is not None else "what was known last"
-        note(f"No cluster leader: this is {since}")
+        since = f"from {time.strftime('%H:%M:%S', time.localtime(at))}" if at is not None else "the last one known"
+        note(f"No cluster leader: this list is {since}")
     shown = [m for m in members or () if wanted.search(_STATUS.get(m.get("Status", 0), "unknown"))]
     shown.sort(key=lambda m: str(m["Name"]))
     if call.said_as_json(shown) or not shown:
@@ -54,7 +55,11 @@ def _plain(members: list[dict[str, Any]], servers_in: str) -> list[list[str]]:
                 tags["segment"],
             ]
         )
-    return rows
+    versions = [_tags(m, servers_in).get("rostra", "-") for m in members]
+    if set(versions) == {"-"} or is_called_consul():
+        return rows
+    # The last column, so that scripts which cut Consul's columns keep working.
+    return [[*row, version] for row, version in zip(rows, ["Rostra", *versions])]
 
 
 def _detailed(members: list[dict[str, Any]], servers_in: str) -> list[list[str]]:
@@ -80,17 +85,19 @@ def _address(member: dict[str, Any]) -> str:
 COMMANDS = {
     "": Command(
         "members [options]",
-        "Outputs the members of the cluster that the agent is in; exit status 2 where none matches.",
+        "Lists the nodes of the cluster",
         _members,
         (
             FORMAT,
-            Flag("segment", "Network segment, of Consul Enterprise.", default="_all"),
+            Flag("segment", "Network segment. Rostra has only the default segment.", default="_all"),
             Flag("detailed", "Show all tags of each node.", "switch"),
             Flag("filter", "Filter expression."),
-            Flag("status", "Only nodes whose status matches this regular expression."),
-            Flag("wan", "Show the servers of all datacenters.", "switch"),
+            Flag("status", "Show only nodes whose status matches this regular expression."),
+            Flag("wan", "Show only servers, in the format of Consul's WAN pool.", "switch"),
         ),
         reach="agent",
         takes=0,
+        text="Build is the Consul API version that the agent announces. Rostra is the version that the node runs.\n"
+        "With -detailed, the tag acls is 1 if ACLs are enabled. The exit status is 2 if no node matches.",
     )
 }

@@ -25,7 +25,7 @@ from rostra.agent.http import permissions
 from rostra.agent.http.config_entry import as_header
 from rostra.agent.http.declared import definition_in, parameters, read_body
 from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
-from rostra.agent.http.reads import how_long, meant, not_all
+from rostra.agent.http.reads import anonymous, how_long, meant, not_all
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.http.shapes import CHECK_FIELDS, SERVICE_FIELDS, check_json, location_json, proxy_json, tagged_json
 from rostra.agent.mesh.division import PROXIES, SIDECAR, settings_of
@@ -218,7 +218,7 @@ async def services(request: Request, agent: Agent) -> Response:
     local, is_meant = agent.local, meant(request, SERVICE_FIELDS)
     rows = (local.services[i].row for i in sorted(local.services))
     shown = {row.id: service_json(row, agent.datacenter) for row in rows if request.can.service_read(row.name)}
-    headers = not_all(request, len(shown) < len(local.services))
+    headers = not_all(request, len(shown) < len(local.services)) | anonymous(request, agent)
     return json_response({name: one for name, one in shown.items() if is_meant(one)}, headers=headers)
 
 
@@ -272,7 +272,7 @@ async def checks(request: Request, agent: Agent) -> Response:
         for row in rows
         if (can.service_read(row.service_name) if row.service_name else can.node_read(row.node))
     }
-    headers = not_all(request, len(shown) < len(local.checks))
+    headers = not_all(request, len(shown) < len(local.checks)) | anonymous(request, agent)
     return json_response({name: one for name, one in shown.items() if is_meant(one)}, headers=headers)
 
 

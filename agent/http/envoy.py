@@ -9,7 +9,7 @@ from pathlib import Path
 from rostra.agent.context import Agent
 from rostra.agent.http.declared import parameters
 from rostra.agent.http.permissions import agent_write, at_servers, holds_key_of_proxy, row_by_row
-from rostra.agent.http.reads import not_all
+from rostra.agent.http.reads import anonymous, not_all
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.mesh.ads_ports import load_ads
 from rostra.agent.mesh.division import PROXIES, service_of
@@ -31,7 +31,7 @@ async def proxies(request: Request, agent: Agent) -> Response:
     shown = [status_of(agent.envoys, row) for row in rows if request.can.service_read(service_of(row))]
     for one in shown:
         one |= {"Traces": seen} if (seen := agent.telemetry.propagation(one["ID"])) else {}
-    return json_response(shown, headers=not_all(request, len(shown) < len(rows)))
+    return json_response(shown, headers=not_all(request, len(shown) < len(rows)) | anonymous(request, agent))
 
 
 async def resources(request: Request, agent: Agent) -> Response:

@@ -9,7 +9,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.declared import parameters
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.permissions import agent_write, operator_write, row_by_row
-from rostra.agent.http.reads import meant, not_all
+from rostra.agent.http.reads import anonymous, meant, not_all
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.runtime.consul_version import ANNOUNCED
 from rostra.runtime.filter import ByName, Fields, Kind
@@ -54,7 +54,8 @@ async def members(request: Request, agent: Agent) -> Response:
         found = [_wan_member_json(row, agent) for row in rows if row.role == "server"]
     else:
         found = [member_json(row, agent) for row in rows]
-    return json_response(list(filter(is_meant, found)), headers=await _how_old(agent) | not_all(request, hides))
+    headers = await _how_old(agent) | not_all(request, hides) | anonymous(request, agent)
+    return json_response(list(filter(is_meant, found)), headers=headers)
 
 
 async def _how_old(agent: Agent) -> dict[str, str]:
@@ -78,7 +79,7 @@ def _wan_member_json(row: MemberRow, agent: Agent) -> Json:
 def member_json(row: MemberRow, agent: Agent) -> Json:
     is_server = row.role == "server"
     tags = {
-        "acls": "0",
+        "acls": "1" if agent.config.acl_enabled else "0",
         "build": f"{ANNOUNCED[agent.config.consul_api]}:",
         "dc": agent.datacenter,
         "id": row.node_id,
@@ -88,6 +89,8 @@ def member_json(row: MemberRow, agent: Agent) -> Json:
         "vsn_max": "3",
         "vsn_min": "2",
     }
+    if row.version:  # `build` is the version of Consul's API, by which clients choose their requests
+        tags["rostra"] = row.version
     if is_server:
         tags |= {"ft_fs": "1", "port": str(row.rpc_port), "raft_vsn": "3", "wan_join_port": str(WAN_PORT)}
     return {

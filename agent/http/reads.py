@@ -24,6 +24,7 @@ from rostra.agent.http.routing import JSON_TYPE, Request, Response
 from rostra.agent.http.shapes import filtered
 from rostra.agent.near import OF_NODES, apart, nearest_first, nearness, pieces_in
 from rostra.runtime.filter import Fields, Test, compiled, conditions
+from rostra.server.state.transaction import Undivided
 from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest
 
@@ -157,6 +158,8 @@ async def answer(
         if source is live and not age_s:
             hot = Hot(Moment(live, has_acls=has_acls), "rights" if has_acls else None)
     out = consistency_headers(options.mode, index, barrier) | not_all(request, source.hides)
+    if not isinstance(query, Undivided):
+        out |= anonymous(request, agent)
     if hit is not None:
         out["X-Cache"] = "HIT" if hit else "MISS"
         if hit:
@@ -191,6 +194,13 @@ def not_all(request: Request, hides: bool) -> dict[str, str]:
     """The header of a list from which something is left out that its caller may not see. Whoever shows no token is not
     told: with a filter, it would learn what there is."""
     return {"X-Consul-Results-Filtered-By-ACLs": "true"} if hides and request.token else {}
+
+
+def anonymous(request: Request, agent: Agent) -> dict[str, str]:
+    """The header of a list that ACLs may have filtered for a caller without a token. It does not depend on the rows."""
+    config = agent.config
+    is_restricted = config.acl_enabled and config.acl_default_policy == "deny" and not request.token
+    return {"X-Rostra-Anonymous": "true"} if is_restricted else {}
 
 
 def _as_asked(request: Request, view: Rendering) -> tuple[Rendering, bool]:

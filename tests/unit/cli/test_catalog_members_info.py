@@ -61,12 +61,34 @@ def test_members_without_a_leader_say_of_when_they_are(rostra_cli: Any, agent: A
     agent.on("GET", "/v1/agent/members", MEMBERS)
     agent.headers = {"X-Consul-KnownLeader": "false", "X-Consul-LastContact": "4000"}
     done = rostra_cli("members")
-    assert re.fullmatch(r"No cluster leader: this is as of \d\d:\d\d:\d\d\n", done.err)
+    assert re.fullmatch(r"No cluster leader: this list is from \d\d:\d\d:\d\d\n", done.err)
     assert done.status == 0
     agent.headers = {"X-Consul-KnownLeader": "false"}
-    assert rostra_cli("members").err == "No cluster leader: this is what was known last\n"
+    assert rostra_cli("members").err == "No cluster leader: this list is the last one known\n"
     agent.headers = {"X-Consul-KnownLeader": "true", "X-Consul-LastContact": "0"}
     assert rostra_cli("members").err == ""
+
+
+def test_members_show_rostras_version_after_consuls_columns(rostra_cli: Any, agent: Any) -> None:
+    agent.on("GET", "/v1/agent/members", [MEMBERS[0] | {"Tags": MEMBERS[0]["Tags"] | {"rostra": "0.2.0"}}, MEMBERS[1]])
+    assert rostra_cli("members").out == (
+        "Node  Address         Status  Type    Build  Protocol  DC   Segment    Rostra\n"
+        "c1    [fd00::1]:8301  alive   client  1.8.7  2         dc1  <default>  -\n"
+        "s2    10.0.0.2:8301   failed  server  1.8.7  2         dc1  <all>      0.2.0\n"
+    )
+
+
+@pytest.mark.parametrize(
+    ("header", "said"),
+    [("X-Consul-Results-Filtered-By-ACLs", "results were filtered by ACLs"), ("X-Rostra-Anonymous", "no token")],
+)
+def test_filtering_by_acls_is_noted_on_stderr_only(rostra_cli: Any, agent: Any, header: str, said: str) -> None:
+    agent.on("GET", "/v1/agent/members", MEMBERS)
+    complete = rostra_cli("members")
+    agent.headers = {header: "true"}
+    filtered = rostra_cli("members")
+    assert (filtered.status, filtered.out, complete.err) == (complete.status, complete.out, "")
+    assert (said in filtered.err, filtered.err.count("\n")) == (True, 1)
 
 
 def test_members_detailed_and_by_status(rostra_cli: Any, agent: Any) -> None:
