@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
 
 from rostra.agent.mesh.division import SIDECAR, service_of
+from rostra.agent.mesh.envoy_admin import ADMIN_SOCKET
 from rostra.agent.mesh.envoys import Envoys
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
@@ -26,6 +28,7 @@ LOOK_S = 1.0
 LOOKS_MIN = 5
 ALARM_S = 14 * 86400
 _FILE_BYTES_MAX = 64 << 10
+_UNREADABLE = re.compile("unable to read file|Invalid path|unable to add filesystem watch")
 
 log = _log.get("agent.envoy")
 
@@ -35,6 +38,8 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     feed, name = envoys.feed_of(row.id), envoys.name_of(row.id)
     fed = feed.proxies[row.id] if feed else None
     leaf = leaf_of(envoys, row.id)
+    view = envoys.view_of(row.id)
+    public = (view.snapshot.public if view else None) or envoys.configs.public_of(row.id)
     problem = envoys.configs.revocations.problem_of(row.id)
     engines = {
         "builtin": envoys.runs_builtin(row.id),
@@ -44,9 +49,11 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     return {
         "ID": row.id,
         "Kind": row.kind,
+        "Node": envoys.local.node,
         "Service": service_of(row),
         "Engines": [engine for engine, runs in engines.items() if runs],
         "Envoy": {"Name": name, "Version": feed.version, "Current": feed.is_current(row.id)} if feed else None,
+        "PublicListener": {"Address": public.host, "Port": public.port} if public and public.port else None,
         "LeafValidBefore": show_time(leaf.valid_before_ms / 1000) if leaf else None,
         "TokenProblem": {"Reason": problem.reason, "Fix": problem.fix} if problem else None,
         "Problems": list(problems_of(envoys, row.id)),
@@ -80,7 +87,7 @@ async def tell_problems(envoys: Envoys) -> None:
             status = status_of(envoys, row) if (row := envoys.proxy(proxy_id)) else {"Problems": [], "Notes": []}
             looks = {text: before.get(proxy_id, {}).get(text, 0) + 1 for text in status["Problems"] + status["Notes"]}
             for text in (text for text, count in looks.items() if count == LOOKS_MIN):
-                log.warn("a proxy is not as it was asked for", proxy=proxy_id, problem=text)
+                log.warn("proxy configuration is not fully applied", proxy=proxy_id, problem=text)
             seen |= {proxy_id: looks} if looks else {}
             lasting = [text for text in status["Problems"] if looks[text] >= LOOKS_MIN]
             envoys.local.remark_on_proxy(proxy_id, "\n".join(lasting))
@@ -91,19 +98,30 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
     if problem := envoys.configs.revocations.problem_of(proxy_id):
         yield str(problem)
     elif feed := envoys.feed_of(proxy_id):
-        yield from feed.refusals(proxy_id)
+        yield from (_with_user(envoys, proxy_id, text) for text in feed.refusals(proxy_id))
     elif envoys.needs_envoy(proxy_id) and envoys.lack:
         relayed = "its requests are relayed as TCP, without routes, limits or permissions"
         yield f"{envoys.lack}. Until then {relayed if envoys.runs_builtin(proxy_id) else 'it is closed'}"
     elif envoys.needs_envoy(proxy_id):
-        yield "its Envoy does not run, or has not connected: see the log of the agent, or of rostra-proxies.service"
+        yield "Envoy is not running or has not connected: see the log of the agent or of rostra-proxies.service"
     elif (row := envoys.proxy(proxy_id)) and row.kind != SIDECAR:
-        yield "no Envoy has connected for this gateway: `rostra connect envoy` starts one"
+        yield "no Envoy has connected for this gateway: start one with `rostra connect envoy`"
     if proxy_id in envoys.page_problems:
         yield envoys.page_problems[proxy_id]
     for name, ends in certificate_ends(envoys, proxy_id):
         if ends - time.time() < ALARM_S:
-            yield f"{name} ends at {show_time(ends)}: replace it"
+            yield f"{name} {'expired' if ends < time.time() else 'expires'} at {show_time(ends)}: replace it"
+
+
+def _with_user(envoys: Envoys, proxy_id: str, problem: str) -> str:
+    """If Envoy cannot read a file, add the user who needs access. Envoy's message names the file."""
+    if not _UNREADABLE.search(problem):
+        return problem
+    user = "the user that runs Envoy"
+    if name := envoys.name_of(proxy_id):
+        with suppress(OSError):
+            user = f"uid {(envoys.directory / name / ADMIN_SOCKET).lstat().st_uid}, which runs Envoy"
+    return f"{problem}. The file must exist and be readable by {user}; the read is retried"
 
 
 @lru_cache(maxsize=1024)

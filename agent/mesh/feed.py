@@ -142,9 +142,9 @@ class Feed:
         if problem := self.configs.revocations.closed.get(proxy_id):
             yield str(problem)
         elif fed.view is None or fed.followed.failure:
-            yield f"it gets no configuration: {fed.followed.why_not_yet()}"
+            yield f"the proxy has no configuration: {fed.followed.why_not_yet()}"
         for (kind, name), why in sorted(self._refused(fed).items()):
-            yield f"Envoy refuses {name.removeprefix(fed.scope)} of its {kind}; a former one of that name stays: {why}"
+            yield f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}"
         yield from dict.fromkeys(fed.made.problems if fed.made else ())
 
     def _refused(self, fed: Fed) -> dict[Key, str]:

@@ -419,6 +419,11 @@ class ProxyConfigs:
         proxy = self._proxies.get(proxy_id)
         return proxy.served.snapshot.leaf if proxy is not None and proxy.served is not None else None
 
+    def public_of(self, proxy_id: str) -> Address | None:
+        """Return where the built-in proxy was last told to listen for callers, if it serves that listener."""
+        proxy = self._proxies.get(proxy_id)
+        return proxy.served.snapshot.public if proxy is not None and proxy.served is not None else None
+
     def failed(self, proxy: FollowedProxy, error: RostraError) -> None:
         """There is no snapshot: those who wait are told, and the next question starts anew."""
         log.warn("cannot make what a proxy needs", proxy=proxy.row.id, error=error.message)

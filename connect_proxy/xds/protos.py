@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import secrets
 import zlib
 from hashlib import blake2b
 from importlib.resources import files
@@ -49,7 +50,8 @@ def encode(kind: str, body: Json) -> Encoded:
     except (json_format.Error, TypeError, KeyError) as error:
         raise ValueError(str(error).partition("\n")[0].rpartition(" field: ")[2]) from None
     # Bytes inside of an Any have no set order. A version must be the same after the agent's restart.
-    return Encoded(blake2b(repr(body).encode(), digest_size=8).hexdigest(), message.SerializeToString())
+    version = blake2b(repr(body).encode(), digest_size=8).hexdigest()
+    return Encoded(version, message.SerializeToString(), "tls_certificate" in body)
 
 
 def asked(request: Any, is_delta: bool) -> Asked:
@@ -64,8 +66,20 @@ def asked(request: Any, is_delta: bool) -> Asked:
 
 def response(update: Update, is_delta: bool) -> Any:
     url = _URLS[update.kind]
-    packed = {name: {"type_url": url, "value": one.data} for name, one in update.resources.items()}
+    packed = {name: {"type_url": url, "value": _payload(one)} for name, one in update.resources.items()}
     if not is_delta:
         return RESPONSE[False](type_url=url, nonce=update.nonce, version_info=update.nonce, resources=packed.values())
     named = [{"name": name, "version": one.version, "resource": packed[name]} for name, one in update.resources.items()]
     return RESPONSE[True](type_url=url, nonce=update.nonce, resources=named, removed_resources=update.removed)
+
+
+def _payload(resource: Encoded) -> bytes:
+    """Make a certificate differ from every earlier transmission of it.
+
+    Envoy remembers the hash of a secret even if it rejects it. It would then acknowledge the same bytes without loading
+    them, which hides the error and never rereads the files. The password is ignored for an unencrypted key.
+    """
+    if not resource.is_certificate:
+        return resource.data
+    unique = _MESSAGES[SECRETS](tls_certificate={"password": {"inline_string": secrets.token_hex(8)}})
+    return resource.data + bytes(unique.SerializeToString())  # protobuf merges concatenated messages

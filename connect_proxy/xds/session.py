@@ -26,8 +26,11 @@ _WHOLE = (CLUSTERS, LISTENERS)
 
 
 class Encoded(NamedTuple):
+    """`is_certificate`: a secret with a private key; see `protos.response`."""
+
     version: str
     data: bytes
+    is_certificate: bool = False
 
 
 class Asked(NamedTuple):

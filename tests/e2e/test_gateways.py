@@ -178,7 +178,7 @@ def test_an_api_gateway_lets_in_by_host_path_and_token(site: Site) -> None:
     assert "x-rostra-denied" not in get("/no").headers
     write(agent, entry("rate-limit", "edge", Sources=[{"Name": "*", "RequestsPerSecond": 1}]))
     eventually("it is limited", lambda: get("/").status == 429)
-    assert "file-system-certificate/shop ends at" in status(agent, "edge")["Problems"][0]
+    assert "file-system-certificate/shop expires at" in status(agent, "edge")["Problems"][0]
     assert "consul_mesh_gateway_cert_expiry" in agent.api.get("/v1/agent/metrics?format=prometheus").text
 
 
