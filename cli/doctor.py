@@ -1,4 +1,4 @@
-"""`rostra doctor`: what is wrong on this host, and how to mend it. It needs no agent that runs.
+"""`rostra doctor`: tests this host, and says how to fix each problem. The agent need not be running.
 
 `agent/doctor/` has the tests. Here is what only the CLI can do: ask the agent over HTTP, and tell the findings.
 """
@@ -10,11 +10,13 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
-from rostra.cli.api import ApiError, Client, client_for, path
+from rostra.cli import diagnosis
+from rostra.cli.api import ApiError, Client, client_for, parse_address, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
-from rostra.cli.output import say
 from rostra.cli.proxy import proxies_of
 from rostra.runtime.client_settings import address_from
 
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
 CONFIG_DIR = "/etc/rostra.d"
 #: One answer of the agent.
 ANSWER_S = 2.0
-CANNOT_RUN = 2
+FAILED, CANNOT_RUN = 1, 2
 _CONFIG = (".json", ".hcl")
 
 
@@ -40,7 +42,7 @@ def _doctor(call: Call) -> int:
 
 def _examined(call: Call) -> int:
     from rostra.agent.doctor.examine import gather, read_configuration
-    from rostra.agent.doctor.findings import FAULT, examine
+    from rostra.agent.doctor.findings import examine
 
     given = [*call["config-dir"], *call["config-file"]]
     _check_access(given or [CONFIG_DIR])
@@ -56,15 +58,15 @@ def _examined(call: Call) -> int:
         return _ask_agent(config, call.flags)
 
     findings = examine(gather(config, given, problems, https_problem, ask_agent))
-    faults = [one for one in findings if one.status == FAULT]
+    results = [_result(one) for one in findings]
     shown = {
         "Node": config.node_name if config is not None else "",
-        "Healthy": not faults,
-        "Findings": [_as_json(one) for one in findings],
+        **diagnosis.verdict(results),
+        "Findings": [result.as_json() | {"Tested": one.holds} for one, result in zip(findings, results)],
     }
     if not call.said_as_json(shown):
-        _tell(findings)
-    return 1 if faults else 0
+        _show(findings, results)
+    return diagnosis.exit_status(results, FAILED)
 
 
 def _check_access(places: list[str]) -> None:
@@ -75,27 +77,22 @@ def _check_access(places: list[str]) -> None:
                 continue  # it is not there, which is a finding
         elif os.access(place, os.R_OK | (os.X_OK if os.path.isdir(place) else 0)):
             continue
-        raise Failed(f"{place}: this user may not look into it; run rostra doctor as root", CANNOT_RUN)
+        raise Failed(f"{place}: permission denied; run rostra doctor as root", CANNOT_RUN)
 
 
-def _as_json(one: Finding) -> dict[str, str]:
-    return {"Name": one.name, "Status": one.status, "Tested": one.holds, "Found": one.found, "Mend": one.mend}
+def _result(one: Finding) -> Result:
+    from rostra.agent.doctor.findings import FAULT
+
+    if one.not_run:
+        return Result(SKIP if one.not_run.is_skipped else NOT_APPLICABLE, one.name, one.not_run.reason)
+    return Result(FAIL if one.status == FAULT else NOTE if one.found else OK, one.name, one.found, one.mend)
 
 
-def _tell(findings: list[Finding]) -> None:
-    from rostra.agent.doctor.findings import FAULT, UNKNOWN
-
-    width = max(len(one.name) for one in findings)
-    for one in findings:
-        if one.status != UNKNOWN:
-            mark = "FAULT" if one.status == FAULT else "note" if one.found else "ok"
-            say(f"{mark:<5}  {one.name:<{width}}  {one.found or one.holds}")
-        if one.mend:
-            say(f"{'':<5}  {'':<{width}}  To mend it: {one.mend}")
-    if unknown := [one.name for one in findings if one.status == UNKNOWN]:
-        say("", f"Nothing can be said of: {', '.join(unknown)}")
-    faults = sum(one.status == FAULT for one in findings)
-    say("", f"{faults or 'No'} fault{'' if faults == 1 else 's'}")
+def _show(findings: list[Finding], results: list[Result]) -> None:
+    width = max(len(one.name) for one in results)
+    for finding, one in zip(findings, results):
+        diagnosis.show(one.status, f"{one.name:<{width}}  {one.found or finding.holds}", one.fix, width + 2)
+    diagnosis.show_verdict(results)
 
 
 # -- the agent ---------------------------------------------------------------------------------------------------------
@@ -127,30 +124,51 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tu
         peers = tuple(map(str, client.get(path("status", "peers"))))
     except Failed:
         pass  # no server answers the agent
+    api = api._replace(leader=leader)
     # While the agent is away, anybody may listen at its port: tokens go to its socket alone.
     if not client.address.startswith("unix://"):
-        return _with_proxies(api._replace(leader=leader), client), peers
+        why = f"tokens are sent only to the agent's Unix socket, and the agent was reached at {client.address}"
+        return _with_proxies(api._replace(tokens_skipped=why), client), peers
     tokens = _tokens(config)
-    is_known, lacks = _rights(config, client, tokens) if config.acl_enabled and leader else (None, ())
-    own = client if flags["token"] or flags["token-file"] else client.with_token(tokens.agent)
-    api = api._replace(leader=leader, token_is_known=is_known, lacks=lacks)
-    return _with_proxies(api, own), peers
+    if config.acl_enabled:
+        api = _with_rights(api, config, client, tokens)
+    if flags["token"] or flags["token-file"]:
+        return _with_proxies(api, client), peers
+    found = _with_proxies(api, client.with_token(tokens.agent))
+    return _with_proxies(api, client) if found.proxies_skipped and client.secret else found, peers
 
 
 def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
-    """To the agent of this configuration, by its socket where it has one."""
+    """Return a client for the agent of this configuration, through its socket if possible, or for another if named."""
     from rostra.agent.doctor.host import http_address, listens
     from rostra.agent.node_settings import api_socket
 
-    own = dict(flags)
-    if not own["http-addr"] and not address_from(os.environ):
-        socket = api_socket(config.data_dir)
-        own["http-addr"] = f"unix://{socket}" if listens(socket) else http_address(config)
+    own, socket = dict(flags), api_socket(config.data_dir)
+    given = own["http-addr"] or address_from(os.environ)
+    if (not given or _is_address_of(config, parse_address(given))) and listens(socket):
+        own["http-addr"] = f"unix://{socket}"
+    elif not given:
+        own["http-addr"] = http_address(config)
         if not own["http-addr"]:
             return None
     client = client_for(own)
-    client.silent_s = ANSWER_S
+    client.silent_s, client.notes_filtering = ANSWER_S, False  # a test that ACLs hinder is reported as skipped
     return client
+
+
+def _is_address_of(config: Config, url: str) -> bool:
+    """Whether the agent of this configuration serves its API at this URL."""
+    from rostra.agent.doctor.host import serves
+
+    if url.startswith("unix://"):
+        return False  # it is used as given
+    is_tls = url.startswith("https://")
+    hosts, port = (config.https_addrs, config.https_port) if is_tls else (config.http_addrs, config.http_port)
+    try:
+        parts = urlsplit(url)
+        return (parts.port or (443 if is_tls else 80)) == port and serves(hosts, parts.hostname or "")
+    except (OSError, ValueError):
+        return False
 
 
 def _tokens(config: Config) -> Tokens:
@@ -163,8 +181,10 @@ def _tokens(config: Config) -> Tokens:
     return tokens
 
 
-def _rights(config: Config, client: Client, tokens: Tokens) -> tuple[bool | None, tuple[str, ...]]:
-    """(whether the servers know the agent's token, what it lacks)."""
+def _with_rights(api: Api, config: Config, client: Client, tokens: Tokens) -> Api:
+    """Add whether the servers know the agent's token, and which permissions it and the services' tokens lack."""
+    if not api.leader:
+        return api._replace(tokens_skipped="the cluster has no leader")
     wanted = [(tokens.agent, "node", config.node_name)]
     for definition in config.services:
         token = tokens.of_service(str(definition.value.get("token", "")), from_file=True)
@@ -176,22 +196,28 @@ def _rights(config: Config, client: Client, tokens: Tokens) -> tuple[bool | None
         by = client.with_token(token)
         try:
             answers = by.decoded(by.request("POST", path("internal", "acl", "authorize"), body=body))
-        except ApiError as e:
-            return (False, ()) if e.code == 403 else (None, ())
-        except Failed:
-            return None, ()
-        lacks += [f"{one['Resource']}:write on {one['Segment']}" for one in answers if not one["Allow"]]
-    return True, tuple(lacks)
+        except Failed as e:
+            if not isinstance(e, ApiError) or e.code != 403:
+                return api._replace(tokens_skipped=f"the agent could not check the tokens: {e}")
+            if token == tokens.agent:
+                return api._replace(token_is_known=False)
+            answers = asked  # the servers do not know this service's token, so it is allowed nothing
+        lacks += [f"{one['Resource']}:write on {one['Segment']}" for one in answers if not one.get("Allow")]
+    return api._replace(token_is_known=True, lacks=tuple(lacks))
 
 
 def _with_proxies(api: Api, client: Client) -> Api:
     try:
-        found = proxies_of(client)
-    except Failed:
-        found = []
+        found, is_filtered = proxies_of(client), client.was_filtered
+        services = client.get(path("agent", "services")).values()
+    except Failed as e:
+        return api._replace(proxies_skipped=f"the proxies could not be listed: {e}")
+    hidden = "the token may not read all services of this agent; give one that may with -token"
     closed = {one["ID"]: one["TokenProblem"] for one in found if one.get("TokenProblem")}
+    sidecars = [(one["ID"], one["Port"]) for one in services if one.get("Kind") == "connect-proxy"]
     return api._replace(
-        proxies=tuple((proxy_id, port) for proxy_id, port in _proxies(client) if proxy_id not in closed),
+        proxies=tuple((proxy_id, port) for proxy_id, port in sidecars if proxy_id not in closed),
+        proxies_skipped=hidden if is_filtered or client.was_filtered else "",
         envoy_problems=tuple(
             f"{one['ID']}: {text}" for one in found if one["ID"] not in closed for text in one["Problems"]
         ),
@@ -199,29 +225,21 @@ def _with_proxies(api: Api, client: Client) -> Api:
     )
 
 
-def _proxies(client: Client) -> tuple[tuple[str, int], ...]:
-    """Those of this agent's services: (id, port)."""
-    try:
-        services = client.get(path("agent", "services")).values()
-    except Failed:
-        return ()
-    return tuple((one["ID"], one["Port"]) for one in services if one.get("Kind") == "connect-proxy")
-
-
 COMMANDS = {
     "": Command(
         "doctor [options]",
-        "Looks for what is wrong on this host, and says how to mend it",
+        "Tests this host, and says how to fix each problem",
         _doctor,
         (
-            Flag("config-dir", f"Directory of the agent's configuration. Default: {CONFIG_DIR}. Repeatable.", "texts"),
-            Flag("config-file", "File of the agent's configuration. Repeatable.", "texts"),
+            Flag("config-dir", f"Configuration directory of the agent. Default: {CONFIG_DIR}. Repeatable.", "texts"),
+            Flag("config-file", "Configuration file of the agent. Repeatable.", "texts"),
             FORMAT,
         ),
         reach="agent",
         takes=0,
-        text="Run it as root, or as the user who runs the agent, which need not run. Nothing is changed.\n"
-        "The exit status is 0 where nothing is wrong, 1 where something is, and 2 where it may not look.\n"
-        "docs/operate/troubleshooting.md explains each test.",
+        text="Run it as root or as the agent's user. It changes nothing, and the agent need not be running.\n"
+        "Exit status: 0 if all tests passed, 1 if one failed, 2 if this user may not read the agent's files,\n"
+        "3 if no test failed but some were skipped. docs/operate/troubleshooting.md explains each test.",
+        example="rostra doctor\nrostra doctor -config-dir=/opt/rostra/config -format=json",
     )
 }

@@ -12,7 +12,7 @@ from rostra.cli.output import as_json, joined, say
 
 FORMAT = Flag(
     "format",
-    "pretty, json, sarif or junit. Default: pretty.",
+    "Output format.",
     default="pretty",
     values=("pretty", "json", "sarif", "junit"),
 )

@@ -19,8 +19,8 @@ def proxies_of(client: Client, name: str = "") -> list[Json]:
     there = client.get(path("agent", "connect", "proxies"))
     found = [one for one in there if name in ("", one["ID"], one["Service"], one["ID"].removesuffix("-sidecar-proxy"))]
     if name and not found:
-        hint = did_you_mean(name, {one["Service"]: 0 for one in there}) or "; -http-addr names another host"
-        raise Failed(f"this agent has no sidecar or gateway for {name} that the token may see{hint}")
+        hint = did_you_mean(name, {one["Service"]: 0 for one in there}) or "; use -http-addr to ask another agent"
+        raise Failed(f"this agent has no sidecar or gateway for {name} that the token may read{hint}")
     return found
 
 
@@ -32,7 +32,8 @@ def _status(call: Call) -> int:
     found = proxies_of(call.client, *call.args)
     if not call.said_as_json(found):
         rows = [(one["ID"], one["Service"], _engines(one), _state(one), one["LeafValidBefore"] or "-") for one in found]
-        say(columns([("Proxy", "Service", "Served by", "Envoy", "Leaf ends"), *rows]) if rows else "No proxies")
+        empty = "No proxies that the token may read" if call.client.was_filtered else "No proxies"
+        say(columns([("Proxy", "Service", "Served by", "Envoy", "Certificate expires"), *rows]) if rows else empty)
         for one in found:
             for word in ("Problem", "Note"):
                 for text in one[word + "s"]:
@@ -55,7 +56,7 @@ def _the_one(call: Call) -> str:
         raise UsageError("name a service of this host, or the ID of its proxy")
     ids = [one["ID"] for one in proxies_of(call.client, call.args[0])]
     if len(ids) > 1 and call.args[0] not in ids:
-        raise Failed(f"{call.args[0]} has several proxies here; name one of {', '.join(ids)}")
+        raise Failed(f"{call.args[0]} has several proxies on this agent; name one of {', '.join(ids)}")
     return str(call.args[0] if len(ids) > 1 else ids[0])
 
 
@@ -68,7 +69,7 @@ def _clusters(call: Call) -> None:
     if not call.said_as_json(found):
         rows = [["Cluster", "Endpoint", "State", "Priority", "Requests", "Failures"]]
         for cluster in found:
-            name = _short(cluster["Name"])
+            name = short_name(cluster["Name"])
             for one in cluster["Endpoints"]:
                 state = "ejected" if one["Ejected"] else "healthy"
                 rows.append([name, f"{one['Address']}:{one['Port']}", state, *(str(one[key]) for key in rows[0][3:])])
@@ -80,7 +81,7 @@ def _routes(call: Call) -> None:
     tables = call.client.get(of_envoy("config", _the_one(call)))["routes"]
     if not call.said_as_json(tables):
         rows = [
-            (_short(table["name"]), ",".join(host["domains"]), " ".join(_match(route["match"])), *_action(route))
+            (short_name(table["name"]), ",".join(host["domains"]), " ".join(_match(route["match"])), *_action(route))
             for table in tables
             for host in table.get("virtual_hosts", ())
             for route in host["routes"]
@@ -104,43 +105,82 @@ def _action(route: Json) -> tuple[str, str, str]:
         return f"status {route['direct_response']['status']}", "-", "-"
     action = route["route"]
     legs = action.get("weighted_clusters", {}).get("clusters", ())
-    shares = [f"{100 * one['weight'] / sum(leg['weight'] for leg in legs):.4g}% {_short(one['name'])}" for one in legs]
+    shares = [
+        f"{100 * one['weight'] / sum(leg['weight'] for leg in legs):.4g}% {short_name(one['name'])}" for one in legs
+    ]
     fault = " with a fault" * ("envoy.filters.http.fault" in route.get("typed_per_filter_config", ()))
     timeout, retries = action.get("timeout", "15s"), action.get("retry_policy", {}).get("num_retries", "-")
-    return (", ".join(shares) or _short(action["cluster"])) + fault, "-" if timeout == "0s" else timeout, str(retries)
+    return (
+        (", ".join(shares) or short_name(action["cluster"])) + fault,
+        "-" if timeout == "0s" else timeout,
+        str(retries),
+    )
 
 
-def _short(name: str) -> str:
+def short_name(name: str) -> str:
+    """Remove the proxy's scope and the trust domain from the name of an Envoy resource."""
     return re.sub(r"^(?:[0-9a-f]{8,}~)+|\.default\.[^.]+\.internal\..*", "", name)
 
 
 def _log_level(call: Call) -> None:
     if len(call.args) != 2:
-        raise UsageError("name a service and a level, such as debug")
+        raise UsageError("name a service and a log level, such as debug")
     call.client.put(of_envoy("log-level", _the_one(call)), query={"loglevel": call.args[1]})
-    say(f"The Envoy of {call.args[0]} logs at the level {call.args[1]}, until it restarts")
+    say(f"The Envoy of {call.args[0]} logs at level {call.args[1]} until it restarts")
 
 
-_STATUS = "It asks the agent of one host; -http-addr names another. Exit status 2: a proxy has a problem."
+_STATUS = (
+    "It shows the proxies of one agent; use -http-addr for another. The exit status is 2 if a proxy has a problem."
+)
 _LEVEL = (
-    "It counts for all services that share this Envoy. At debug and trace Envoy logs headers, and so their secrets."
+    "The level applies to all services that share this Envoy.\n"
+    "At debug and trace, Envoy logs request headers, including any secrets in them."
 )
 
-_COMMANDS = {
+COMMANDS = {
     "status": Command(
-        "proxy status [options] [SERVICE]", "Who serves it, and what is wrong", _status, (FORMAT,), "agent", _STATUS, 1
+        "proxy status [options] [SERVICE]",
+        "Shows the state and problems of this host's proxies",
+        _status,
+        (FORMAT,),
+        "agent",
+        _STATUS,
+        1,
     ),
     "config": Command(
-        "proxy config [options] SERVICE", "All that its Envoy is told, as JSON", _config, (), "agent", "", 1
+        "proxy config [options] SERVICE", "Prints a proxy's Envoy configuration as JSON", _config, (), "agent", "", 1
     ),
     "clusters": Command(
-        "proxy clusters [options] SERVICE", "Its endpoints as Envoy sees them", _clusters, (FORMAT,), "agent", "", 1
+        "proxy clusters [options] SERVICE",
+        "Lists a proxy's endpoints as Envoy sees them",
+        _clusters,
+        (FORMAT,),
+        "agent",
+        "",
+        1,
     ),
     "routes": Command(
-        "proxy routes [options] SERVICE", "Which requests go where, in order", _routes, (FORMAT,), "agent", "", 1
+        "proxy routes [options] SERVICE",
+        "Lists a proxy's HTTP routes in the order they are matched",
+        _routes,
+        (FORMAT,),
+        "agent",
+        "",
+        1,
     ),
     "log-level": Command(
-        "proxy log-level [options] SERVICE LEVEL", "Sets how much Envoy logs", _log_level, (), "agent", _LEVEL, 2
+        "proxy log-level [options] SERVICE LEVEL",
+        "Sets the log level of a proxy's Envoy",
+        _log_level,
+        (),
+        "agent",
+        _LEVEL,
+        2,
     ),
 }
-COMMANDS = {name: command._replace(mixes=True) for name, command in _COMMANDS.items()}
+
+_EXAMPLES = {"status": "", "log-level": " web debug"}
+COMMANDS = {
+    name: command._replace(example=f"rostra proxy {name}{_EXAMPLES.get(name, ' web')}")
+    for name, command in COMMANDS.items()
+}

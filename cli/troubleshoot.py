@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import urlsplit
 
-from rostra.cli import mesh
+from rostra.cli import diagnosis, mesh
 from rostra.cli.api import is_port, path
-from rostra.cli.command import Call, Command, Flag, unsupported
+from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, note, say
 from rostra.cli.proxy import proxies_of
@@ -40,6 +40,8 @@ def _upstreams(call: Call) -> None:
         [proxy_id, one["DestinationName"], one.get("LocalBindSocketPath") or _bind_address(one)]
         for proxy_id, one in _upstreams_here(call)
     ]
+    if call.said_as_json([dict(zip(("Proxy", "Upstream", "LocalAddress"), row)) for row in rows]):
+        return
     say(columns([["Proxy", "Upstream", "Local address"], *rows]) if rows else "No explicit upstreams")
     note("Check one with `rostra mesh check SERVICE UPSTREAM`; `rostra proxy clusters SERVICE` lists all endpoints")
 
@@ -57,11 +59,13 @@ def _proxy(call: Call) -> int:
     if not proxy_ids:
         which = f"with the upstream {upstream}" if upstream else "that the token may see"
         raise Failed(f"this agent has no proxy {which}; see `rostra troubleshoot upstreams`, or name the SERVICE")
-    status = 0
+    results = {}
     for proxy_id in dict.fromkeys(proxy_ids):
-        say(f"==> rostra mesh check {proxy_id} {upstream}".rstrip())
-        status = max(status, mesh.check_service(Call({**call.flags, "path": "/"}, [proxy_id, upstream])))
-    return status
+        if call["format"] != "json":
+            say(f"==> rostra mesh check {proxy_id} {upstream}".rstrip())
+        results[proxy_id] = mesh.run_check(Call({**call.flags, "path": ""}, []), proxy_id, upstream)
+    call.said_as_json([mesh.report(proxy_id, found) for proxy_id, found in results.items()])
+    return diagnosis.exit_status([one for found in results.values() for one in found], mesh.FAILED)
 
 
 def _ports(call: Call) -> int:
@@ -77,6 +81,8 @@ def _ports(call: Call) -> int:
         raise UsageError(f"-ports takes at most {_PORTS_MAX} ports from 1 to 65535, separated by commas")
     with ThreadPoolExecutor(len(ports)) as pool:
         errors = list(pool.map(lambda port: _connect(host, int(port)), ports))
+    if call.said_as_json([{"Host": host, "Port": int(p), "Open": not e, "Error": e} for p, e in zip(ports, errors)]):
+        return 0
     for port, error in zip(ports, errors):
         say(f"TCP: Port {port} on {host} is " + (f"closed or unreachable: {error}" if error else "open."))
     return 0
@@ -106,20 +112,21 @@ COMMANDS = {
             Flag("upstream-envoy-id", "Check only the upstream with this name.", default=""),
             *unsupported("upstream-ip", "give the upstream's name with -upstream-envoy-id, and name the SERVICE"),
             *_ADMIN,
+            FORMAT,
         ),
         reach="server",
         takes=1,
-        text="It sends one real request to each upstream. Exit status 2: a check failed.",
-        mixes=True,
+        text="It sends one real request to each upstream. Exit status: 2 if a test failed, 3 if some were skipped.",
+        example="rostra troubleshoot proxy web",
     ),
     "upstreams": Command(
         "troubleshoot upstreams [options] [SERVICE]",
         "Lists the upstreams of the proxies of this host",
         _upstreams,
-        _ADMIN,
+        (*_ADMIN, FORMAT),
         reach="server",
         takes=1,
-        mixes=True,
+        example="rostra troubleshoot upstreams web",
     ),
     "ports": Command(
         "troubleshoot ports [options]",
@@ -128,8 +135,10 @@ COMMANDS = {
         (
             Flag("host", "Name or IP address of the host. Default: that of CONSUL_HTTP_ADDR."),
             Flag("ports", f"Ports, separated by commas. Default: {_PORTS}."),
+            FORMAT,
         ),
         takes=0,
         text="As in Consul, the exit status is 0 even if a port is closed.",
+        example="rostra troubleshoot ports -host=10.0.0.11 -ports=8300,8301",
     ),
 }

@@ -44,7 +44,7 @@ def gather(
         return Facts(time.time(), __version__, config_problems=problems)
     data_dir = "" if config.dev else config.data_dir
     ports = host.ports(config)
-    api, peers = _within(WITHIN_S, {"api": ask_agent}).get("api") or (None, ())
+    api, peers = _within(WITHIN_S, {"api": ask_agent})[0].get("api") or (None, ())
     proxies = [number for _, number in api.proxies] if api is not None else []
     secrets = [
         part
@@ -74,7 +74,7 @@ def gather(
             "node": lambda: host.certificate(str(Path(data_dir) / "tls" / "issued.pem")),
             "servers": lambda: servers.ask(config, peers, config_paths),
         }
-    known = _within(WITHIN_S, probes)
+    known, unfinished = _within(WITHIN_S, probes)
     sync_s = known.pop("sync_s", math.inf)  # without an answer it hangs
     if "disk" in known:
         known["disk"] = known["disk"]._replace(sync_s=sync_s)
@@ -96,6 +96,7 @@ def gather(
         no_identity=asked.problem,
         join_token_problem=asked.token_problem,
         uses_join_token=asked.uses_join_token,
+        unfinished=unfinished,
         **known,
     )
 
@@ -109,15 +110,16 @@ def _format(data_dir: Path) -> tuple[int, int] | None:
         return None
 
 
-def _within(seconds: float, probes: Mapping[str, Callable[[], Any]]) -> dict[str, Any]:
-    """What each found in that time. One that fails or hangs is left out: nobody waits for its thread."""
+def _within(seconds: float, probes: Mapping[str, Callable[[], Any]]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the results that arrived in time, and why each other probe has none. Hanging threads are abandoned."""
     found: dict[str, Any] = {}
+    errors: dict[str, str] = {}
 
     def run(name: str, probe: Callable[[], Any]) -> None:
         try:
             found[name] = probe()
-        except (OSError, ValueError, TypeError, RostraError):
-            pass  # not known, then
+        except (OSError, ValueError, TypeError, RostraError) as error:
+            errors[name] = f"its probe failed: {error}"
 
     threads = [threading.Thread(target=run, args=one, daemon=True) for one in probes.items()]
     for thread in threads:
@@ -125,4 +127,5 @@ def _within(seconds: float, probes: Mapping[str, Callable[[], Any]]) -> dict[str
     until = time.monotonic() + seconds
     for thread in threads:
         thread.join(max(0.0, until - time.monotonic()))
-    return dict(found)
+    finished, late = dict(found), f"its probe did not finish within {seconds:g} s"
+    return finished, {name: errors.get(name, late) for name in probes if name not in finished}

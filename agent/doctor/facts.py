@@ -1,6 +1,6 @@
 """What is known of a host, its agent and its cluster when `rostra doctor` judges. Values only.
 
-None stands for what could not be found out: nothing is said of it then.
+None stands for what is absent or could not be determined. `Facts.unfinished` tells the two apart.
 """
 
 from __future__ import annotations
@@ -97,6 +97,9 @@ class Api(NamedTuple):
     #: Of the agent's own token: whether servers know it, and what it may not do, as `node:write on n1`.
     token_is_known: bool | None = None
     lacks: tuple[str, ...] = ()
+    #: Why the tokens could not be tested, and why not all proxies could be read; or "".
+    tokens_skipped: str = ""
+    proxies_skipped: str = ""
     #: Sidecars and other proxies of this host: (id, port).
     proxies: tuple[tuple[str, int], ...] = ()
     #: What `rostra proxy status` calls problems, each with its proxy.
@@ -147,3 +150,5 @@ class Facts:
     #: The same through the resolver of this host; None where it is not set up to ask the agent.
     resolver: str | None = None
     recursors: Mapping[str, str] = field(default_factory=dict)
+    #: The probes that failed or timed out, each with the reason.
+    unfinished: Mapping[str, str] = field(default_factory=dict)

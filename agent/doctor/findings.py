@@ -1,8 +1,8 @@
 """Which tests there are, and what the facts say to each. Pure.
 
-A test is a sentence that is true on a healthy host. Its name is for programs and never changes;
-docs/operate/troubleshooting.md has them
-all. One fault has one line: what only follows from another fault is not told (`because`).
+Each test states a condition that holds on a healthy host. Its name is for programs and never changes;
+docs/operate/troubleshooting.md lists them all. A failure that only follows from another one is reported as skipped
+(`because`). A test never passes without evidence: it returns `NotRun` with the reason instead.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ import math
 import re
 import stat
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from rostra.agent.definitions.values import ANY_ADDRESS
-from rostra.agent.doctor.facts import Answer, Certificate, Facts, File, Listener, Port, User
+from rostra.agent.doctor.facts import Answer, Api, Certificate, Facts, File, Listener, Port, User
 from rostra.agent.run import FDS_NEEDED
 from rostra.runtime.consul_version import CURRENT, LEGACY
 from rostra.wire.address import host_port
@@ -42,8 +43,25 @@ class Fault(NamedTuple):
     mend: str = ""
 
 
-#: None where the facts say nothing.
-Verdict = Iterable[Fault] | None
+@dataclass(frozen=True)
+class NotRun:
+    """Why a test has no result. `is_skipped`: it applies to this host, so the report is incomplete without it."""
+
+    reason: str
+    is_skipped: bool = True
+
+
+def _not_applicable(reason: str) -> NotRun:
+    return NotRun(reason, is_skipped=False)
+
+
+Verdict = Iterable[Fault] | NotRun
+
+_NO_CONFIG = NotRun("the configuration cannot be read")
+_NO_AGENT = NotRun("the agent is not running")
+_NO_LISTENERS = NotRun("the open ports of this host could not be listed")
+_NO_SERVER = NotRun("no server responded")
+_NO_DATA = _not_applicable("there is no data directory")
 
 
 class Test(NamedTuple):
@@ -53,12 +71,13 @@ class Test(NamedTuple):
     judge: Callable[[Facts], Verdict]
     because: tuple[str, ...] = ()  # a fault of these explains one of this
     notes: Callable[[Facts], Sequence[str]] | None = None  # what is worth knowing although it is no fault
+    needs: tuple[str, ...] = ()  # probes of `examine.gather`: the test is skipped if one of them did not finish
 
 
 class Finding(NamedTuple):
     """One line of the report. `status`: FAULT, HEALTHY or UNKNOWN; only a fault has `mend`.
 
-    `found` describes the fault, or is a note, which has the status HEALTHY.
+    `found` describes the fault, or is a note, which has the status HEALTHY. UNKNOWN comes with `not_run`.
     """
 
     name: str
@@ -66,16 +85,20 @@ class Finding(NamedTuple):
     holds: str
     found: str = ""
     mend: str = ""
+    not_run: NotRun | None = None
 
 
 def examine(facts: Facts) -> list[Finding]:
     """All tests in their order; one with several faults or notes has several findings."""
-    verdicts = {test.name: None if (told := test.judge(facts)) is None else list(told) for test in TESTS}
+    verdicts = {test.name: _verdict(test, facts) for test in TESTS}
+    failed = {name for name, verdict in verdicts.items() if isinstance(verdict, list) and verdict}
     findings = []
     for test in TESTS:
         faults = verdicts[test.name]
-        if faults is None or (faults and any(verdicts[cause] for cause in test.because)):
-            findings.append(Finding(test.name, UNKNOWN, test.holds))
+        if test.name in failed and (causes := [cause for cause in test.because if cause in failed]):
+            faults = NotRun(f"it depends on {causes[0]}, which failed")
+        if isinstance(faults, NotRun):
+            findings.append(Finding(test.name, UNKNOWN, test.holds, not_run=faults))
             continue
         lines = [Finding(test.name, FAULT, test.holds, f.found, f.mend or test.mend) for f in faults]
         lines += [Finding(test.name, HEALTHY, test.holds, note) for note in (test.notes(facts) if test.notes else ())]
@@ -83,15 +106,40 @@ def examine(facts: Facts) -> list[Finding]:
     return findings
 
 
+def _verdict(test: Test, facts: Facts) -> list[Fault] | NotRun:
+    if facts.config is None and test.name != "configuration":
+        return _NO_CONFIG
+    verdict = test.judge(facts)
+    found = verdict if isinstance(verdict, NotRun) else list(verdict)
+    if reasons := [facts.unfinished[probe] for probe in test.needs if probe in facts.unfinished]:
+        return found if isinstance(found, list) and found else NotRun(reasons[0])
+    return found
+
+
+def _no_api(facts: Facts) -> NotRun:
+    return _NO_AGENT if facts.agent is None else NotRun("the agent's HTTP API does not respond")
+
+
+def _no_servers(facts: Facts) -> NotRun:
+    """Return why no server has reported anything."""
+    if facts.config is not None and facts.config.dev:
+        return _not_applicable("a development agent has no other servers")
+    if any(one.name and not one.refusal for one in facts.servers or ()):
+        return NotRun("the servers run an older version that does not report this")
+    return _NO_SERVER if facts.servers else NotRun("this node knows no server to ask")
+
+
 # -- files and disk ----------------------------------------------------------------------------------------------------
 
 
 def _configuration(facts: Facts) -> Verdict:
+    if facts.config is not None and not facts.config_files and facts.config.dev:
+        return _not_applicable("no configuration file was found or given, so the defaults of -dev are assumed")
     return [Fault(problem) for problem in facts.config_problems]
 
 
 def _settings(facts: Facts) -> Verdict:
-    return None if facts.config is None else [Fault(exposure) for exposure in facts.config.exposures]
+    return _NO_CONFIG if facts.config is None else [Fault(exposure) for exposure in facts.config.exposures]
 
 
 _TOKEN_SECRETS = {
@@ -120,9 +168,9 @@ def _settings_notes(facts: Facts) -> Sequence[str]:
 def _config_access(facts: Facts) -> Verdict:
     user = facts.user
     if user is None:
-        return None
+        return _NO_DATA
     hidden = [file.path for file in facts.config_files if not _may_read(user, file)]
-    return [Fault(f"{user.name}, who runs the agent, cannot read {_some(hidden)}")] if hidden else []
+    return [Fault(f"the agent's user {user.name} cannot read {_some(hidden)}")] if hidden else []
 
 
 def _may_read(user: User, file: File) -> bool:
@@ -137,7 +185,7 @@ def _secrets(facts: Facts) -> Verdict:
         others = 0o077 if file.is_key else 0o004 if file.is_secret else 0
         if file.mode & others:
             closed = "0600" if file.is_key else "o-rwx"
-            told = f"{file.path} holds a secret, and others can read it"
+            told = f"{file.path} contains a secret and is readable by other users"
             faults.append(Fault(told, f"chmod {closed} {file.path}"))
     return faults
 
@@ -145,62 +193,65 @@ def _secrets(facts: Facts) -> Verdict:
 def _data_owner(facts: Facts) -> Verdict:
     user = facts.user
     if user is None or facts.config is None:
-        return None
+        return _NO_DATA
     foreign = [file.path for file in facts.data_files if file.uid != user.uid and "/lost+found" not in file.path]
     mend = f"chown -R {user.name} {facts.config.data_dir}, and start the agent only as {user.name}"
-    return [Fault(f"{_some(foreign)}: not {user.name}'s, who runs the agent", mend)] if foreign else []
+    return [Fault(f"{_some(foreign)}: not owned by the agent's user {user.name}", mend)] if foreign else []
 
 
 def _data_format(facts: Facts) -> Verdict:
     if facts.data_format is None:
-        return None
+        return _not_applicable("the data directory has no format file yet")
     found, known = facts.data_format
-    return [Fault(f"its format is {found}, and {facts.version} knows up to {known}")] if found > known else []
+    problem = f"the data directory has format {found}, but Rostra {facts.version} reads only up to {known}"
+    return [Fault(problem)] if found > known else []
 
 
 def _is_writable(facts: Facts) -> Verdict:
     if facts.disk is None or facts.config is None:
-        return None
+        return _NO_DATA
     return [Fault(f"{facts.config.data_dir} is on a read-only file system")] if facts.disk.is_read_only else []
 
 
 def _disk_space(facts: Facts) -> Verdict:
     if facts.disk is None or facts.config is None:
-        return None
+        return _NO_DATA
     free = facts.disk.free_bytes
-    told = f"{facts.config.data_dir} has {free >> 20} MB free; {SPACE_MIN_BYTES >> 20} are the least"
+    told = f"{facts.config.data_dir} has {free >> 20} MB free (minimum {SPACE_MIN_BYTES >> 20} MB)"
     return [Fault(told)] if free < SPACE_MIN_BYTES else []
 
 
 def _disk_files(facts: Facts) -> Verdict:
-    if facts.disk is None or facts.disk.free_files is None or facts.config is None:
-        return None
+    if facts.disk is None or facts.config is None:
+        return _NO_DATA
+    if facts.disk.free_files is None:
+        return _not_applicable("this file system has no inode limit")
     free = facts.disk.free_files
-    told = f"{facts.config.data_dir} has room for {free} more files (inodes); {FILES_MIN} are the least"
+    told = f"{facts.config.data_dir} has {free} free inodes (minimum {FILES_MIN})"
     return [Fault(told)] if free < FILES_MIN else []
 
 
 def _disk_sync(facts: Facts) -> Verdict:
-    if facts.disk is None or facts.disk.sync_s is None:
-        return None
+    if facts.disk is None:
+        return _NO_DATA
+    if facts.disk.sync_s is None:
+        return NotRun("a test file could not be written to the data directory")
     if facts.disk.sync_s == math.inf:
-        return [Fault("a sync fails, or does not end", "see what the kernel says of this disk (dmesg), and replace it")]
+        return [Fault("a sync failed or did not finish", "look for disk errors in `dmesg`, and replace the disk")]
     took, most = facts.disk.sync_s * 1000, SYNC_MAX_S * 1000
-    return [Fault(f"the fastest sync took {took:.0f} ms; {most:.0f} are the most")] if took > most else []
+    return [Fault(f"the fastest sync took {took:.0f} ms (limit {most:.0f} ms)")] if took > most else []
 
 
 # -- addresses, ports and processes ------------------------------------------------------------------------------------
 
 
 def _address(facts: Facts) -> Verdict:
-    if facts.config is None:
-        return None
-    return [Fault(f"{address} is no address of this host") for address in facts.foreign_addresses]
+    return [Fault(f"{address} is not an address of this host") for address in facts.foreign_addresses]
 
 
 def _port_taken(facts: Facts) -> Verdict:
     if facts.listeners is None:
-        return None
+        return _NO_LISTENERS
     own = {process.pid for process in (facts.agent, facts.core) if process is not None}
     faults = {}
     for port in facts.ports:
@@ -208,14 +259,14 @@ def _port_taken(facts: Facts) -> Verdict:
             # Whose it is may be hidden: then it is the agent's where one runs.
             if listener.pid not in own if listener.pid else not own:
                 who = f"{listener.program} (process {listener.pid})" if listener.pid else "another program"
-                told = f"{_shown(port)} is taken by {who}"
+                told = f"{_shown(port)} is in use by {who}"
                 faults[told] = Fault(told, f"stop that program, or set {port.setting} to another port")
     return list(faults.values())
 
 
 def _port_closed(facts: Facts) -> Verdict:
     if facts.listeners is None or facts.agent is None:
-        return None
+        return _NO_AGENT if facts.agent is None else _NO_LISTENERS
     closed = [
         port
         for port in facts.ports
@@ -239,43 +290,46 @@ def _shown(port: Port) -> str:
 
 
 def _agent(facts: Facts) -> Verdict:
-    if facts.config is None:
-        return None
-    return [] if facts.agent is not None else [Fault("no agent runs on this host")]
+    return [] if facts.agent is not None else [Fault("no agent is running on this host")]
 
 
 def _server(facts: Facts) -> Verdict:
-    if facts.config is None or facts.agent is None or not facts.config.server or facts.config.dev:
-        return None
-    return [] if facts.core is not None else [Fault("this host is a server, and its core does not run")]
+    if facts.config is None or not facts.config.server or facts.config.dev:
+        return _not_applicable("this node is a client or a development agent")
+    if facts.agent is None:
+        return _NO_AGENT
+    return [] if facts.core is not None else [Fault("this node is a server, but its server process is not running")]
 
 
 def _open_files(facts: Facts) -> Verdict:
     running = [process for process in (facts.agent, facts.core) if process is not None]
     if not running:
-        return None
+        return _NO_AGENT
     few = [process for process in running if process.open_files < FDS_NEEDED]
-    return [Fault(f"process {p.pid} may open {p.open_files} files; {FDS_NEEDED} are the least") for p in few]
+    return [Fault(f"process {p.pid} may open {p.open_files} files (minimum {FDS_NEEDED})") for p in few]
 
 
 def _agent_answers(facts: Facts) -> Verdict:
     api = facts.api
     if api is None or facts.agent is None:
-        return None
-    return [Fault(f"process {facts.agent.pid} runs, and does not answer: {api.error}")] if api.error else []
+        return _no_api(facts)
+    return [Fault(f"process {facts.agent.pid} is running but does not respond: {api.error}")] if api.error else []
 
 
 def _agent_version(facts: Facts) -> Verdict:
-    if facts.api is None or not facts.api.version:
-        return None
+    if facts.api is None or facts.api.error:
+        return _no_api(facts)
+    if not facts.api.version:
+        return NotRun("the agent does not report a version of Rostra")
     runs = facts.api.version
-    return [Fault(f"the agent runs {runs}, and {facts.version} is installed")] if runs != facts.version else []
+    return [Fault(f"the agent runs {runs}, but {facts.version} is installed")] if runs != facts.version else []
 
 
 def _fast_path(facts: Facts) -> Verdict:
-    problem = facts.api.fast_path_problem if facts.api else None
-    if problem is None:
-        return None
+    if facts.api is None or facts.api.error:
+        return _no_api(facts)
+    if (problem := facts.api.fast_path_problem) is None:
+        return NotRun("the agent reports this only on its socket or a loopback address, and only since version 0.2")
     return [Fault(f"the HTTP fast path is off, so requests are slower: {problem}")] if problem else []
 
 
@@ -286,7 +340,7 @@ def _fast_path_settings(facts: Facts) -> Sequence[str]:
 
 def _consul_api(facts: Facts) -> Verdict:
     """Either value is valid, so this check only has notes."""
-    return None if facts.api is None or facts.api.error else []
+    return _no_api(facts) if facts.api is None or facts.api.error else []
 
 
 def _consul_api_clients(facts: Facts) -> Sequence[str]:
@@ -303,21 +357,33 @@ def _consul_api_clients(facts: Facts) -> Sequence[str]:
 
 
 def _proxies(facts: Facts) -> Verdict:
-    if facts.api is None or facts.api.error or facts.listeners is None:
-        return None
-    return [
+    if facts.api is None or facts.api.error:
+        return _no_api(facts)
+    if facts.listeners is None:
+        return _NO_LISTENERS
+    faults = [
         Fault(f"{proxy}: nothing listens on port {number}")
         for proxy, number in facts.api.proxies
         if not _at(Port("", "", "tcp", "0.0.0.0", number), facts.listeners)
     ]
+    return _of_proxies(facts.api, faults)
+
+
+def _of_proxies(api: Api, faults: list[Fault]) -> Verdict:
+    """Faults of the proxies that could be read are real. Their absence proves nothing about the other proxies."""
+    return NotRun(api.proxies_skipped) if api.proxies_skipped and not faults else faults
 
 
 def _proxy_tokens(facts: Facts) -> Verdict:
-    return None if facts.api is None or facts.api.error else [Fault(*one) for one in facts.api.proxy_token_problems]
+    if facts.api is None or facts.api.error:
+        return _no_api(facts)
+    return _of_proxies(facts.api, [Fault(*one) for one in facts.api.proxy_token_problems])
 
 
 def _envoy(facts: Facts) -> Verdict:
-    return None if facts.api is None or facts.api.error else [*map(Fault, facts.api.envoy_problems)]
+    if facts.api is None or facts.api.error:
+        return _no_api(facts)
+    return _of_proxies(facts.api, [*map(Fault, facts.api.envoy_problems)])
 
 
 # -- certificates and tokens -------------------------------------------------------------------------------------------
@@ -325,17 +391,17 @@ def _envoy(facts: Facts) -> Verdict:
 
 def _node_certificate(facts: Facts) -> Verdict:
     found = [one for one in facts.certificates if facts.config and one.path != facts.config.https_cert_file]
-    return _ages(found, facts.now) if found else None
+    return _ages(found, facts.now) if found else _not_applicable("this node has no certificate from the cluster CA")
 
 
 def _https_certificate(facts: Facts) -> Verdict:
     if facts.config is None or (facts.config.https_port < 0 and not facts.https_problem):
-        return None
+        return _not_applicable("HTTPS is disabled")
     if facts.https_problem:
         return [Fault(facts.https_problem)]
     own = [one for one in facts.certificates if one.path == facts.config.https_cert_file]
     expired = [one for one in own if one.end < facts.now]
-    faults = [Fault(f"{one.path}: the certificate has expired {_span(facts.now - one.end)} ago") for one in expired]
+    faults = [Fault(f"{one.path}: the certificate expired {_span(facts.now - one.end)} ago") for one in expired]
     return faults or _ages(own, facts.now)
 
 
@@ -344,7 +410,7 @@ def _ages(certificates: Sequence[Certificate], now: float) -> list[Fault]:
     for one in certificates:
         left_s = one.end - now
         if left_s < 0:
-            faults.append(Fault(f"{one.path} has expired {_span(-left_s)} ago"))
+            faults.append(Fault(f"{one.path} expired {_span(-left_s)} ago"))
         elif left_s < (1 - RENEWED_BY) * (one.end - one.begin):
             faults.append(Fault(f"{one.path} expires in {_span(left_s)}, and should have been renewed by now"))
     return faults
@@ -357,26 +423,46 @@ def _span(seconds: float) -> str:
 
 def _join_token(facts: Facts) -> Verdict:
     if not facts.uses_join_token:
-        return None
+        return _not_applicable("this node is not joining with a join token")
     if facts.join_token_problem:
         return [Fault(facts.join_token_problem)]
     asked = [answer for answer in facts.servers or () if not answer.unreachable]
     if not asked:
-        return None
+        return _NO_SERVER
     refused = dict.fromkeys(answer.refusal or answer.distrust for answer in asked)
     return [] if "" in refused else [Fault(why) for why in refused]
 
 
+def _tokens_untested(facts: Facts) -> NotRun:
+    if facts.config is not None and not facts.config.acl_enabled:
+        return _not_applicable("ACLs are disabled in this configuration")
+    return NotRun(facts.api.tokens_skipped) if facts.api and facts.api.tokens_skipped else _no_api(facts)
+
+
 def _agent_token(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.token_is_known is None:
-        return None
+        return _tokens_untested(facts)
     return [] if facts.api.token_is_known else [Fault("the servers do not know the agent's token")]
 
 
 def _agent_rights(facts: Facts) -> Verdict:
-    if facts.api is None or not facts.api.token_is_known:
-        return None
-    return [Fault(f"the agent's token lacks {right}") for right in facts.api.lacks]
+    if facts.api is None or facts.api.token_is_known is None:
+        return _tokens_untested(facts)
+    if not facts.api.token_is_known:
+        return NotRun("it depends on agent-token, which failed")
+    return [_lacking(permission) for permission in facts.api.lacks]
+
+
+def _lacking(permission: str) -> Fault:
+    resource, _, name = permission.partition(":write on ")
+    if resource == "node":
+        create = f"rostra acl token create -node-identity {name}:DATACENTER"
+        return Fault(
+            f"the agent's token lacks {permission}", f"`{create}`, then `rostra acl set-agent-token agent TOKEN`"
+        )
+    create = f"rostra acl token create -service-identity {name}"
+    fix = f"`{create}`, set it as `token` in the service definition, then `rostra reload`"
+    return Fault(f"the token that registers {name} is invalid or lacks {permission}", fix)
 
 
 # -- the servers -------------------------------------------------------------------------------------------------------
@@ -384,17 +470,22 @@ def _agent_rights(facts: Facts) -> Verdict:
 
 def _server_ports(facts: Facts) -> Verdict:
     if not facts.servers:
-        return None
+        return _no_servers(facts)
     return [
-        Fault(f"{_called(one)} cannot be reached from here: {one.unreachable}")
+        Fault(f"{_called(one)} is unreachable from this host: {one.unreachable}")
         for one in facts.servers
         if one.unreachable and not (one.is_here and facts.core is None)
     ]
 
 
 def _joins(facts: Facts) -> Verdict:
-    if facts.joins is None:
-        return None
+    config = facts.config
+    if facts.joins is None or not (
+        facts.joins or (config and (config.retry_join or config.start_join or config.join_sources))
+    ):
+        if facts.no_identity:
+            return NotRun("it depends on trust, which failed")
+        return _not_applicable("this node does not join through `retry_join`")
     told = {one.address.rpartition(":")[0] for one in facts.servers or () if one.unreachable or one.distrust}
     return [Fault(f"{where}: {why}") for where, why in facts.joins.items() if not _is_of(where, told)]
 
@@ -406,28 +497,32 @@ def _is_of(address: str, hosts: set[str]) -> bool:
 def _trust(facts: Facts) -> Verdict:
     if facts.no_identity:
         return [Fault(facts.no_identity)]
-    if not facts.servers or facts.uses_join_token:
-        return None
+    if facts.uses_join_token:
+        return _not_applicable("the test join-token covers a node that is still joining")
+    if not facts.servers or all(one.unreachable for one in facts.servers):
+        return _no_servers(facts)
     reasons = dict.fromkeys(one.distrust for one in facts.servers if one.distrust)
     return [Fault(f"{_some([one.address for one in facts.servers if one.distrust == why])}: {why}") for why in reasons]
 
 
 def _admission(facts: Facts) -> Verdict:
-    if not facts.servers or facts.uses_join_token:
-        return None
+    if facts.uses_join_token:
+        return _not_applicable("the test join-token covers a node that is still joining")
+    if not facts.servers or all(one.unreachable or one.distrust for one in facts.servers):
+        return _no_servers(facts)
     return [Fault(why) for why in dict.fromkeys(one.refusal for one in facts.servers) if why]
 
 
 def _leader(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.leader is None:
-        return None
-    return [] if facts.api.leader else [Fault("the agent knows no leader: nothing can be written")]
+        return _no_api(facts)
+    return [] if facts.api.leader else [Fault("the agent knows no leader, so all writes fail")]
 
 
 def _clock(facts: Facts) -> Verdict:
     timed = {_called(one): one.clock_off_s for one in facts.servers or () if one.clock_off_s is not None}
     if not timed:
-        return None
+        return _no_servers(facts)
     off = {name: by for name, by in timed.items() if abs(by) > CLOCK_OFF_MAX_S}
     if not off:
         return []
@@ -440,16 +535,16 @@ def _clock(facts: Facts) -> Verdict:
 def _server_versions(facts: Facts) -> Verdict:
     known = [one for one in facts.servers or () if one.version]
     if not known:
-        return None
+        return _no_servers(facts)
     newest = max((facts.version, *(one.version for one in known)), key=_release)
     old = [one for one in known if _release(one.version) < _release(newest)]
-    return [Fault(f"{_called(one)} runs {one.version}, and {newest} is in use, too") for one in old]
+    return [Fault(f"{_called(one)} runs {one.version}, but {newest} is also in use") for one in old]
 
 
 def _capacity(facts: Facts) -> Verdict:
     known = [one for one in facts.servers or () if one.near is not None]
     if not known:
-        return None
+        return _no_servers(facts)
     return [Fault(f"{_called(one)}: {found}", mend) for one in known for found, mend in one.near or ()]
 
 
@@ -465,17 +560,23 @@ def _called(server: Answer) -> str:
 
 
 def _dns(facts: Facts) -> Verdict:
-    if facts.dns is None or facts.agent is None:
-        return None
+    if not facts.dns:
+        return _not_applicable("DNS is disabled")
+    if facts.agent is None:
+        return _NO_AGENT
     return [Fault(f"{where}: {why}") for where, why in facts.dns.items() if why]
 
 
 def _resolver(facts: Facts) -> Verdict:
-    return None if facts.resolver is None else [Fault(facts.resolver)] if facts.resolver else []
+    if facts.resolver is None:
+        return _not_applicable("this host's resolver is not set up to forward to the agent")
+    return [Fault(facts.resolver)] if facts.resolver else []
 
 
 def _recursors(facts: Facts) -> Verdict:
-    return [Fault(f"{where}: {why}") for where, why in facts.recursors.items() if why] if facts.recursors else None
+    if not facts.recursors:
+        return _not_applicable("no recursors are configured")
+    return [Fault(f"{where}: {why}") for where, why in facts.recursors.items() if why]
 
 
 def _some(paths: Sequence[str]) -> str:
@@ -493,121 +594,145 @@ _NO_ANSWER = ("agent", "agent-answers", *_STOPPERS)
 TESTS = (
     Test(
         "configuration",
-        "the configuration can be read",
-        "correct it; `rostra validate DIRECTORY` reads it again",
+        "the configuration is valid",
+        "correct the error, and check with `rostra validate DIRECTORY`",
         _configuration,
     ),
     Test(
         "settings",
-        "every protection that the configuration asks for applies",
-        "change the setting or the file as the line says, then reload or restart the agent",
+        "all configured security settings take effect",
+        "change the setting or file that is named, then reload or restart the agent",
         _settings,
         notes=_settings_notes,
     ),
     Test(
         "config-access",
         "the agent's user can read the configuration",
-        "give the files to its group: `chgrp GROUP FILE; chmod g+r FILE`",
+        "let the agent's group read the files: `chgrp GROUP FILE; chmod g+r FILE`",
         _config_access,
+        needs=("user", "config_files"),
     ),
-    Test("secret-files", "only those who must can read keys and tokens", "`chmod` as the line says", _secrets),
+    Test(
+        "secret-files",
+        "keys and tokens are not readable by other users",
+        "run the `chmod` command that is shown",
+        _secrets,
+        needs=("config_files", "data_files"),
+    ),
     Test(
         "data-owner",
-        "all in the data directory belongs to the agent's user",
+        "the agent's user owns all files in the data directory",
         "`chown -R USER DIRECTORY`, and start the agent only as that user",
         _data_owner,
+        needs=("user", "data_files"),
     ),
     Test(
         "data-format",
         "this version can read the data directory",
         "install the newer version that wrote it",
         _data_format,
+        needs=("data_format",),
     ),
     Test(
         "data-writable",
-        "the data directory can be written",
-        "look why (`dmesg`, `mount`): file systems go read-only after errors of the disk",
+        "the data directory is writable",
+        "see `dmesg` and `mount`: a file system becomes read-only after disk errors",
         _is_writable,
+        needs=("disk",),
     ),
-    Test("disk-space", "the data directory has room", "remove what fills that file system, or enlarge it", _disk_space),
+    Test(
+        "disk-space",
+        "the data directory has enough free space",
+        "free space on that file system, or enlarge it",
+        _disk_space,
+        needs=("disk",),
+    ),
     Test(
         "disk-files",
-        "the data directory has room for more files",
-        "remove the many small files on that file system (`df -i`)",
+        "the data directory has enough free inodes",
+        "delete unneeded small files on that file system; see `df -i`",
         _disk_files,
+        needs=("disk",),
     ),
     Test(
         "disk-sync",
-        "the disk of the data directory syncs fast",
-        "find what else writes to that disk, or give the data directory a faster one",
+        "the data directory's disk syncs quickly",
+        "stop other heavy writers on that disk, or move the data directory to a faster one",
         _disk_sync,
         ("disk-space", "disk-files"),
+        needs=("disk",),
     ),
     Test(
         "address",
-        "the configured addresses are this host's",
+        "the configured addresses belong to this host",
         "set `bind_addr`, `advertise_addr` or `client_addr` to an address that `ip address` shows",
         _address,
+        needs=("foreign_addresses",),
     ),
-    Test("port-taken", "no other program has the ports", "stop that program, or choose another port", _port_taken),
+    Test(
+        "port-taken",
+        "no other program uses the agent's ports",
+        "stop that program, or choose another port",
+        _port_taken,
+    ),
     Test(
         "agent",
-        "the agent runs",
-        "`systemctl start rostra`; `journalctl -u rostra` has its last words",
+        "the agent is running",
+        "`systemctl start rostra`; `journalctl -u rostra` shows why it stopped",
         _agent,
         _STOPPERS,
     ),
     Test(
         "server",
-        "the core of this server runs",
-        "`systemctl start rostra-server`; `journalctl -u rostra-server` has its last words",
+        "the server process is running",
+        "`systemctl start rostra-server`; `journalctl -u rostra-server` shows why it stopped",
         _server,
         _STOPPERS,
     ),
     Test(
         "port-closed",
-        "the agent listens on all its ports",
-        "it runs with settings of before: restart it (`systemctl restart rostra`)",
+        "the agent listens on all configured ports",
+        "restart the agent to apply its configuration: `systemctl restart rostra`",
         _port_closed,
         ("port-taken", "address"),
     ),
     Test(
         "open-files",
-        "agent and server may open enough files",
-        "`LimitNOFILE=65536` in the unit, and restart it",
+        "the open file limits are high enough",
+        "set `LimitNOFILE=65536` in the systemd unit, and restart it",
         _open_files,
     ),
     Test(
         "agent-answers",
-        "the agent answers over HTTP",
-        "restart it (`systemctl restart rostra`); `journalctl -u rostra` may say why",
+        "the agent's HTTP API responds",
+        "see `journalctl -u rostra`, and restart the agent: `systemctl restart rostra`",
         _agent_answers,
         ("port-taken", "port-closed"),
     ),
     Test(
         "agent-version",
-        "the agent runs the version that is installed",
-        "restart it (`systemctl restart rostra`)",
+        "the agent runs the installed version",
+        "restart the agent: `systemctl restart rostra`",
         _agent_version,
     ),
     Test(
         "http-fast-path",
         "the HTTP fast path works with the installed aiohttp",
-        "install the version of aiohttp that Rostra's `constraints.txt` names, and restart the agent",
+        "install the version of aiohttp in Rostra's `constraints.txt`, and restart the agent",
         _fast_path,
         notes=_fast_path_settings,
     ),
     Test(
         "consul-api",
-        "the agent answers as the version of Consul that `consul_api` names",
+        "the agent serves the Consul API version set in `consul_api`",
         "before you change `consul_api`, check the clients that the notes name",
         _consul_api,
         notes=_consul_api_clients,
     ),
     Test(
         "proxies",
-        "the proxies of this host's services run",
-        "`rostra connect proxy -sidecar-for SERVICE` for one that the agent does not supervise; else see its log",
+        "the sidecar proxies of this host are listening",
+        "see the agent's log; start an unsupervised proxy with `rostra connect proxy -sidecar-for SERVICE`",
         _proxies,
     ),
     Test(
@@ -618,110 +743,123 @@ TESTS = (
     ),
     Test(
         "envoy",
-        "Envoy runs where it is needed, and takes what it is told",
-        "`rostra mesh check SERVICE` finds the broken link",
+        "Envoy runs for each proxy that needs it, and accepts its configuration",
+        "correct the error, then run `rostra mesh check SERVICE`",
         _envoy,
     ),
     Test(
         "node-certificate",
-        "the certificate of this node is renewed in time",
-        "see why the agent's log says it was not; one that has expired 30 days ago needs a join token",
+        "the node certificate is renewed on time",
+        "see the agent's log for the cause; 30 days after expiry the node needs a new join token",
         _node_certificate,
+        needs=("node",),
     ),
     Test(
         "https-certificate",
-        "the certificate for HTTPS is usable, and renewed in time",
+        "the HTTPS certificate is usable and renewed on time",
         "renew `cert_file`, then `systemctl reload rostra`",
         _https_certificate,
+        needs=("https",),
     ),
     Test(
         "join-token",
-        "the join token lets this node in",
-        "put a new one into the configuration: `rostra join-token create`",
+        "the servers accept the join token",
+        "create one with `rostra join-token create`, and put it in the configuration",
         _join_token,
+        needs=("servers",),
     ),
     Test(
         "server-ports",
-        "each server can be reached",
+        "all servers are reachable",
         "start that server, or open its port (8300/tcp) between the two hosts",
         _server_ports,
+        needs=("servers",),
     ),
     Test(
         "join-addresses",
-        "each address of `retry_join` answers",
+        "all addresses in `retry_join` respond",
         "correct `retry_join`, or open that port (8301/tcp)",
         _joins,
         ("trust",),
+        needs=("servers",),
     ),
     Test(
         "trust",
         "this node and the servers trust each other",
-        "set `encrypt` to the cluster's, or let the node in with a join token",
+        "set `encrypt` to the cluster's key, or join with a join token",
         _trust,
         ("secret-files",),
+        needs=("servers",),
     ),
     Test(
         "admission",
-        "the servers let this node in",
-        "as the line says; two nodes of one name: give one another `node_name`",
+        "the servers admit this node",
+        "follow the message; if two nodes have the same name, change one `node_name`",
         _admission,
+        needs=("servers",),
     ),
     Test(
         "leader",
-        "the servers have a leader",
-        "start the missing servers; where they are lost for good, `rostra recover plan`",
+        "the cluster has a leader",
+        "start the missing servers; if they are permanently lost, run `rostra recover plan`",
         _leader,
         ("server-ports", "trust", "admission", "server"),
     ),
     Test(
         "clock",
-        "the clocks of this host and of the servers agree",
-        "let an NTP client set it: `timedatectl set-ntp true`",
+        "this host's clock agrees with the servers",
+        "enable NTP: `timedatectl set-ntp true`",
         _clock,
+        needs=("servers",),
     ),
     Test(
         "server-versions",
         "the servers run the newest version in use",
-        "upgrade that server: servers first, then agents",
+        "upgrade that server; upgrade servers before clients",
         _server_versions,
         ("agent-version",),
+        needs=("servers",),
     ),
     Test(
         "capacity",
-        "no server is near a bound",
-        "as the line says: more replicas, memory or open files",
+        "no server is near a limit",
+        "follow the message: add replicas, memory or open files",
         _capacity,
+        needs=("servers",),
     ),
     Test(
         "agent-token",
         "the servers know the agent's token",
-        "`rostra acl set-agent-token agent TOKEN`",
+        "set a valid token: `rostra acl set-agent-token agent TOKEN`",
         _agent_token,
     ),
     Test(
         "agent-rights",
-        "the agent may write its node and services",
-        "give its token a policy with that right, or the node's identity",
+        "the tokens may register this node and its services",
+        "give the agent a token with the node's identity, and each service a token with its service identity",
         _agent_rights,
     ),
     Test(
         "dns",
-        "the agent answers DNS",
-        "restart it; a firewall may drop DNS on this host",
+        "the agent responds to DNS queries",
+        "restart the agent, and check that no firewall drops DNS on this host",
         _dns,
         ("port-taken", "port-closed", "agent-answers"),
+        needs=("dns",),
     ),
     Test(
         "resolver",
-        "applications of this host resolve names of the cluster",
-        "`rostra dns setup -apply` has the resolver in `/etc/resolv.conf` ask the agent",
+        "applications on this host can resolve the cluster's names",
+        "`rostra dns setup -apply` makes this host's resolver forward to the agent",
         _resolver,
         ("dns", "port-closed", *_NO_ANSWER),
+        needs=("resolver",),
     ),
     Test(
         "recursors",
-        "the agent's `recursors` answer",
+        "the agent's `recursors` respond",
         "correct `recursors`, or open 53/udp to them",
         _recursors,
+        needs=("recursors",),
     ),
 )

@@ -192,6 +192,12 @@ def http_address(config: Config) -> str:
     return ""
 
 
+def serves(addresses: Iterable[str], host: str) -> bool:
+    """Whether connections to `host` arrive at a listener on one of these addresses of this host. Raises OSError."""
+    bound, named = set(addresses), {str(at[0]) for *_, at in socket.getaddrinfo(host, None)}
+    return bool(bound & named) or (bool(bound & {"0.0.0.0", "::"}) and any(map(_is_here, named)))
+
+
 def listens(path: Path) -> bool:
     """Whether somebody answers at this unix socket."""
     with socket.socket(socket.AF_UNIX) as line:
@@ -216,7 +222,7 @@ def ports(config: Config) -> tuple[Port, ...]:
     wanted += [("DNS", "ports.dns", each, host, config.dns_port) for host in config.dns_addrs for each in _BOTH]
     if not config.dev:
         wanted += [
-            ("joins and probes", "ports.serf_lan", "tcp", config.join_addr or config.bind_addr, config.join_port)
+            ("join and probe port", "ports.serf_lan", "tcp", config.join_addr or config.bind_addr, config.join_port)
         ]
         if config.server:
             wanted += [("server", "ports.server", "tcp", config.bind_addr, config.server_port)]
@@ -273,7 +279,7 @@ def agent_dns_problem(host: str, port: int, domain: str) -> str:
     reply = _ask(host, port, _KNOWN_LABEL + domain, _TYPE_A)
     if isinstance(reply, str):
         return reply
-    return "" if socket.inet_aton(KNOWN_ADDRESS) in reply else "another program answers there"
+    return "" if socket.inet_aton(KNOWN_ADDRESS) in reply else "another program responds on that port"
 
 
 def resolver_problem(domain: str) -> str:
@@ -283,7 +289,7 @@ def resolver_problem(domain: str) -> str:
         answers = {str(where[0]) for *_, where in socket.getaddrinfo(f"{_KNOWN_LABEL}{domain}.", None, socket.AF_INET)}
     except OSError as e:
         return (e.strerror or str(e)).lower()
-    return "" if answers == {KNOWN_ADDRESS} else f"it gives {', '.join(answers)}"
+    return "" if answers == {KNOWN_ADDRESS} else f"it returns {', '.join(answers)}"
 
 
 def ask_resolver(config: Config) -> str | None:
@@ -293,7 +299,7 @@ def ask_resolver(config: Config) -> str | None:
         return ""
     if config.dns_port != 53 and not _is_forwarded(config.domain):
         return None
-    return f"the resolver of this host does not find names below {config.domain}: {why}"
+    return f"this host's resolver cannot resolve names under {config.domain}: {why}"
 
 
 def _is_forwarded(domain: str) -> bool:
@@ -332,4 +338,4 @@ def _ask(host: str, port: int, name: str, kind: int) -> bytes | str:
                     return reply
         except OSError as e:
             return (e.strerror or str(e)).lower()
-    return "no answer"
+    return "no response"

@@ -250,7 +250,7 @@ def a_skipped_file_beside_an_unsupported_setting(hosts: Hosts) -> Iterator[Look]
         yield Look()
 
 
-@fault("config-access", "nobody, who runs the agent, cannot read")
+@fault("config-access", "user nobody cannot read")
 def a_configuration_that_the_agents_user_cannot_read(hosts: Hosts) -> Iterator[Look]:
     hosts.configure("n1", hosts.settings("n1"))
     hosts.data("n1").mkdir()
@@ -258,28 +258,28 @@ def a_configuration_that_the_agents_user_cannot_read(hosts: Hosts) -> Iterator[L
     yield Look("n1")
 
 
-@fault("secret-files", "rostra.json holds a secret")
+@fault("secret-files", "rostra.json contains a secret")
 def a_secret_that_everybody_can_read(hosts: Hosts) -> Iterator[Look]:
     with changed(hosts.directory / "c1/config/rostra.json") as path:
         path.chmod(0o644)
         yield Look()
 
 
-@fault("secret-files", "node.key holds a secret")
+@fault("secret-files", "node.key contains a secret")
 def a_node_key_that_others_can_read(hosts: Hosts) -> Iterator[Look]:
     with changed(hosts.data("c1") / "tls/node.key") as path:
         path.chmod(0o640)
         yield Look()
 
 
-@fault("data-owner", "node-id: not root's")
+@fault("data-owner", "node-id: not owned by the agent's user root")
 def a_file_of_another_user_in_the_data_directory(hosts: Hosts) -> Iterator[Look]:
     with changed(hosts.data("c1") / "node-id") as path:
         os.chown(path, NOBODY, NOBODY)
         yield Look()
 
 
-@fault("data-format", "its format is 99")
+@fault("data-format", "has format 99")
 def a_data_directory_of_a_newer_version(hosts: Hosts) -> Iterator[Look]:
     with changed(hosts.data("c1") / "format") as path:
         path.write_text('{"format": 99}')
@@ -305,7 +305,7 @@ def a_full_disk(hosts: Hosts) -> Iterator[Look]:
     yield on_a_small_disk(hosts, "size=8m", "cat /dev/zero > {data}/fill 2> /dev/null || true")
 
 
-@fault("disk-files", "has room for 0 more files")
+@fault("disk-files", "has 0 free inodes")
 def a_disk_without_inodes(hosts: Hosts) -> Iterator[Look]:
     fill = "i=0; while mkdir {data}/d$i 2> /dev/null; do i=$((i + 1)); done"
     yield on_a_small_disk(hosts, "size=50%,nr_inodes=200", fill)
@@ -331,13 +331,13 @@ def an_agent_that_may_open_few_files(hosts: Hosts) -> Iterator[Look]:
         resource.prlimit(pid, resource.RLIMIT_NOFILE, before)
 
 
-@fault("address", "192.0.2.7 is no address of this host")
+@fault("address", "192.0.2.7 is not an address of this host")
 def an_address_of_another_host(hosts: Hosts) -> Iterator[Look]:
     hosts.configure("n2", hosts.settings("n2", bind_addr="192.0.2.7"))
     yield Look("n2")
 
 
-@fault("port-taken", "(HTTP) is taken by")
+@fault("port-taken", "(HTTP) is in use by")
 def a_port_that_another_program_has(hosts: Hosts) -> Iterator[Look]:
     hosts.configure("n3", hosts.settings("n3"))
     with socket.create_server((hosts.address["n3"], hosts.ports.http)):
@@ -350,7 +350,7 @@ def a_port_that_the_agent_has_not_opened(hosts: Hosts) -> Iterator[Look]:
         yield Look()
 
 
-@fault("agent", "no agent runs")
+@fault("agent", "no agent is running")
 def an_agent_that_has_ended(hosts: Hosts) -> Iterator[Look]:
     hosts.running["c1"].stop()
     try:
@@ -360,7 +360,7 @@ def an_agent_that_has_ended(hosts: Hosts) -> Iterator[Look]:
         hosts.wait_for("c1")
 
 
-@fault("agent-answers", "does not answer")
+@fault("agent-answers", "does not respond")
 def an_agent_that_hangs(hosts: Hosts) -> Iterator[Look]:
     hosts.running["c1"].send(signal.SIGSTOP)
     try:
@@ -388,7 +388,7 @@ def a_service_whose_proxy_does_not_run(hosts: Hosts) -> Iterator[Look]:
         hosts.api("c1").done(f"/v1/agent/service/deregister/late{path}")
 
 
-@fault("node-certificate", "issued.pem has expired 5 days ago")
+@fault("node-certificate", "issued.pem expired 5 days ago")
 def a_node_certificate_that_was_not_renewed(hosts: Hosts) -> Iterator[Look]:
     with changed(hosts.data("c1") / "tls/issued.pem") as path:
         key = serialization.load_pem_private_key((path.parent / "node.key").read_bytes(), None)
@@ -397,7 +397,7 @@ def a_node_certificate_that_was_not_renewed(hosts: Hosts) -> Iterator[Look]:
         yield Look()
 
 
-@fault("https-certificate", "the certificate has expired")
+@fault("https-certificate", "the certificate expired")
 def an_expired_certificate_for_https(hosts: Hosts) -> Iterator[Look]:
     with changed(hosts.directory / "https.pem"), changed(hosts.directory / "https.key"):
         write_certificate(hosts.directory / "https", (-90, -1))
@@ -489,7 +489,7 @@ def an_agent_that_may_not_register_its_service(hosts: Hosts) -> Iterator[Look]:
         hosts.write_token("web")
 
 
-@fault("dns", "no answer")
+@fault("dns", "no response")
 def a_firewall_that_drops_dns(hosts: Hosts) -> Iterator[Look]:
     if shutil.which("nft") is None:
         pytest.skip("needs nft")
@@ -504,7 +504,7 @@ def a_firewall_that_drops_dns(hosts: Hosts) -> Iterator[Look]:
         run(["nft", "delete", "table", "ip", table])
 
 
-@fault("resolver", "does not find names below consul")
+@fault("resolver", "cannot resolve names under consul")
 def a_host_that_asks_another_name_server(hosts: Hosts) -> Iterator[Look]:
     with changed(hosts.directory / "resolv.conf") as path:
         path.write_text(f"nameserver {new_host()}\n")

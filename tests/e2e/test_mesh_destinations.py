@@ -159,10 +159,10 @@ def test_mesh_check_follows_a_prepared_query(agent, apps) -> None:
     agent.api.done("/v1/config", {"Kind": "service-intentions", "Name": "stock", "Sources": sources})
     serve(agent, "stock", apps[0])
     (at,) = call(agent, "till", "builtin", {"DestinationType": "prepared_query", "DestinationName": "near"})
-    eventually("the query is missing", lambda: "BROKEN  query near" in agent.rostra("mesh", "check", "till").out)
+    eventually("the query is missing", lambda: "FAIL  query near" in agent.rostra("mesh", "check", "till").out)
     agent.api.request("POST", "/v1/query", {"Name": "near", "Service": {"Service": "stock"}})
     reaches(at, "one")
     done = agent.rostra("mesh", "check", "till")
     assert done.status == 0, done.out
-    assert "it depends on the request" in done.out
-    assert "answered with 200 by the application" in done.out
+    assert "L7 permissions decide for each request" in done.out
+    assert "returned 200 from the application" in done.out

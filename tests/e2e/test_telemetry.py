@@ -294,7 +294,7 @@ def test_a_stranger_cannot_make_a_gateway_sample(shop: Shop) -> None:
 def test_mesh_check_finds_the_application_that_does_not_copy_headers(shop: Shop) -> None:
     shop.tell(Tracing={"Sampling": 100})
     check = partial(shop.agent.rostra, "mesh", "check", "cart")
-    eventually("it copies", lambda: ask(shop.to["cart"]) and "ok      traces" in check().out, 20)
+    eventually("it copies", lambda: ask(shop.to["cart"]) and "ok    traces" in check().out, 20)
     shop.relay.copies = ()
     counted(shop.to["cart"], 110)
     eventually("it does not", lambda: "the application must copy traceparent" in check().out, 20)

@@ -375,7 +375,7 @@ def test_a_port_that_is_taken_is_told_stops_nobody_else_and_is_used_once_it_is_f
         write(agent, *example("Exposed paths", {"8080": at[1]}))
         eventually("its health says so", lambda: "already in use" in agent.api.get("/v1/health/checks/spare").text)
         told = agent.rostra("proxy", "status", "spare")
-        assert (told.status, "Envoy refuses exposed_path_metrics" in told.out) == (2, True)
+        assert (told.status, "Envoy rejected the listener exposed_path_metrics" in told.out) == (2, True)
         assert "exposed_path_metrics" in agent.process.log
         assert status(agent, "web")["Problems"] == []
         shop.show("Routes")
@@ -434,9 +434,9 @@ def test_failures_from_before_a_shift_do_not_count_against_it(shop: Shop) -> Non
 
 def test_the_check_names_the_first_broken_link(shop: Shop) -> None:
     def broken(service: str = "web") -> list[str]:
-        return re.findall("BROKEN +([^:]+):.*\ncure", shop.agent.rostra("mesh", "check", service).out)
+        return re.findall("FAIL +([^:]+):.*\n +Fix", shop.agent.rostra("mesh", "check", service).out)
 
-    assert "answered with 200 by the application" in shop.agent.said("mesh", "check", "web")
+    assert "returned 200 from the application" in shop.agent.said("mesh", "check", "web")
     assert broken("wep") == ["registration"]
     write(shop.agent, *example("Fault injection", {"/pay": "/"}))
     reaches(shop.web, 418)

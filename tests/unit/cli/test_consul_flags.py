@@ -10,6 +10,7 @@ import tarfile
 import pytest
 from cryptography import x509
 
+from rostra.cli.diagnosis import FAIL, Result
 from rostra.server.state.kv import SetKey
 from tests.support.snapshots import snapshot_of
 from tests.unit.server.state.conftest import FOUNDING, Log
@@ -182,7 +183,8 @@ def test_troubleshoot_ports_tells_open_from_closed(rostra_cli, agent):
 
 def test_troubleshoot_finds_the_proxy_of_an_upstream(rostra_cli, agent, monkeypatch):
     checked = []
-    monkeypatch.setattr("rostra.cli.mesh.check_service", lambda call: checked.append(call.args) or 2)
+    failed = [Result(FAIL, "health", "critical")]
+    monkeypatch.setattr("rostra.cli.mesh.run_check", lambda call, *names: checked.append([*names]) or failed)
     agent.on("GET", "/v1/agent/connect/proxies", [{"ID": f"{one}-proxy", "Service": one} for one in ("web", "db")])
     agent.on("GET", "/v1/agent/service/db-proxy", {"Proxy": {}})
     upstream = {"DestinationName": "db", "LocalBindPort": 9191}

@@ -11,15 +11,17 @@ import pytest
 from rostra.runtime.secret import generate_secret
 
 
-def test_a_fault_says_what_was_found_and_how_to_mend_it(rostra_cli: Any, tmp_path: Path) -> None:
+def test_a_fault_says_what_was_found_and_how_to_fix_it(rostra_cli: Any, tmp_path: Path) -> None:
     file = tmp_path / "agent.hcl"
     file.write_text(f'data_dir = "{tmp_path}/data"\nencrypt = "{generate_secret()}"\nbind_addr = "127.0.0.1"\n')
     file.chmod(0o644)
     done = rostra_cli("doctor", f"-config-file={file}")
     assert done.status == 1
-    assert f"FAULT  secret-files       {file} holds a secret, and others can read it\n" in done.out
-    assert f"To mend it: chmod o-rwx {file}\n" in done.out
-    assert "ok     configuration      the configuration can be read\n" in done.out
+    assert f"FAIL  secret-files       {file} contains a secret and is readable by other users\n" in done.out
+    assert f"Fix: chmod o-rwx {file}\n" in done.out
+    assert "ok    configuration      the configuration is valid\n" in done.out
+    assert "SKIP  leader             the agent is not running\n" in done.out
+    assert "n/a   https-certificate  HTTPS is disabled\n" in done.out
     assert not (tmp_path / "data").exists()
 
 
@@ -31,7 +33,10 @@ def test_programs_get_every_test_by_its_name(rostra_cli: Any, tmp_path: Path) ->
     first = told["Findings"][0]
     assert (first["Name"], first["Status"]) == ("configuration", "fault")
     assert 'data_dri: unknown configuration key; did you mean "data_dir"?' in first["Found"]
-    assert {one["Status"] for one in told["Findings"]} == {"fault", "healthy", "unknown"}
+    assert {one["Status"] for one in told["Findings"]} == {"fault", "unknown"}
+    assert {(one["Skipped"], one["Found"]) for one in told["Findings"] if one["Status"] == "unknown"} == {
+        (True, "the configuration cannot be read")
+    }
 
 
 def test_who_listens_at_the_port_while_the_agent_is_away_learns_no_token(

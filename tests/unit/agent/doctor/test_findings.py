@@ -17,7 +17,7 @@ from rostra.agent.doctor.findings import FAULT, HEALTHY, TESTS, UNKNOWN, examine
 DAY_S = 86_400.0
 NOW = time.time()
 FILE, DIRECTORY = stat.S_IFREG, stat.S_IFDIR
-CONFIG = load(["-data-dir=/var/lib/rostra", "-bind=127.0.0.1", "-server", "-bootstrap"])
+CONFIG = load(["-data-dir=/var/lib/rostra", "-bind=127.0.0.1", "-server", "-bootstrap", "-retry-join=10.0.0.2"])
 HTTP = Port("HTTP", "ports.http", "tcp", "127.0.0.1", 8500)
 RPC = Port("server", "ports.server", "tcp", "127.0.0.1", 8300)
 S1, S2, S3 = (Answer(f"10.0.0.{n}:8300", f"s{n}", version="0.2.0", clock_off_s=0.01, near=()) for n in (1, 2, 3))
@@ -67,40 +67,41 @@ def test_a_healthy_host_has_no_fault_and_nothing_is_said_of_what_it_does_not_hav
     assert faults(WELL) == {}
     assert [one.name for one in findings] == [test.name for test in TESTS]
     assert {one.name for one in findings if one.status == UNKNOWN} == {"https-certificate", "join-token"}
+    assert not any(one.not_run.is_skipped for one in findings if one.not_run)
 
 
 HIDDEN = File("/etc/rostra.d/b.hcl", 0, 0, FILE | 0o640)
 CASES: list[tuple[str, str, dict[str, Any]]] = [
     ("settings", "nothing is denied", {"config": replace(CONFIG, exposures=("nothing is denied",))}),
-    ("config-access", "rostra, who runs the agent, cannot read /etc/rostra.d/b.hcl", {"config_files": (HIDDEN,)}),
+    ("config-access", "user rostra cannot read /etc/rostra.d/b.hcl", {"config_files": (HIDDEN,)}),
     ("config-access", "/d", {"config_files": (File("/d", 0, 997, DIRECTORY | 0o640),)}),
-    ("secret-files", "/a holds a secret", {"config_files": (File("/a", 0, 997, FILE | 0o644, is_secret=True),)}),
-    ("secret-files", "/k holds a secret", {"data_files": (File("/k", 998, 0, FILE | 0o640, is_key=True),)}),
-    ("data-owner", "/x: not rostra's", {"data_files": (File("/x", 0, 0, FILE | 0o600),)}),
-    ("data-format", "its format is 2, and 0.2.0 knows up to 1", {"data_format": (2, 1)}),
+    ("secret-files", "/a contains a secret", {"config_files": (File("/a", 0, 997, FILE | 0o644, is_secret=True),)}),
+    ("secret-files", "/k contains a secret", {"data_files": (File("/k", 998, 0, FILE | 0o640, is_key=True),)}),
+    ("data-owner", "/x: not owned by the agent's user rostra", {"data_files": (File("/x", 0, 0, FILE | 0o600),)}),
+    ("data-format", "format 2, but Rostra 0.2.0 reads only up to 1", {"data_format": (2, 1)}),
     ("data-writable", "read-only", {"disk": disk(is_read_only=True)}),
-    ("disk-space", "has 5 MB free; 200 are the least", {"disk": disk(free_bytes=5 << 20)}),
-    ("disk-files", "7 more files", {"disk": disk(free_files=7)}),
-    ("disk-sync", "does not end", {"disk": disk(sync_s=float("inf"))}),
-    ("disk-sync", "took 80 ms; 50 are the most", {"disk": disk(sync_s=0.08)}),
-    ("address", "192.0.2.1 is no address", {"foreign_addresses": ("192.0.2.1",)}),
-    ("port-taken", "taken by nginx (process 9)", {"listeners": (Listener("tcp", "::", 8500, 9, "nginx"),)}),
+    ("disk-space", "has 5 MB free (minimum 200 MB)", {"disk": disk(free_bytes=5 << 20)}),
+    ("disk-files", "7 free inodes", {"disk": disk(free_files=7)}),
+    ("disk-sync", "did not finish", {"disk": disk(sync_s=float("inf"))}),
+    ("disk-sync", "took 80 ms (limit 50 ms)", {"disk": disk(sync_s=0.08)}),
+    ("address", "192.0.2.1 is not an address", {"foreign_addresses": ("192.0.2.1",)}),
+    ("port-taken", "in use by nginx (process 9)", {"listeners": (Listener("tcp", "::", 8500, 9, "nginx"),)}),
     ("port-closed", "127.0.0.1:8500 (HTTP)", {"listeners": WELL.listeners and WELL.listeners[1:]}),
-    ("agent", "no agent runs", {"agent": None, "core": None, "listeners": ()}),
-    ("server", "its core does not run", {"core": None, "listeners": WELL.listeners and WELL.listeners[:1]}),
+    ("agent", "no agent is running", {"agent": None, "core": None, "listeners": ()}),
+    ("server", "server process is not running", {"core": None, "listeners": WELL.listeners and WELL.listeners[:1]}),
     ("open-files", "process 11 may open 1024 files", {"core": Process(11, 1024)}),
-    ("agent-answers", "process 10 runs, and does not answer: timed out", {"api": Api("", error="timed out")}),
+    ("agent-answers", "process 10 is running but does not respond: timed out", {"api": Api("", error="timed out")}),
     ("http-fast-path", "aiohttp 3.14.0", {"api": api(fast_path_problem="aiohttp 3.14.0 differs")}),
-    ("agent-version", "runs 0.1.0, and 0.2.0 is installed", {"api": api(version="0.1.0")}),
+    ("agent-version", "runs 0.1.0, but 0.2.0 is installed", {"api": api(version="0.1.0")}),
     ("proxy-tokens", "db is closed", {"api": api(proxy_token_problems=(("db is closed", "register it again"),))}),
     ("envoy", "web-proxy: Envoy refuses", {"api": api(envoy_problems=("web-proxy: Envoy refuses",))}),
     ("proxies", "web-proxy: nothing listens on port 21000", {"api": api(proxies=(("web-proxy", 21000),))}),
-    ("node-certificate", "has expired 40 days ago", {"certificates": node_certificate(-90, -40)}),
+    ("node-certificate", "expired 40 days ago", {"certificates": node_certificate(-90, -40)}),
     ("node-certificate", "expires in 2 hours, and should", {"certificates": node_certificate(-3, 0.1)}),
     ("https-certificate", "web.pem: expired", {"https_problem": "web.pem: expired"}),
     ("join-token", "damaged", {"uses_join_token": True, "join_token_problem": "damaged"}),
     ("join-token", "it ended", {"uses_join_token": True, "servers": (S1._replace(refusal="it ended"),)}),
-    ("server-ports", "server 10.0.0.2:8300 cannot", {"servers": (S1, Answer("10.0.0.2:8300", unreachable="refused"))}),
+    ("server-ports", "0.2:8300 is unreachable", {"servers": (S1, Answer("10.0.0.2:8300", unreachable="refused"))}),
     ("join-addresses", "10.0.0.9: no answer", {"joins": {"10.0.0.9": "no answer"}}),
     ("trust", "10.0.0.1:8300, 10.0.0.2:8300: strange", {"servers": [s._replace(distrust="strange") for s in (S1, S2)]}),
     ("trust", "no secret", {"no_identity": "no secret", "servers": ()}),
@@ -144,7 +145,27 @@ def test_each_test_has_a_fault_that_it_finds() -> None:
 def test_of_a_configuration_that_cannot_be_read_nothing_else_is_told() -> None:
     findings = examine(Facts(NOW, "0.2.0", config_problems=("a.hcl:1:1: unknown key",)))
     assert [one.found for one in findings if one.status == FAULT] == ["a.hcl:1:1: unknown key"]
-    assert {one.name for one in findings if one.status == HEALTHY} <= {"secret-files"}
+    assert not [one for one in findings if one.status == HEALTHY]
+
+
+UNREACHABLE = (Answer("10.0.0.1:8300", unreachable="refused"),)
+SECURED = replace(CONFIG, acl_enabled=True)
+
+
+@pytest.mark.parametrize(
+    ("names", "reason", "changes"),
+    [
+        ("proxies proxy-tokens envoy", "hidden", {"api": api(proxies_skipped="hidden")}),
+        ("agent-token agent-rights", "why", {"config": SECURED, "api": api(token_is_known=None, tokens_skipped="why")}),
+        ("secret-files data-owner", "too slow", {"data_files": (), "unfinished": {"data_files": "too slow"}}),
+        ("resolver", "too slow", {"resolver": None, "unfinished": {"resolver": "too slow"}}),
+        ("trust admission clock server-versions capacity", "no server responded", {"servers": UNREACHABLE}),
+    ],
+)
+def test_a_test_without_evidence_is_skipped_with_the_reason(names: str, reason: str, changes: dict[str, Any]) -> None:
+    findings = examine(replace(WELL, **changes))
+    skipped = {one.name: one.not_run.reason for one in findings if one.not_run and one.not_run.is_skipped}
+    assert skipped == dict.fromkeys(names.split(), reason)
 
 
 def test_what_only_follows_from_another_fault_is_not_told() -> None:

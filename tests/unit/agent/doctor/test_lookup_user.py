@@ -28,7 +28,7 @@ def test_program_runs_as_the_owner_of_the_configuration_or_data(tmp_path, monkey
 
     monkeypatch.setattr(servers, "discover", discover)
     monkeypatch.setattr(servers, "ANSWER_S", 60.0)
-    monkeypatch.setattr(examine, "_within", lambda _, probes: {} if "api" in probes else probes["servers"]())
+    monkeypatch.setattr(examine, "_within", lambda _, probes: ({}, {}) if "api" in probes else probes["servers"]())
     with pytest.raises(ValueError, match="needs no more"):
         examine.gather(load([f"-config-file={file}"]), [str(file)], (), "", lambda: (None, ()))
     assert found == [str(NOBODY)]

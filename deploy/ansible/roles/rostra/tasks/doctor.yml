@@ -17,4 +17,4 @@
   ansible.builtin.assert:
     that: rostra_examined.rc | default(2) == 0
     quiet: true
-    fail_msg: "{{ inventory_hostname }} has problems. The table above says how to fix them"
+    fail_msg: "{{ inventory_hostname }} has failed or skipped tests: see the table above"
