@@ -242,7 +242,7 @@ def _client_of(call: Call, config: Any) -> Client:
 
 
 def _spawn(file: Path, log: Path | None, *flags: str, detached: bool = False) -> Process:
-    program = [sys.executable, "-m", "rostra.cli.main", "agent", f"-config-dir={file.parent.absolute()}", *flags]
+    program = [sys.executable, "-P", "-m", "rostra.cli.main", "agent", f"-config-dir={file.parent.absolute()}", *flags]
     if log is None:
         return subprocess.Popen(program, stdin=subprocess.DEVNULL)
     with os.fdopen(os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "wb") as out:
