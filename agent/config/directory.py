@@ -14,8 +14,6 @@ from rostra.agent.config.found import Found, is_hidden_or_backup
 SUFFIXES = (".hcl", ".json")
 #: How many skipped entries one warning names.
 NAMED_MAX = 20
-#: A subdirectory with one of these files is a node's data directory, which nobody expects to be read.
-_OF_A_DATA_DIRECTORY = ("node-id", "founding.key")
 
 
 def files_in(found: Found, directory: str, *, has_format: bool) -> list[str]:
@@ -40,7 +38,7 @@ def files_in(found: Found, directory: str, *, has_format: bool) -> list[str]:
                 files.append(path)
         elif name.lower().rstrip().endswith(SUFFIXES):
             found.exposure(path, "", "skipped: the name must end in .hcl or .json, in lower case")
-        elif not any(os.path.exists(os.path.join(path, own)) for own in _OF_A_DATA_DIRECTORY):
+        elif not _is_from_init(path):
             skipped.append(f"{name}/" if os.path.isdir(path) else name)
     if skipped:
         more = f" and {len(skipped) - NAMED_MAX} more" if len(skipped) > NAMED_MAX else ""
@@ -49,6 +47,13 @@ def files_in(found: Found, directory: str, *, has_format: bool) -> list[str]:
             f" {', '.join(skipped[:NAMED_MAX])}{more}"
         )
     return files
+
+
+def _is_from_init(path: str) -> bool:
+    """Whether this is the recovery key or a data directory. `rostra init` may put both here, and nobody expects them
+    to be read."""
+    is_data_directory = any(os.path.exists(os.path.join(path, own)) for own in ("node-id", "founding.key"))
+    return is_data_directory or os.path.basename(path) == "recovery.key"
 
 
 def cannot_read(found: Found, what: str, path: str, reason: str) -> None:
