@@ -11,12 +11,14 @@ from __future__ import annotations
 import errno
 import json
 import math
+import os
 import random
 import resource
 import socket
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import SimpleQueue
@@ -31,7 +33,16 @@ from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
 from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, family_of, tune
 from rostra.connect_proxy.session import Policy, Tally
 from rostra.connect_proxy.snapshot import Address, Endpoint, ProxySnapshot
-from rostra.connect_proxy.succession import HANDSHAKES_S, RETIRED_S_MAX, share, take_all
+from rostra.connect_proxy.succession import (
+    DRAIN_S,
+    HANDSHAKES_S,
+    JOIN,
+    RELEASE,
+    RETIRED_S_MAX,
+    give_to,
+    share,
+    take_all,
+)
 from rostra.connect_proxy.tally import of_listeners, of_process
 from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsContexts, TlsError
 from rostra.runtime.metrics import numbers
@@ -298,20 +309,35 @@ class Proxy:
     def _apply_listeners(self, snapshot: ProxySnapshot) -> None:
         if self._is_retired:
             return
-        wanted: dict[tuple[str, Address], tuple[Accept, str]] = {}
+        wanted: dict[tuple[str, Address], tuple[Accept, str, str, Tally]] = {}
         if snapshot.public is not None:
-            wanted[("public", snapshot.public)] = (self._accept_inbound, "the sidecar's port (Connect.SidecarService)")
+            fix = "the sidecar's port (Connect.SidecarService)"
+            wanted["public", snapshot.public] = self._accept_inbound, fix, snapshot.public_handover, self._public
         for upstream in snapshot.upstreams:
             label = f"upstream:{upstream.name}" + (f"@{upstream.datacenter}" if upstream.datacenter else "")
             fix = f"{'LocalBindSocketPath' if upstream.bind_path else 'LocalBindPort'} of upstream {upstream.name}"
-            wanted[label, upstream.bind] = (partial(self._accept_outbound, self._outbounds[upstream.key]), fix)
+            outbound = self._outbounds[upstream.key]
+            accept = partial(self._accept_outbound, outbound)
+            wanted[label, upstream.bind] = accept, fix, upstream.handover, outbound.tally
         for key in [key for key in self._listeners if key not in wanted]:
-            self._listeners.pop(key).close()
+            listener = self._listeners.pop(key)
+            listener.close()
+            if listener.handover == RELEASE:
+                self.loop.call_later(DRAIN_S, partial(self._end_drain, key, listener.tally))
             self.log.info("listener closed", listener=key[0], address=key[1])
-        for key, (accept, fix) in wanted.items():
-            if key not in self._listeners:
-                self._listeners[key] = Listener(self, key, accept, fix)
+        for key, (accept, fix, handover, tally) in wanted.items():
+            if key in self._listeners:
+                self._listeners[key].hand_over(handover)
+            else:
+                self._listeners[key] = Listener(self, key, accept, fix, tally, handover)
         self.listening()
+
+    def _end_drain(self, key: tuple[str, Address], tally: Tally) -> None:
+        """Close what is left of a listener that Envoy has taken over. Those connections bypass Envoy's routes."""
+        if key not in self._listeners and (left := [link for link in self.links.values() if link.tally is tally]):
+            self.log.info("connections closed after the handover to Envoy", listener=key[0], connections=len(left))
+            for link in left:
+                link.close("stopping")
 
     def listening(self) -> None:
         """After each change of what it listens on."""
@@ -485,9 +511,11 @@ class Proxy:
 class Listener:
     """One listening socket. A port in use is told in one line and tried again until it is free."""
 
-    def __init__(self, proxy: Proxy, key: tuple[str, Address], accept: Accept, fix: str) -> None:
-        """`fix` names the setting to change when the address is taken."""
-        self.key = key
+    def __init__(
+        self, proxy: Proxy, key: tuple[str, Address], accept: Accept, fix: str, tally: Tally, handover: str
+    ) -> None:
+        """`fix` names the setting to change when the address is taken. `tally` is shared by its connections."""
+        self.key, self.tally, self.handover = key, tally, handover
         self.bound = ""
         self._proxy = proxy
         self._accept = accept
@@ -509,7 +537,23 @@ class Listener:
 
     def share(self, is_shared: bool) -> None:
         if self._socket is not None and not self._inode:
-            share(self._socket, is_shared)
+            share(self._socket, is_shared or bool(self.handover))
+
+    def hand_over(self, handover: str) -> None:
+        """Follow the agent's next step in moving this listener to or from Envoy; "" when it is not moving."""
+        if handover != self.handover:
+            self.handover = handover
+            if self._socket is not None and not self._inode:
+                self._share_with_envoy(self._socket)
+                if handover == RELEASE:
+                    with suppress(OSError):  # Envoy could not join, and binds the port once it is free
+                        take_all(self._socket)
+
+    def _share_with_envoy(self, sock: socket.socket) -> None:
+        snapshot = self._proxy.snapshot
+        with suppress(OSError):  # then the port changes hands with a short gap
+            give_to(sock, snapshot.envoy_user_id if self.handover and snapshot else os.geteuid())
+        share(sock, bool(self.handover) or self._proxy.is_succeeding)
 
     def _open(self) -> None:
         if self._is_closed:
@@ -545,17 +589,17 @@ class Listener:
             self._proxy.listening()
 
     def _listen(self, sock: socket.socket, address: Address) -> None:
-        is_succeeding = self._proxy.is_succeeding
+        joins = self._proxy.is_succeeding or self.handover == JOIN
         if address.path:
-            self._inode = unix.listen(sock, address.path, address.mode, _BACKLOG, takes_over=is_succeeding)
+            self._inode = unix.listen(sock, address.path, address.mode, _BACKLOG, takes_over=joins)
             return
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         tune(sock)
-        if is_succeeding:
-            share(sock)
+        if joins or self.handover:
+            self._share_with_envoy(sock)
         sock.bind((address.host, address.port))
         sock.listen(_BACKLOG)
-        if is_succeeding:
+        if joins:
             take_all(sock)
 
     def _on_event(self, _mask: int) -> None:

@@ -337,6 +337,7 @@ class Upstream(Part):
     connections_max: Annotated[int, "ConnectionsMax", COUNT] = 0  # 0: no limit
     bind_path: Annotated[str, "BindPath", NOTE] = ""
     bind_mode: Annotated[int, "BindMode", MODE] = 0
+    handover: Annotated[str, "Handover", NOTE] = ""  # while its listener moves to or from Envoy: see succession.py
 
     @property
     def bind(self) -> Address:
@@ -373,6 +374,8 @@ class ProxySnapshot(Part):
     #: Its token is refused. Such a snapshot has no listeners and denies all, and every open connection is closed.
     is_closed: Annotated[bool, "Closed", Scalar(bool)] = False
     ports: Annotated[tuple[NamedPort, ...], "Ports", Many(Object(NamedPort), PORTS_MAX)] = ()  # on the host of `local`
+    public_handover: Annotated[str, "PublicHandover", NOTE] = ""  # as that of an upstream
+    envoy_user_id: Annotated[int, "EnvoyUserID", COUNT] = 0  # set during a handover
 
     def __post_init__(self) -> None:
         Part.__post_init__(self)

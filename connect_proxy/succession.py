@@ -6,6 +6,9 @@ its last connection. Where the new one never gets so far, the old one serves on.
 
 Sockets share a port when all have SO_REUSEPORT, which counts from the moment it is set (socket(7)). The kernel has them
 in the order in which they listened. A filter chooses one by its number; where there is none, the kernel chooses.
+
+A listener moves between this proxy and Envoy in the same way (`agent/mesh/handover.py`). There the snapshot says when
+to SHARE, RELEASE or JOIN, and this proxy attaches the filter in both directions.
 """
 
 from __future__ import annotations
@@ -22,6 +25,10 @@ from typing import Final
 HANDSHAKES_S: Final = 2.0
 #: A retired process ends at last, whatever still goes through it.
 RETIRED_S_MAX: Final = 24 * 3600.0
+#: After a listener has moved to or from Envoy, the connections of the old proxy have this long to finish.
+DRAIN_S: Final = 60.0
+#: Let Envoy listen too; send it all new connections; listen beside Envoy and take all new connections.
+SHARE, RELEASE, JOIN = "share", "release", "join"
 _SO_ATTACH_REUSEPORT_CBPF: Final = 51  # Linux, asm-generic/socket.h
 _RETURN: Final = 0x06  # BPF_RET | BPF_K
 
@@ -29,6 +36,12 @@ _RETURN: Final = 0x06  # BPF_RET | BPF_K
 def share(sock: socket.socket, is_shared: bool = True) -> None:
     """Whether others of this user may listen on the same port from now on. Before `bind` for one that joins."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
+
+
+def give_to(sock: socket.socket, user_id: int) -> None:
+    """Only sockets of one owner can share a port, and root runs Envoy as another user. Raises OSError."""
+    if os.fstat(sock.fileno()).st_uid != user_id:
+        os.fchown(sock.fileno(), user_id, -1)
 
 
 def take_all(sock: socket.socket) -> None:

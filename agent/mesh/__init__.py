@@ -12,6 +12,7 @@ connections.py     their open connections, by way of orders.py
 For Envoy:
 
 division.py, envoys.py             which listeners are Envoy's, and which processes that takes
+placement.py, handover.py          how a listener moves between Envoy and the built-in proxy
 traffic.py, tiers.py               what it needs beside a snapshot
 ads_ports.py, ads.py, feed.py      how it gets that
 envoy_process.py, envoy_admin.py   its process

@@ -29,6 +29,7 @@ from rostra.agent.mesh.traffic import Setting
 from rostra.agent.rights import Known
 from rostra.agent.token_watches import TokenState
 from rostra.connect_proxy.xds import protos
+from rostra.connect_proxy.xds.bootstrap import SHARES_PORTS
 from rostra.connect_proxy.xds.resources import dump
 from rostra.connect_proxy.xds.session import Session, Update
 from rostra.connect_proxy.xds.shapes import LISTENERS, ROUTES
@@ -99,7 +100,8 @@ class Ads(Server):
     async def _feed(self, is_delta: bool, stream: Stream[Any, Any], request: Any) -> None:
         envoys, name, clock = self._envoys, request.node.id, asyncio.get_running_loop().time
         if self._is_own:
-            feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name)
+            shares_ports = SHARES_PORTS in request.node.metadata.fields
+            feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
         else:
             token = str(stream.metadata.get("x-consul-token", "")) if stream.metadata else ""
             rights = _Rights(envoys, name, token)
@@ -243,6 +245,7 @@ def _feed_of(
     *,
     by_hand: bool = False,
     name: str = "",
+    shares_ports: bool = False,
 ) -> Feed:
     is_shared = envoys.is_shared(name)
 
@@ -253,7 +256,9 @@ def _feed_of(
         ledger = f"../{name}.flows" if name in envoys.counted else ""
         records = f"../{name}.records" if name in envoys.recorded else ""
         address = config.advertise_addr or config.bind_addr
-        return Setting(by_hand, takes_hatches, config.node_meta, envoys.loopbacks, ledger, records, address)
+        return Setting(
+            by_hand, takes_hatches, config.node_meta, envoys.loopbacks, ledger, records, address, shares_ports
+        )
 
     return Feed(envoys.configs, Session(is_delta, envoys.updates.add), proxy_ids, setting, envoys.compiling, is_shared)
 

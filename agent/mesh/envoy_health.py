@@ -57,6 +57,7 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "LeafValidBefore": show_time(leaf.valid_before_ms / 1000) if leaf else None,
         "TokenProblem": {"Reason": problem.reason, "Fix": problem.fix} if problem else None,
         "Problems": list(problems_of(envoys, row.id)),
+        "Handovers": envoys.handover_notes(row.id),
         "Notes": list(dict.fromkeys(fed.made.notes)) if fed and fed.made else [],
     }
 

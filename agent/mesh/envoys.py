@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -24,6 +24,8 @@ from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.config.settings import Config
 from rostra.agent.mesh.division import PROXIES, SIDECAR, Division, divide, service_of, settings_of, wants_supervision
 from rostra.agent.mesh.envoy_admin import ADMIN_SOCKET, ADS_SOCKET
+from rostra.agent.mesh.handover import Handover
+from rostra.agent.mesh.placement import Placement, Step, wanted_by
 from rostra.agent.mesh.proxycfg import ProxyConfigs
 from rostra.agent.mesh.upstreams import with_defaults
 from rostra.agent.mesh.watched import Watched
@@ -33,6 +35,7 @@ from rostra.connect_proxy.xds.program import find_envoy, unusable
 from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PAGE
 from rostra.runtime.metrics import Histogram, Metrics
+from rostra.runtime.service import Tasks
 from rostra.server.state.ca import Roots
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.caller import Caller
@@ -50,8 +53,11 @@ LOOK_AGAIN_S = 5.0
 class _Divided:
     """The division of one proxy, kept current. It stays as it is while the servers refuse."""
 
-    def __init__(self, owner: Envoys, row: ServiceRow, token: str, former: Division | None) -> None:
-        self._owner, self.row, self.token, self.division = owner, row, token, former
+    def __init__(self, owner: Envoys, row: ServiceRow, token: str, former: _Divided | None) -> None:
+        self._owner, self.row, self.token = owner, row, token
+        self.division: Division | None = former.division if former else None
+        self.handover: Handover = former.handover if former else Handover(owner, row.id, partial(owner.moved, row.id))
+        self.wanted: Placement = former.wanted if former else {}
         self._watched = Watched(owner.configs.results, self._changed, token=token)
         self._due: asyncio.Handle | None = None
         self._changed()
@@ -60,6 +66,11 @@ class _Divided:
         self._watched.close()
         if self._due is not None:
             self._due.cancel()
+
+    def place(self) -> None:
+        """Without a usable Envoy, every listener is the built-in proxy's. They move once there is one."""
+        lacks = bool(self._owner.lack)
+        self.handover.want(dict.fromkeys(self.wanted, Step.BUILTIN) if lacks else self.wanted, at_once=lacks)
 
     def _changed(self) -> None:
         self._due = self._due or asyncio.get_running_loop().call_soon(self._decide)
@@ -72,8 +83,10 @@ class _Divided:
             proxy = None if self.division else given
         if proxy is not None:
             division = divide(self.row.kind, proxy, self._owner.config().proxy_escape_hatches, not self._owner.lack)
-            if division != self.division:
-                self.division = division
+            is_other, self.division = division != self.division, division
+            self.wanted = wanted_by(proxy) if self.row.kind == SIDECAR else {}
+            self.place()
+            if is_other:
                 self._owner.changed([self.row.id])
 
 
@@ -105,6 +118,7 @@ class Envoys:
     trace_push: Callable[[str, str, int, float, bool], None] | None = None
     #: For callbacks of `on_change`: the IDs of the proxies that the change concerns, or None for all.
     last_changed: Collection[str] | None = None
+    tasks: Tasks = field(default_factory=lambda: Tasks("agent.proxies"))
     _is_tried: bool = False
     _has_known_all: bool = False
     _divided: dict[str, _Divided] = field(default_factory=dict)
@@ -113,6 +127,7 @@ class Envoys:
     _remover: Callable[[], None] | None = None
 
     def start(self) -> None:
+        self.configs.placement_of = self._placement_of
         self._found(unusable("") if not find_envoy() else "")
         self._remover = self.local.on_change(lambda: self._compare(self.local.last_change.proxies))
         self.configs.tokens.on_change.append(self._compare_all)
@@ -125,6 +140,7 @@ class Envoys:
             self.configs.tokens.on_change.remove(self._compare_all)
         for divided in self._divided.values():
             divided.close()
+        await self.tasks.stop()
         if self.config().dev and self.is_in_use.is_set():
             shutil.rmtree(self.directory.parent, ignore_errors=True)
 
@@ -158,8 +174,9 @@ class Envoys:
             self._pages.pop(proxy_id, None)
             if (division := self._division(proxy_id)) is None:
                 continue
-            is_needed |= division.has_envoy
-            if division.has_envoy and can_run and proxy_id not in by_hand:
+            has_envoy = division.has_envoy or self._divided[proxy_id].handover.needs_envoy
+            is_needed |= has_envoy
+            if has_envoy and can_run and proxy_id not in by_hand:
                 self._names[proxy_id] = self._name(proxy_id, division)
             if PAGE in division.at_start:
                 self._pages[proxy_id] = division.at_start[PAGE]
@@ -170,6 +187,19 @@ class Envoys:
             self._has_known_all = is_divided or bool(self.lack)
         for tell in (*self.on_change, *(feed.wake for feed in self.feeds)):
             tell()
+
+    def moved(self, proxy_id: str) -> None:
+        """A listener of this sidecar has another place, or is at another step of its handover."""
+        fed = (feed.proxies[proxy_id].followed for feed in self.feeds if proxy_id in feed.proxies)
+        for followed in filter(None, (self.configs.followed(proxy_id), *fed)):
+            followed.placement_changed()
+        self.changed([proxy_id])
+
+    def handover_notes(self, proxy_id: str) -> list[str]:
+        return self._divided[proxy_id].handover.notes() if proxy_id in self._divided else []
+
+    def _placement_of(self, proxy_id: str) -> Placement:
+        return self._divided[proxy_id].handover.placement if proxy_id in self._divided else {}
 
     # -- what runs ------------------------------------------------------------------------------------------------
 
@@ -190,7 +220,7 @@ class Envoys:
         one = self._divided.get(proxy_id)
         if one is None or one.row.kind != SIDECAR or proxy_id in self.feeds.values():
             return False
-        return bool(self.lack or (one.division and one.division.has_builtin))
+        return bool(self.lack or (one.division and one.division.has_builtin) or one.handover.needs_builtin)
 
     def name_of(self, proxy_id: str) -> str:
         """Of the Envoy that this host runs for it; "" where there is none."""
@@ -272,6 +302,8 @@ class Envoys:
     def _found(self, lack: str) -> None:
         self.lack = lack
         self.configs.divide(not lack)
+        for one in self._divided.values():
+            one.place()
 
     def _compare_all(self) -> None:
         self._compare(list(self.local.services))
@@ -285,9 +317,11 @@ class Envoys:
                 token = self.configs.token_of(service)
                 if before is not None and (before.row, before.token) == (service.row, token):
                     continue
-                self._divided[proxy_id] = _Divided(self, service.row, token, before.division if before else None)
-            elif self._divided.pop(proxy_id, None) is None:
+                self._divided[proxy_id] = _Divided(self, service.row, token, before)
+            elif before is None:
                 continue
+            else:
+                self._divided.pop(proxy_id).handover.close()
             if before is not None:
                 before.close()
             is_other = True

@@ -11,7 +11,7 @@ import asyncio
 import hashlib
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -21,10 +21,11 @@ from rostra.acl.authorizer import DENIED
 from rostra.acl.intention import precedence
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.mesh.closed_snapshot import Closer
-from rostra.agent.mesh.division import SIDECAR, is_envoys, service_of, wants_supervision
+from rostra.agent.mesh.division import SIDECAR, service_of, wants_supervision
 from rostra.agent.mesh.leaf import Leaf as OwnLeaf
 from rostra.agent.mesh.leaf import Leaves
 from rostra.agent.mesh.orders import Orders
+from rostra.agent.mesh.placement import Placement, Step, step_of
 from rostra.agent.mesh.revocation import Revocations
 from rostra.agent.mesh.upstreams import Instance, entries_in, resolve, upstreams_of, whole_in, with_defaults
 from rostra.agent.mesh.watched import Watched
@@ -47,6 +48,7 @@ from rostra.connect_proxy.snapshot import (
     port_server_name,
     write,
 )
+from rostra.connect_proxy.xds.program import user_ids
 from rostra.mesh.chain import Options
 from rostra.mesh.kinds.telemetry import Policy, policy_of
 from rostra.mesh.proxy_config import PAGE, PROXY, TAGS, usable
@@ -90,6 +92,7 @@ class Served(NamedTuple):
     encoded: bytes
     hash: str
     holder: Holder  # what a proxy holds that uses it
+    placement: Placement = {}  # of the listeners, from which it was made
 
 
 def as_given(leaf: OwnLeaf) -> Leaf:
@@ -105,6 +108,8 @@ class Resolved(NamedTuple):
     has_public: bool = True
     traffic: Any = None
     telemetry: Policy = Policy()
+    placement: Placement = {}
+    public_handover: str = ""
 
 
 class _Answers(NamedTuple):
@@ -160,6 +165,10 @@ class FollowedProxy:
             except TimeoutError:
                 return
 
+    def placement_changed(self) -> None:
+        self._of_entries.is_stale = True
+        self._changed()
+
     def leaf(self) -> OwnLeaf | None:
         return self._owner.leaves.current(self._destination, token=self.token)
 
@@ -203,6 +212,8 @@ class FollowedProxy:
             if served is not None and (self.served is None or served.hash != self.served.hash):
                 self.served = served
                 self._wake()
+            elif served is not None and self.served is not None:
+                self.served = self.served._replace(placement=served.placement)
             config = self._resolved.config if self._resolved else {}
             given = {key: config[key] for key in (PAGE, TAGS) if key in config}
             self._show(usable(PROXY, given) if given else {})
@@ -233,10 +244,16 @@ class FollowedProxy:
             raise SnapshotError(f"has {count} entries; the limit is {UPSTREAMS_MAX}", "Upstreams")
         proxy = with_defaults(self.row.proxy or {}, self._of_entries)
         here = Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
-        ours = [one for one in upstreams_of(proxy) if not (self._is_divided and is_envoys(proxy, one))]
-        resolved = filter(None, (resolve(upstream, self._of_entries, here) for upstream in ours))
-        has_public = not (self._is_divided and is_envoys(proxy, proxy))
-        return Resolved(proxy.get("config") or {}, list(resolved), has_public, None, self._telemetry())
+        placement, resolved = self._owner.placement_of(self.row.id), []
+
+        def step(listener: dict[str, Any]) -> Step:
+            return step_of(placement, proxy, listener) if self._is_divided else Step.BUILTIN
+
+        for given in upstreams_of(proxy):
+            if (its := step(given)).builtin_listens and (found := resolve(given, self._of_entries, here)):
+                resolved.append((replace(found[0], handover=its.order), found[1]) if its.order else found)
+        config, public = proxy.get("config") or {}, step(proxy)
+        return Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
 
     def _telemetry(self) -> Policy:
         rows = self._of_entries.rows_if_any
@@ -258,9 +275,8 @@ class FollowedProxy:
             return document
 
         encoded = orjson.dumps(snapshot, written, orjson.OPT_PASSTHROUGH_DATACLASS)
-        return Served(
-            snapshot, encoded, hashlib.blake2b(encoded, digest_size=8).hexdigest(), self._holder(answers, leaf)
-        )
+        digest = hashlib.blake2b(encoded, digest_size=8).hexdigest()
+        return Served(snapshot, encoded, digest, self._holder(answers, leaf), answers.resolved.placement)
 
     def _holder(self, answers: _Answers, leaf: OwnLeaf) -> Holder:
         return Holder(self.row.id, tuple(sorted(str(key) for key in answers.roots if key)), leaf.root_id)
@@ -298,6 +314,8 @@ class FollowedProxy:
             requires_sni=merged.get("require_sni") in (True, "true"),
             counts_flows=owner.counts_flows,
             records_ppm=max(round(part["Sampling"] * 10_000) if part else -1 for part in answers.resolved.telemetry),
+            public_handover=answers.resolved.public_handover,
+            envoy_user_id=user_ids()[0] if any(step.order for step in answers.resolved.placement.values()) else 0,
         )
 
 
@@ -316,8 +334,11 @@ class ProxyConfigs:
     counts_flows: bool = False
     on_page: list[Callable[[], None]] = field(default_factory=list)
     with_page: set[FollowedProxy] = field(default_factory=set)  # those whose `of_page` is not empty
+    #: Which proxy has each listener of a supervised sidecar. `envoys.py` sets it.
+    placement_of: Callable[[str], Placement] = field(default=lambda proxy_id: {})
     _proxies: dict[str, FollowedProxy] = field(default_factory=dict)
-    _sent: dict[str, deque[tuple[str, Holder]]] = field(default_factory=dict)  # by proxy: its last few, with hashes
+    _used: dict[str, tuple[str, Placement]] = field(default_factory=dict)  # by proxy: its acknowledged snapshot
+    _sent: dict[str, deque[tuple[str, Holder, Placement]]] = field(default_factory=dict)  # by proxy: its last few
     _held: dict[str, Holder] = field(default_factory=dict)
     _remover: Callable[[], None] | None = None
     _stopped: bool = False
@@ -384,13 +405,22 @@ class ProxyConfigs:
                 continue  # registered anew meanwhile, or gone: then this raises
             if proxy.served is None:
                 raise Timeout(f"the configuration of {proxy_id} is not complete yet")
-            self._sent.setdefault(proxy_id, deque(maxlen=8)).append((proxy.served.hash, proxy.served.holder))
-            return proxy.served
+            served = proxy.served
+            self._sent.setdefault(proxy_id, deque(maxlen=8)).append((served.hash, served.holder, served.placement))
+            return served
 
     def acknowledge(self, proxy_id: str, used_hash: str) -> None:
         """A proxy says which snapshot it uses."""
-        if holder := dict(self._sent.get(proxy_id, ())).get(used_hash):
-            self._held[proxy_id] = holder
+        for sent_hash, holder, placement in self._sent.get(proxy_id, ()):
+            if sent_hash == used_hash:
+                self._held[proxy_id], self._used[proxy_id] = holder, (used_hash, placement)
+
+    def uses_placement(self, proxy_id: str) -> bool:
+        """Whether the built-in proxy has acknowledged a snapshot that was made from the present placement."""
+        proxy, (used_hash, placement) = self._proxies.get(proxy_id), self._used.get(proxy_id, ("", {}))
+        if proxy is not None and proxy.served is not None and proxy.served.hash == used_hash:
+            placement = proxy.served.placement  # not every step changes the snapshot
+        return placement == self.placement_of(proxy_id)
 
     def held_by(self, proxy_id: str) -> Holder | None:
         """What it has acknowledged last; None where no process has got a snapshot of it."""
@@ -453,6 +483,7 @@ class ProxyConfigs:
             if service is None:
                 self._sent.pop(proxy_id, None)
                 self._held.pop(proxy_id, None)
+                self._used.pop(proxy_id, None)
             if (proxy := self._proxies.get(proxy_id)) is not None and not proxy.is_of(service):
                 self._end(proxy_id)
 

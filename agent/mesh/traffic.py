@@ -18,6 +18,7 @@ from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.cluster.servers_port import Row
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
 from rostra.agent.mesh.division import SIDECAR, is_envoys, settings_of
+from rostra.agent.mesh.placement import Step, step_of
 from rostra.agent.mesh.proxycfg import FollowedProxy, ProxyConfigs, Resolved, Served, as_given
 from rostra.agent.mesh.tiers import Located, in_tiers
 from rostra.agent.mesh.upstreams import (
@@ -70,6 +71,7 @@ class Setting(NamedTuple):
     ledger: str = ""
     records: str = ""
     node_address: str = ""
+    shares_ports: bool = False
 
 
 class View(NamedTuple):
@@ -202,16 +204,43 @@ class EnvoyProxy(FollowedProxy):
     # -- sidecars -------------------------------------------------------------------------------------------------
 
     def _of_sidecar(self, traffic: Traffic, proxy: Json, here: Options) -> Traffic:
-        upstreams = [one for one in upstreams_of(proxy) if self.setting.is_whole or is_envoys(proxy, one)]
+        placement = self._owner.placement_of(self.row.id)
+
+        def step(listener: Json) -> Step:
+            return Step.ENVOY if self.setting.is_whole else step_of(placement, proxy, listener)
+
+        def is_leaving(listener: Json) -> bool:
+            return not self.setting.is_whole and not is_envoys(proxy, listener)
+
+        # A listener that moves to the built-in proxy keeps its protocol and chain. With new ones, Envoy's open
+        # connections would be left with routes that are no longer updated, and so with outdated intentions.
+        previous: Traffic = self._resolved.traffic if self._resolved else traffic
+        chains = {one.bind or one.drained: one for one in previous.outbound}
+        if is_leaving(proxy) and step(proxy).envoy_serves and previous.has_public:
+            protocol = {"protocol": previous.own.protocol}
+            traffic = traffic._replace(own=traffic.own._replace(config=traffic.own.config | protocol))
+        upstreams, kept = [], []
+        for one in (one for one in upstreams_of(proxy) if step(one).envoy_serves):
+            bind = bind_of(one)
+            if is_leaving(one) and bind in chains and chains[bind].name.lower() == one["destination_name"].lower():
+                kept.append(chains[bind]._replace(bind=bind, drained=None))
+            else:
+                upstreams.append(one)
+        drained = {bind_of(one) for one in upstreams_of(proxy) if not step(one).envoy_listens}
         if proxy.get("mode") == "transparent":
             port = whole_in(proxy.get("transparent_proxy"), "outbound_listener_port", most=65535) or OUTBOUND_PORT
             traffic = traffic._replace(redirected=tuple(Address(host, port) for host in self.setting.loopbacks))
             plain = [one for one in upstreams if not variant_of(one)]
             upstreams = [*self._with_virtual(proxy, plain), *filter(variant_of, upstreams)]
         return traffic._replace(
-            outbound=self._outbound(upstreams, here),
+            outbound=tuple(
+                one._replace(bind=None, drained=one.bind) if one.bind and one.bind in drained else one
+                for one in (*self._outbound(upstreams, here), *kept)
+            ),
             exposed=(*self._exposed(proxy), *self._exposed_checks(proxy)),
-            has_public=self.setting.is_whole or is_envoys(proxy, proxy),
+            has_public=step(proxy).envoy_serves,
+            drains_public=step(proxy).envoy_serves and not step(proxy).envoy_listens,
+            shares_ports=self.setting.shares_ports,
         )
 
     def _exposed(self, proxy: Json) -> Iterator[Json]:
@@ -310,10 +339,10 @@ class EnvoyProxy(FollowedProxy):
 
     def _with_endpoints(self, traffic: Traffic) -> Traffic | None:
         """None while those of a target are not known."""
-        self._follow_instances({(one.name, one.bind) for one in traffic.outbound})
+        self._follow_instances({(one.name, one.bind or one.drained) for one in traffic.outbound})
         general, whole = self._own.entries.get(GLOBAL, {}), []
         for one in traffic.outbound:
-            its = self._instances[one.name, one.bind]
+            its = self._instances[one.name, one.bind or one.drained]
             if its.watched.is_stale or its.made_of != (one.chain, general):
                 its.made_of = one.chain, general
                 its.found = its.watched.gather(partial(self._endpoints, its.watched, *its.made_of))

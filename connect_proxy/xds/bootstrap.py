@@ -15,6 +15,8 @@ from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PAGE
 from rostra.wire.address import is_address
 
+#: In the node's metadata. An Envoy that an earlier release started would reject a change of its socket options.
+SHARES_PORTS = "rostra_shares_ports"
 _LABEL = r"[^.~]+"
 #: The name of a cluster, part by part. Each tag takes its part out of the counter's name.
 _OF_CLUSTER = {
@@ -47,6 +49,7 @@ class Start(NamedTuple):
     ready: str = ""
     scrape_path: str = "/metrics"
     features: tuple[str, ...] = ()  # switches of this very Envoy
+    shares_ports: bool = False
 
 
 def bootstrap(start: Start) -> Json:
@@ -65,9 +68,10 @@ def bootstrap(start: Start) -> Json:
     static = [agent, _cluster("self_admin", start.admin)]
     runtime = {"re2.max_program_size.error_level": 1 << 20} | dict.fromkeys(start.features, True)
     flush = "envoy_stats_flush_interval" in config and duration(config["envoy_stats_flush_interval"])
+    metadata = {"namespace": "default"} | some(**{SHARES_PORTS: start.shares_ports})
     return some(
         admin={"address": _address(start.admin)},
-        node={"id": start.proxy_id, "cluster": start.service or "rostra", "metadata": {"namespace": "default"}},
+        node={"id": start.proxy_id, "cluster": start.service or "rostra", "metadata": metadata},
         layered_runtime={"layers": [{"name": "base", "static_layer": runtime}]},
         static_resources=some(
             clusters=[*static, *config.get("envoy_extra_static_clusters_json", ())],

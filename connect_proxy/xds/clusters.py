@@ -7,6 +7,7 @@ from hashlib import blake2b
 
 from rostra.acl.identity import ServiceIdentity
 from rostra.connect_proxy.snapshot import Endpoint
+from rostra.connect_proxy.succession import DRAIN_S
 from rostra.connect_proxy.xds import flows, tls
 from rostra.connect_proxy.xds.shapes import BY_ADS, CLUSTERS, ENDPOINTS, Made, address, duration, extension, some, typed
 from rostra.connect_proxy.xds.traffic import Outbound, Tiers
@@ -17,6 +18,9 @@ from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.targets import Targets
 
 _UNLIMITED = 2**32 - 1
+#: A pooled connection may lead to a built-in proxy that has since handed its listener over to Envoy. It must be
+#: replaced before that proxy closes it, which would fail the request in flight.
+_POOLED_S = int(DRAIN_S * 3 / 4)
 #: So many retries may always be under way. With fewer, one instance that hangs would fail a quiet caller's requests.
 _RETRIES_MIN = 32
 #: Without an entry. With Envoy's 2, one of three instances that hangs would still get every ninth request.
@@ -63,7 +67,8 @@ def add_resolver(made: Made, outbound: Outbound, resolver: str) -> str:
         made.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets")
     settings: Json = {"connect_timeout": duration(parse_duration(node["Resolver"]["ConnectTimeout"]))}
     settings |= _breakers(outbound.config.get("limits", {})) | flows.of_target(made.own, targets[0])
-    each = settings | speaking(outbound.chain["Protocol"]) | balancing(node.get("LoadBalancer", {}), outbound.config)
+    each = settings | speaking(outbound.chain["Protocol"], _POOLED_S)
+    each |= balancing(node.get("LoadBalancer", {}), outbound.config)
     if len(targets) > 1:  # the next target is better than an instance that fails
         if "max_ejection_percent" not in outbound.config.get("passive_health_check", ()):
             each["outlier_detection"]["max_ejection_percent"] = 100
@@ -113,8 +118,8 @@ def assignment(tiers: Iterable[Iterable[Endpoint]]) -> Json:
     return {"endpoints": groups, "policy": _UNTIL_THE_LAST}
 
 
-def speaking(protocol: str) -> Json:
-    """Settings of a cluster."""
+def speaking(protocol: str, lifetime_s: int = 0) -> Json:
+    """Settings of a cluster. A connection older than `lifetime_s` gets no new requests."""
     if protocol == "tcp":
         return {}
     version: Json = {"http_protocol_options": {"enable_trailers": True}}
@@ -122,6 +127,7 @@ def speaking(protocol: str) -> Json:
         version = {"http2_protocol_options": {"allow_connect": True}}
     message = "upstreams.http.v3.HttpProtocolOptions"
     options = typed(message, explicit_http_config=version)
+    options |= some(common_http_protocol_options=lifetime_s and {"max_connection_duration": f"{lifetime_s}s"})
     return {"typed_extension_protocol_options": {f"envoy.extensions.{message}": options}}
 
 

@@ -155,7 +155,7 @@ def main(directory: str, memory_bytes: str, start_fd: str, *rest: str) -> None:
 
     file = Path(f"/dev/fd/{start_fd}")
     try:
-        start = Start(*json.loads(file.read_text()))._replace(features=features_of(find_envoy()))
+        start = Start(*json.loads(file.read_text()))._replace(features=features_of(find_envoy()), shares_ports=True)
         file.write_text(json.dumps(bootstrap(start)))
         become_envoy(Path(directory), int(memory_bytes), ["-c", str(file), *rest[:-2]], int(rest[-1]))
     except (OSError, ValueError) as error:

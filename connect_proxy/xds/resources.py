@@ -26,7 +26,7 @@ class Compiler:
     def compile(self, snapshot: ProxySnapshot, traffic: Traffic, *, is_behind: bool = False) -> Made:
         s, mesh = snapshot, traffic.own.entries.get(("mesh", "mesh"), {})
         own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope, is_behind)
-        own = own._replace(ledger=traffic.ledger)
+        own = own._replace(ledger=traffic.ledger, shares_ports=traffic.shares_ports)
         if is_observed := any(traffic.telemetry):
             own = own._replace(telemetry=traffic.telemetry, records=traffic.records, proxy_id=s.proxy_id)
         whole, before, self._parts = Made(own, problems=list(traffic.problems)), self._parts, {}
@@ -76,7 +76,11 @@ def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
     elif s.public is not None:
         # Where two upstreams share a cluster, the later one's settings count.
         for one in sorted(upstreams, key=lambda one: len(one.config)):
-            yield f"the upstream {one.name} at {one.bind or one.virtual}", sidecar.add_upstream, (one, own.config)
+            yield (
+                f"the upstream {one.name} at {one.bind or one.drained or one.virtual}",
+                sidecar.add_upstream,
+                (one, own.config),
+            )
         for at in traffic.redirected:
             dialled = tuple(one._replace(endpoints={}) for one in upstreams if one.virtual)
             yield f"the listener {at}", sidecar.add_redirected, (at, dialled, own.config)
@@ -85,7 +89,7 @@ def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
             yield f"the exposed port {port}", sidecar.add_exposed, (paths, Address(s.public.host, port), s.local)
         if traffic.has_public:
             yield (
-                "the public listener",
-                sidecar.add_public,
+                "the public listener" + " (draining)" * traffic.drains_public,
+                sidecar.add_drained_public if traffic.drains_public else sidecar.add_public,
                 (own, s.public, s.local, s.roots, bool(traffic.redirected), s.ports),
             )

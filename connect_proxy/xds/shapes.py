@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -59,6 +60,8 @@ class Own(NamedTuple):
     #: The FIFO for spans and access logs, where there are any, and what they say of whose they are.
     records: str = ""
     proxy_id: str = ""
+    #: Whether the listeners that can move to the built-in proxy allow it to listen on their ports.
+    shares_ports: bool = False
 
     def stat(self, name: str) -> str:
         """The name of some counters. bootstrap.py makes a tag of the source."""
@@ -83,10 +86,19 @@ class Made:
         return name
 
     def listener(self, name: str, at: Address, chains: list[Json], **more: Any) -> None:
-        # With SO_REUSEPORT, two proxies that were given one port would share it unnoticed.
+        # Without this, each worker has a socket of its own and any two Envoys can share a port unnoticed.
         where = {"pipe": {"path": at.path, "mode": at.mode}} if at.path else address(at.host, at.port)
         body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
         self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
+
+    def movable(self, at: Address) -> Json:
+        """For `listener`, if it can be handed over (`agent/mesh/handover.py`). Envoy cannot add this option later.
+
+        A socket that comes from a hot restart is already bound, so the option is set in both states.
+        """
+        option = {"level": socket.SOL_SOCKET, "name": socket.SO_REUSEPORT, "int_value": 1}
+        options = [option | {"state": state} for state in ("STATE_PREBIND", "STATE_BOUND")]
+        return some(socket_options=self.own.shares_ports and not at.path and options)
 
 
 def some(**fields: Any) -> Json:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, PORT_SUFFIX, Address, Endpoint, NamedPort
 from rostra.connect_proxy.xds import clusters, flows, inbound, rbac, routes, shapes
@@ -52,11 +53,17 @@ def add_public(
             made.problems.append(
                 "MutualTLSMode permissive counts only in the mode transparent, for a service with a port"
             )
-    more = _balance(config, "inbound") | flows.of_handshakes(made.own, own.service)
+    more = _balance(config, "inbound") | flows.of_handshakes(made.own, own.service) | made.movable(at)
     inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if ports else ())]
     if ports and is_redirected and local.port not in (0, at.port):  # in plain text the application may speak first
         inspectors[-1] = inspectors[-1] | {"filter_disabled": _port_is(local.port)}
     return made.listener("public_listener", at, chains, listener_filters=inspectors, **more)
+
+
+def add_drained_public(made: Made, *given: Any) -> None:
+    """As `add_public`, without the listener. Its open connections go on getting changes of intentions."""
+    add_public(made, *given)
+    made.resources = {key: body for key, body in made.resources.items() if key[0] != LISTENERS}
 
 
 def _port_is(port: int) -> Json:
@@ -90,7 +97,9 @@ def add_upstream(made: Made, outbound: Outbound, config: Json) -> None:
     if hatches := outbound.config.get("envoy_listener_json"):
         made.add(LISTENERS, hatches[0].get("name", name), hatches[0])
     elif outbound.bind is not None:
-        made.listener(name, outbound.bind, chains, **_balance(outbound.config, "outbound"))
+        made.listener(
+            name, outbound.bind, chains, **_balance(outbound.config, "outbound"), **made.movable(outbound.bind)
+        )
 
 
 def add_redirected(made: Made, at: Address, upstreams: tuple[Outbound, ...], config: Json) -> None:

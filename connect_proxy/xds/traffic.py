@@ -32,6 +32,8 @@ class Outbound(NamedTuple):
     bind: Address | None = None
     virtual: str = ""
     variant: str = ""
+    #: In place of `bind`, once the built-in proxy listens there. Open connections still need the routes.
+    drained: Address | None = None
 
     @property
     def name(self) -> str:
@@ -84,3 +86,5 @@ class Traffic(NamedTuple):
     records: str = ""
     telemetry: Policy = Policy()
     problems: tuple[str, ...] = ()
+    drains_public: bool = False  # the built-in proxy has taken that listener, and open connections need its routes
+    shares_ports: bool = False  # see `Own`
