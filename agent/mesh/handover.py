@@ -62,7 +62,7 @@ class Handover:
 
     @property
     def needs_builtin(self) -> bool:
-        return any(step is not Step.ENVOY for step in self.placement.values())
+        return any(step not in (Step.ENVOY, Step.RECONNECTING) for step in self.placement.values())
 
     @property
     def needs_envoy(self) -> bool:
@@ -95,7 +95,7 @@ class Handover:
                     if key in self._wanted and (after := await self._next(key, step, look)) is not step:
                         moves[key] = step, after
                 self._move({key: after for key, (step, after) in moves.items() if self.placement.get(key) is step})
-                draining = (Step.BUILTIN_DRAINS, Step.ENVOY_DRAINS)
+                draining = (Step.BUILTIN_DRAINS, Step.RECONNECTING, Step.ENVOY_DRAINS)
                 is_slow = all(step.is_settled or step in draining for step in self.placement.values())
                 await asyncio.sleep(LOOK_WHILE_DRAINING_S if is_slow and not moves else LOOK_S)
         finally:
@@ -131,7 +131,9 @@ class Handover:
             case Step.BUILTIN_DRAINS if look.builtin_is_current() or is_late:
                 stays = any(one.builtin_listens for one in self.placement.values())  # then it drains by itself
                 if stays or not to_envoy or waited_s > DRAIN_S or await look.builtin_is_idle():
-                    return Step.ENVOY
+                    return Step.ENVOY if key == PUBLIC else Step.RECONNECTING
+            case Step.RECONNECTING if is_late or not to_envoy:
+                return Step.ENVOY
             case Step.ENVOY if not to_envoy:
                 return Step.BUILTIN_JOINS
             case Step.BUILTIN_JOINS if self._has_settled(key, look):

@@ -3,7 +3,7 @@
 The built-in proxy's snapshot and Envoy's resources are both made from this, so they agree at every moment.
 `handover.py` moves listeners from step to step.
 
-    to Envoy:                BUILTIN → OFFERED → ENVOY_JOINS → RELEASED → BUILTIN_DRAINS → ENVOY
+    to Envoy:                BUILTIN → OFFERED → ENVOY_JOINS → RELEASED → BUILTIN_DRAINS → (RECONNECTING →) ENVOY
     to the built-in proxy:   ENVOY → BUILTIN_JOINS → ENVOY_DRAINS → BUILTIN
     back while Envoy drains: ENVOY_DRAINS → REOFFERED → ENVOY_JOINS
 """
@@ -27,6 +27,7 @@ class Step(Enum):
     ENVOY_JOINS = "Envoy is starting to listen"
     RELEASED = "new connections go to Envoy"
     BUILTIN_DRAINS = "the built-in proxy finishes its connections"
+    RECONNECTING = "Envoy has it, and reconnects often in case the upstream's instances are still being handed over"
     ENVOY = "Envoy has it"
     BUILTIN_JOINS = "the built-in proxy is starting to listen"
     ENVOY_DRAINS = "Envoy finishes its connections"
@@ -38,7 +39,7 @@ class Step(Enum):
 
     @property
     def builtin_listens(self) -> bool:
-        return self not in (Step.BUILTIN_DRAINS, Step.ENVOY)
+        return self not in (Step.BUILTIN_DRAINS, Step.RECONNECTING, Step.ENVOY)
 
     @property
     def envoy_serves(self) -> bool:
@@ -48,6 +49,10 @@ class Step(Enum):
     @property
     def envoy_listens(self) -> bool:
         return self.envoy_serves and self not in (Step.ENVOY_DRAINS, Step.REOFFERED)
+
+    @property
+    def is_new_to_envoy(self) -> bool:
+        return self in (Step.ENVOY_JOINS, Step.RELEASED, Step.BUILTIN_DRAINS, Step.RECONNECTING)
 
     @property
     def order(self) -> str:

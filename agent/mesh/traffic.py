@@ -226,6 +226,7 @@ class EnvoyProxy(FollowedProxy):
                 kept.append(chains[bind]._replace(bind=bind, drained=None))
             else:
                 upstreams.append(one)
+        new = {bind_of(one) for one in upstreams_of(proxy) if step(one).is_new_to_envoy}
         drained = {bind_of(one) for one in upstreams_of(proxy) if not step(one).envoy_listens}
         if proxy.get("mode") == "transparent":
             port = whole_in(proxy.get("transparent_proxy"), "outbound_listener_port", most=65535) or OUTBOUND_PORT
@@ -234,7 +235,7 @@ class EnvoyProxy(FollowedProxy):
             upstreams = [*self._with_virtual(proxy, plain), *filter(variant_of, upstreams)]
         return traffic._replace(
             outbound=tuple(
-                one._replace(bind=None, drained=one.bind) if one.bind and one.bind in drained else one
+                one._replace(bind=None, drained=one.bind) if one.bind and one.bind in drained else one._replace(is_new=one.bind in new)
                 for one in (*self._outbound(upstreams, here), *kept)
             ),
             exposed=(*self._exposed(proxy), *self._exposed_checks(proxy)),

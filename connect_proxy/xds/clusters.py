@@ -19,8 +19,9 @@ from rostra.wire.targets import Targets
 
 _UNLIMITED = 2**32 - 1
 #: A pooled connection may lead to a built-in proxy that has since handed its listener over to Envoy. It must be
-#: replaced before that proxy closes it, which would fail the request in flight.
-_POOLED_S = int(DRAIN_S * 3 / 4)
+#: replaced before that proxy closes it, which would fail the request in flight. Right after a change of protocol it is
+#: replaced sooner, because its requests bypass the destination's Envoy.
+_POOLED_S, _POOLED_AT_FIRST_S = int(DRAIN_S * 3 / 4), 1
 #: So many retries may always be under way. With fewer, one instance that hangs would fail a quiet caller's requests.
 _RETRIES_MIN = 32
 #: Without an entry. With Envoy's 2, one of three instances that hangs would still get every ninth request.
@@ -67,7 +68,7 @@ def add_resolver(made: Made, outbound: Outbound, resolver: str) -> str:
         made.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets")
     settings: Json = {"connect_timeout": duration(parse_duration(node["Resolver"]["ConnectTimeout"]))}
     settings |= _breakers(outbound.config.get("limits", {})) | flows.of_target(made.own, targets[0])
-    each = settings | speaking(outbound.chain["Protocol"], _POOLED_S)
+    each = settings | speaking(outbound.chain["Protocol"], _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S)
     each |= balancing(node.get("LoadBalancer", {}), outbound.config)
     if len(targets) > 1:  # the next target is better than an instance that fails
         if "max_ejection_percent" not in outbound.config.get("passive_health_check", ()):

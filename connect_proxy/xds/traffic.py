@@ -34,6 +34,8 @@ class Outbound(NamedTuple):
     variant: str = ""
     #: In place of `bind`, once the built-in proxy listens there. Open connections still need the routes.
     drained: Address | None = None
+    #: Envoy has just taken this listener over, so the upstream's instances may be changing proxies as well.
+    is_new: bool = False
 
     @property
     def name(self) -> str:

@@ -103,9 +103,12 @@ def test_switching_to_http_and_back_under_load_fails_no_request_and_admits_no_de
     site: Site, waits_for_drains: bool
 ) -> None:
     def stay_with(engine: str) -> None:
+        def is_served() -> bool:
+            return ("x-forwarded-client-cert" in ask(site.web).json()["headers"]) == (engine == "envoy")
+
+        eventually(f"{engine} serves api", is_served, 20)
         served = site.app.seen["/"]
         eventually("more requests are served", lambda: site.app.seen["/"] > served + RATE, 20)
-        assert ("x-forwarded-client-cert" in ask(site.web).json()["headers"]) == (engine == "envoy")
         if waits_for_drains:
             site.settled(engine)
 
