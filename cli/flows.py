@@ -53,20 +53,20 @@ _COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
 #: What each command does, by what it sums up, and its figures.
 _TABLES = {
     "stat": (
-        "Shows success, rate and latency of each service",
+        "Shows the success rate, request rate and latency of each service",
         "destination",
         "PROTOCOL SUCCESS RPS P50 P95 P99 DENIED",
     ),
     "top": ("Shows the most frequent calls", "source,destination,method,route", "REQUESTS SUCCESS P50 P99 LAST"),
     "edges": (
-        "Shows who calls whom, and who is denied",
+        "Shows which services call each other, and which calls are denied",
         "source,destination",
         "SECURED SUCCESS RPS P99 DENIED DENIED_BY",
     ),
     "routes": (
-        "Shows each class of paths, with and without retries",
+        "Shows the traffic of each route, with and without retries",
         "destination,method,route",
-        "EFFECTIVE_SUCCESS EFFECTIVE_RPS ACTUAL_SUCCESS ACTUAL_RPS P50 P95 P99",
+        "EFFECTIVE_SUCCESS EFFECTIVE_RPS ACTUAL_SUCCESS ACTUAL_RPS P50 P95 P99 DENIED",
     ),
 }
 
@@ -112,7 +112,7 @@ def _tap(call: Call) -> None:
             said.add(gap)
             note(f"Warning: {gap}")
         if not call["follow"]:
-            return note(f"no traffic in the last {call['since']}; -follow waits for some") if not rows else None
+            return note(f"no traffic in the last {call['since']}; use -follow to wait for some") if not rows else None
         seen = set(rows)
         flush()
         time.sleep(_EVERY_S / 2)
@@ -128,9 +128,10 @@ def _ask(call: Call, **query: str) -> Json:
 
 def _gaps(answer: Json, *, with_clocks: bool = True) -> Iterator[str]:
     if answer["Silent"]:
-        yield f"the flows of {', '.join(answer['Silent'])} are missing: down, older, or with proxy.ledger_mb = 0"
+        why = "the agent is down, is too old, or has proxy.ledger_mb = 0"
+        yield f"the flows of {', '.join(answer['Silent'])} are missing: {why}"
     if answer["Truncated"]:
-        yield "some flows are missing: there are too many for one answer, or a host has lost them; ask for less"
+        yield "some flows are missing: a host has lost them, or there are too many; narrow the query"
     if answer["FilteredByACLs"]:
         yield "flows may be missing: the token may not read all services, intentions and nodes"
     for node, skew_s in answer["Skew"].items() if with_clocks else ():
@@ -160,14 +161,14 @@ def _explained(row: Json, by: str, answer: Json) -> Iterator[str]:
     calls, n = "requests" if is_http else "connections", row["Requests"]
     yield " ".join(f"{word}={value}" for word, value in zip(by.split(","), row.values()))
     yield f"  counted  {n} {calls} by proxies of the {end}, from {row['First'][:19]}Z to {row['Last'][:19]}Z"
-    yield f"  rate     {_rate(row['Rate'])} a second, in {answer['Seconds']} s of {answer['Hosts']} hosts"
-    failures = "had a 5xx, had no answer" if is_http else "reached no application"
-    yield f"  success  {_percent(row['Success'])}: {row['Failed']} {failures} or were denied"
-    yield f"  actual   {_percent(row['ActualSuccess'])} of {row['Tries']} tries, with {row['Tries'] - n} retries"
-    until = "to the answer's last byte" if is_http else "until bytes can flow"
+    yield f"  rate     {_rate(row['Rate'])} per second, over {answer['Seconds']} s and {answer['Hosts']} host(s)"
+    failures = "got a 5xx or no response" if is_http else "reached no application"
+    yield f"  success  {_percent(row['Success'])}: {row['Failed']} of {n - row['Denied']} allowed {calls} {failures}"
+    yield f"  actual   {_percent(row['ActualSuccess'])} of the allowed tries; {row['Tries'] - n} retries in all"
+    until = "until the end of the response" if is_http else "until bytes can flow"
     yield f"  latency  p50 {_ms(row['P50Ms'])}, p99 {_ms(row['P99Ms'])} {until}, from buckets that double in width"
     if row["DeniedBy"]:
-        yield f"  denied   {row['Denied']} tries by {', '.join(row['DeniedBy'])}; see `rostra intention explain`"
+        yield f"  denied   {row['Denied']} {calls} by {', '.join(row['DeniedBy'])}; see `rostra intention explain`"
 
 
 # -- intentions -------------------------------------------------------------------------------------------------------
@@ -185,7 +186,7 @@ def _simulate(call: Call) -> int:
             say(_table([*map(str.upper, replay.Change._fields), "REQUESTS", "LAST"], changes))
         say(f"Of {answer['Flows']} flows in the last {call['since']}, {len(changes) or 'none'} would change")
     if any(one["Becomes"] == replay.UNSURE for one in changes):
-        note("unknown: it depends on a header, a token or a part of the path that the ledger does not keep")
+        note("unknown: it depends on a header, a token or a part of the path that the flow log does not record")
     for gap in (gaps := list(_gaps(answer, with_clocks=False))):
         note(f"Warning: {gap}")
     return 2 if any(one["Was"] == "allowed" for one in changes) else 3 if gaps else 0
@@ -199,7 +200,9 @@ def _suggest(call: Call) -> None:
         {f"{row['Destination']} had too many flows to name all callers" for row in rows if row["Source"] == OTHERS}
     )
     if gaps and not call["force"]:
-        raise Failed(joined([*gaps, "A suggestion could deny callers that are needed; -force makes one anyway"]))
+        raise Failed(
+            joined([*gaps, "The suggestion could deny callers that you need. Use -force to generate it anyway."])
+        )
     present, _ = read_cluster(call.client, (INTENTIONS, "service-defaults", GLOBAL[0]))
     intentions = {name: entry for (kind, name), entry in present.items() if kind == INTENTIONS}
     found = list(replay.suggest(rows, Policy(present, default_allows(call.client)), intentions))
@@ -237,60 +240,73 @@ def _give(entry: Json, directory: str) -> None:
 
 
 def _since(usual: str) -> Flag:
-    return Flag("since", f"How far back, up to 14d. Default: {usual}.", default=usual)
+    return Flag("since", f"How far back to look, up to 14d. Default: {usual}.", default=usual)
 
 
 _WHICH = (
-    Flag("src", "Only calls of this service."),
-    Flag("dst", "Only calls to this service."),
-    Flag("denied", "Only what intentions have denied.", "switch"),
-    Flag("local", "Only what this host has counted; that needs no server.", "switch"),
-    Flag("follow", "Go on until Ctrl-C.", "switch"),
+    Flag("src", "Show only calls from this service."),
+    Flag("dst", "Show only calls to this service."),
+    Flag("denied", "Show only calls that intentions denied.", "switch"),
+    Flag("local", "Show only what this host has counted. Works without servers.", "switch"),
+    Flag("follow", "Keep updating until interrupted.", "switch"),
     FORMAT,
 )
 _OF_TABLES = (
     _since("5m"),
-    Flag("by", "A row for each of these, with commas: source, destination, subset, node, class, rule, time …"),
-    Flag("explain", "Say how each number came about.", "switch"),
+    Flag("by", "Comma-separated fields to group by: source, destination, subset, node, class, rule, time …"),
+    Flag("explain", "Explain how each number was computed.", "switch"),
     *_WHICH,
 )
-_WIDE = Flag("wide", "With the identities of both ends.", "switch")
-_EITHER = "SERVICE is at either end. For TCP, a request is a connection."
+_WIDE = Flag("wide", "Also show the SPIFFE identities of both ends.", "switch")
+_EXAMPLES = {"stat": "-since 1h", "top": "api", "edges": "-denied", "routes": "api", "tap": "-dst api -follow"}
+_EITHER = """SERVICE matches the source or the destination. For TCP, each connection counts as a request.
+Denied requests are counted apart from errors, and do not lower the success rate."""
 
 OF_MESH = {
-    name: Command(f"mesh {name} [SERVICE] [options]", summary, run, flags, "agent", _EITHER, 1, mixes=True)
+    name: Command(
+        f"mesh {name} [SERVICE] [options]",
+        summary,
+        run,
+        flags,
+        "agent",
+        _EITHER,
+        1,
+        example=f"rostra mesh {name} {_EXAMPLES[name]}",
+    )
     for name, summary, run, flags in (
         *((n, about[0], partial(_show, n), _OF_TABLES + (_WIDE,) * (n == "edges")) for n, about in _TABLES.items()),
-        ("tap", "Shows the last calls, as both ends saw them", partial(_tap), (_since("10s"), *_WHICH)),
+        ("tap", "Shows recent calls, as each end saw them", partial(_tap), (_since("10s"), *_WHICH)),
     )
 }
 OF_INTENTION = {
     "simulate": Command(
         "intention simulate -f FILE|DIR [options]",
-        "Show which real flows other entries would decide otherwise",
+        "Shows which recorded flows a change of intentions would allow or deny",
         _simulate,
         (
-            Flag("f", "A file with an entry, or a directory. Repeatable.", "texts"),
-            Flag("delete", "A destination whose intentions would go. Repeatable.", "texts"),
+            Flag("f", "File with a configuration entry, or a directory of them. Repeatable.", "texts"),
+            Flag("delete", "Simulate deleting the intentions of this destination. Repeatable.", "texts"),
             _since("14d"),
             FORMAT,
         ),
         "agent",
-        "Exit status: 0 no flow would be denied, 2 some would or might, 3 none of those known, but some are missing.",
-        mixes=True,
+        "Exit status: 0 if no flow would be denied, 2 if some would or might be,\n"
+        "3 if no known flow would be denied but some flows are missing.",
+        example="rostra intention simulate -f intentions/ -since 7d",
     ),
     "suggest": Command(
         "intention suggest [options]",
-        "Make the narrowest intentions that allow the real flows",
+        "Generates the narrowest intentions that allow the recorded flows",
         _suggest,
         (
-            Flag("service", "Only for this destination."),
-            Flag("out", "A directory that gets a file for each destination. Default: one is printed."),
-            Flag("force", "Although some flows are missing.", "switch"),
+            Flag("service", "Generate intentions only for this destination."),
+            Flag("out", "Directory for one file per destination. Default: print a single entry."),
+            Flag("force", "Generate intentions even if some flows are missing.", "switch"),
             _since("14d"),
         ),
         "agent",
-        "It writes nothing to the cluster: read the files, then `rostra config apply` them.",
+        "Writes nothing to the cluster. Review the files, then apply them with `rostra config apply`.",
         0,
+        example="rostra intention suggest -out learned/",
     ),
 }

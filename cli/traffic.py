@@ -7,6 +7,7 @@ to which a rollback returns.
 from __future__ import annotations
 
 import json
+import math
 import re
 import time
 from datetime import UTC, datetime, timedelta
@@ -17,7 +18,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag, did_you_mean
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.mesh import healthy
 from rostra.cli.output import columns, note, progress, say
-from rostra.mesh.rollout import Bounds, Window, is_leg, shifted
+from rostra.mesh.rollout import Bounds, Callers, Window, is_leg, shifted
 from rostra.wire.errors import BadRequest
 
 Json = dict[str, Any]
@@ -26,6 +27,9 @@ _BEFORE = "rostra-before"
 _LOOK_S = 0.5
 #: Windows in a row with too few requests, after which nothing is decided.
 _QUIET_MAX = 3
+_NO_COUNTS: Json = {"Counts": []}
+_HEADINGS = {key: key.upper() for key in ("Subset", "Weight", "Requests", "Failures")}
+_HEADINGS |= {"P50Ms": "P50_MS", "P99Ms": "P99_MS", "Denied": "DENIED"}
 
 
 class _Splitter:
@@ -48,7 +52,7 @@ class _Splitter:
         done = self._client.put(path("config"), wanted, {"cas": str(self.entry.get("ModifyIndex", 0))})
         self.entry = self._client.find(self._path) or {"Splits": []}
         if done.text != "true" or self.weights(self.splits) != self.weights(splits):
-            raise Failed(f"somebody else has changed the splitter of {self.service}; it stays as they left it")
+            raise Failed(f"the splitter of {self.service} was changed by someone else; it was left as it is")
         say(f"{self.service}: " + ", ".join(f"{w:g}% {leg}" for leg, w in self.weights(splits).items()))
 
     def roll_back(self) -> None:
@@ -68,19 +72,20 @@ class _Splitter:
 
 def _shift(call: Call) -> int:
     if len(call.args) != 3:
-        raise UsageError("name a service, a subset and a share, such as: web v2 10%")
-    service, subset, goal = call.args[0], call.args[1], _percent(call.args[2], "the share")
+        raise UsageError("expected a service, a subset and a percentage, such as: web v2 10%")
+    service, subset, goal = call.args[0], call.args[1], _percent(call.args[2], "the percentage")
     step = _percent(call["step"], "-step") if call["auto"] else 100
     bounds = Bounds(_percent(call["max-error"], "-max-error"), 1000 * call["max-latency"], call["min-requests"])
     if not step or call["every"] < 1:
         raise UsageError("-step must be above 0, and -every at least 1s")
     if not call["auto"] and (given := [flag.name for flag in _SHIFT[2:] if flag.name in call.given]):
-        raise UsageError(f"-{given[0]} counts only with -auto")
+        raise UsageError(f"-{given[0]} requires -auto")
     splitter = _Splitter(call.client, service)
     base, before = _beginning(call, splitter, subset, goal)
     now = sum(one["Weight"] for one in before if is_leg(one, service, subset))
-    is_first = True
+    number, steps = 0, max(1, math.ceil(round((goal - now) / step, 6)))
     while True:
+        number += 1
         now = min(goal, round(now + step, 2))
         try:
             splits = shifted(base, service, subset, now)
@@ -90,17 +95,20 @@ def _shift(call: Call) -> int:
             splitter.write(splits, before)
         else:  # to repeat a command must not cost the way back
             say(f"{service}: {subset} has {now:g}% already")
-        if call["auto"] and now and (status := _watch(call, splitter, subset, bounds, is_first=is_first)):
+        label = f"step {number} of {steps}"
+        if call["auto"] and now and (status := _watch(call, splitter, subset, bounds, label, is_first=number == 1)):
             return status
         if now == goal:
             return 0
-        is_first = False
 
 
 def _beginning(call: Call, splitter: _Splitter, subset: str, goal: float) -> tuple[list[Json], list[Json]]:
     """The splits whose proportions count, and those to which a rollback returns."""
     service, source = splitter.service, call["from"]
     resolver = call.client.find(path("config", "service-resolver", service)) or {}
+    if not resolver:
+        _require_service(call.client, service)
+        raise Failed(f"{service} has no subsets: define them in a service-resolver entry")
     subsets = resolver.get("Subsets", {})
     for name in filter(None, (subset, source)):
         if name not in subsets:
@@ -112,83 +120,108 @@ def _beginning(call: Call, splitter: _Splitter, subset: str, goal: float) -> tup
     others = [name for name in subsets if name != subset]
     source = source or resolver.get("DefaultSubset") or (others[0] if len(others) == 1 else "")
     if source in ("", subset):
-        raise Failed(f"which subset of {service} gets the rest? Name it with -from")
+        raise Failed(f"cannot tell which subset of {service} gets the remaining traffic: name it with -from")
     first = [{"ServiceSubset": source, "Weight": 100}]
     return first, first
 
 
-def _watch(call: Call, splitter: _Splitter, subset: str, bounds: Bounds, *, is_first: bool) -> int:
-    """0 where the subset has stood a window. A window with too few requests goes on."""
-    window, last = Window(), _counts(call.client, splitter.service) or []
-    stale = last if is_first else []  # what the subset did between those reports and this shift is not its record
-    for _ in range(_QUIET_MAX):
+def _watch(call: Call, splitter: _Splitter, subset: str, bounds: Bounds, step: str, *, is_first: bool) -> int:
+    """0 if the subset has passed a window. A window with too few requests is extended."""
+    window, callers, last = Window(), Callers(subset), _counts(call.client, splitter.service) or _NO_COUNTS
+    # What the subset did between those reports and this shift does not count.
+    stale = last["Counts"] if is_first else []
+    for extension in range(_QUIET_MAX):
         ends, is_over = time.monotonic() + call["every"], False
         while not is_over:
+            left = f"{max(0, ends - time.monotonic()):.0f}s left"
+            waits = f", extended until {bounds.requests_min} requests" * bool(extension)
+            progress(f"{subset}, {step}, {left}{waits}: {window}")
             time.sleep(_LOOK_S)
             if counts := _counts(call.client, splitter.service):
-                window, last = window.plus([row for row in last if row not in stale], counts, subset), counts
+                before = last | {"Counts": [row for row in last["Counts"] if row not in stale]}
+                callers.add(before, counts)
+                window, last = window.plus(before["Counts"], counts["Counts"], subset), counts
             is_over = time.monotonic() >= ends
-            progress(f"{subset}: {window}")
             if why := bounds.broken_by(window, is_over=is_over):
-                say(f"{subset} is rolled back: {why}")
+                say(f"{subset} is rolled back: {why}", *(f"  {line}" for line in callers.lines()))
                 splitter.roll_back()
                 return 2
         if counts and window.requests >= bounds.requests_min:
-            say(f"{subset} is good: {window}")
+            say(f"{subset} passed {step}: {window}", *(f"  {line}" for line in callers.lines()))
             return 0
     note(
-        f"stopped: {window.requests} requests to {subset} were counted, and it takes {bounds.requests_min} to judge it"
+        f"Stopped at {step}: {subset} got {window.requests} requests, and -min-requests is {bounds.requests_min}.",
+        *(f"  {line}" for line in callers.lines()),
+        f"The weights stay as they are. To undo them, run: rostra traffic rollback {splitter.service}",
     )
     return 3
 
 
-def _counts(client: Client, service: str) -> list[Json] | None:
-    """None during an election, or a restart of the agent."""
+def _counts(client: Client, service: str) -> Json | None:
+    """None while nothing has been reported, during an election, or while the agent restarts."""
     try:
-        return list(client.get(path("connect", "traffic", service))["Counts"])
+        found: Json = client.get(path("connect", "traffic", service))
     except Failed as error:
         if isinstance(error, ApiError) and error.code < 500:
             raise
         return None
+    return found if found["Counts"] else None
 
 
 def _status(call: Call) -> None:
     splitter = _Splitter(call.client, service := _service(call))
-    before = _counts(call.client, service) or []
+    if not splitter.splits:
+        _require_service(call.client, service)
+    before = _counts(call.client, service)
     if splitter.splits and not before:  # agents report once a second, from the first shift on
         time.sleep(2)
-        before = _counts(call.client, service) or []
-    time.sleep(call["for"] if before else 0)
-    after, legs = _counts(call.client, service) or [], []
+        before = _counts(call.client, service)
+    if before:
+        progress(f"Measuring for {call['for']:g}s")
+        time.sleep(call["for"])
+    before, after, legs = before or _NO_COUNTS, _counts(call.client, service) or _NO_COUNTS, list[Json]()
     for leg, weight in splitter.weights(splitter.splits).items():
-        window = Window().plus(before, after, leg)
+        window, callers = Window().plus(before["Counts"], after["Counts"], leg), Callers(leg)
+        callers.add(before, after)
         times = {f"P{p}Ms": round(window.latency_ms(p / 100), 1) for p in (50, 99)}
-        legs.append({"Subset": leg, "Weight": weight, "Requests": window.requests, "Failures": window.failures} | times)
+        counts = {"Requests": window.requests, "Failures": window.failures}
+        legs.append({"Subset": leg, "Weight": weight} | counts | times | {"Denied": callers.denied.total()})
     until = (call.client.find(path("config", "fault-injection", service)) or {}).get("Until")
     until = until if until and datetime.fromisoformat(until) > datetime.now(UTC) else None
-    if not call.said_as_json({"Legs": legs, "FaultsUntil": until}):
-        rows = [[*map(str, leg.values())] for leg in legs]
-        say(columns([list(legs[0]), *rows]) if legs else f"{service} has no splitter")
-        if legs:
-            say(f"In {call['for']:g}s, as the callers of {len({row['Node'] for row in after})} hosts have counted")
-        if until:
-            say(f"Faults are injected until {until}")
+    if call.said_as_json({"Legs": legs, "FaultsUntil": until}):
+        return
+    if legs:
+        say(columns([list(_HEADINGS.values()), *([str(leg[key]) for key in _HEADINGS] for leg in legs)]))
+        hosts = len({row["Node"] for row in after["Counts"]})
+        measured = f"Last {call['for']:g} s, measured by callers on {hosts} host{'s' * (hosts != 1)}"
+        say(measured if hosts else f"No caller has reported requests to {service}")
+    else:
+        say(f"{service} has no splitter")
+    if until:
+        say(f"Faults are injected until {until}")
 
 
 def _rollback(call: Call) -> None:
-    _Splitter(call.client, _service(call)).roll_back()
+    splitter = _Splitter(call.client, service := _service(call))
+    if not splitter.splits:
+        _require_service(call.client, service)
+    splitter.roll_back()
 
 
 def _fault(call: Call) -> None:
     client, service = call.client, _service(call)
+    entry_path = path("config", "fault-injection", service)
     if call["stop"]:
-        client.put(path("config", "fault-injection", service), method="DELETE")
+        if client.find(entry_path) is None:
+            _require_service(client, service)
+        client.put(entry_path, method="DELETE")
         return say(f"No faults are injected into {service}")
     if not (call["delay"] or call["abort"]) or not 1 <= call["for"] <= 7 * 86400:
-        raise UsageError("give -delay, -abort or both, and with -for how long it lasts: from 1s to 168h")
+        raise UsageError("give -delay, -abort or both, and a duration from 1s to 168h with -for")
+    _require_service(client, service)
     if client.get(path("discovery-chain", service))["Chain"]["Protocol"] == "tcp":
         raise Failed(
-            f'{service} speaks tcp, and faults are for requests: set Protocol = "http" in its service-defaults'
+            f'{service} uses tcp, and fault injection needs HTTP: set Protocol = "http" in its service-defaults'
         )
     if not healthy(call, {"Service": service, "Subset": {}}):
         raise Failed(f"{service} has no healthy instance in the mesh, and only its own proxies inject faults")
@@ -198,13 +231,23 @@ def _fault(call: Call) -> None:
     entry = {"Kind": "fault-injection", "Name": service, "Faults": [fault], "Until": f"{until:%Y-%m-%dT%H:%M:%SZ}"}
     client.put(path("config"), entry)
     return say(
-        f"{percent:g}% of those requests to {service} meet the fault until {entry['Until']}; -stop ends it sooner"
+        f"Injecting the fault into {percent:g}% of the matching requests to {service} until {entry['Until']}."
+        " Use -stop to end it sooner."
     )
+
+
+def _require_service(client: Client, service: str) -> None:
+    """Raises Failed unless the catalog has it, or a resolver or router defines it as a virtual service."""
+    names = client.get(path("catalog", "services"))
+    if service.lower() not in map(str.lower, names) and not any(
+        client.find(path("config", kind, service)) for kind in ("service-resolver", "service-router")
+    ):
+        raise Failed(f"no such service: {service}{did_you_mean(service, names)}")
 
 
 def _service(call: Call) -> str:
     if not call.args or not call.args[0]:
-        raise UsageError("name a service")
+        raise UsageError("expected the name of a service")
     return call.args[0]
 
 
@@ -216,36 +259,56 @@ def _percent(text: str, what: str) -> float:
 
 
 _SHIFT = (
-    Flag("from", "The subset that gets all the rest. Default: the other legs, or the DefaultSubset."),
-    Flag("auto", "Go there in steps, and back where the subset fares badly.", "switch"),
-    Flag("step", "Percent of each step. Default: 10.", default="10"),
-    Flag("every", "How long each step is watched. Default: 5m.", "duration", 300.0),
-    Flag("max-error", "So many of its requests may fail. Default: 1%.", default="1"),
-    Flag("max-latency", "So long its 99th percentile may be. Default: any.", "duration", 0.0),
-    Flag("min-requests", "So many it takes to judge a step. Default: 100.", "whole", 100),
+    Flag("from", "Subset that gets the remaining traffic. Default: the other splits, or the DefaultSubset."),
+    Flag("auto", "Shift in steps, and roll back if the subset exceeds a limit.", "switch"),
+    Flag("step", "With -auto: percentage added in each step. Default: 10.", default="10"),
+    Flag("every", "With -auto: how long each step is observed. Default: 5m.", "duration", 300.0),
+    Flag("max-error", "With -auto: maximum error rate. Denied requests do not count. Default: 1%.", default="1"),
+    Flag("max-latency", "With -auto: maximum 99th percentile latency. Default: no limit.", "duration", 0.0),
+    Flag("min-requests", "With -auto: requests needed to judge a step. Default: 100.", "whole", 100),
 )
-_AUTO = """With -auto this command decides, so it has to keep running; where it is ended, the weights stay.
-Exit status 2: it has rolled back. 3: it has stopped, for too few requests were counted."""
+_AUTO = """With -auto, the command must keep running. If it is interrupted, the weights stay as they are.
+Exit status: 2 if it rolled back, 3 if it stopped because the subset got too few requests."""
 _FAULT = (
-    Flag("delay", "Requests wait so long.", "duration", 0.0),
-    Flag("abort", "They are answered with this status.", "whole"),
-    Flag("percent", "So many of them. Default: 100.", default="100"),
-    Flag("for", "How long it lasts. Required.", "duration", 0.0),
-    Flag("source", "Only requests of this service. Repeatable.", "texts"),
-    Flag("path", "Only those whose path begins so."),
-    Flag("stop", "End it now.", "switch"),
+    Flag("delay", "Delay the requests by this duration.", "duration", 0.0),
+    Flag("abort", "Respond with this HTTP status instead of calling the service.", "whole"),
+    Flag("percent", "Percentage of the matching requests to affect. Default: 100.", default="100"),
+    Flag("for", "How long to inject the fault, from 1s to 168h. Required.", "duration", 0.0),
+    Flag("source", "Affect only requests from this service. Repeatable.", "texts"),
+    Flag("path", "Affect only requests whose path has this prefix."),
+    Flag("stop", "Stop injecting faults now.", "switch"),
 )
-_STATUS = (FORMAT, Flag("for", "How long requests are counted. Default: 3s.", "duration", 3.0))
-_REPLACES = "It replaces the fault-injection entry of that service."
+_STATUS = (Flag("for", "How long to measure. Default: 3s.", "duration", 3.0), FORMAT)
+_REPLACES = "Replaces the service's fault-injection entry."
+_EXAMPLES = {
+    "shift": "rostra traffic shift api v2 10%\nrostra traffic shift api v2 100% -auto -step 25 -every 1m",
+    "status": "rostra traffic status api -for 10s",
+    "rollback": "rostra traffic rollback api",
+    "fault": "rostra traffic fault api -delay 2s -percent 5 -for 10m",
+}
 
 COMMANDS = {
     name: Command(
-        f"traffic {name} {takes} [options]", summary, run, flags, "server", text, len(takes.split()), mixes=True
+        f"traffic {name} {takes} [options]",
+        summary,
+        run,
+        flags,
+        "server",
+        text,
+        len(takes.split()),
+        example=_EXAMPLES[name],
     )
     for name, takes, summary, run, flags, text in (
-        ("shift", "SERVICE SUBSET PERCENT", "Gives a subset a share of the requests", _shift, _SHIFT, _AUTO),
-        ("status", "SERVICE", "Shows weights, errors and latency of its subsets", _status, _STATUS, ""),
-        ("rollback", "SERVICE", "Returns to the weights before the last shift", _rollback, (), ""),
-        ("fault", "SERVICE", "Delays or fails its requests for a while", _fault, _FAULT, _REPLACES),
+        (
+            "shift",
+            "SERVICE SUBSET PERCENT",
+            "Sends a percentage of a service's requests to a subset",
+            _shift,
+            _SHIFT,
+            _AUTO,
+        ),
+        ("status", "SERVICE", "Shows the weight, errors and latency of each subset", _status, _STATUS, ""),
+        ("rollback", "SERVICE", "Restores the weights from before the last shift", _rollback, (), ""),
+        ("fault", "SERVICE", "Delays or fails a service's requests for a limited time", _fault, _FAULT, _REPLACES),
     )
 }

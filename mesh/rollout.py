@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -10,6 +11,17 @@ from rostra.wire.errors import BadRequest
 
 #: Envoy counts how many requests took at most so long.
 BOUNDS_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 30_000, 60_000, 3_600_000)
+#: Why requests failed. Agents report a counter for each, in this order.
+CAUSES = (
+    "HTTP 500",
+    "HTTP 502",
+    "HTTP 503",
+    "HTTP 504 or timeout",
+    "no healthy instance",
+    "connection failed",
+    "gRPC error",
+)
+_OTHER_CAUSE, _CALLERS_SHOWN_MAX = "other 5xx", 10
 #: Fewer failures end no window early: one is chance.
 _FAILURES_MIN = 5
 
@@ -47,7 +59,56 @@ class Window(NamedTuple):
         return Window(total[0], total[1], tuple(total[2:]))
 
     def __str__(self) -> str:
-        return f"{self.requests} requests, {self.error_percent:.2f}% failed, p99 {self.latency_ms(0.99):.0f} ms"
+        latency = f", p99 {self.latency_ms(0.99):.0f} ms" if self.within[-1] else ""  # Envoy reports it every 5 s
+        return f"{self.requests} requests, {self.error_percent:.2f}% failed{latency}"
+
+
+class Callers:
+    """The failures and denials of one subset in a window, by calling service."""
+
+    def __init__(self, subset: str) -> None:
+        self._subset = subset
+        self.failures: dict[str, Counter[str]] = {}  # by cause
+        self.denied: Counter[str] = Counter()
+
+    def add(self, before: Json, after: Json) -> None:
+        """Add what happened between two responses of `/v1/connect/traffic`."""
+
+        def counts(response: Json) -> dict[tuple[str, str, str], Counter[str]]:
+            found: dict[tuple[str, str, str], Counter[str]] = {}
+            for row in (row for row in response.get("Callers", ()) if row["Subset"] == self._subset):
+                its = found.setdefault((row["Node"], row["Envoy"], row["Source"]), Counter())
+                its.update(row["Causes"], Denied=row["Denied"], Failures=row["Failures"])
+            return found
+
+        # A caller has no row until its first failure or denial.
+        known = {(row["Node"], row["Envoy"]) for row in before["Counts"] if row["Subset"] == self._subset}
+        earlier = counts(before)
+        for key, now in counts(after).items():
+            if key[:2] in known:
+                last = earlier.get(key, Counter())
+                rise = +now if last - now else now - last
+                self.denied += Counter({key[2]: rise.pop("Denied", 0)})
+                rise[_OTHER_CAUSE] = rise.pop("Failures", 0) - rise.total()
+                if +rise:
+                    self.failures[key[2]] = self.failures.get(key[2], Counter()) + rise
+
+    def lines(self) -> list[str]:
+        """The callers with the most failures first, then the denials."""
+        ranked = sorted(self.failures.items(), key=lambda pair: (-pair[1].total(), pair[0]))
+        found = [
+            f"from {source}: {causes.total()} failed ({_listed(causes)})"
+            for source, causes in ranked[:_CALLERS_SHOWN_MAX]
+        ]
+        if len(ranked) > _CALLERS_SHOWN_MAX:
+            found.append(f"and failures from {len(ranked) - _CALLERS_SHOWN_MAX} more callers")
+        if self.denied:
+            found.append(f"not counted: {self.denied.total()} denied ({_listed(self.denied)})")
+        return found
+
+
+def _listed(counts: Counter[str]) -> str:
+    return ", ".join(f"{name}: {n}" for name, n in counts.most_common(_CALLERS_SHOWN_MAX))
 
 
 class Bounds(NamedTuple):
@@ -62,9 +123,10 @@ class Bounds(NamedTuple):
         is_enough = window.requests >= self.requests_min
         is_plain = window.failures >= _FAILURES_MIN and window.error_percent > 2 * self.error_percent
         if is_plain or (is_over and is_enough and window.error_percent > self.error_percent):
-            return f"{window.failures} of {window.requests} requests failed, and {self.error_percent:g}% may"
+            rates = f"{window.error_percent:.3g}%; limit {self.error_percent:g}%"
+            return f"{window.failures} of {window.requests} requests failed ({rates})"
         if is_over and is_enough and 0 < self.latency_ms < window.latency_ms(0.99):
-            return f"its p99 is {window.latency_ms(0.99):.0f} ms, and {self.latency_ms:g} ms is allowed"
+            return f"p99 latency is {window.latency_ms(0.99):.0f} ms (limit {self.latency_ms:g} ms)"
         return ""
 
 
@@ -79,7 +141,7 @@ def shifted(splits: Sequence[Json], service: str, subset: str, percent: float) -
     weights = [round(one.get("Weight", 0) * 100) for one in others]
     if rest and not any(weights):
         if len(others) != 1:
-            raise BadRequest(f"which subset gets the other {rest / 100:g}%? Name it with -from")
+            raise BadRequest(f"cannot tell which subset gets the other {rest / 100:g}%: name it with -from")
         weights = [1]
     shares = [rest * weight // (sum(weights) or 1) for weight in weights]
     if rest:

@@ -16,7 +16,7 @@ from rostra.agent.mesh.division import PROXIES, service_of
 from rostra.agent.mesh.envoy_admin import ask_admin
 from rostra.agent.mesh.envoy_health import status_of
 from rostra.mesh.fields import Json
-from rostra.mesh.rollout import BOUNDS_MS
+from rostra.mesh.rollout import BOUNDS_MS, CAUSES
 from rostra.wire.errors import BadRequest, NotFound
 
 _LEVELS = ("info", "warning", "error", "critical", "off", "debug", "trace")
@@ -60,26 +60,24 @@ async def log_level(request: Request, agent: Agent) -> Response:
 
 
 async def traffic(request: Request, agent: Agent) -> Response:
-    """Counts the requests to each subset of a service with a splitter, for each calling Envoy since it started.
+    """Requests to each subset of a service that has a splitter, as running totals of each calling Envoy.
+
+    `Counts` leaves denied requests out. `Callers` has the denials and the causes of failures, by calling service.
 
     Better: Consul has no such metrics.
     """
     service = request.require("service", "Missing service name")
-    shown = [
-        {
-            "Node": node,
-            "Envoy": envoy,
-            "Subset": subset,
-            "Requests": counts[0],
-            "Failures": counts[1],
-            "Within": counts[2:],
-        }
-        for node, subset, envoy, counts in await agent.servers.act(
-            "traffic.figures", {"service": service}, caller=request.caller
-        )
-        if len(counts) == 2 + len(BOUNDS_MS)
-    ]
-    return json_response({"BoundsMs": BOUNDS_MS, "Counts": shown})
+    totals, callers = list[Json](), list[Json]()
+    rows = await agent.servers.act("traffic.figures", {"service": service}, caller=request.caller)
+    for node, subset, process, counts in rows:
+        envoy, _, source = process.partition("/")
+        row = {"Node": node, "Envoy": envoy, "Subset": subset}
+        if len(counts) == 2 + len(BOUNDS_MS):
+            totals.append(row | {"Requests": counts[0], "Failures": counts[1], "Within": counts[2:]})
+        elif len(counts) == 2 + len(CAUSES):
+            row["Source"] = source if request.can.service_read(source) else "(hidden by ACLs)"
+            callers.append(row | {"Denied": counts[0], "Failures": counts[1], "Causes": dict(zip(CAUSES, counts[2:]))})
+    return json_response({"BoundsMs": BOUNDS_MS, "Counts": totals, "Callers": callers})
 
 
 def _proxy_id(request: Request, agent: Agent) -> str:

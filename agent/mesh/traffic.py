@@ -235,7 +235,9 @@ class EnvoyProxy(FollowedProxy):
             upstreams = [*self._with_virtual(proxy, plain), *filter(variant_of, upstreams)]
         return traffic._replace(
             outbound=tuple(
-                one._replace(bind=None, drained=one.bind) if one.bind and one.bind in drained else one._replace(is_new=one.bind in new)
+                one._replace(bind=None, drained=one.bind)
+                if one.bind and one.bind in drained
+                else one._replace(is_new=one.bind in new)
                 for one in (*self._outbound(upstreams, here), *kept)
             ),
             exposed=(*self._exposed(proxy), *self._exposed_checks(proxy)),

@@ -17,7 +17,20 @@ import pytest
 
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import Agent, Processes, eventually, free_port
-from tests.support.traffic import ONE_THREAD, App, At, ask, caller, envoys_below, needs_envoy, status, who, write
+from tests.support.traffic import (
+    ONE_THREAD,
+    App,
+    At,
+    ask,
+    caller,
+    envoys_below,
+    mesh_client,
+    needs_envoy,
+    over_tls,
+    status,
+    who,
+    write,
+)
 
 pytestmark = [pytest.mark.e2e, needs_envoy]
 
@@ -32,6 +45,7 @@ class Site:
 
     agent: Agent
     app: App
+    sidecar: At
     web: At
     reports: At
 
@@ -62,7 +76,7 @@ def site(processes: Processes) -> Iterator[Site]:
         service = {"Name": "api", "Port": app.port, "Connect": {"SidecarService": sidecar}}
         sidecar["Proxy"] = {"LocalServiceAddress": app.host}
         agent.api.done("/v1/agent/service/register", service)
-        found = Site(agent, app, *caller(agent, "web", "api"), *caller(agent, "reports", "api"))
+        found = Site(agent, app, (agent.host, port), *caller(agent, "web", "api"), *caller(agent, "reports", "api"))
         eventually("web reaches api", lambda: who(ask(found.web)) == "a", 20)
         yield found
 
@@ -91,7 +105,7 @@ def load(at: At, rate: float, path: str = "/") -> Iterator[Counter[Any]]:
         finally:
             is_over.set()
             thread.join()
-    took_s = time.monotonic() - began
+            took_s = time.monotonic() - began
     found.update(one.result() for one in sent)
     print(f"{path}: {len(sent)} requests in {took_s:.1f} s, {len(sent) / took_s:.1f} a second: {dict(found)}")
 
@@ -151,7 +165,8 @@ def test_open_connections_outlive_a_handover_and_still_obey_intentions(site: Sit
         assert finish(through_builtin) == b"HTTP/1.1 200"
     site.settled("envoy")
 
-    with start_request() as through_envoy, closing(http.client.HTTPConnection(*site.web, timeout=60)) as kept:
+    as_web = mesh_client(site.agent, "web")
+    with start_request() as through_envoy, closing(over_tls(site.sidecar, as_web, "api")) as kept:
         assert outcome(kept) == "a"
         site.speak("tcp")
         site.handed_over(2)

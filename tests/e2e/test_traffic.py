@@ -118,7 +118,7 @@ def test_all_services_of_a_host_cost_one_envoy_which_may_do_little(shop: Shop) -
 
 
 def test_the_level_of_envoys_log_is_set_while_it_runs(shop: Shop) -> None:
-    assert "it has info, warning" in shop.agent.rostra("proxy", "log-level", "web", "loud").err
+    assert "use one of info, warning" in shop.agent.rostra("proxy", "log-level", "web", "loud").err
     shop.agent.said("proxy", "log-level", "web", "debug")
     try:
         eventually("it logs a request", lambda: ask(shop.web, "/logged") and "'/logged'" in shop.agent.process.log)
@@ -330,7 +330,7 @@ def test_a_fault_meets_only_whom_it_names_and_ends_by_itself(shop: Shop) -> None
     fault = partial(shop.agent.said, "traffic", "fault", "api", "-delay", "200ms", "-abort=409", "-for", "4s")
     failed: Any = eventually("it has begun", lambda: fault() and (answer := ask(shop.batch)).status == 409 and answer)
     assert int(failed.headers["x-envoy-upstream-service-time"]) >= 150
-    assert "apj has no healthy instance" in shop.agent.rostra("traffic", "fault", "apj", "-abort=500", "-for=1m").err
+    assert "no such service: apj" in shop.agent.rostra("traffic", "fault", "apj", "-abort=500", "-for=1m").err
     reaches(shop.batch, "a", "b")
 
 
@@ -417,6 +417,37 @@ def test_an_automatic_shift_goes_on_goes_back_or_stops(
         done = shop.agent.rostra("traffic", "shift", "api", "v2", "100%", *flags)
     assert done.status == ending, done
     reaches(shop.web, *left)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_healthy", [True, False])
+def test_a_denied_caller_neither_fails_a_canary_nor_hides_its_errors(shop: Shop, is_healthy: bool) -> None:
+    write(shop.agent, intentions("api", reports="deny"))
+    shop.told("reports => api", "a")
+    (reports,) = caller(shop.agent, "reports", "api")  # with no open connection, on which it would get a 403
+    eventually("reports is refused in the handshake", lambda: "reset" in ask(reports).headers["x-rostra-reason"])
+    shop.apps["new"].status = itertools.cycle((200,) if is_healthy else (200, 500)).__next__
+    flags = "-auto", "-step=50", "-every=3s", "-min-requests=5"
+    with calling(shop.web, 0.02), calling(reports) as denied:
+        done = shop.agent.rostra("traffic", "shift", "api", "v2", "100%", *flags)
+    shop.agent.api.done("/v1/agent/service/deregister/reports")
+    assert (denied.total() > 0, {"a", "b", "new"} & set(denied)) == (True, set())
+    assert "from reports" not in done.out
+    if is_healthy:
+        assert done.status == 0, done
+        assert re.search(r"passed step 2 of 2: .*0.00% failed.*\n  not counted: \d+ denied \(reports: ", done.out), done
+    else:
+        assert done.status == 2, done
+        assert re.search(r"rolled back: (\d+) of .*; limit 1%\)\n  from web: \1 failed \(HTTP 500: \1\)", done.out), (
+            done
+        )
+    reaches(shop.web, *(("new",) if is_healthy else ("a", "b")))
+
+
+@pytest.mark.parametrize("command", ["shift apj v2 10%", "status apj", "rollback apj", "fault apj -stop"])
+def test_traffic_commands_refuse_an_unknown_service(running: Shop, command: str) -> None:
+    done = running.agent.rostra("traffic", *command.split())
+    assert (done.status, 'no such service: apj; did you mean "api"' in done.err) == (1, True), done
 
 
 def test_failures_from_before_a_shift_do_not_count_against_it(shop: Shop) -> None:
