@@ -40,7 +40,7 @@ def parse_ad_hoc(
 ) -> AdHoc:
     """From the flags' values; ValueError names the wrong one."""
     if bool(listen) != bool(service_addr):
-        raise ValueError("-listen and -service-addr belong together")
+        raise ValueError("-listen and -service-addr must be given together")
     return AdHoc(
         service,
         tuple(_upstream_flag(text) for text in upstreams),

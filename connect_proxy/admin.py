@@ -25,7 +25,7 @@ def serve_admin(address: str, stats: Callable[[], dict[str, Any]]) -> str:
     if host == "localhost":
         host = "127.0.0.1"
     if host != "::1" and not host.startswith("127."):
-        raise ValueError("only loopback addresses are allowed: the answers are not protected")
+        raise ValueError("only loopback addresses are allowed: the admin endpoint has no authentication")
     listener = socket.create_server((host, int(port)), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
 
     def run() -> None:

@@ -34,29 +34,29 @@ USAGE = """Usage: rostra connect proxy [options]
 
   Runs the built-in proxy of the service mesh for one service.
 
-  -sidecar-for=ID         proxy for the service with this ID, as registered with the local agent (CONNECT_SIDECAR_FOR)
+  -sidecar-for=ID         run the sidecar of the local service with this ID (CONNECT_SIDECAR_FOR)
   -proxy-id=ID            proxy with this ID (CONNECT_PROXY_ID)
   -http-addr=URL          the local agent: http://host:port, https://host:port or unix:///path
                           (CONSUL_HTTP_ADDR; default http://127.0.0.1:8500)
-  -ca-file=FILE           whom to trust for an https agent (CONSUL_CACERT); -ca-path=DIRECTORY (CONSUL_CAPATH)
-  -client-cert=FILE       what to show to it (CONSUL_CLIENT_CERT), with -client-key=FILE (CONSUL_CLIENT_KEY)
-  -tls-server-name=NAME   the name in its certificate (CONSUL_TLS_SERVER_NAME)
+  -ca-file=FILE           CA certificates for an HTTPS agent (CONSUL_CACERT); -ca-path=DIRECTORY (CONSUL_CAPATH)
+  -client-cert=FILE       client certificate (CONSUL_CLIENT_CERT), with -client-key=FILE (CONSUL_CLIENT_KEY)
+  -tls-server-name=NAME   name to expect in the agent's certificate (CONSUL_TLS_SERVER_NAME)
   -token=SECRET           ACL token (CONSUL_HTTP_TOKEN); flags take precedence over variables
   -token-file=FILE        file with the ACL token (CONSUL_HTTP_TOKEN_FILE); a file takes precedence over a value
   -log-level=LEVEL        trace, debug, info, warn or err (default info)
-  -log-json               one JSON object a line
-  -max-connections=N      refuse more than these (default: as many as file descriptors allow)
+  -log-json               log one JSON object per line
+  -max-connections=N      maximum number of connections (default: as many as file descriptors allow)
   -handshake-timeout=N    seconds that a peer has for its TLS handshake (default 10)
-  -idle-timeout=N         close connections that move nothing for N seconds (default 0: never)
+  -idle-timeout=N         close connections that are idle for N seconds (default 0: never)
   -admin-addr=HOST:PORT   serve /stats and /ready over HTTP; loopback addresses only
 
 Without registration, for development:
 
-  -service=NAME           speak as this service
+  -service=NAME           use the identity of this service
   -upstream=NAME:PORT     reach this service at 127.0.0.1:PORT; may be given several times
   -listen=HOST:PORT       public listener, together with -service-addr
   -service-addr=HOST:PORT where the application listens
-  -register               be in the catalog as NAME-proxy while it runs; with -register-id=X its ID is NAME-proxy-X
+  -register               register as NAME-proxy while running; with -register-id=X its ID is NAME-proxy-X
 """
 _TLS = {
     "ca_file": "CONSUL_CACERT",
@@ -154,7 +154,7 @@ def _check(options: Options) -> None:
     if options.datacenter:
         raise UsageError("-datacenter is not supported: a proxy is always in its agent's datacenter; omit the flag")
     if options.log_level.lower() not in LEVELS:
-        raise UsageError(f"-log-level={options.log_level!r} is none of {', '.join(LEVELS)}")
+        raise UsageError(f"-log-level={options.log_level!r} is not one of {', '.join(LEVELS)}")
     if sum(map(bool, _ways(options))) != 1:
         raise UsageError("give one of -sidecar-for, -proxy-id and -service")
     if not options.service and (options.upstream or options.listen or options.service_addr):

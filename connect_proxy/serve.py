@@ -264,7 +264,7 @@ class Proxy:
             try:
                 self.contexts = TlsContexts(snapshot.leaf, snapshot.roots)
             except TlsError as error:
-                kept = "the one before stays in use" if old else "waiting for a better one"
+                kept = "the previous snapshot stays in use" if old else "waiting for a valid snapshot"
                 self.log.error("snapshot refused", error=error, kept=kept)
                 return False
             if old is not None and not snapshot.is_closed:

@@ -146,7 +146,7 @@ class AgentClient:
             else:
                 raise AgentError("it closed the connection")
         if not response.is_whole:
-            raise AgentError(f"its answer is cut short, or larger than {DOCUMENT_BYTES_MAX} bytes")
+            raise AgentError(f"its response is truncated, or larger than {DOCUMENT_BYTES_MAX} bytes")
         if not response.leaves_open:
             self.close()
         return response
@@ -202,7 +202,7 @@ class Source:
             return host
 
     def _refused(self, reason: str) -> None:
-        self._log.limited("warn", "the agent lets no proxy connect there", reason, reason=reason)
+        self._log.limited("warn", "address refused by check_targets", reason, reason=reason)
 
 
 class AgentSource(Source):
@@ -312,7 +312,7 @@ class AgentSource(Source):
                 self._client.ask("PUT", f"{path}?order={quote(self._order_id)}", self._obey(order))
         if self._complaint and not self._is_closed:
             self._complaint = ""
-            self._log.info("the agent answers again", agent=self._client.address)
+            self._log.info("the agent is reachable again", agent=self._client.address)
         if self._is_unresolved:
             time.sleep(1.0)
         elif time.monotonic() - asked_at < 0.05:

@@ -131,7 +131,7 @@ class TlsContexts:
         """
         der = channel.certificate_der()
         if der is None:
-            raise TlsError("no_certificate", "the peer showed no certificate")
+            raise TlsError("no_certificate", "the peer presented no certificate")
         known = self._certificates.get(der)
         if known is None:
             known = parse_certificate(channel.certificate_dict())
@@ -308,7 +308,7 @@ def _tls_error(error: ssl.SSLError) -> TlsError:
         return TlsError("truncated", "the connection ended without close_notify")
     code = (error.reason or "").lower()
     if "did_not_return_a_certificate" in code:
-        return TlsError("no_certificate", "the peer showed no certificate")
+        return TlsError("no_certificate", "the peer presented no certificate")
     if code == "callback_failed":
         return TlsError("no_sni", "the peer named no server, and require_sni is set")
     if code.endswith("alert_handshake_failure"):

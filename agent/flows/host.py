@@ -107,7 +107,7 @@ class HostFlows:
                 self._pipes.follow({envoys.directory / f"{name}.flows" for name in envoys.names})
                 envoys.counted = envoys.names
         except OSError as error:
-            self._warn("the flows of Envoy cannot be read", error=str(error))
+            self._warn("cannot read Envoy's flows", error=str(error))
 
     def _begin(self) -> None:
         if self._is_on and not self._is_begun and not self._tasks.stopped:
@@ -181,7 +181,7 @@ class HostFlows:
         if not self._is_begun:
             return work()  # there is nothing to read
         if self._questions >= QUESTIONS_MAX:
-            raise Timeout("too many questions about flows wait at this agent; ask again")
+            raise Timeout("too many flow queries are pending at this agent; try again")
         self._questions += 1
         try:
             return await self._run(work)

@@ -53,7 +53,7 @@ class Ledger:
         try:
             self._shelf.open()
         except OSError as error:
-            self._warn("the files of flows cannot be read", error=str(error))
+            self._warn("cannot read the flow log", error=str(error))
 
     def take(self, calls: Iterable[tuple[Flow, Counts]], now_s: float) -> None:
         """Without any calls it stores a minute that is over."""
@@ -83,7 +83,7 @@ class Ledger:
                 self._shelf.add(self._minute, self._present)
         except OSError as error:
             self.drop(sum(tally[flows.COUNT] for tally in self._present.values()))
-            self._warn("flows cannot be stored", error=str(error), change="make room in the data directory")
+            self._warn("flows cannot be stored", error=str(error), change="free up space in the data directory")
         self._totals = self._with_present(self._totals)
         self._present.clear()
         try:
@@ -115,7 +115,7 @@ class Ledger:
                 take(begin_s, self._shelf.rows((span_s, begin_s)))
             except OSError as error:
                 is_partial = True
-                self._warn("the files of flows cannot be read", error=str(error))
+                self._warn("cannot read the flow log", error=str(error))
             is_partial |= (span_s, begin_s) in self._shelf.lost
         return Answer(found, is_partial)
 
@@ -171,7 +171,7 @@ class Ledger:
 
     def _damaged(self, file: str, why: str) -> None:
         self.mishaps["damaged"] += 1
-        self._warn("a file of flows is damaged, and was set aside; the others are read", file=file, error=why)
+        self._warn("flow log file is damaged; renamed and skipped", file=file, error=why)
 
 
 def _without_peer(flow: Flow) -> Flow:

@@ -266,7 +266,7 @@ def _feed_of(
 def _still(envoys: Envoys, proxy_id: str, service: str) -> list[str]:
     """Rights were asked for that service. An id that has gone to another one must not bring its key."""
     if (row := envoys.proxy(proxy_id)) is None or service_of(row) != service:
-        raise NotFound(f"{proxy_id} is no proxy of {service} any more")
+        raise NotFound(f"{proxy_id} is no longer a proxy of {service}")
     return [proxy_id]
 
 

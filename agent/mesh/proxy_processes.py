@@ -214,7 +214,7 @@ def find_processes(data_dir: str) -> ProxyProcesses | ProxiesUnit:
         return ProxyProcesses()
     directory = Path(data_dir)
     if is_locked(directory, LOCK):
-        log.info("the unit of the proxies runs them", directory=data_dir)
+        log.info("proxies are run by rostra connect proxies", directory=data_dir)
         return ProxiesUnit(directory)
     (directory / FILE).unlink(missing_ok=True)  # a unit that is started later must not run the same ones
     return ProxyProcesses()
@@ -292,5 +292,5 @@ def read_wanted(data: bytes) -> Wanted:
         return Wanted(str(found["http_addr"]), str(found["log_level"]), tokens, is_shared, envoys)
     except (ValueError, KeyError, TypeError, AttributeError) as e:
         raise BadRequest(
-            f"{FILE} in the data directory is damaged ({e!r}): restart the agent, which writes it anew"
+            f"{FILE} in the data directory is damaged ({e!r}): restart the agent, which rewrites it"
         ) from None

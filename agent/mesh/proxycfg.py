@@ -456,7 +456,7 @@ class ProxyConfigs:
 
     def failed(self, proxy: FollowedProxy, error: RostraError) -> None:
         """There is no snapshot: those who wait are told, and the next question starts anew."""
-        log.warn("cannot make what a proxy needs", proxy=proxy.row.id, error=error.message)
+        log.warn("cannot build the proxy's configuration", proxy=proxy.row.id, error=error.message)
         proxy.failure = error
         self._end(proxy.row.id)
 

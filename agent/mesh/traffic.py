@@ -197,7 +197,7 @@ class EnvoyProxy(FollowedProxy):
     def _usable(self, table: Block, holder: Json) -> Json:
         config = proxy_config.usable(table, holder.get("config"))
         for key in [] if self.setting.takes_hatches else list(filter(proxy_config.is_hatch, config)):
-            self._problems.append(f"{key} is ignored: it takes proxy.escape_hatches in the agent's configuration")
+            self._problems.append(f"{key} is ignored: it requires proxy.escape_hatches in the agent's configuration")
             del config[key]
         return config
 
@@ -424,7 +424,9 @@ class EnvoyProxy(FollowedProxy):
                 inbound = self._inbound(name, self._of_entries)
                 yield Linked(inbound, as_given(leaf), link, self._outside(inbound))
             elif error := leaves.failure(name, token=self.token):
-                self._problems.append(f"{name} is closed, for it has no leaf: {self.named(error).message}")
+                self._problems.append(
+                    f"{name} is closed because it has no leaf certificate: {self.named(error).message}"
+                )
             elif self.view is None:  # an Envoy that has outlived the agent would lose that service meanwhile
                 self._of_entries.lacks()
 

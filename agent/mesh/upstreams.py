@@ -112,7 +112,9 @@ class Subset:
                 return self.chooses(row)
             return not self.filter or compiled(self.filter, INSTANCE_FIELDS)(instance_json(row))
         except Exception as error:  # a hostile agent can register a row of any shape
-            _limited.warn("the filter of a subset selects nothing", key="filter", filter=self.filter, why=repr(error))
+            _limited.warn(
+                "subset filter failed; it selects no instances", key="filter", filter=self.filter, why=repr(error)
+            )
             return False
 
 
@@ -225,7 +227,7 @@ def resolve(given: Json, watched: Watched, here: Options) -> tuple[Upstream, tup
         target, instances = next(healthy, (targets[0], ()))
         identity = ServiceIdentity(here.trust_domain, target["Datacenter"], target["Service"]).uri
     except (BadIdentity, BadRequest) as error:
-        _limited.warn("an upstream cannot be a service of the mesh", key=name, upstream=name, error=str(error))
+        _limited.warn("upstream is not a valid mesh service", key=name, upstream=name, error=str(error))
         return None
     timeout_ms = parse_duration(resolver["ConnectTimeout"]) // MILLISECOND
     if (bind := bind_of(given)) is None:

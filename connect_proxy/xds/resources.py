@@ -45,7 +45,7 @@ class Compiler:
             whole.problems += made.problems
             whole.notes += made.notes
         if is_observed and not traffic.records:
-            whole.notes.append("an Envoy that is started by hand makes no spans, and logs as JSON to its own output")
+            whole.notes.append("a manually started Envoy creates no spans, and logs as JSON to its own output")
         return whole
 
 

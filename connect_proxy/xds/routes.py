@@ -163,7 +163,7 @@ def _in_use(made: Made, legs: list[Leg]) -> list[Leg]:
     if len(empty) == len(legs):
         return legs
     for leg in empty:
-        made.notes.append(f"{leg.node['Name']} has no healthy instance: the other legs take its {leg.weight:g} %")
+        made.notes.append(f"{leg.node['Name']} has no healthy instance: the other splits take its {leg.weight:g} %")
     return [leg for leg in legs if leg not in empty]
 
 

@@ -50,9 +50,7 @@ def add_public(
             plain = shapes.tcp_proxy(made.own.stat("permissive_public_listener"), cluster, **counted)
             chains.append({"filter_chain_match": {"destination_port": local.port}, "filters": [plain]})
         else:
-            made.problems.append(
-                "MutualTLSMode permissive counts only in the mode transparent, for a service with a port"
-            )
+            made.problems.append("MutualTLSMode permissive applies only in transparent mode, for a service with a port")
     more = _balance(config, "inbound") | flows.of_handshakes(made.own, own.service) | made.movable(at)
     inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if ports else ())]
     if ports and is_redirected and local.port not in (0, at.port):  # in plain text the application may speak first

@@ -138,7 +138,7 @@ def test_the_last_snapshot_stays_while_the_agent_is_gone(mesh, eventually):
     agent.version = 7
     agent.set(second.to_json())
     eventually(lambda: got.snapshots == [first, second])
-    eventually(lambda: "the agent answers again" in got.out.getvalue())
+    eventually(lambda: "the agent is reachable again" in got.out.getvalue())
     agent.stop()
 
 
