@@ -67,8 +67,8 @@ _CIPHER_SUITES = {
 }
 
 _WHY_NOT = (
-    "is `encrypt` the same on both nodes? A node that was away while the cluster CA was changed needs `encrypt` or a"
-    " join token"
+    "a new node needs a join token, and so does one that missed a rotation of the cluster CA. With a shared secret,"
+    " is `encrypt` the same on both nodes?"
 )
 
 
