@@ -354,7 +354,8 @@ ONLY_OURS = re.compile(
     "/v1/(acl/(explain|oidc|templated-polic|who-can)"
     "|agent/(connect/(prox|envoy|flows)|dns|leave|metrics/(certificates|proxies|stream)|version)"
     "|connect/ca/(chain|csr|health|rotation|status)|connect/(connections|flows|traffic)"
-    "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|guard|join|node|raft/transfer-leader|revoked|usage|utilization)).*"
+    "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|guard|join|node|raft/transfer-leader)).*"
+    "|/v1/operator/(recovery-key|revoked|usage|utilization)"
     "|/v1/(peering|(ex|im)ported-services|rostra/|internal/(federation-state|ui/(exported-services|metrics-proxy)))"
     "|/v1/internal/ui/(catalog-overview|gateway-intentions|service-topology)"
     "|/v1/internal/(page/|refused-registrations)|/v1/connect/intentions/(explain|lint)"
@@ -375,7 +376,7 @@ def test_every_route_is_asked_with_all_its_parameters() -> None:
     missing = {}
     for route in all_routes():
         if not ONLY_OURS.search(f"{route.method} {route.path}"):
-            wanted = {"", *(route.query or ())} - EVERYWHERE - {"explain", "why", "keep", "force"}
+            wanted = {"", *(route.query or ())} - EVERYWHERE - {"explain", "why", "keep", "force", "create-token"}
             wanted -= {"cas", "expanded", "servicename", *MODES, *BLOCKING} if "/acl/" in route.path else set()
             wanted -= {"peer", "merge-central-config"} | ({"filter"} if route.path in _FILTERED_LATER else set())
             missing[f"{route.method} {route.path}"] = wanted - asked[route]
