@@ -17,7 +17,7 @@ from rostra.runtime.data_directory import FORMAT
 from rostra.wire.errors import RostraError
 
 #: All that is asked in one go has so long.
-WITHIN_S = 6.0
+WITHIN_S = 10.0
 
 
 def read_configuration(argv: Sequence[str]) -> tuple[Config | None, tuple[str, ...], str]:
@@ -75,6 +75,8 @@ def gather(
             "servers": lambda: servers.ask(config, peers, config_paths),
         }
     known, unfinished = _within(WITHIN_S, probes)
+    if "resolver" in unfinished and not host.resolver_should_work(config):
+        del unfinished["resolver"]  # a slow resolver that is not meant to know these names leaves nothing untested
     sync_s = known.pop("sync_s", math.inf)  # without an answer it hangs
     if "disk" in known:
         known["disk"] = known["disk"]._replace(sync_s=sync_s)

@@ -297,9 +297,14 @@ def ask_resolver(config: Config) -> str | None:
     why = resolver_problem(config.domain)
     if not why:
         return ""
-    if config.dns_port != 53 and not _is_forwarded(config.domain):
+    if not resolver_should_work(config):
         return None
     return f"this host's resolver cannot resolve names under {config.domain}: {why}"
+
+
+def resolver_should_work(config: Config) -> bool:
+    """Whether this host is set up to resolve the cluster's names through its own resolver."""
+    return config.dns_port == 53 or _is_forwarded(config.domain)
 
 
 def _is_forwarded(domain: str) -> bool:
