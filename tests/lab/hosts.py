@@ -169,9 +169,22 @@ class Lab:
         number = len(self.hosts) + 11
         host = Host(name, f"{NETWORK}.{number}", directory, f"{self._prefix}-{name}")
         self._wire(host.namespace, number)
-        layers = f"lowerdir={tree or self.tree},upperdir={directory}/upper,workdir={directory}/work"
-        run("mount", "-t", "overlay", "overlay", "-o", layers, str(directory / "root"))
         self.hosts[name] = host
+        self._install(host, tree or self.tree)
+        return host
+
+    def replace_disk(self, host: Host) -> None:
+        """Boot a host that is off from a new, bare disk. Only its name and address stay."""
+        run("umount", str(host.directory / "root"))
+        for each in ("upper", "work"):
+            shutil.rmtree(host.directory / each)
+            (host.directory / each).mkdir()
+        self._install(host, self.tree)
+
+    def _install(self, host: Host, tree: Path) -> None:
+        name, directory = host.name, host.directory
+        layers = f"lowerdir={tree},upperdir={directory}/upper,workdir={directory}/work"
+        run("mount", "-t", "overlay", "overlay", "-o", layers, str(directory / "root"))
         root = directory / "root"
         (root / "etc/machine-id").write_text(uuid.uuid4().hex + "\n")
         (root / "etc/hostname").write_text(f"{name}\n")
@@ -180,7 +193,6 @@ class Lab:
         (root / "root/.ssh").mkdir(mode=0o700, exist_ok=True)
         (root / "root/.ssh/authorized_keys").write_text(self.key.with_suffix(".pub").read_text())
         host.boot()
-        return host
 
     def close(self) -> None:
         for host in self.hosts.values():

@@ -54,3 +54,12 @@
         name: rostra.rostra.rostra
         tasks_from: content.yml
       when: rostra_is_prepared is defined # a check ends before, on a new host
+
+    - name: Create the recovery key
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: recovery_key.yml
+      when:
+        - rostra_is_prepared is defined
+        - inventory_hostname == rostra_operator_host | default(groups['rostra_servers'] | first)
+        - rostra_recovery_key_dir | default('.') | length > 0

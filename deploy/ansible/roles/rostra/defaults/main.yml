@@ -74,3 +74,9 @@ rostra_backup_fetch_to: ""
 rostra_snapshot: ""
 rostra_restore: false # whether it restores, or only shows what would change
 rostra_restore_keep: acl # parts of the current state to keep: acl, ca, operator
+
+# For site.yml: the directory on the controller that receives a new recovery key. Empty: no key is created.
+rostra_recovery_key_dir: "."
+rostra_replace_recovery_key: false # whether site.yml replaces the cluster's key; set it with -e, for one run
+# For rebuild.yml: the recovery key's file on the controller. rostra_snapshot names the snapshot's.
+rostra_recovery_key: ""

@@ -146,6 +146,15 @@ argument_specs:
       rostra_takes_over:
         type: bool
         description: Whether C(migrate_from_consul.yml) stops Consul and moves Rostra to Consul's ports.
+      rostra_recovery_key_dir:
+        type: str
+        description: The directory on the controller that receives a new recovery key. If empty, no key is created.
+      rostra_replace_recovery_key:
+        type: bool
+        description: Whether C(site.yml) replaces the cluster's recovery key.
+      rostra_recovery_key:
+        type: str
+        description: The file on the controller with the recovery key, for C(rebuild.yml).
   server:
     short_description: Bootstraps or joins a cluster as a server
     options: *options

@@ -52,3 +52,8 @@ rostra_traces:
   - "{{ rostra_backup_token_file }}"
   - "{{ rostra_token_file }}"
   - /var/lib/systemd/timers/stamp-rostra-backup.timer
+# The files of rebuild.yml, on the controller.
+rostra_snapshot_path: "{{ [rostra_here, rostra_snapshot] | path_join }}"
+rostra_recovery_key_path: "{{ [rostra_here, rostra_recovery_key] | path_join }}"
+# Where a new recovery key stays on a server until the controller has it.
+rostra_new_recovery_key: "{{ rostra_token_file | dirname }}/new-recovery.key"

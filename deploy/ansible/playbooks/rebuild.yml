@@ -1,0 +1,43 @@
+---
+- name: Find out which cluster the clients belong to
+  hosts: rostra_agents:!rostra_servers
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Read the clients' cluster CA
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: trusted.yml
+
+- name: Rebuild the first server from the snapshot
+  hosts: rostra_servers
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Verify the snapshot, and rebuild
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: rebuild.yml
+
+- name: Add the other servers
+  hosts: rostra_servers
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Join the cluster
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra_server
+      when: not ansible_check_mode
+
+- name: Restore the agent tokens that are newer than the snapshot
+  hosts: rostra_agents:!rostra_servers
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Check the client's agent token
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: reconnected.yml
+      when: not ansible_check_mode and rostra_trusted_cas | default([]) | length > 0
