@@ -84,7 +84,7 @@ def _join(call: Call, file: Path, data_dir: Path, node: str) -> int:
     if call["run"]:
         return _stay(_spawn(file, None))
     if call["start"]:
-        _start_in_background(call, file, data_dir, node, answer.get("token", ""))
+        start_in_background(call, file, data_dir, node, answer.get("token", ""))
         return 0
     say("", "Start its agent, or its systemd units:", "", f"    {_start(file)}")
     if answer["role"] == "client":
@@ -136,7 +136,7 @@ def _found(call: Call, file: Path, data_dir: Path, node: str) -> int:
     _stop(agent)
     log.unlink()
     if call["start"]:
-        _start_in_background(call, file, data_dir, node, own)
+        start_in_background(call, file, data_dir, node, own)
         say()
     _say_next_steps(call, file, client)
     return 0
@@ -196,7 +196,7 @@ def _say_next_steps(call: Call, file: Path, client: Client) -> None:
     say(*(f"  {number}. {step}" for number, step in enumerate(steps, 1)))
 
 
-def _start_in_background(call: Call, file: Path, data_dir: Path, node: str, token: str) -> None:
+def start_in_background(call: Call, file: Path, data_dir: Path, node: str, token: str) -> None:
     """Start the agent, and wait until its node is in the catalog. `token` is the agent's own."""
     client, log, pid_file = (
         _client_of(call, _load(file)).with_token(token),

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.init import FILE_NAME, start_in_background
 from rostra.cli.output import joined, note, say
 from rostra.cli.recovery_key import KEY_FLAG
 from rostra.cli.snapshot import opened_with_key
@@ -28,8 +29,6 @@ from rostra.wire.errors import RostraError
 if TYPE_CHECKING:
     from rostra.agent.config import Config
     from rostra.server.rebuild import Rebuild
-
-FILE_NAME = "rostra.hcl"
 
 
 def _rebuild(call: Call) -> None:
@@ -47,14 +46,17 @@ def _rebuild(call: Call) -> None:
         _check_configuration(call, config, rebuild, origin.datacenter)
         directory, name, address = Path(config.data_dir), config.node_name, config.advertise_addr or config.bind_addr
         check_empty(directory)
+        if call["start"] and directory.exists() and directory.stat().st_uid != os.geteuid():
+            raise Failed(f"{directory} belongs to another user: omit -start, and start the agent as that user")
         rebuild.check_name(name)
         _check_no_server_runs(rebuild, origin.cluster_id)
-        management, token_file, files = "", call["management-token-file"], {}
+        management, own, token_file, files = "", "", call["management-token-file"], {}
         if rebuild.tables.acl.rows:
             management = _management_secret(call)
             rebuild.add_management_token(management)
             if keeps_tokens(config):
-                files[tokens.FILE_NAME] = json.dumps({"agent": rebuild.add_agent_token(name)}).encode()
+                own = rebuild.add_agent_token(name)
+                files[tokens.FILE_NAME] = json.dumps({"agent": own}).encode()
         others = 0 if call["no-join-token"] else len(rebuild.lost) - 1
         invitation = rebuild.add_join_token(others) if others > 0 else b""
     with failing("Error rebuilding the server"), _reported():
@@ -71,18 +73,20 @@ def _rebuild(call: Call) -> None:
     elif management:
         say("", "The snapshot's tokens still work. This new management token is shown only once:", "")
         say(f"    {management}")
-    say(
-        "",
-        "Start the server, or its systemd units:",
-        "",
-        f"    rostra agent -config-dir={shlex.quote(call['config-dir'])}",
-    )
+    if not call["start"]:
+        say("", "Start the server, or its systemd units:", "")
+        say(f"    rostra agent -config-dir={shlex.quote(call['config-dir'])}")
     if invitation:
-        say("", f"Then, within an hour, run `rostra init -join=-` on each other server ({others}), and paste this:", "")
+        say("", f"Within an hour, run `rostra init -join=-` on each other server ({others}), and paste this:", "")
         say(f"    {rebuild.join_token(invitation, server)}")
     if address not in (addresses := [lost.address for lost in rebuild.lost]):
         note(f"Warning: the lost servers had other addresses ({', '.join(addresses)}). Clients reconnect only when an")
-        note("entry in their retry_join leads to a new server; otherwise run `rostra join ADDRESS` on each client.")
+        note(
+            "entry in their retry_join leads to a new server; otherwise change it, and send each client's agent SIGHUP."
+        )
+    if call["start"]:
+        say()
+        start_in_background(call, Path(call["config-dir"]) / FILE_NAME, directory, name, own or management)
 
 
 def _configuration(call: Call, rebuild: Rebuild, datacenter: str) -> tuple[Config, str]:
@@ -230,8 +234,10 @@ COMMAND = Command(
         Flag("client", "Address of the HTTP API and DNS, for a new configuration. Default: 127.0.0.1."),
         Flag("consul-api", "Consul API version, for a new configuration: 1.8 or 1.22.", values=tuple(ANNOUNCED)),
         Flag("management-token-file", "Save the new management token in this file, or use the one that it has."),
+        Flag("start", "Start the agent in the background, as `rostra init -start` does.", "switch"),
         Flag("no-join-token", "Do not create a join token for the other servers.", "switch"),
     ),
+    reach="agent",
     takes=1,
     text="""
 Run it on one host only, with no agent running there. It fills the data directory, and prints how to start the server

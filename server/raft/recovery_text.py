@@ -29,7 +29,7 @@ def describe(found: Found, others: Sequence[Found]) -> Iterator[str]:
     yield f"{found.path}: server {_shown(name_of(found, others))}"
     yield f"    node {found.node_id or 'unknown'}, cluster {found.cluster_id or 'unknown'}"
     if found.is_empty:
-        yield "    no log: nothing to keep here (an emptied directory, or a client's)"
+        yield "    no Raft log: nothing to keep (an emptied directory, or a client's)"
     else:
         at_ms = newest_command_ms(found)
         newest = f"; newest command of {_date(at_ms / 1000)}" if at_ms else ""
@@ -43,17 +43,17 @@ def describe(found: Found, others: Sequence[Found]) -> Iterator[str]:
             yield f"    snapshot up to entry {snapshot.index} of term {snapshot.term}, {snapshot.size:,} bytes"
         else:
             yield "    no snapshot"
-        since = "as founded" if found.founding else f"since entry {found.members_index}"
+        since = "since the bootstrap" if found.founding else f"since entry {found.members_index}"
         listed = sorted(found.members, key=lambda m: m.name)
         yield f"    members {since}: {', '.join(map(_member, listed)) or 'unknown'}"
     if found.torn_bytes:
-        yield f"    torn end of {found.torn_bytes} bytes that nobody was told of; wiped at the next start"
+        yield f"    {found.torn_bytes} bytes of an incomplete, unacknowledged write; discarded at the next start"
     for text in found.notes:
         yield f"    note: {_shown(text, 400)}"
     for text in found.problems:
         yield f"    CANNOT BE KEPT: {_shown(text, 400)}"
     if found.in_use:
-        yield f"    {found.in_use.upper()}: stop it; what is read of a running server may be incomplete"
+        yield f"    {found.in_use.upper()}: stop it; a running server's data may be read incompletely"
     yield ""
 
 
@@ -98,19 +98,19 @@ def describe_plan(plan: RecoveryPlan) -> Iterator[str]:
     for choice in plan.choices:
         yield from _choice(choice, plan, names)
     if not plan.choices:
-        yield "None of these can be kept. Restore one of them from a backup."
+        yield "None of these can be kept. Rebuild the cluster from a snapshot: docs/operate/disaster-recovery.md"
         return
     if plan.unseen:
         yield (
-            "The missing servers are a majority: what they acknowledged without those here is lost with them, and"
-            " nobody here can tell what it was. Before you decide: if one of their disks"
-            f" ({', '.join(missing) or 'of an older list'}) can be read, bring its data directory too."
+            "The missing servers are a majority: any writes that they acknowledged on their own are lost, and these"
+            " directories cannot show which. If one of their disks"
+            f" ({', '.join(missing) or 'of an older list'}) can be read, include its data directory before you decide."
         )
         yield ""
     if plan.best is None:
-        yield "No choice is safe. Whatever is kept, something may be lost that was acknowledged; it is up to you which."
+        yield "No choice is safe. Each one may lose acknowledged writes, so you have to choose."
     for choice in [plan.best] if plan.best else plan.choices:
-        yield f"To go on from {names[choice.keep.path]} ({choice.keep.path}), with every server stopped:"
+        yield f"To continue from {names[choice.keep.path]} ({choice.keep.path}), with every server stopped:"
         yield f"    {_command(choice, plan, names)}"
 
 
@@ -120,7 +120,7 @@ def describe_change(change: Change, plan: RecoveryPlan, backup: Path) -> Iterato
     yield f"Written into {change.keep.path}: entry {change.index} of term {change.term}, which makes the members"
     for member in change.members:
         yield f"    {_member(member)}  {member.id}  {member.host}:{member.port}"
-    yield f"What was there before is in {backup}."
+    yield f"The previous files are in {backup}."
     yield from change.remarks
     yield ""
     yield "Now, in this order:"
@@ -139,13 +139,14 @@ def _steps(change: Change, plan: RecoveryPlan, kept: str) -> Iterator[str]:
         others = ", ".join(_shown(name_of(f, plan.found)) for f in change.followers)
         yield (
             f"Start {others} as well, each on the data that it has. {kept} leads as soon as a majority of the members"
-            " is there."
+            " is running."
         )
     if change.emptied:
         name = _shown(change.emptied[0])
         yield (
-            "Start the emptied servers, one by one. When `rostra members` shows the old one as failed (it takes some"
-            f" seconds), let the new one in: rostra operator raft add-peer {name}"
+            "Add the emptied servers one by one, once `rostra members` shows them as failed: run"
+            f" `rostra force-leave -prune {name}`, and join the host with a new server join token. With `encrypt`,"
+            f" start it instead, and run: rostra operator raft add-peer {name}"
         )
     yield "Check: rostra operator raft list-peers"
 
@@ -164,7 +165,7 @@ def _choice(choice: Choice, plan: RecoveryPlan, names: dict[str, str]) -> Iterat
     mark = "  <- safe to keep" if choice is plan.best else ""
     yield f"Keep {path} ({names[path]}):{mark}"
     if not choice.losses:
-        yield "    loses nothing that another directory here has"
+        yield "    loses nothing that the other directories have"
     for loss in choice.losses:
         count = f"{loss.count} {'entry' if loss.count == 1 else 'entries'} ({_range(loss.first, loss.last)})"
         yield f"    loses {count} of {names[loss.of.path]}, {loss.of.path}:"
@@ -172,7 +173,7 @@ def _choice(choice: Choice, plan: RecoveryPlan, names: dict[str, str]) -> Iterat
         for line in _contents(loss.contents):
             yield f"        {line}"
     if choice.followers:
-        yield f"    can go on with it, on the data that they have: {', '.join(names[f.path] for f in choice.followers)}"
+        yield f"    can remain members with their data: {', '.join(names[f.path] for f in choice.followers)}"
     yield ""
 
 

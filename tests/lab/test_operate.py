@@ -157,7 +157,7 @@ def test_a_cluster_goes_on_from_one_server_of_three(ansible: Ansible) -> None:
         host[name].boot()
 
     (said,) = follow(ansible, "Recover from quorum loss")
-    assert "The cluster goes on from s1" in said
+    assert "The cluster continues from s1" in said
     assert "s2, s3 may have" in said
     assert voters(host["s3"]) == ["s1", "s2", "s3"]
     assert host["s3"].said("rostra", "kv", "get", TOKEN, "last") == "word\n"

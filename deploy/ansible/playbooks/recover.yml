@@ -1,5 +1,5 @@
 ---
-- name: See whether a server leads
+- name: Check for a leader
   hosts: rostra_servers:rostra_agents
   become: true
   gather_facts: false
@@ -9,7 +9,7 @@
         name: rostra.rostra.rostra
         tasks_from: lost.yml
 
-- name: Go on from what is left
+- name: Continue from the surviving servers
   hosts: rostra_servers:!rostra_silent
   become: true
   gather_facts: false
@@ -21,7 +21,7 @@
         tasks_from: recover.yml
       when: not rostra_is_led
 
-- name: Let the other servers in again
+- name: Join the other servers again
   hosts: rostra_servers:!rostra_silent
   become: true
   gather_facts: false

@@ -1,10 +1,10 @@
 ---
-- name: Bring a former state back
+- name: Restore a snapshot
   hosts: rostra_servers
   become: true
   gather_facts: false
   tasks:
-    - name: Bring a former state back
+    - name: Restore a snapshot
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: restore.yml

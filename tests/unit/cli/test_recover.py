@@ -150,7 +150,7 @@ def test_damage_is_shown_with_file_and_offset(rostra_cli: Any, tmp_path: Path) -
     journal.write_bytes(data)
     done = rostra_cli("recover", "plan", str(s1))
     assert f"CANNOT BE KEPT: {journal} is damaged at byte " in done.out
-    assert done.out.splitlines()[-1] == "None of these can be kept. Restore one of them from a backup."
+    assert done.out.splitlines()[-1].startswith("None of these can be kept. Rebuild the cluster from a snapshot")
     done = rostra_cli("recover", "apply", f"-keep={s1}", "-members=s1")
     assert done.err.startswith(f"{s1} cannot be kept: {journal} is damaged at byte ")
 
@@ -167,8 +167,8 @@ def test_a_running_server_is_seen(rostra_cli: Any, tmp_path: Path) -> None:
 def test_an_emptied_directory_is_nothing_to_keep(rostra_cli: Any, tmp_path: Path) -> None:
     s1 = make(tmp_path / "s1", "s1")
     done = rostra_cli("recover", "plan", str(s1))
-    assert (done.status, lines(done.out, "no log")) == (
-        1, ["no log: nothing to keep here (an emptied directory, or a client's)"],
+    assert (done.status, lines(done.out, "no Raft log")) == (
+        1, ["no Raft log: nothing to keep (an emptied directory, or a client's)"],
     )  # fmt: skip
     done = rostra_cli("recover", "apply", f"-keep={s1}", "-members=s1")
     assert done.err == f"{s1} cannot be kept: there is no log in it\n"

@@ -1,18 +1,18 @@
 ---
 # Empties the data directory of this host. What was in it goes beside it, for a person who wants to compare: root's, for in
 # the directory itself the agent's user could lead root astray.
-- name: See what is there
+- name: List the data directory
   ansible.builtin.find:
     paths: "{{ rostra_data_dir }}"
     file_type: any
     hidden: true
   register: rostra_old
 
-- name: Choose a place for it
+- name: Choose a directory for the old data
   ansible.builtin.set_fact:
     rostra_aside: "{{ rostra_data_dir }}.before-recovery/{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}"
 
-- name: Make it
+- name: Create that directory
   ansible.builtin.file:
     path: "{{ rostra_aside }}"
     state: directory
@@ -21,7 +21,7 @@
     mode: "0700"
   when: rostra_old.files | length > 0
 
-- name: Move it there
+- name: Move the old data there
   ansible.builtin.command:
     argv: "{{ ['mv', '--target-directory=' ~ rostra_aside] + rostra_old.files | map(attribute='path') }}"
   changed_when: true

@@ -5,12 +5,12 @@
   register: rostra_ping
   ignore_unreachable: true
 
-- name: Leave the others out
+- name: Set unreachable hosts apart
   ansible.builtin.group_by:
     key: "{{ 'rostra_silent' if rostra_ping.unreachable | default(false) else 'rostra_answering' }}"
   changed_when: false
 
-- name: Ask who leads
+- name: Query the leader
   ansible.builtin.uri:
     url: http://agent/v1/status/leader
     unix_socket: "{{ rostra_api | replace('unix://', '') }}"
@@ -23,7 +23,7 @@
   check_mode: false
   when: rostra_ping.unreachable is not defined
 
-- name: Remember it
+- name: Remember whether there is a leader
   ansible.builtin.set_fact:
     rostra_is_led: >-
       {{ ansible_play_hosts | map('extract', hostvars, 'rostra_leader') | selectattr('json', 'defined')

@@ -1,12 +1,12 @@
 ---
-# Nobody leads: go on from the log that Raft would elect of those that are left.
+# There is no leader: continue from the surviving log that Raft would elect.
 - name: Refuse to leave out a server that may be alive
   ansible.builtin.assert:
     that: rostra_unsure | length == 0
     quiet: true
     fail_msg: >-
-      {{ rostra_unsure | join(', ') }} take no part in this run, and may have a newer log, or go on without these: bring it back, and leave out --limit.
-      If it is lost for good, say so: -e rostra_lost={{ rostra_unsure | join(',') }}
+      {{ rostra_unsure | join(', ') }} take no part in this run, but may have a newer log or still be running. Bring them back, and omit --limit.
+      If they are permanently lost, add: -e rostra_lost={{ rostra_unsure | join(',') }}
   vars:
     rostra_unsure: >-
       {{ groups['rostra_servers'] | difference(ansible_play_hosts)
@@ -29,7 +29,7 @@
     path: "{{ rostra_data_dir }}/server/raft"
   register: rostra_raft
 
-- name: See how far it goes
+- name: Read how far the log goes
   ansible.builtin.command:
     argv: [rostra, recover, plan, -format=json, "{{ rostra_data_dir }}"]
   register: rostra_plan
@@ -37,13 +37,13 @@
   check_mode: false
   when: rostra_raft.stat.exists
 
-- name: Remember it
+- name: Remember the log's state
   ansible.builtin.set_fact:
     rostra_log: "{{ rostra_read | combine({'Host': inventory_hostname}) }}"
   vars:
     rostra_read: "{{ (rostra_plan.stdout | from_json).Directories | first if rostra_raft.stat.exists else {} }}"
 
-- name: Choose the one that Raft would elect
+- name: Choose the log that Raft would elect
   ansible.builtin.set_fact:
     rostra_sound: "{{ rostra_whole }}"
     rostra_kept: "{{ rostra_whole | sort(attribute='LastIndex') | sort(attribute='LastTerm') | last | default({}) }}"
@@ -57,7 +57,7 @@
     msg: "{{ lookup('ansible.builtin.template', 'logs.j2') | split('\n') | select | list }}"
   run_once: true
 
-- name: Refuse to choose where a person has to look
+- name: Refuse to choose if the logs need manual review
   ansible.builtin.assert:
     that:
       - rostra_sound | length > 0
@@ -65,8 +65,9 @@
       - rostra_sound | map(attribute='Committed') | max <= rostra_kept.LastIndex
     quiet: true
     fail_msg: >-
-      None of these logs can be kept without a look, and nothing was changed but that the servers are stopped: none is
-      whole, they are of different clusters, or one was restored from an older copy. docs/operate/quorum-recovery.md says how to go on
+      The servers are stopped, and nothing else was changed. No log can be chosen automatically: none is intact, they belong to
+      different clusters, or one was restored from an older copy. See docs/operate/quorum-recovery.md. If no server has a log, use
+      rostra.rostra.rebuild
   run_once: true
 
 - name: See whether a majority is left
@@ -89,13 +90,13 @@
   changed_when: true
   when: rostra_is_lost and inventory_hostname == rostra_kept.Host
 
-- name: Put aside what the others have # a majority of them would go on as a second cluster
+- name: Move the other servers' data aside # a majority of them would form a second cluster
   ansible.builtin.include_tasks: aside.yml
   when: rostra_log.NodeID | default('') not in rostra_members_now or not rostra_log.CanBeKept
   vars:
     rostra_members_now: "{{ [rostra_kept.NodeID] if rostra_is_lost else rostra_kept.Members | map(attribute='ID') }}"
 
-- name: Start those that go on
+- name: Start the remaining members
   ansible.builtin.systemd_service:
     name: "{{ item }}"
     state: started
@@ -103,13 +104,13 @@
   loop: "{{ rostra_units }}"
   when: rostra_aside is not defined
 
-- name: Say what may be missing
+- name: Report which writes may be lost
   ansible.builtin.debug:
     msg: >-
-      {{ 'As a real run would say: ' if ansible_check_mode else '' }}The cluster goes on from {{ rostra_kept.Name }}, with all
-      that it had: up to entry {{ rostra_kept.LastIndex }}, and its newest command is of {{ rostra_kept.NewestCommand }}.
-      {{ rostra_others | join(', ') }} may have acknowledged writes after that without it: these are missing, and nobody here
-      can tell which. Never start a lost server on its old data.
+      {{ 'As a real run would say: ' if ansible_check_mode else '' }}The cluster continues from {{ rostra_kept.Name }}, whose log
+      ends at entry {{ rostra_kept.LastIndex }}, with a write of {{ rostra_kept.NewestCommand }}.
+      {{ rostra_others | join(', ') }} may have acknowledged later writes without it. Any such writes are lost, and cannot be
+      identified. Never start a lost server on its old data.
   when: rostra_is_lost
   run_once: true
   vars:

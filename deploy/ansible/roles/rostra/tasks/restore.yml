@@ -2,7 +2,7 @@
 - name: Find the cluster
   ansible.builtin.include_tasks: operator.yml
 
-- name: Bring the snapshot that is on the controller
+- name: Upload the snapshot from the controller
   ansible.builtin.copy:
     src: "{{ [rostra_here, rostra_snapshot] | path_join }}"
     dest: "{{ rostra_backup_dir }}/"
@@ -29,7 +29,7 @@
   vars:
     rostra_by_host: "{{ ansible_play_hosts | map('extract', hostvars, 'rostra_newest') | list }}"
 
-- name: Refuse to restore nothing
+- name: Require a snapshot
   ansible.builtin.assert:
     that: rostra_file | length > 0 or (ansible_check_mode and '/' in rostra_snapshot)
     quiet: true
@@ -38,9 +38,9 @@
       controller, as -e rostra_snapshot=./FILE
   run_once: true
 
-- name: Say that a check compares no file of the controller
+- name: Explain that check mode cannot preview a file on the controller
   ansible.builtin.debug:
-    msg: "{{ rostra_snapshot }} would be copied to a server, and compared there. Without --check that is done, and nothing restored"
+    msg: "{{ rostra_snapshot }} must be uploaded for a preview. Run without --check: that previews it, and restores nothing"
   run_once: true
   when: not rostra_file
 
@@ -53,7 +53,7 @@
     rostra_is_same: "{{ rostra_preview.stdout_lines | reject('match', 'Unchanged') | length == 0 }}"
     rostra_before: "{{ rostra_backup_dir }}/before-restore-{{ rostra_preview.end | regex_replace('[^0-9]', '') }}.snap"
   block:
-    - name: Verify it, and compare it with the present state
+    - name: Verify it, and compare it with the current state
       ansible.builtin.command:
         argv: "{{ rostra_restoring + ['-preview', rostra_file] }}"
       register: rostra_preview
@@ -64,15 +64,15 @@
       ansible.builtin.debug:
         msg: "{{ [inventory_hostname ~ ':' ~ rostra_file] + rostra_preview.stdout_lines }}"
 
-    - name: Say how to go on
+    - name: Explain how to restore it
       ansible.builtin.debug:
-        msg: Nothing was restored. To replace the present state by it, repeat this with -e rostra_restore=yes
+        msg: Nothing was restored. To replace the current state with this snapshot, run the play again with -e rostra_restore=yes
       when: not rostra_restore | bool
 
-    - name: Replace the present state
+    - name: Replace the current state
       when: rostra_restore | bool and not ansible_check_mode and not rostra_is_same
       block:
-        - name: Save what is there now
+        - name: Save the current state
           ansible.builtin.command:
             argv: [rostra, snapshot, save, "-token-file={{ rostra_token_file }}", "{{ rostra_before }}"]
           changed_when: true
@@ -85,5 +85,5 @@
         - name: Say how to undo it
           ansible.builtin.debug:
             msg: >-
-              Restored. The state before it is in {{ inventory_hostname }}:{{ rostra_before }}, and
+              Restored. The previous state is in {{ inventory_hostname }}:{{ rostra_before }}, and
               -e rostra_snapshot={{ rostra_before | basename }} brings it back

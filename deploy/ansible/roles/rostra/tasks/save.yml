@@ -1,9 +1,9 @@
 ---
-- name: Refuse a directory that others use, too
+- name: Refuse a shared directory
   ansible.builtin.assert:
     that: rostra_backup_dir is search(rostra_own_path)
     quiet: true
-    fail_msg: "rostra_backup_dir is closed to others, so take a directory of its own, such as {{ rostra_backup_dir }}/rostra"
+    fail_msg: "rostra_backup_dir gets mode 0700, so use a dedicated directory, such as {{ rostra_backup_dir }}/rostra"
 
 - name: Find the cluster
   ansible.builtin.include_tasks: operator.yml
@@ -13,7 +13,7 @@
   vars:
     rostra_saved_in: "{{ rostra_saved.stdout | regex_search('(/[^\\n]*[.]snap), ', '\\1') | first }}"
   block:
-    - name: Make a directory for snapshots, which hold every secret of the state
+    - name: Create a private directory for snapshots
       ansible.builtin.file:
         path: "{{ rostra_backup_dir }}"
         state: directory
@@ -36,26 +36,26 @@
       register: rostra_saved
       changed_when: true
 
-    - name: Copy it to the controller, for its owner alone
+    - name: Copy it to the controller
       when: rostra_backup_fetch_to | length > 0 and rostra_saved is not skipped
       vars:
         rostra_copies: "{{ [rostra_here, rostra_backup_fetch_to] | path_join }}"
         rostra_copy: "{{ rostra_copies }}/{{ rostra_saved_in | basename }}"
       block:
-        - name: Make a place for it
+        - name: Create its directory
           ansible.builtin.command:
             argv: [mkdir, -p, -m, "0700", "{{ rostra_copies }}"]
             creates: "{{ rostra_copies }}"
           delegate_to: localhost
           become: false
-        - name: Make a file that nobody else can read
+        - name: Create the file with mode 0600
           ansible.builtin.copy:
             dest: "{{ rostra_copy }}"
             content: ""
             mode: "0600"
           delegate_to: localhost
           become: false
-        - name: Fill it
+        - name: Fetch the snapshot
           ansible.builtin.fetch:
             src: "{{ rostra_saved_in }}"
             dest: "{{ rostra_copy }}"
@@ -66,5 +66,5 @@
         msg: >-
           {{ rostra_saved.stdout_lines | first }}.
           {{ 'A copy is in ' ~ rostra_backup_fetch_to ~ '.' if rostra_backup_fetch_to else 'No other host has it.' }}
-          Whoever reads it has every key with its value: keep it as secret as the servers.
+          It contains every key and value of the KV store, so protect it like the servers.
       when: rostra_saved is not skipped

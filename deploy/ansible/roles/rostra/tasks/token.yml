@@ -2,8 +2,14 @@
 # A token for one purpose on this host, with the rights of one policy. `rostra_wanted`: its policy, rules and file. The
 # secret is in the file before the cluster knows it. So the next run repairs one that broke off, and a token that a
 # restored snapshot has not.
-- name: Discard the current token
-  when: rostra_renews_tokens | default(false)
+- name: See whether the host has the token's file
+  ansible.builtin.stat:
+    path: "{{ rostra_wanted.file }}"
+    get_checksum: false
+  register: rostra_wanted_file
+
+- name: Discard the current token # also if its secret was lost with the host's disk
+  when: rostra_renews_tokens | default(false) or not rostra_wanted_file.stat.exists
   block:
     - name: Delete the token
       rostra.rostra.rostra_acl_token:

@@ -1,0 +1,176 @@
+"""What `snapshot verify` and `recover rebuild` refuse, and that they change nothing then."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.runtime.recovery_key import RecoveryKey
+from rostra.server.ca.issue import create_cluster_ca
+from rostra.server.dump import sealed
+from rostra.server.rebuild import Rebuild
+from rostra.server.recovery_data import with_recovery_data
+from rostra.server.saved import open_with_key
+from rostra.server.state.acl import AddTokenKey, BeginAcls
+from rostra.server.state.capture import Dump, dump
+from rostra.server.state.cluster import BindNode, Bootstrap, RaiseLevel
+from rostra.server.state.kv import SetKey
+from rostra.server.state.recovery_key import SetRecoveryKey
+from rostra.server.state.store import Store
+from rostra.wire.archive import ArchiveWriter, Origin
+from rostra.wire.frames import pack
+from rostra.wire.level import LEVEL
+from tests.support.entries import encode_entry
+
+CLUSTER = "c0ffee00-0000-4000-8000-000000000000"
+SERVER_ID = "aaaaaaaa-0000-4000-8000-000000000001"
+KEY = RecoveryKey.generate(CLUSTER)
+
+
+@dataclass
+class Site:
+    """The files of a rebuild, and the command line that uses them."""
+
+    directory: Path
+    saved: Dump
+    cli: Any
+
+    def save(self, change: Callable[[bytes], bytes] = bytes, **origin: Any) -> Path:
+        """Write the snapshot, with valid checksums whatever `change` does to its state."""
+        state = change(b"".join(self.saved.chunks()))
+        about = Origin(self.saved.index, 1, len(state), int(time.time() * 1000), LEVEL, "test", "dc1", CLUSTER)
+        writer = ArchiveWriter(about._replace(**origin))
+        (file := self.directory / "backup.snap").write_bytes(writer.begin() + writer.add(state) + writer.end())
+        return file
+
+    def run(self, *words: str) -> Any:
+        return self.cli(*words, f"-recovery-key={self.directory}/recovery.key", f"{self.directory}/backup.snap")
+
+    def rebuild(self, *flags: str) -> Any:
+        places = (f"-config-dir={self.directory}/config", f"-data-dir={self.directory}/data")
+        return self.run("recover", "rebuild", "-node=s1", "-bind=127.0.0.1", *places, *flags)
+
+    def refusal(self, *flags: str) -> str:
+        before = set(self.directory.rglob("*"))
+        done = self.rebuild(*flags)
+        assert (done.status, done.out, set(self.directory.rglob("*"))) == (1, "", before)
+        assert done.err.startswith("Nothing was changed: ")
+        return str(done.err)
+
+
+@pytest.fixture
+def site(tmp_path: Path, rostra_cli: Any) -> Iterator[Site]:
+    with socket.socket() as closed:  # the lost server's join port, which a rebuild probes
+        closed.bind(("127.0.0.1", 0))
+        store = Store()
+        for command in (
+            Bootstrap(
+                CLUSTER,
+                ((SERVER_ID, "s1", "127.0.0.1", "ab" * 32),),
+                "dc1",
+                *create_cluster_ca(int(time.time() * 1000)),
+            ),
+            RaiseLevel(LEVEL),
+            BindNode("s1", "ab" * 32, "server", "127.0.0.1", SERVER_ID, serf_port=closed.getsockname()[1]),
+            BindNode("c1", "cd" * 32, "client", "127.0.0.1"),
+            BeginAcls("00" * 32),
+            AddTokenKey("0a1b2c3d", "11" * 32),
+            SetKey("price", b"100 euros"),
+            SetRecoveryKey(KEY.id, KEY.public_key),
+        ):
+            assert store.apply_all([encode_entry(command, cluster_id=CLUSTER)])[0][0][0] == "ok"
+        whole = next(found for found in dump(store) if found is not None)
+        private = {**whole.own_rows, "token-keys": whole.rows["token-keys"]}
+        found = Site(tmp_path, asyncio.run(with_recovery_data(sealed(whole, ()), private)), rostra_cli)
+        found.save()
+        KEY.write(tmp_path / "recovery.key")
+        yield found
+
+
+def test_a_snapshot_reveals_no_key_without_the_recovery_key(site: Site) -> None:
+    state = b"".join(site.saved.chunks())
+    assert b"100 euros" in state
+    assert not any(secret in state for secret in (b"PRIVATE KEY", b"11" * 32, KEY.public_key))
+    assert "Verified" in site.run("snapshot", "verify").out
+
+
+@pytest.mark.parametrize("cluster", [CLUSTER, "another"])
+def test_a_wrong_key_is_refused_with_the_cluster_of_each(site: Site, cluster: str) -> None:
+    (site.directory / "recovery.key").unlink()
+    other = RecoveryKey.generate(cluster)
+    other.write(site.directory / "recovery.key")
+    reason = f"belongs to cluster {CLUSTER} and needs key {KEY.id}, but key {other.id} belongs to cluster {cluster}"
+    assert reason in site.refusal()
+    assert reason in site.run("snapshot", "verify").err
+
+
+def test_a_file_that_is_no_key_is_refused_without_showing_it(site: Site) -> None:
+    (site.directory / "recovery.key").write_text("hunter2\n")
+    assert "not a recovery key" in (refusal := site.refusal())
+    assert "hunter2" not in refusal
+
+
+def test_a_snapshot_without_recovery_data_is_refused(site: Site) -> None:
+    del site.saved.rows["recovery"]
+    site.save()
+    assert "saved before that cluster had a recovery key" in site.refusal()
+
+
+def test_a_modified_snapshot_is_refused_although_its_checksums_are_valid(site: Site) -> None:
+    end = pack(("end",))
+    site.save(lambda state: state.replace(b"100 euros", b"999 euros"))
+    assert "was modified" in site.refusal()
+    site.save(lambda state: state[: -len(end) - 1] + bytes([state[-len(end) - 1] ^ 1]) + end)
+    assert "was modified" in site.refusal()
+    site.save(lambda state: state.removesuffix(end) + pack(("floors", [("kv", 1)])) + end)
+    assert "floors" in site.refusal()
+    site.save(cluster_id="another")
+    assert "names another cluster" in site.refusal()
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ('acl { enabled = true, token_secrets = "sealed" }', "not that of a voting server"),
+        ('server = true\ndatacenter = "dc2"', "the snapshot is from dc1"),
+        ("server = true", "acl.enabled = true"),
+        ("server = true\nacl { enabled = true }", "would erase the sealed token secrets"),
+        ('server = true\nnode_name = "s2"', "-node=s1 contradicts"),
+    ],
+)
+def test_a_configuration_that_does_not_fit_is_refused(site: Site, settings: str, reason: str) -> None:
+    (config := site.directory / "config").mkdir()
+    (config / "a.hcl").write_text(f'node_name = "s1"\nbind_addr = "127.0.0.1"\ndata_dir = "{site.directory}/data"\n')
+    (config / "b.hcl").write_text(settings)
+    assert reason in site.refusal()
+
+
+def test_a_server_does_not_take_the_name_of_a_client(site: Site) -> None:
+    assert "has a client named C1" in site.refusal("-node=C1")
+
+
+def test_a_rebuild_writes_private_files_and_never_replaces_a_server(site: Site) -> None:
+    done = site.rebuild(f"-management-token-file={site.directory}/token")
+    assert done.status == 0, done.err
+    assert (site.directory / "token").read_text().strip() not in done.out
+    files = [site.directory / "token", *(site.directory / "data").rglob("*")]
+    assert [file.name for file in files if file.stat().st_mode & 0o077] == ["node-id"]
+    assert not any(b"11" * 32 in file.read_bytes() for file in files if file.is_file())
+    assert f"belongs to a server of cluster {CLUSTER}" in site.refusal()
+
+
+def test_a_later_rebuild_from_the_same_snapshot_has_higher_indexes(site: Site) -> None:
+    def floor(age_s: int) -> int:
+        with site.save(saved_at_ms=int((time.time() - age_s) * 1000)).open("rb") as file:
+            rebuild = Rebuild(open_with_key(file, KEY))
+        assert (list(rebuild.tables.members.rows), list(rebuild.tables.revoked.rows)) == (["c1"], ["ab" * 32])
+        return rebuild.tables.replaced.rows[""]
+
+    assert floor(7200) - 10**8 > floor(3600) > site.saved.index + 10**9
