@@ -80,7 +80,7 @@
 
     - name: Refuse a snapshot of another cluster than the clients'
       ansible.builtin.assert:
-        that: rostra_foreign | length == 0
+        that: rostra_foreign | default('', true) | length == 0
         quiet: true
         fail_msg: >-
           Nothing was rebuilt. The snapshot belongs to cluster {{ rostra_verified.ClusterID }}, whose cluster CA these clients do
