@@ -30,6 +30,9 @@ if TYPE_CHECKING:
     from rostra.agent.config import Config
     from rostra.server.rebuild import Rebuild
 
+#: How long a lost server's address may take to respond. A busy server must not pass for a lost one.
+PROBE_S = 10.0
+
 
 def _rebuild(call: Call) -> None:
     from rostra.agent import tokens
@@ -167,7 +170,7 @@ def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
 
     with tempfile.TemporaryDirectory() as directory:
         identity = certified_identity(rebuild.tables, Path(directory), "rebuild")
-        asyncio.run(discover(join_addresses(rebuild.lost), identity, on_agent=answered))
+        asyncio.run(discover(join_addresses(rebuild.lost), identity, timeout_s=PROBE_S, on_agent=answered))
     if running:
         raise Failed(
             f"cluster {cluster_id} still has a running server: {', '.join(sorted(running))}. Rebuild only one server,"

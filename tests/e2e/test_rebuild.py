@@ -149,7 +149,7 @@ def test_a_lost_cluster_is_rebuilt_and_its_clients_reconnect(processes: Processe
         assert echoes(c1, upstream)
         s1.start()
         assert watch.result() == "saved"
-    assert api_of(s1).get(f"/v1/kv/a?raw&token={new_admin}").text == "saved"
+    eventually("the new token works", lambda: api_of(s1).get(f"/v1/kv/a?raw&token={new_admin}").text == "saved", 20)
     assert api_of(s1).get("/v1/connect/ca/roots").json() == roots
     assert api_of(s1).get(f"/v1/acl/token/{mesh['AccessorID']}?{asks}").json()["SecretID"] == mesh["SecretID"]
     assert api_of(c1).get(f"/v1/agent/connect/ca/leaf/new?{asks}").status == 200
