@@ -317,7 +317,7 @@ class Proxy:
             label = f"upstream:{upstream.name}" + (f"@{upstream.datacenter}" if upstream.datacenter else "")
             fix = f"{'LocalBindSocketPath' if upstream.bind_path else 'LocalBindPort'} of upstream {upstream.name}"
             outbound = self._outbounds[upstream.key]
-            accept = partial(self._accept_outbound, outbound)
+            accept: Accept = partial(self._accept_outbound, outbound)
             wanted[label, upstream.bind] = accept, fix, upstream.handover, outbound.tally
         for key in [key for key in self._listeners if key not in wanted]:
             listener = self._listeners.pop(key)

@@ -209,8 +209,8 @@ class _Sum:
         elif flow.outcome in _FAILURES:
             self.failed += tally[COUNT]
 
-    def take_ends(self, source: _Sum | None, destination: _Sum | None) -> None:
-        """Add what both ends of one pair have counted."""
+    def take_ends(self, source: _Sum | None, destination: _Sum | None, *, is_matched: bool) -> None:
+        """Add what both ends of one pair have counted. `is_matched`: the source's denied requests are marked."""
         if source and destination and destination.tally[COUNT] > 2 * source.tally[TRIES]:
             source = None  # most calls come from where nobody counts, perhaps with a stolen certificate
         own = source or destination
@@ -220,6 +220,12 @@ class _Sum:
             self.flows |= destination.flows
             if next(iter(own.flows)).protocol == "tcp":  # its source does not learn that the application is down
                 failed += destination.failed
+            if destination.denied and not own.denied:
+                denied = destination.denied
+                if is_matched:  # the source has not counted these requests
+                    own.tally[COUNT] += denied
+                    own.tally[TRIES] += destination.denied_tries
+                denied, own.denied_tries = min(denied, own.tally[COUNT]), destination.denied_tries
         self.tally = joined(own.tally, self.tally)
         self.flows |= own.flows
         self.failed += min(failed, own.tally[COUNT] - denied)
@@ -240,7 +246,9 @@ def figures(tallies: Tallies, question: Question, now_s: float) -> Iterator[dict
             ends.setdefault(flow.reporter, _Sum()).take(flow, tally)
     rows: dict[tuple[Any, ...], _Sum] = {}
     for key, ends in pairs.items():
-        rows.setdefault(key[:-2], _Sum()).take_ends(ends.get(SOURCE), ends.get(DESTINATION))
+        rows.setdefault(key[:-2], _Sum()).take_ends(
+            ends.get(SOURCE), ends.get(DESTINATION), is_matched=not question.is_live
+        )
     for key in sorted(rows):
         named = {DIMENSIONS[word][1]: value for word, value in zip(question.by, key)}
         seconds = now_s - question.begins(now_s)

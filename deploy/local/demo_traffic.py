@@ -36,7 +36,6 @@ class Requests:
         step("12. Canary: api switches to HTTP, and v2 gets 10% of the requests")
         self.write("service-defaults", Protocol="http")
         self.write("service-resolver", Subsets={v: {"Filter": f"{v} in Service.Tags"} for v in ("v1", "v2")})
-        # The sidecars' ports pass to Envoy just now. A check that meets one closed leaves v2 without an instance.
         eventually("v2 has a healthy instance", 60, lambda: rostra("traffic", "shift", "api", "v2", "10%", at="s1"))
         self.until("about 10% go to v2", lambda got: got["api-1"] + got["api-2"] == 100 and 4 < got["api-2"] < 16)
         rostra("config", "delete", "-kind=service-splitter", "-name=api", at="s1")

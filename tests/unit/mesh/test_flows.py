@@ -63,6 +63,7 @@ def test_an_edge_is_blocked_by_its_latest_decision_and_not_by_a_denied_path() ->
         assert (row["Blocked"], row["LastDenied"]) == (is_blocked, 1000 if first is REFUSED else 1001)
 
 
-def test_denials_of_callers_that_count_nothing_are_not_hidden() -> None:
-    (row,) = rows((SENT._replace(outcome="2xx"), 1, 1), (SERVED, 1, 1), (REFUSED, 500, 500))
-    assert (row["Requests"], row["Denied"]) == (501, 500)
+@pytest.mark.parametrize("served", [1, 1000])
+def test_denials_of_callers_that_count_nothing_are_not_hidden(served: int) -> None:
+    (row,) = rows((SENT._replace(outcome="2xx"), served, served), (SERVED, served, served), (REFUSED, 500, 500))
+    assert (row["Requests"], row["Denied"], row["Success"]) == (served + 500, 500, 1)
