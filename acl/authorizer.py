@@ -24,6 +24,7 @@ class Authorizer(Protocol):
         """May write every key under `prefix`."""
 
     def node_read(self, node: str, /) -> bool: ...
+    def node_read_all(self, prefix: str, /) -> bool: ...
     def node_write(self, node: str, /) -> bool: ...
     def service_read(self, service: str, /) -> bool: ...
     def service_read_all(self, prefix: str, /) -> bool: ...
@@ -55,7 +56,7 @@ class Everything:
     """May do everything."""
 
     key_read = key_list = key_read_all = key_write = key_write_all = service_read_all = intention_read_all = _yes
-    node_read = node_write = service_read = service_write = session_read = session_write = _yes
+    node_read = node_read_all = node_write = service_read = service_write = session_read = session_write = _yes
     intention_read = intention_write = event_read = event_write = query_read = query_write = _yes
     operator_read = operator_write = agent_read = agent_write = acl_read = acl_write = mesh_read = mesh_write = _yes
 

@@ -126,6 +126,7 @@ class Rights:
     key_read, key_write = _may("read", "key"), _may("write", "key")
     key_read_all, key_write_all = _may_all("read", "key"), _may_all("write", "key")
     node_read, node_write = _may("read", "node"), _may("write", "node")
+    node_read_all = _may_all("read", "node")
     service_read, service_write = _may("read", "service"), _may("write", "service")
     service_read_all, intention_read_all = _may_all("read", "service"), _may_all("read", "intention")
     session_read, session_write = _may("read", "session"), _may("write", "session")

@@ -1,6 +1,6 @@
-"""`/v1/internal/page/`: what Rostra's own page asks. These answers are lean, and may change with the page.
+"""`/v1/internal/page/`: the endpoints of Rostra's web UI. The responses are compact, and may change with the UI.
 
-The page waits at the short list of problems, and asks for the services anew when that changes.
+The UI watches the short list of failing checks, and requests the services again when that list changes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgpack
 from rostra.agent.cluster.servers_port import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.declared import parameters, read_parameters
-from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.permissions import at_servers, row_by_row
 from rostra.agent.http.reads import answer
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, json_response
 from rostra.agent.http.shapes import Shape, api_names, as_array
@@ -41,6 +41,22 @@ def _member(key: Key, row: Row) -> dict[str, Any]:
 
 
 _PROBLEM, _MEMBER = Shape(_problem), Shape(_member)
+
+
+async def access(request: Request, agent: Agent) -> Response:
+    """Whether ACLs are enabled, and for each resource whether the caller may read all of it.
+
+    The response depends only on the caller's permissions, so it does not reveal whether anything is hidden.
+    """
+    can = request.can
+    reads_all = {
+        "service": can.service_read_all(""),
+        "node": can.node_read_all(""),
+        "intention": can.intention_read_all(""),
+        "key": can.key_read_all(""),
+        "mesh": can.mesh_read(),
+    }
+    return json_response({"ACLsEnabled": agent.config.acl_enabled, "ReadsAll": reads_all})
 
 
 async def services(request: Request, agent: Agent) -> Response:
@@ -93,6 +109,7 @@ async def certificate(request: Request, agent: Agent) -> Response:
 
 
 ROUTES = (
+    Route("GET", "/v1/internal/page/access", access, row_by_row, query=parameters()),
     Route("GET", "/v1/internal/page/certificate/{node}", certificate, at_servers, query=parameters()),
     Route("GET", "/v1/internal/page/services", services, at_servers, query=parameters()),
     Route("GET", "/v1/internal/page/totals", totals, at_servers, query=parameters()),

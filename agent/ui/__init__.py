@@ -1,7 +1,8 @@
-"""The page at `/ui`. It is a client of the HTTP API, and has no powers of its own.
+"""The web UI at `/ui`. It is a client of the HTTP API, and has no permissions of its own.
 
-serve.py        answers for the files
-static/app.js   the frame, and which view a path means; static/views/ has a module for each
-static/*.js     api (requests, following) · address · parts, table, graph (what views are made of) · catalog, traffic
+serve.py        serves the files
+static/app.js   the frame, and the view that a URL names; static/views/ has the views and their parts
+static/*.js     api (requests, live data) · session (login, permissions) · address, consul (URLs)
+                parts, table, graph, chart, editor (components) · catalog, traffic, decisions, refused (shared data)
 static/vendor/  others' libraries, written by deploy/packages/vendor.py
 """

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import hashlib
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +18,8 @@ from rostra.agent.http.routing import Response, text_response
 
 STATIC = Path(__file__).parent / "static"
 _TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+#: A URL of Consul's UI. It may contain dots, in the name of a node or a key, and still names no file.
+_CONSUL_URL = re.compile(r"/ui/(?:[_~][^/]+/)*[^/.]+/(?:services|nodes|kv|intentions|acls|routing-config)/")
 _HEADERS = {
     # With trusted types and no policy, the browser makes markup of no text at all.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
@@ -46,9 +49,10 @@ class Page:
             return Response(302, b"", {"Location": "/ui/"})
         async with self._reading:
             self._files = self._files or await asyncio.to_thread(_read)
-        file = self._files.get(path.removeprefix("/ui/") if "." in path else "index.html")
+        is_view = "." not in path or _CONSUL_URL.match(path)
+        file = self._files.get("index.html" if is_view else path.removeprefix("/ui/"))
         if file is None:
-            return text_response("the page has no such file", status=404)
+            return text_response("the web UI has no such file", status=404)
         if asked.get("If-None-Match") == file.headers["ETag"]:
             return Response(304, b"", dict(file.headers))
         if accepts_gzip(asked.get("Accept-Encoding", "")):

@@ -9,6 +9,7 @@ import base64
 import csv
 import json
 import os
+import re
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -36,29 +37,40 @@ ALLOWED = {
 DENIED = [("reports", "billing"), ("reports", "stock")]
 #: Each with what it shows once its data is there.
 VIEWS = {
-    "overview": ("connection refused", "reports", "can lose", "When"),
-    "services": ("mail", "sidecar", "%"),
-    "services?name=mail": ("is critical: connection refused", "relay", "team=post"),
+    "overview": ("connection refused", "reports", "failure tolerance", "Time"),
+    "services": ("mail", "sidecar", "%", "no inbound traffic"),
+    "services?name=mail": ("connection refused", "excluded", "relay", "team=post"),
     "services?name=api&tab=routing": ("subset v2", "Save weights"),
-    "services?name=api&tab=traffic": ("mobile", "mTLS"),
+    "services?name=api&tab=traffic": ("mobile", "mTLS", "api v2", "p99 latency"),
+    "services?name=edge&tab=routing": ("shop.example.com", "CN=shop", "Bound"),
     "topology": ("reports", "2/2 passing", "mTLS"),
-    "topology?service=billing&source=reports&destination=billing": ("the default decides",),
+    "topology?service=billing&source=reports&destination=billing": ("Decisiondenied", "Error rate"),
     "flows?by=decisions": ("reports", "allowed"),
     "intentions": ("mobile",),
     "intentions?tab=matrix": ("any other",),
-    "intentions?source=web&destination=api": ("The lint finds nothing", "in the last 14 days"),
+    "intentions?source=web&destination=api": ("No lint warnings", "in the last 14 days"),
+    "intentions?source=web&destination=files": ("Permission 1", "Header name", "in the last 14 days"),
+    "gateways": ("edge", "api-gateway", "*.example.com"),
+    "config": ("service-splitter", "http-route", "NoMatchingParent"),
+    "config?entry=http-route/shop": ("Hostnames", "Bound"),
     "nodes": ("client", "legacy"),
-    "nodes?name=c1": ("Valid until20", "Mesh roots", "billing"),
-    "kv?key=shop/leader": ("Locked by", "scheduler"),
+    "nodes?name=c1": ("Expires20", "Mesh roots", "billing"),
+    "kv?key=shop/leader": ("Locked by", "scheduler", "Valid JSON"),
     "acl": ("global-management",),
     "acl?id=new": ("Service identities", "read-only"),
-    "acl?tab=explain&on=web": ("This is allowed", "global-management"),
+    "acl?tab=explain&on=web": ("Result: allowed", "global-management"),
     "ca": ("active", "c1"),
     "servers": ("leader", "healthy", "B of"),
     "audit?kind=kv": ("key=shop/leader",),
-    "login": ("With a token",),
+    "login": ("ACL token",),
 }
-LESSER = {view for view in VIEWS if "tab=" in view or view.startswith(("acl?", "topology?", "services?"))}
+LESSER = {view for view in VIEWS if "tab=" in view or view.startswith(("acl?", "topology?", "services?", "config?"))}
+#: A permission with every kind of field, including one that the form has no control for.
+PERMISSION = {
+    "Action": "allow",
+    "HTTP": {"PathPrefix": "/v1", "Header": [{"Name": "x-team", "Exact": "a", "IgnoreCase": True}], "Methods": ["GET"]},
+    "JWT": {"Providers": [{"Name": "sso", "VerifyClaims": [{"Path": ["role"], "Value": "admin"}]}]},
+}
 
 
 class Shop:
@@ -75,8 +87,10 @@ class Shop:
         self.ways: dict[tuple[str, str], At] = {pair: (host, free_port(host)) for pair in pairs}
         for name in sorted({"api-2", *(name for pair in pairs for name in pair)}):
             self._serve(stack.enter_context(closing(App(new_host(), name))), free_port(host))
+        self._add_gateway(processes.directory, host)
         for pair in pairs:
             eventually(f"{pair} is answered", partial(self._is_counted, *pair), 20, 0.2)
+        eventually("the gateway serves its certificate", self.gateway_serves, 20, 0.2)
         for status in ("passing", "critical"):
             self.register("mail", status, "connection refused", Tags=["relay"], Meta={"team": "post"})
         session = self.api.put("/v1/session/create", {"Name": "scheduler", "Checks": [], "NodeChecks": []}).json()["ID"]
@@ -93,6 +107,31 @@ class Shop:
         sidecar = {"Port": sidecar_port, "Checks": [{"Name": "up", "TTL": "1h", "Status": "passing"}], "Proxy": proxy}
         service = {"ID": app.name, "Name": name, "Port": app.port, "Meta": {"version": f"v{version or 1}"}}
         self.local.done("/v1/agent/service/register", service | {"Connect": {"SidecarService": sidecar}})
+
+    def _add_gateway(self, directory: Path, host: str) -> None:
+        words = "req -x509 -newkey rsa:2048 -nodes -keyout shop.key -out shop.pem -subj /CN=shop -days 10"
+        assert run(["openssl", *words.split()], cwd=directory).status == 0
+        pem, key = ((directory / name).read_text() for name in ("shop.pem", "shop.key"))
+        self.gateway = host, free_port(host)
+        listener = {"Name": "https", "Port": self.gateway[1], "Protocol": "http", "Hostname": "*.example.com"}
+        tls = {"TLS": {"Certificates": [{"Name": "shop"}]}}
+        staff = {
+            "Matches": [{"Path": {"Match": "prefix", "Value": "/find"}}],
+            "Services": [{"Name": "search", "Weight": 3}, {"Name": "stock"}],
+        }
+        route = {"Kind": "http-route", "Hostnames": ["shop.example.com"]}
+        entries = [
+            {"Kind": "inline-certificate", "Name": "shop", "Certificate": pem, "PrivateKey": key},
+            {"Kind": "api-gateway", "Name": "edge", "Listeners": [listener | tls]},
+            route | {"Name": "shop", "Parents": [{"Name": "edge"}], "Rules": [{"Services": [{"Name": "api"}]}, staff]},
+            route | {"Name": "stray", "Parents": [{"Name": "edge", "SectionName": "gone"}]},
+        ]
+        self.api.done("/v1/config/apply", {"Write": entries})
+        self.local.done("/v1/agent/service/register", {"Name": "edge", "Kind": "api-gateway"})
+
+    def gateway_serves(self) -> bool:
+        found = self.api.get("/v1/internal/page/gateway-certificates/edge").json()["Certificates"]
+        return [one.get("Subject") for one in found] == ["CN=shop"]
 
     def _is_counted(self, source: str, to: str) -> bool:
         answer = ask(self.ways[source, to])
@@ -120,12 +159,15 @@ class Shop:
 def _entries() -> list[Any]:
     subsets = {name: {"Filter": f"Service.Meta.version == {name}"} for name in ("v1", "v2")}
     splits = [{"Weight": 90, "ServiceSubset": "v1"}, {"Weight": 10, "ServiceSubset": "v2"}]
+    keys = json.dumps({"keys": [{"kty": "oct", "alg": "HS256", "k": 43 * "A"}]}).encode()
     beta = {"Match": {"HTTP": {"PathPrefix": "/beta"}}, "Destination": {"ServiceSubset": "v2"}}
     return [
         {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}},
         {"Kind": "service-resolver", "Name": "api", "Subsets": subsets},
         {"Kind": "service-splitter", "Name": "api", "Splits": splits},
         {"Kind": "service-router", "Name": "api", "Routes": [beta]},
+        {"Kind": "jwt-provider", "Name": "sso", "JSONWebKeySet": {"Local": {"JWKS": base64.b64encode(keys).decode()}}},
+        {"Kind": "service-intentions", "Name": "files", "Sources": [{"Name": "web", "Permissions": [PERMISSION]}]},
         *(
             {"Kind": "service-intentions", "Name": to, "Sources": [{"Name": one, "Action": "allow"} for one in sources]}
             for to, sources in ALLOWED.items()
@@ -189,6 +231,7 @@ def test_a_view_fits_a_phone_in_the_dark(tab: Visit, view: str) -> None:
     tab.open(view, *VIEWS[view])
     shoot(tab, f"phone-{view}")
     assert not tab.is_wider_than_the_window()
+    assert tab.page.evaluate("[...document.querySelectorAll('header a')].every((a) => a.offsetLeft < innerWidth)")
     assert tab.violations() == []
 
 
@@ -203,10 +246,12 @@ def test_the_pictures_of_the_readme_show_real_traffic(tab: Visit, shop: Shop) ->
         eventually("rates have traffic behind them", lambda: all(one.total() >= 15 for one in calls), 40, 0.2)
         tab.open("topology?since=1m", *VIEWS["topology"])
         shoot(tab, "topology", directory)
+        tab.open("services?name=api&tab=traffic&since=1m&range=5m", *VIEWS["services?name=api&tab=traffic"])
+        shoot(tab, "canary", directory)
         tab.page.emulate_media(color_scheme="dark")
-        tab.open("topology?since=1m&source=reports&destination=billing", "the default decides")
+        tab.open("topology?since=1m&source=reports&destination=billing", "Decisiondenied")
         tab.press("Allow…")
-        tab.sees("Becomes", "The lint finds nothing")
+        tab.sees("After", "No lint warnings")
         shoot(tab, "allow", directory)
 
 
@@ -218,7 +263,7 @@ def test_a_service_is_one_box_of_the_topology_however_it_is_spelled(tab: Visit) 
 def test_a_denied_edge_says_why_and_is_allowed_after_a_simulation_by_the_keyboard(tab: Visit, shop: Shop) -> None:
     tab.open("topology")
     tab.page.locator('.edge.bad[aria-label^="reports to stock"]').press("Enter")
-    tab.sees("denied", "the default decides", within="dialog")
+    tab.sees("Decisiondenied", "default", within="dialog")
     tab.page.get_by_text("Allow…").press("Enter")
     tab.sees("reports → stock", "denied", "allowed", within="dialog tr")
     assert ask(shop.ways["reports", "stock"]).status != 200
@@ -227,6 +272,9 @@ def test_a_denied_edge_says_why_and_is_allowed_after_a_simulation_by_the_keyboar
     reaches(shop.ways["api", "stock"], "stock")
     tab.page.keyboard.press("Escape")
     tab.page.wait_for_url("**/ui/topology")
+    # The denials are still in the time range, but the edge is drawn by the current intention.
+    tab.sees("/s", within='.edge:not(.bad)[aria-label^="reports to stock"]')
+    tab.sees("denied", within='.edge.bad[aria-label^="reports to billing"]')
 
 
 @pytest.mark.long
@@ -235,8 +283,8 @@ def test_allowing_a_denied_request_opens_its_route_and_no_more(tab: Visit, shop:
     shop.api.done("/v1/connect/intentions/exact?source=web&destination=search", {"Permissions": only_reads})
     eventually("it is denied", lambda: ask(at, "/index/17/words", "PUT").status == 403)
     tab.open("topology?service=search")
-    tab.page.locator('.edge.bad[aria-label^="web to search"] text').first.click()
-    tab.sees("PUT /index/*/words", "no permission fits")
+    tab.page.locator('.edge:is(.bad, .warn)[aria-label^="web to search"] text').first.click()
+    tab.sees("PUT /index/*/words", "Decisiondenied")
     tab.press("Allow…")
     tab.press("Save intention")
     eventually("it is allowed", lambda: ask(at, "/index/18/words", "PUT").status == 200)
@@ -252,10 +300,10 @@ def test_a_draft_of_an_intention_is_linted_and_overwrites_nobody(tab: Visit, sho
     shop.api.done("/v1/connect/intentions/exact?source=web&destination=vault", {"Action": "allow"})
     tab.press("Save intention")
     tab.sees("Nothing was saved")
-    tab.press("Start again from what is stored")
-    tab.field("Action").select_option("by request")
-    tab.field("Try the method").fill("POST")
-    tab.sees("Permissions[0] does not fit")
+    tab.press("Discard my changes")
+    tab.field("Action").select_option("L7 permissions")
+    tab.field("Test method").fill("POST")
+    tab.sees("Decisiondenied", "Permissions[0]")
     shop.shell(tab.command("Save intention"))
     tab.open("intentions?source=web&destination=vault")
     tab.field("Action").select_option("remove")
@@ -273,7 +321,7 @@ def test_the_command_of_the_flows_gives_the_rows_that_are_shown(tab: Visit, shop
 
 def test_weights_are_changed_by_hand(tab: Visit, shop: Shop) -> None:
     tab.open("services?name=api&tab=routing")
-    tab.field("api v2").fill("25")
+    tab.field("Weight of api v2").fill("25")
     tab.press("Save weights")
     tab.sees("75%", "25%", within=".graph")
     assert [one["Weight"] for one in shop.api.get("/v1/config/service-splitter/api").json()["Splits"]] == [75, 25]
@@ -312,7 +360,7 @@ def test_a_check_that_flaps_and_an_instance_that_the_guard_holds_say_so(tab: Vis
         api.done(f"/v1/agent/check/{how}/{ids[0]}")
     for one in ids[1:]:
         api.done(f"/v1/agent/check/fail/{one}")
-    tab.open("services?name=herd", "the guard holds 1 of them", "guarded", "flaps")
+    tab.open("services?name=herd", "guard keeps 1 of them", "guarded", "flapping")
     for one in ids:
         api.done(f"/v1/agent/service/deregister/{one}")
 
@@ -327,8 +375,8 @@ def test_a_key_that_another_has_changed_shows_both_values_and_keeps_its_flags(ta
     shop.api.done(path, b"theirs")
     tab.press("Save")
     tab.sees("Nothing was saved")
-    assert tab.field("Stored now").input_value() == "theirs"
-    tab.press("Keep mine")
+    assert tab.field("Current value").input_value() == "theirs"
+    tab.press("Keep my changes")
     tab.press("Save")
     eventually("it is saved", lambda: shop.api.get("/v1/kv/shop/motto?raw").body == b"mine")
     assert shop.api.get("/v1/kv/shop/motto").json()[0]["Flags"] == 2**64 - 1
@@ -355,7 +403,7 @@ def test_a_copied_command_writes_the_same_bytes(tab: Visit, shop: Shop) -> None:
     assert shop.api.get(f"/v1/kv/{quote(key)}?raw").text == value
     shop.api.done("/v1/kv/binary", b"\xff\r\n")
     tab.open("kv?key=binary")
-    assert base64.b64decode(tab.field("Value, as base64").input_value()) == b"\xff\r\n"
+    assert base64.b64decode(tab.field("Value (base64)").input_value()) == b"\xff\r\n"
 
 
 def test_a_token_with_few_rights_sees_nothing_more(tab: Visit, stranger: Visit, shop: Shop) -> None:
@@ -369,10 +417,9 @@ def test_a_token_with_few_rights_sees_nothing_more(tab: Visit, stranger: Visit, 
     secret = tab.page.inner_text("dialog pre")
     addresses: list[str] = []
     stranger.page.on("request", lambda request: addresses.append(request.url))
-    stranger.open("services", "no service that you may see")
-    stranger.page.get_by_role("link", name="Log in").first.click()
-    for given, shown in ((36 * "0", "ACL not found"), (secret, "relay")):
-        stranger.field("Secret").fill(given)
+    stranger.open("services", "This cluster has ACLs enabled")
+    for given, shown in ((36 * "0", "Invalid token"), (secret, "relay")):
+        stranger.field("SecretID").fill(given)
         stranger.press("Log in")
         stranger.sees(shown)
     hidden = ("billing", "mobile", "orders", "scheduler", "shop/", "global-management", shop.cluster.hosts["c1"])
@@ -380,11 +427,164 @@ def test_a_token_with_few_rights_sees_nothing_more(tab: Visit, stranger: Visit, 
         stranger.open(view)
         shown = stranger.page.inner_text("body")
         assert [word for word in hidden if word in shown and word not in view] == [], view
+    stranger.open("overview", "Results are filtered by ACLs", "cannot read all services, nodes, and intentions")
+    assert stranger.page.locator(".tile .good").count() == 0
     stranger.open("intentions?source=*&destination=mail")
-    stranger.sees("every service may call mail", "may not see all flows", within="dialog")
+    stranger.sees("every service may call mail", "Flows are filtered by ACLs", within="dialog")
     assert ApiWithToken(shop.api, secret).get("/v1/internal/page/totals").json() == [1, 1, 1, 0]
     assert "Audit" not in stranger.page.inner_text("header")
     assert [one for one in addresses if secret in one or not one.startswith(stranger.origin)] == []
+
+
+def test_without_a_token_the_login_form_comes_first_and_nothing_is_green(stranger: Visit) -> None:
+    stranger.open("", "This cluster has ACLs enabled")
+    assert stranger.page.locator(".tile").count() == 0
+    stranger.press("Continue without logging in")
+    stranger.sees("Results are filtered by ACLs", "No failing checks are visible", "No changes are visible")
+    stranger.sees("Nodes0filtered by ACLs", within=".tiles[aria-busy=false]")
+    assert stranger.page.locator("main .good").count() == 0
+
+
+def test_a_link_survives_the_login_and_new_tabs_share_the_login_until_logout(stranger: Visit) -> None:
+    stranger.open("dc1/services/mail/instances", "ACL token")
+    stranger.field("SecretID").fill(MANAGEMENT)
+    stranger.press("Log in")
+    stranger.sees("team=post")
+    assert "filtered" not in stranger.page.inner_text("main")
+    other = stranger.context.new_page()
+    other.goto(f"{stranger.origin}/ui/kv?key=shop/leader")
+    other.get_by_text("Locked by").wait_for()
+    stranger.press("Log out")
+    other.wait_for_url("**/ui/login")
+
+
+def test_consuls_urls_open_the_matching_view(tab: Visit) -> None:
+    urls = {
+        "dc1/services/api/instances": "services?name=api",
+        "dc1/services/api/instances/c1/api-2/health-checks": "services?name=api",
+        "_default/~default/dc1/services/api/routing": "services?name=api&tab=routing",
+        "dc1/services/api/topology": "topology?service=api",
+        "dc1/services/kv/intentions": "intentions?intentions=kv",
+        "dc1/nodes/db.example.com/health-checks": "nodes?name=db.example.com",
+        "dc1/kv/shop/": "kv?folder=shop%2F",
+        "dc1/kv/shop/a%20b.json/edit": "kv?key=shop%2Fa+b.json",
+        "dc1/intentions/default:default:web:default:default:api": "intentions?source=web&destination=api",
+        "dc1/acls/policies/create": "acl?tab=policies&id=new",
+        "dc1/overview/server-status": "servers",
+    }
+    translate = "async (pathname) => (await import('/ui/consul.js')).fromConsul({ pathname, search: '' }).address"
+    tab.open("dc2/services/mail/instances", "team=post", "The link was for the datacenter dc2")
+    assert {url: tab.page.evaluate(translate, f"/ui/{url}").removeprefix("/ui/") for url in urls} == urls
+    tab.open("dc1/peers", "Page not found")
+
+
+def test_subsets_show_their_traffic_beside_their_weights_and_in_charts(tab: Visit, shop: Shop) -> None:
+    for _ in range(3):
+        assert ask(shop.ways["web", "api"], "/beta").status == 200
+    tab.open("services?name=api&tab=traffic")
+    row = tab.page.locator('[aria-label="Subsets"] tr', has_text=re.compile(r"api v2.*/s0%[\d.,]+\sm?s[\d.,]+\sm?s"))
+    assert row.get_by_label("Weight of api v2").input_value() in ("10", "25")
+    for title, unit in (("Request rate", "/s"), ("Error rate", "%"), ("p99 latency", "ms")):
+        tab.sees("v2", within=f'figure[aria-label="{title}"] .legend')
+        tab.sees(unit, within=f'figure[aria-label="{title}"] .values')
+    tab.sees(":", within="figure .times")
+    tab.field("Chart range").select_option("14d")
+    tab.sees("-", within="figure .times")
+    tab.open("topology?service=api", "subset of api")
+
+
+def test_denials_are_not_shown_as_errors(tab: Visit) -> None:
+    tab.open("services?name=billing&tab=traffic")
+    tab.sees("Errors0%", "0 failed", within=".tile")
+    tab.sees("denied", within='figure[aria-label="Request rate"] .legend')
+
+
+def test_a_gateway_shows_listeners_routes_certificate_expiry_and_conditions(tab: Visit, shop: Shop) -> None:
+    tab.open("gateways")
+    tab.page.get_by_role("link", name="edge").click()
+    for title, texts in {
+        "Listeners": ("https", str(shop.gateway[1]), "*.example.com", "inline-certificate/shop"),
+        "Routes": ("http-route/shop", "shop.example.com", "path prefix /find", "search 75%", "stock 25%"),
+        "Certificates in use": ("c1", "9 days left", "CN=shop"),
+        "Conditions": ("http-route/stray", "False", "NoMatchingParent"),
+    }.items():
+        tab.sees(*texts, within=f'[aria-label="{title}"] tr')
+    tab.page.get_by_role("link", name="inline-certificate/shop").click()
+    assert json.loads(tab.field("Entry (JSON)").input_value())["PrivateKey"] == "(hidden)"
+
+
+def test_a_configuration_entry_is_created_validated_edited_and_deleted(tab: Visit, shop: Shop) -> None:
+    entry, path = {"Kind": "service-defaults", "Name": "made"}, "/v1/config/service-defaults/made"
+    tab.open("config?new=true")
+    tab.field("Entry (JSON)").fill("{")
+    tab.sees("Invalid JSON")
+    tab.field("Entry (JSON)").fill(json.dumps(entry | {"Protocol": "pigeon"}))
+    tab.press("Save entry")
+    tab.sees("pigeon", within="[role=alert]")
+    for protocol in ("http2", "grpc"):
+        tab.field("Entry (JSON)").fill(json.dumps(entry | {"Protocol": protocol}))
+        tab.press("Save entry")
+        tab.page.wait_for_url("**/ui/config")
+        assert shop.api.get(path).json()["Protocol"] == protocol
+        tab.page.get_by_role("link", name="made").press("Enter")
+    tab.press("Delete")
+    tab.page.wait_for_url("**/ui/config")
+    assert shop.api.get(path).status == 404
+
+
+def test_the_permissions_form_keeps_fields_that_it_has_no_control_for(tab: Visit, shop: Shop) -> None:
+    source = {"Name": "web", "Permissions": [PERMISSION]}
+    shop.api.done("/v1/config", {"Kind": "service-intentions", "Name": "photos", "Sources": [source]})
+    tab.open("intentions?source=web&destination=photos", "also sets JWT")
+    tab.field("Path match").select_option("PathExact")
+    tab.field("Path").fill("")
+    tab.sees("Permission 1: enter a path")
+    tab.field("Path").fill("/v2")
+    tab.field("POST").check()
+    tab.field("Header value").fill("b")
+    tab.press("Add permission")
+    tab.field("Effect").last.select_option("deny")
+    tab.press("Move up")
+    tab.press("Save intention")
+    tab.page.wait_for_url("**/ui/intentions")
+    header = {"Name": "x-team", "Exact": "b", "IgnoreCase": True}
+    assert shop.api.get("/v1/config/service-intentions/photos").json()["Sources"][0]["Permissions"] == [
+        {"Action": "deny", "HTTP": {"PathPrefix": "/", "Methods": ["GET"]}},
+        PERMISSION | {"HTTP": {"PathExact": "/v2", "Header": [header], "Methods": ["GET", "POST"]}},
+    ]
+
+
+def test_the_key_editor_highlights_and_checks_json(tab: Visit) -> None:
+    tab.open("kv?key=shop/leader", "Valid JSON")
+    tab.sees('"host"', within=".editor .name")
+    tab.field("Value").fill('{"host": }')
+    tab.sees("Invalid JSON")
+    assert tab.page.get_by_role("button", name="as CLI").all_inner_texts() == ["Copy as CLI", 'Copy "Delete" as CLI']
+
+
+def test_a_restore_is_one_row_of_the_audit_log(browser: Any, module_processes: Processes) -> None:
+    api = module_processes.server("restored").api
+    eventually("the server takes writes", lambda: api.put("/v1/kv/a", b"1").status == 200)
+    api.done("/v1/snapshot", api.get("/v1/snapshot").body)
+    tab = Visit(browser, api.address)
+    with tab.context:
+        tab.open("audit", "snapshot restore")
+        assert tab.page.locator("tr", has_text=re.compile(r"restore|state\.")).count() == 1
+    assert tab.faults == []
+
+
+def test_a_refused_registration_shows_its_reason(browser: Any, module_processes: Processes) -> None:
+    acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'
+    flags = f"-hcl={acls}", '-hcl=service { name = "billing" port = 80 }'
+    api = ApiWithToken(module_processes.server("refusing", *flags, wait=False).api, MANAGEMENT)
+    eventually("it is refused", lambda: api.get("/v1/internal/refused-registrations").json(), 30)
+    tab = Visit(browser, api.address, MANAGEMENT)
+    with tab.context:
+        for view in ("overview", "services", "services?name=billing"):
+            tab.open(view)
+            tab.sees("billing", "service:write", "-create-token", within='[aria-label="Refused registrations"]')
+        shoot(tab, "refused")
+    assert tab.faults == []
 
 
 @pytest.mark.filterwarnings("ignore")  # of the provider's own libraries
@@ -403,12 +603,12 @@ def test_somebody_logs_in_at_a_provider_and_the_token_ends_with_the_logout(stran
         stranger.open("oidc/callback?state=x&code=y", "did not begin in this tab")
         stranger.open("login?back=/ui/services")
         stranger.field("Auth method").fill("people")
-        stranger.press("Continue at the provider")
+        stranger.press("Log in with SSO")
         stranger.press("ann")
         stranger.sees("billing", "sidecar")
     assert len(shop.api.get("/v1/acl/tokens?authmethod=people").json()) == 1
     stranger.press("Log out")
-    stranger.sees("With a token")
+    stranger.sees("ACL token")
     assert shop.api.get("/v1/acl/tokens?authmethod=people").json() == []
 
 
@@ -468,13 +668,13 @@ def test_an_operator_admits_a_server_moves_the_leader_and_rotates_past_a_straggl
     eventually("another leads", lambda: cluster.leader() is not leader)
     cluster.server_names.append("t4")
     cluster.start("t4")
-    tab.press("Let in")
-    tab.sees("t4", "voter", within='[aria-label="Members of Raft"] tr')
+    tab.press("Admit")
+    tab.sees("t4", "voter", within='[aria-label="Raft peers"] tr')
     cluster.agents["d1"].api.get("/v1/agent/connect/ca/leaf/web").json()
     cluster.agents["d1"].process.kill_tree()
     tab.open("ca")
-    tab.press("Rotate the root")
-    tab.page.locator('[aria-label="Stragglers"] tr', has_text="d1").get_by_text("Do not wait").first.click()
-    tab.sees("former", within='[aria-label="Roots"] tr')
+    tab.press("Rotate root")
+    tab.page.locator('[aria-label="Pending nodes"] tr', has_text="d1").get_by_text("Skip").first.click()
+    tab.sees("previous", within='[aria-label="Roots"] tr')
     tab.context.close()
     assert tab.faults == []

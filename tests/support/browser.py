@@ -83,7 +83,7 @@ class Visit:
     def command(self, action: str) -> str:
         """What `Copy as CLI` gives for it."""
         group = self.page.get_by_role("group", name=action, exact=True).first
-        group.get_by_role("button", name="Copy as CLI", disabled=False).press("Enter")
+        group.get_by_role("button", name="as CLI", disabled=False).press("Enter")
         return str(group.locator("pre").text_content())
 
     def violations(self) -> list[str]:

@@ -8,10 +8,10 @@ import { withQuery } from "./address.js";
 
 const BLOCKING_MAX = 3;
 const RETRY_MS = 2000;
-export const CONFLICT = "Somebody has changed this since you opened it. Nothing was saved.";
+export const CONFLICT = "Someone else changed this after you opened it. Nothing was saved.";
 export const part = encodeURIComponent;
 
-/** The token stays in this tab, and is in no address and no cookie. */
+/** The token is kept in session storage. It is never in a URL or a cookie. */
 export const token = () => sessionStorage.getItem("token") ?? "";
 export const keepToken = (secret) => sessionStorage.setItem("token", secret);
 
@@ -23,12 +23,12 @@ async function send(method, path, { body, signal, secret = token() } = {}) {
     headers: secret ? { "X-Consul-Token": secret } : {},
     cache: "no-store",
     redirect: "error", // a name with dots and slashes must not lead to another route
-  }).catch(() => Promise.reject(new Error("The agent does not answer.")));
+  }).catch(() => Promise.reject(new Error("Cannot reach the agent.")));
   const { status, headers } = response;
   const text = await response.text();
   if (response.ok) return { text, headers };
   if (status === 404 && method === "GET") return { text: "", headers };
-  throw Object.assign(new Error(text || `The agent answers with status ${status}.`), { status });
+  throw Object.assign(new Error(text || `The agent responded with status ${status}.`), { status });
 }
 
 /** The decoded answer; null where there is no such thing. */

@@ -3,8 +3,10 @@
 import { h, render } from "./vendor/preact.js";
 import { useEffect, useErrorBoundary, useLayoutEffect, useState } from "./vendor/hooks.js";
 import { asked, to } from "./address.js";
-import { call, keepToken, token, usePolled } from "./api.js";
-import { Problem, cut, html } from "./parts.js";
+import { call, token } from "./api.js";
+import { fromConsul } from "./consul.js";
+import { Heading, Problem, cut, html } from "./parts.js";
+import { askOtherTabs, identify, logOut, me, needsLogin, seesAll } from "./session.js";
 import * as overview from "./views/overview.js";
 import * as services from "./views/services.js";
 
@@ -18,34 +20,31 @@ const VIEWS = [
   ["topology", "Topology", "M2 8h4v4H2zM14 2h4v4h-4zM14 14h4v4h-4zM6 10h4M14 4h-4v12h4"],
   ["flows", "Flows", "M3 6h14l-3-3M17 14H3l3 3"],
   ["intentions", "Intentions", "M10 2l7 3c0 7-2 10-7 13-5-3-7-6-7-13zM7 9l2 3 4-5"],
+  ["gateways", "Gateways", "M12 3h5v14h-5M2 10h10M9 7l3 3-3 3"],
+  ["config", "Configuration", "M3 6h14M3 14h14M7 3v6M13 11v6"],
   ["nodes", "Nodes", "M2 4h16v10H2zM7 17h6"],
   ["kv", "Key/value", "M2 4h6l2 2h8v10H2z"],
-  ["acl", "ACL", "M4 9h12v8H4zM7 9V6a3 3 0 016 0v3"],
+  ["acl", "ACLs", "M4 9h12v8H4zM7 9V6a3 3 0 016 0v3"],
   ["ca", "Mesh CA", "M5 7a5 5 0 1010 0A5 5 0 005 7M7 11v7l3-2 3 2v-7", "operator"],
   ["servers", "Servers", "M3 3h14v6H3zM3 11h14v6H3zM6 6h1M6 14h1", "operator"],
   ["audit", "Audit", "M4 2h12v16H4zM7 6h6M7 10h6M7 14h3", "operator", "acl"],
 ];
 
-/** `me.may` only spares the reader what would be refused. The servers decide. */
-async function whoAmI() {
-  const rights = ["operator", "acl"].flatMap((Resource) => ["read", "write"].map((Access) => ({ Resource, Access })));
-  try {
-    const self = await call("GET", "acl/token/self");
-    const answers = await call("POST", "internal/acl/authorize", rights).catch(() => []);
-    const may = (access, what) => !answers.some((one) => one.Access === access && one.Resource === what && !one.Allow);
-    return { self, may, hasAcls: true };
-  } catch (error) {
-    return { may: () => error.status !== 403, hasAcls: error.status !== 401, isRefused: error.status === 403 };
-  }
-}
+/** For each view, the resources that it lists. */
+const LISTS = {
+  overview: ["service", "node", "intention"],
+  services: ["service", "node", "intention"],
+  topology: ["service", "node", "intention"],
+  flows: ["service", "intention"],
+  intentions: ["intention"],
+  gateways: ["service", "node", "mesh"],
+  config: ["service", "intention", "mesh"],
+  nodes: ["node", "service"],
+  kv: ["key"],
+};
+const PLURALS = { service: "services", node: "nodes", intention: "intentions", key: "keys", mesh: "mesh-wide entries" };
 
-async function logOut() {
-  // A token that was pasted may be in use elsewhere.
-  if (sessionStorage.getItem("made-here")) await call("POST", "acl/logout").catch(() => {});
-  sessionStorage.removeItem("made-here");
-  keepToken("");
-  location.assign(to("login"));
-}
+let [datacenter, linkedDatacenter, shownLast] = [];
 
 function switchTheme() {
   const { dataset } = document.documentElement;
@@ -56,13 +55,13 @@ function switchTheme() {
 
 const loginAddress = () => to("login", { back: asked().back ?? location.pathname + location.search });
 
-function Menu({ view, me }) {
+function Menu({ view }) {
   const shown = VIEWS.filter(([, , , ...needs]) => needs.every((what) => me.may("read", what)));
-  const datacenter = usePolled("catalog/datacenters", Infinity).data?.[0];
-  const who = me.hasAcls ? me.self?.Description || me.self?.AccessorID : "Access control is off";
+  const name = token() ? me.self?.Description || me.self?.AccessorID : "Not logged in";
+  const who = me.hasAcls ? name : "ACLs are disabled";
   return html`
     <header>
-      <a class="skip" href="#main">Skip to the content</a>
+      <a class="skip" href="#main">Skip to content</a>
       <div class="brand"><img src="/ui/icon.svg" alt="" /><b>Rostra</b><span class="tag">${datacenter}</span></div>
       <nav aria-label="Views">${shown.map(([name, title, icon]) => html`
         <a key=${name} href=${to(name)} aria-current=${name === view ? "page" : null}>
@@ -72,7 +71,7 @@ function Menu({ view, me }) {
       <div class="row who">
         <bdi class="faint">${cut(who ?? "", 48)}</bdi>
         ${token() && html`<button onClick=${logOut}>Log out</button>`}
-        ${!token() && me.hasAcls && html`<a class="button" href=${loginAddress()}>Log in</a>`}
+        ${!token() && me.hasAcls && view !== "login" && html`<a class="button" href=${loginAddress()}>Log in</a>`}
         <button onClick=${switchTheme}>Theme</button>
       </div>
     </header>`;
@@ -99,27 +98,54 @@ function View({ name, me }) {
   return module ? h(module.default, { query: asked(), me }) : html`<p class="empty" aria-busy="true">Loading…</p>`;
 }
 
-let me = { may: () => false, hasAcls: true, isUnknown: true };
-let shownLast;
+function Filtered({ view }) {
+  const hidden = (LISTS[view] ?? []).filter((resource) => !seesAll(resource)).map((resource) => PLURALS[resource]);
+  if (me.isUnknown || !hidden.length) return null;
+  if (me.error) return html`<p class="note warn">Cannot check your permissions. Results may be filtered.</p>`;
+  return html`
+    <p class="note warn filtered" role="status">
+      <b>Results are filtered by ACLs.</b> ${token() ? "Your token" : "Without a token, you"} cannot read all
+      ${" "}${new Intl.ListFormat("en").format(hidden)}.${" "}
+      <a href=${loginAddress()}>${token() ? "Use another token" : "Log in"}</a>
+    </p>`;
+}
+
+const NotFound = () => html`
+  <${Heading} title="Page not found" />
+  <p class="note">The web UI has no page at this URL. <a href=${to("overview")}>Go to the overview</a></p>`;
+
+/** The view that the URL names, or undefined. */
+function viewInUrl() {
+  const path = location.pathname.replace(/^\/ui\/|\/$/g, "");
+  if (["login", "oidc/callback"].includes(path)) return "login";
+  return ["", "settings", datacenter].includes(path) ? "overview" : VIEWS.find(([name]) => name === path)?.[0];
+}
 
 function show() {
-  const words = location.pathname.split("/"); // a bookmark of Consul's page has the datacenter first
-  const isLogin = me.isRefused || words.includes("login") || words.includes("oidc");
-  const view = isLogin ? "login" : (VIEWS.find(([name]) => words.includes(name)) ?? VIEWS[0])[0];
+  const consul = fromConsul(location);
+  if (consul) history.replaceState(null, "", consul.address);
+  linkedDatacenter = consul?.datacenter ?? linkedDatacenter;
+  // Without a token, it is not yet known whether the login form comes first.
+  if (me.isUnknown && (!token() || !viewInUrl())) return;
+  const view = needsLogin() ? "login" : viewInUrl();
   const subject = `${view} ${asked().name}`;
   render(html`
-    <${Menu} view=${view} me=${me} />
+    <${Menu} view=${view} />
     <main id="main" tabindex="-1">
-      ${me.self && !token() && !isLogin && html`
-        <p class="note">You see only what needs no token. <a href=${loginAddress()}>Log in</a> to see more.</p>`}
-      <${View} key=${subject} name=${view} me=${me} />
+      ${datacenter && linkedDatacenter && linkedDatacenter !== datacenter && html`
+        <p class="note warn">The link was for the datacenter ${cut(linkedDatacenter, 64)}. This is ${datacenter}.</p>`}
+      <${Filtered} view=${view} />
+      ${view ? html`<${View} key=${subject} name=${view} me=${me} />` : html`<${NotFound} />`}
       <${Announcements} />
     </main>`, document.getElementById("page"));
   if (shownLast && shownLast !== subject) document.getElementById("main").focus();
   shownLast = subject;
 }
 
-addEventListener("popstate", show);
+addEventListener("popstate", () => {
+  linkedDatacenter = undefined;
+  show();
+});
 addEventListener("keydown", (event) => {
   if (event.key !== "/" || event.target.closest("input, textarea, select")) return;
   event.preventDefault();
@@ -127,5 +153,9 @@ addEventListener("keydown", (event) => {
 });
 document.documentElement.dataset.theme = localStorage.getItem("theme") ?? "";
 show();
-me = await whoAmI();
+const named = call("GET", "catalog/datacenters").then((all) => (datacenter = all[0]), () => {});
+await identify();
+if (!viewInUrl()) await named;
 show();
+if (needsLogin()) askOtherTabs();
+named.then(show);

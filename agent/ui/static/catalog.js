@@ -3,15 +3,20 @@
 import { useRef } from "./vendor/hooks.js";
 import { useLive } from "./api.js";
 import { badge, code, html, nodeLink, serviceLink, toned } from "./parts.js";
+import { seesAll } from "./session.js";
 
 const RANKS = { passing: 0, warning: 1, critical: 2 };
 const worse = (a = "passing", b = "passing") => (RANKS[a] >= RANKS[b] ? a : b);
 export const worst = (checks = []) => checks.map((check) => check.Status).reduce(worse, "passing");
 export const worstFirst = (rows) => rows?.toSorted((a, b) => RANKS[b.Status] - RANKS[a.Status]);
 
+/** A status that sums up several checks is not green if the token may be unable to read some of them. */
+export const isPartial = (status) => status === "passing" && !seesAll("service", "node");
+export const overall = (status) => (isPartial(status) ? toned("plain", "visible checks pass") : badge(status));
+
 /** The true status of a check or an instance, and what keeps answers from following it. */
 export function health(status, { GuardedStatus, FlapScore }) {
-  const held = [GuardedStatus && "guarded", FlapScore && `flaps ${FlapScore}`].filter(Boolean);
+  const held = [GuardedStatus && "guarded", FlapScore && `flapping (score ${FlapScore})`].filter(Boolean);
   return html`${badge(GuardedStatus ?? status)}${held.map((word) => html` ${toned("warn", word)}`)}`;
 }
 

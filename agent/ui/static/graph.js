@@ -4,6 +4,7 @@ import { useLayoutEffect, useMemo, useRef, useState } from "./vendor/hooks.js";
 import { HEIGHT, WIDTH, arrange, course, isCrowded, keyOf, line } from "./layout.js";
 import { cut, html } from "./parts.js";
 
+const READABLE_SCALE = 0.8;
 const KEYS = { ArrowLeft: [60, 0], ArrowRight: [-60, 0], ArrowUp: [0, 60], ArrowDown: [0, -60] };
 
 /** Moves and scales the only child of `frame`, by pointer, wheel and keys. */
@@ -26,11 +27,14 @@ function camera(frame) {
     clearTimeout(timer);
     timer = setTimeout(sharpen, 200);
   }
-  function fit() {
+  /** With `least`, a graph that does not fit at that scale is shown from its top. */
+  function fit(least = 0) {
     const box = sheet.firstElementChild.getBBox();
-    scale = Math.min(1.1, (frame.clientWidth - 48) / box.width, (frame.clientHeight - 48) / box.height);
+    const margin = Math.min(48, frame.clientWidth / 24);
+    const fitting = Math.min(1.2, (frame.clientWidth - margin) / box.width, (frame.clientHeight - margin) / box.height);
+    scale = Math.max(least, fitting);
     x = frame.clientWidth / 2 - (box.x + box.width / 2) * scale;
-    y = frame.clientHeight / 2 - (box.y + box.height / 2) * scale;
+    y = Math.max(margin / 2, (frame.clientHeight - box.height * scale) / 2) - box.y * scale;
     sharpen();
   }
   frame.onpointerdown = () => (dragged = 0);
@@ -59,7 +63,7 @@ function camera(frame) {
 function arrow(edge, layout, isOneOfMany) {
   const { d, x, y } = course(edge, layout);
   const { tone = "plain", label = "", note, href, said } = edge;
-  const [width, height] = [12 + 6.4 * Math.min(20, Math.max(label.length, note?.length ?? 0)), note ? 33 : 20];
+  const [width, height] = [Math.min(132, 14 + 6.6 * Math.max(label.length, note?.length ?? 0)), note ? 33 : 20];
   return html`
     <${href ? "a" : "g"} key=${keyOf(edge)} class="edge ${tone}" href=${href} aria-label=${said}>
       <path class="grip" d=${d} />
@@ -101,10 +105,16 @@ export function Graph({ label, nodes, edges, isLow, children }) {
   const [held, hold] = useState(); // the picture that a pointer moves; new figures wait until it lets go
   const drawn = useMemo(() => {
     if (held) return held;
-    kept.current = arrange(nodes, edges, kept.current);
+    kept.current = arrange(nodes, edges, kept.current, document.getElementById("main").clientWidth - 56);
     return html`<g>${picture(nodes, edges, kept.current)}</g>`;
   }, [nodes, edges, round, held]);
-  useLayoutEffect(() => (view.current ??= camera(frame.current)).fit(), [kept.current]);
+  useLayoutEffect(() => {
+    const { isUpright } = kept.current;
+    // On a phone the frame grows with the graph, and the text stays readable.
+    const height = frame.current.querySelector("svg").getBBox().height * READABLE_SCALE + 24;
+    frame.current.style.height = isUpright ? `${Math.max(160, Math.min(height, 0.8 * innerHeight))}px` : "";
+    (view.current ??= camera(frame.current)).fit(isUpright ? READABLE_SCALE : 0);
+  }, [kept.current]);
   function rearrange() {
     kept.current = null;
     setRound(round + 1);
@@ -112,7 +122,7 @@ export function Graph({ label, nodes, edges, isLow, children }) {
   return html`
     <div class="graph ${isLow ? "low" : ""}" ref=${frame} tabindex="0" role="group"
       onGotPointerCapture=${() => hold(drawn)} onLostPointerCapture=${() => hold()}
-      aria-label="${label}. Arrow keys move it, plus and minus zoom.">
+      aria-label="${label}. Use the arrow keys to pan, and plus and minus to zoom.">
       <div><svg>
         <defs>${["plain", "warn", "bad"].map((tone) => html`
           <marker id="tip-${tone}" class=${tone} markerUnits="userSpaceOnUse" markerWidth="10" markerHeight="10"
@@ -126,6 +136,6 @@ export function Graph({ label, nodes, edges, isLow, children }) {
       <button aria-label="Zoom in" onClick=${() => view.current.zoom(1.4)}>+</button>
       <button aria-label="Zoom out" onClick=${() => view.current.zoom(1 / 1.4)}>−</button>
       <button onClick=${() => view.current.fit()}>Fit</button>
-      <button onClick=${rearrange}>Arrange anew</button>
+      <button onClick=${rearrange}>Reset layout</button>
     </div>`;
 }

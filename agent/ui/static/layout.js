@@ -8,28 +8,49 @@ const [STEP_X, STEP_Y] = [WIDTH + 160, HEIGHT + 28];
 export const isCrowded = (nodes, edges) => Math.max(nodes.length, edges.length) > 120;
 export const keyOf = (edge) => JSON.stringify([edge.from, edge.to]);
 
-/** {places, bends}: the middle of each box by its id, and the points that each edge passes. */
-export function arrange(nodes, edges, before) {
+/** The room that a label gets. */
+const [LABEL_WIDTH, LABEL_HEIGHT] = [124, 34];
+/** Up to this many edges, a new edge causes a new layout, so that its label gets room. */
+const SMALL_EDGES_MAX = 40;
+const NARROW_PX = 600;
+
+/**
+ * {places, bends, labels, isUpright}: the middle of each box by its id, and the points that each edge passes.
+ * In a frame narrower than NARROW_PX the graph is upright: it runs from top to bottom.
+ */
+export function arrange(nodes, edges, before, frameWidth) {
   const ids = nodes.map((node) => node.id).sort();
   const fresh = ids.filter((id) => !before?.places.has(id));
-  if (before && 2 * fresh.length <= ids.length) {
+  const isNew = (edge) => edge.from !== edge.to && !before.bends.has(keyOf(edge));
+  if (before && 2 * fresh.length <= ids.length && !(edges.length <= SMALL_EDGES_MAX && edges.some(isNew))) {
     for (const id of fresh) before.places.set(id, freePlace(id, edges, before.places));
     return before;
   }
-  return (isCrowded(nodes, edges) ? inColumns : untangled)(ids, edges);
+  if (isCrowded(nodes, edges)) return inColumns(ids, edges);
+  if (frameWidth < NARROW_PX) return untangled(ids, edges, { rankdir: "TB", ranksep: 60, nodesep: 12, edgesep: 8 });
+  const wide = (ranksep) => untangled(ids, edges, { rankdir: "LR", ranksep, nodesep: 44, edgesep: 22 });
+  const tight = wide(70);
+  const gaps = new Set([...tight.places.values()].map(({ x }) => x)).size - 1;
+  const spare = frameWidth / 1.2 - 48 - (gaps * (WIDTH + LABEL_WIDTH + 70) + WIDTH);
+  return gaps && spare > 0 ? wide(70 + Math.min(400, spare / gaps)) : tight;
 }
 
-function untangled(ids, edges) {
-  const graph = new dagre.graphlib.Graph().setGraph({ rankdir: "LR", nodesep: 70, edgesep: 64, ranksep: 160 });
+/** Each label is laid out like a box, so other edges pass beside it. */
+function untangled(ids, edges, settings) {
+  const graph = new dagre.graphlib.Graph().setGraph(settings);
   const alias = (id) => `n${ids.indexOf(id)}`; // a service may be called __proto__
   const between = edges.filter((edge) => edge.from !== edge.to).sort((a, b) => (keyOf(a) < keyOf(b) ? -1 : 1));
   for (const id of ids) graph.setNode(alias(id), { width: WIDTH, height: HEIGHT });
-  for (const edge of between) graph.setEdge(alias(edge.from), alias(edge.to), {});
+  for (const edge of between) {
+    graph.setEdge(alias(edge.from), alias(edge.to), { width: LABEL_WIDTH, height: LABEL_HEIGHT, labelpos: "c" });
+  }
   dagre.layout(graph);
-  const bendsOf = (edge) => graph.edge(alias(edge.from), alias(edge.to)).points.slice(1, -1);
+  const placed = (edge) => graph.edge(alias(edge.from), alias(edge.to));
   return {
     places: new Map(ids.map((id) => [id, graph.node(alias(id))])),
-    bends: new Map(between.map((edge) => [keyOf(edge), bendsOf(edge)])),
+    bends: new Map(between.map((edge) => [keyOf(edge), placed(edge).points.slice(1, -1)])),
+    labels: new Map(between.map((edge) => [keyOf(edge), placed(edge)])),
+    isUpright: settings.rankdir === "TB",
   };
 }
 
@@ -60,22 +81,27 @@ export function line(edge, { places }) {
 }
 
 /** The path of an edge, and the place of its label. */
-export function course(edge, { places, bends }) {
+export function course(edge, { places, bends, labels, isUpright }) {
   const [from, to] = [places.get(edge.from), places.get(edge.to)];
   if (from === to) return { d: `M${from.x - 20} ${from.y - HEIGHT / 2}c0-26 40-26 40 0`, x: from.x, y: from.y - 50 };
-  const [side, shift] = to.x >= from.x ? [WIDTH / 2, 0] : [-WIDTH / 2, 18]; // the way back runs below the way there
-  const points = [
-    { x: from.x + side, y: from.y + shift },
-    ...(bends.get(keyOf(edge)) ?? []),
-    { x: to.x - side, y: to.y + shift },
-  ];
-  // An edge leaves and enters a box level, and passes a bend in the direction of its neighbours.
-  const slope = (before, after) => (before && after ? (after.y - before.y) / (after.x - before.x) : 0);
-  const curves = points.slice(1).map((end, i) => {
-    const [start, reach] = [points[i], 0.4 * (end.x - points[i].x)];
-    const [rises, arrives] = [reach * slope(points[i - 1], end), reach * slope(start, points[i + 2])];
-    return `C${start.x + reach} ${start.y + rises} ${end.x - reach} ${end.y - arrives} ${end.x} ${end.y}`;
+  const [along, across] = isUpright ? ["y", "x"] : ["x", "y"];
+  const [box, label] = isUpright ? [HEIGHT / 2, LABEL_HEIGHT / 2] : [WIDTH / 2, LABEL_WIDTH / 2];
+  const [sign, shift] = to[along] >= from[along] ? [1, 0] : [-1, 14]; // the way back runs beside the way there
+  const pair = (a, b) => (isUpright ? `${b} ${a}` : `${a} ${b}`);
+  // An edge runs straight through each rank of labels or boxes, and curves only between the ranks.
+  let [a, b] = [from[along] + sign * box, from[across] + shift];
+  let d = `M${pair(a, b)}`;
+  function curve(nextA, nextB) {
+    const middle = (a + nextA) / 2;
+    d += `C${pair(middle, b)} ${pair(middle, nextB)} ${pair(nextA, nextB)}`;
+  }
+  (bends.get(keyOf(edge)) ?? []).forEach((bend, i) => {
+    const reach = sign * (i % 2 ? box : label);
+    curve(bend[along] - reach, bend[across]);
+    [a, b] = [bend[along] + reach, bend[across]];
+    d += `L${pair(a, b)}`;
   });
-  const [a, b] = [Math.floor, Math.ceil].map((round) => points[round((points.length - 1) / 2)]);
-  return { d: `M${points[0].x} ${points[0].y}${curves.join("")}`, x: (a.x + b.x) / 2, y: (a.y + b.y) / 2 };
+  curve(to[along] - sign * box, to[across] + shift);
+  const { x, y } = labels?.get(keyOf(edge)) ?? { x: (from.x + to.x) / 2, y: (from.y + to.y) / 2 + shift };
+  return { d, x, y };
 }

@@ -37,9 +37,9 @@ export function text(value) {
 }
 
 const TONES = {
-  good: ["passing", "allow", "allowed", "alive", "active", "healthy", "in", "mTLS", "whole"],
-  warn: ["warning", "unknown", "plain", "former", "paused"],
-  bad: ["critical", "deny", "denied", "failed", "unhealthy", "out"],
+  good: ["passing", "allow", "allowed", "alive", "active", "healthy", "included", "mTLS", "intact"],
+  warn: ["warning", "unknown", "plaintext", "previous", "paused"],
+  bad: ["critical", "deny", "denied", "failed", "unhealthy", "excluded", "modified", "refused"],
 };
 export const toneOf = (word) => Object.keys(TONES).find((tone) => TONES[tone].includes(word)) ?? "plain";
 export const toned = (tone, word) => html`<span class="badge ${tone}">${word}</span>`;
@@ -49,7 +49,7 @@ export const hash = (value) => html`<span class="mono" title=${value}>${cut(valu
 export const link = (address, name) => html`<a href=${address}><bdi>${cut(name, 80)}</bdi></a>`;
 export const nodeLink = (name) => (name ? link(to("nodes", { name }), name) : text(""));
 export const serviceLink = (name) =>
-  name && !["*", "(unknown)"].includes(name) ? link(to("services", { name }), name) : text(name);
+  name && !["*", "(unknown)", "(others)"].includes(name) ? link(to("services", { name }), name) : text(name);
 export const tags = (all) => all?.map((one) => html`<bdi class="tag" title=${one}>${cut(one, 48)}</bdi>`);
 export const lines = (all) => all.map((one) => html`<div>${text(one)}</div>`);
 
@@ -74,19 +74,28 @@ export const Facts = ({ of }) => html`
   <dl>${Object.entries(of).map(([name, value]) => value && html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 
 export const Tabs = ({ names, chosen }) => html`
-  <nav class="tabs" aria-label="Parts of this view">${names.map((tab) => html`
+  <nav class="tabs" aria-label="Tabs">${names.map((tab) => html`
     <a href=${here({ tab })} aria-current=${tab === chosen ? "page" : null}>${tab}</a>`)}
   </nav>`;
 
 export const Problem = ({ error }) => error && html`
   <p class="note ${error.status === 403 ? "warn" : "bad"}" role="alert">${cut(error.message, 2000)}</p>`;
 
+/** Loads a module when it is first shown, and renders its export `part` with the other props. */
+export function Lazy({ load, part, ...props }) {
+  const [module, setModule] = useState({});
+  useLayoutEffect(() => {
+    load().then((data) => setModule({ data }), (error) => setModule({ error }));
+  }, []);
+  return html`<${Loaded} of=${module}>${(exported) => h(exported[part], props)}<//>`;
+}
+
 /** Calls its child with the data of each answer in `of`, once all are there. */
 export function Loaded({ of, children }) {
   const all = [of].flat();
   const error = all.find((one) => one.error)?.error;
   const isThere = all.every((one) => one.data !== undefined);
-  const said = error && isThere ? { message: `${error.message} This is what was known before.` } : error;
+  const said = error && isThere ? { message: `${error.message} The data below may be out of date.` } : error;
   const waiting = !error && html`<p class="empty" aria-busy="true">Loading…</p>`;
   return html`<${Problem} error=${said} />${isThere ? children(...all.map((one) => one.data)) : waiting}`;
 }
@@ -124,7 +133,7 @@ export function Drawer({ title, close, children }) {
 }
 
 /** It also shows the command, so that nobody pastes what they have not seen. */
-export function CopyAsCli({ command, disabled }) {
+export function CopyAsCli({ command, disabled, label = "Copy as CLI" }) {
   const [clicks, setClicks] = useState(0);
   const shown = useRef();
   useLayoutEffect(() => {
@@ -133,7 +142,7 @@ export function CopyAsCli({ command, disabled }) {
     if (document.execCommand("copy")) announce("Copied."); // over plain HTTP a page has no navigator.clipboard
   }, [clicks]);
   return html`
-    <button class="quiet" disabled=${disabled} onClick=${() => setClicks(clicks + 1)}>Copy as CLI</button>
+    <button class="quiet" disabled=${disabled} onClick=${() => setClicks(clicks + 1)}>${label}</button>
     ${clicks > 0 && html`<pre class="command" ref=${shown}>${command}</pre>`}`;
 }
 
@@ -146,7 +155,7 @@ export function Action({ label, run, command, sure, done, disabled, kind = sure 
     try {
       const result = await run();
       setState({});
-      announce(`${label}: done.`);
+      announce({ Save: "Saved.", Delete: "Deleted." }[label.split(" ")[0]] ?? "Done.");
       done?.(result);
     } catch (error) {
       setState({ error });
@@ -156,12 +165,13 @@ export function Action({ label, run, command, sure, done, disabled, kind = sure 
   return html`
     <div class="row action" role="group" aria-label=${label}>
       <button class=${kind} disabled=${disabled || isBusy} onClick=${act}>${label}</button>
-      <${CopyAsCli} command=${command} disabled=${disabled} /><${Problem} error=${error} />
+      <${CopyAsCli} command=${command} disabled=${disabled} label=${sure && `Copy "${label}" as CLI`} />
+      <${Problem} error=${error} />
     </div>`;
 }
 
 /** Beside a draft whose original has changed. */
 export const Overtaken = ({ reload }) => html`
   <p class="note warn" role="status">
-    This has changed since you opened it. <button onClick=${reload}>Start again from what is stored</button>
+    Someone else changed this after you opened it. <button onClick=${reload}>Discard my changes</button>
   </p>`;

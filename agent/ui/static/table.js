@@ -54,7 +54,7 @@ function Header({ title, order, sort }) {
  * A column is [title, field or (row) => value, (value, row) => what is shown]; the title alone will do.
  * `of`: the answers that `rows` are made of. `actions`: (row) => a last cell, which is not exported.
  */
-export function Table({ title, of = [], rows, columns, actions, empty = "None.", size = 25 }) {
+export function Table({ title, of = [], rows, columns, actions, empty = "None.", size = 25, children }) {
   const name = title.toLowerCase().replaceAll(" ", "-");
   const { [name]: filter = "", [`${name}-by`]: order = "" } = asked();
   const [wanted, setStart] = useState(0);
@@ -88,6 +88,7 @@ export function Table({ title, of = [], rows, columns, actions, empty = "None.",
         <button disabled=${!start} onClick=${() => setStart(start - size)}>Previous</button>
         <button disabled=${start + size >= all.length} onClick=${() => setStart(start + size)}>Next</button>
       </div>`}`;
-  const nothing = () => html`<p class="empty">${rows?.length ? "Nothing fits the filter." : empty}</p>`;
-  return html`<${Card} title=${title} tools=${tools}><${Loaded} of=${of}>${all.length ? body : nothing}<//><//>`;
+  const nothing = () => html`<p class="empty">${rows?.length ? "No rows match the filter." : empty}</p>`;
+  return html`
+    <${Card} title=${title} tools=${tools}><${Loaded} of=${of}>${all.length ? body : nothing}<//>${children}<//>`;
 }

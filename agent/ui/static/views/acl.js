@@ -6,6 +6,7 @@ import { call, cli, part, piped, usePolled } from "../api.js";
 import {
   Action, CopyAsCli, Drawer, Field, Heading, Loaded, Overtaken, Switch, Tabs, badge, code, html, link, tags, time,
 } from "../parts.js";
+import { CodeField } from "../editor.js";
 import { Table } from "../table.js";
 
 const RESOURCES = "service node key intention agent session event query operator mesh acl keyring".split(" ");
@@ -21,9 +22,10 @@ const rightsOf = ({
   ...NodeIdentities.map((one) => `node ${one.NodeName}`),
   ...TemplatedPolicies.map((one) => `${one.TemplateName} ${one.TemplateVariables?.Name ?? ""}`),
 ];
-const [NAME, RIGHTS] = [["Name", "Name", opens], ["Rights", rightsOf, tags]];
+const [NAME, RIGHTS] = [["Name", "Name", opens], ["Permissions", rightsOf, tags]];
+const EXPIRES = ["Expires", "ExpirationTime", time];
 const KINDS = new Map([
-  ["tokens", ["token", [["Accessor", idOf, opens], ["Description"], RIGHTS, ["Ends", "ExpirationTime", time]]]],
+  ["tokens", ["token", [["Accessor ID", idOf, opens], ["Description"], RIGHTS, EXPIRES]]],
   ["policies", ["policy", [NAME, ["Description"]]]],
   ["roles", ["role", [NAME, ["Description"], RIGHTS]]],
 ]);
@@ -79,18 +81,18 @@ function Editor({ kind, stored, mayWrite }) {
   return html`
     ${kind !== "token" && field("Name")}
     ${field("Description")}
-    ${kind === "policy" ? field("Rules", { rows: 18 }) : html`
+    ${kind === "policy" ? html`<${CodeField} label="Rules" rows="18" value=${row.Rules} set=${set("Rules")} />` : html`
       <${Links} title="Policies" chosen=${row.Policies} set=${set("Policies")} />
       ${kind === "token" && html`<${Links} title="Roles" chosen=${row.Roles} set=${set("Roles")} />`}
       <${Field} label="Service identities" placeholder="web, api" set=${set("services")}
         value=${services ?? identities.map((one) => one.ServiceName).join(", ")} />`}
-    ${kind === "token" && !id && field("ExpirationTTL", { label: "Ends after", placeholder: "never, or such as 8h" })}
+    ${kind === "token" && !id && field("ExpirationTTL", { label: "Expires after", placeholder: "for example 8h" })}
     ${row.ModifyIndex !== stored.ModifyIndex && html`<${Overtaken} reload=${() => setDraft()} />`}
     ${mayWrite && html`
       <${Action} label="Save ${kind}" run=${() => call("PUT", path, row)} command=${commandOf(kind, row)}
         done=${(made) => (kind === "token" && !id ? setSecret(made.SecretID) : close())} />`}
     ${mayWrite && id && html`
-      <${Action} label="Delete" sure="Delete this ${kind}? Whoever has it loses its rights at once." done=${close}
+      <${Action} label="Delete" sure="Delete this ${kind}? Its permissions are revoked immediately." done=${close}
         run=${() => call("DELETE", path)} command=${cli(`acl ${kind} delete`, `-id=${id}`)} />`}`;
 }
 
@@ -103,7 +105,7 @@ function List({ tab, id, mayWrite }) {
     <${Table} title="All ${tab}" of=${all} rows=${all.data} columns=${columns}
       actions=${kind === "token" && explains} />
     ${id && html`
-      <${Drawer} key=${id} title="${id === "new" ? "New" : "The"} ${kind}" close=${close}>
+      <${Drawer} key=${id} title="${id === "new" ? "New" : "Edit"} ${kind}" close=${close}>
         <${Loaded} of=${id === "new" ? [] : one}>${(stored) => html`
           <${Editor} kind=${kind} stored=${stored ?? {}} mayWrite=${mayWrite} />`}
         <//>
@@ -116,21 +118,24 @@ function Explain({ query: { accessor, resource = "service", verb = "read", on = 
   const who = usePolled(mayRead && withQuery("acl/who-can", question), Infinity);
   return html`
     <div class="fields">
-      <${Field} label="Accessor" placeholder="your token" value=${accessor} set=${(accessor) => amend({ accessor })} />
-      <${Field} label="Verb" options=${["read", "write", "list"]} value=${verb} set=${(verb) => amend({ verb })} />
+      <${Field} label="Accessor ID" placeholder="your token" value=${accessor}
+        set=${(accessor) => amend({ accessor })} />
+      <${Field} label="Access" options=${["read", "write", "list"]} value=${verb} set=${(verb) => amend({ verb })} />
       <${Field} label="Resource" options=${RESOURCES} value=${resource} set=${(resource) => amend({ resource })} />
       <${Field} label="Name" value=${on} set=${(on) => amend({ on })} />
     </div>
     <div class="row">
-      <span role="status">${told.data && html`This is ${badge(told.data.allowed ? "allowed" : "denied")}`}</span>
+      <span role="status">${told.data && html`Result: ${badge(told.data.allowed ? "allowed" : "denied")}`}</span>
       <${CopyAsCli} command=${cli("acl explain", accessor && `-id=${accessor}`, `${resource}:${verb}:${on}`)} />
     </div>
-    <${Table} title="Rules that speak of it" of=${told} rows=${told.data?.rules}
-      columns=${[["Rule", "rule", code], ["From", "source"], ["Decides", (rule) => (rule.decides ? "yes" : "no")]]}
-      empty=${told.data ? "None, so the default policy decides." : "There is no such token."} />
+    <${Table} title="Matching rules" of=${told} rows=${told.data?.rules}
+      columns=${[["Rule", "rule", code], ["Source", "source"], ["Applies", (rule) => (rule.decides ? "yes" : "no")]]}
+      empty=${told.data ? "No rule matches, so the default policy applies." : "Token not found."} />
     ${mayRead && html`
-      <${Table} title="Who may" of=${who} rows=${who.data && [...who.data.Tokens, ...who.data.Roles]} columns=${[
-        ["Who", (one) => (one.Name ? `role ${one.Name}` : one.Description)], ["ID", idOf, code], ["By", "Source"],
+      <${Table} title="Who has this permission" of=${who} rows=${who.data && [...who.data.Tokens, ...who.data.Roles]}
+        columns=${[
+        ["Token or role", (one) => (one.Name ? `role ${one.Name}` : one.Description)], ["ID", idOf, code],
+        ["Granted by", "Source"],
       ]} />`}`;
 }
 
@@ -141,11 +146,11 @@ export default function Acl({ query, me }) {
   const tab = names.includes(query.tab) ? query.tab : names[0];
   if (!me.hasAcls) {
     return html`
-      <${Heading} title="ACL" />
-      <p class="note"><code>acl.enabled</code> is off: whoever reaches an agent may do everything.</p>`;
+      <${Heading} title="ACLs" />
+      <p class="note">ACLs are disabled (<code>acl.enabled</code>). Anyone who can reach an agent has full access.</p>`;
   }
   return html`
-    <${Heading} title="ACL">${mayWrite && KINDS.has(tab) && html`
+    <${Heading} title="ACLs">${mayWrite && KINDS.has(tab) && html`
       <a class="button primary" href=${here({ id: "new" })}>New ${KINDS.get(tab)[0]}</a>`}
     <//>
     <${Tabs} names=${names} chosen=${tab} />

@@ -10,20 +10,39 @@ import { Table } from "../table.js";
 const parse = (answer) => answer.trim().split("\n").map((line) => JSON.parse(line)).slice(0, -1).reverse();
 const useTrail = (question) => useLive(withQuery("operator/audit", question), { everyMs: Infinity, parse });
 
+const RESTORE_STEPS = new Map([
+  ["state.replace", "snapshot restore"],
+  ["state.unstage", "snapshot restore (abandoned)"],
+  ["state.stage", "snapshot restore (not completed)"],
+]);
+
+/** A restore writes one `state.stage` entry for each chunk of the snapshot. They are folded into its last entry. */
+function withRestoresFolded(lines) {
+  const rows = [];
+  let restore;
+  for (const line of lines) {
+    const Kind = RESTORE_STEPS.get(line.Kind);
+    if (line.Kind === "state.stage" && restore?.Actor === line.Actor) restore.On = [`${++restore.count} log entries`];
+    else if (Kind) rows.push((restore = { ...line, Kind, count: 1 }));
+    else rows.push(line);
+  }
+  return rows;
+}
+
 function Entries({ query: { actor, kind, on, limit = "200" }, me }) {
   const [form, setForm] = useState({ actor, kind, on, limit });
   const bound = (name) => ({ value: form[name], set: (value) => setForm({ ...form, [name]: value }) });
-  const trail = useTrail({ actor, kind, name: on, limit });
+  const trail = useTrail({ actor, kind: /^(snapshot )?restore$/.test(kind) ? "state." : kind, name: on, limit });
   const tokens = usePolled(me.self && me.may("read", "acl") && "acl/tokens", Infinity).data;
   const names = new Map(tokens?.map((token) => [token.AccessorID, token.Description]));
   const columns = [
-    ["When", "At", time],
+    ["Time", "At", time],
     ["Index"],
-    ["Kind"],
-    ["On", "On", tags],
+    ["Operation", "Kind"],
+    ["Target", "On", tags],
     ["Actor"],
     ["Token", (line) => names.get(line.Actor.match(/[\da-f-]{36}/)?.[0])],
-    ["From", "Source"],
+    ["Source"],
   ];
   function search(event) {
     event.preventDefault();
@@ -34,22 +53,25 @@ function Entries({ query: { actor, kind, on, limit = "200" }, me }) {
   return html`
     <form class="fields" onSubmit=${search}>
       <${Field} label="Actor" placeholder="accessor or node" ...${bound("actor")} />
-      <${Field} label="Kind" placeholder="such as kv" ...${bound("kind")} />
-      <${Field} label="On" placeholder="part of a name" ...${bound("on")} />
-      <${Field} label="The last" options=${["200", "1000", "10000"]} ...${bound("limit")} />
+      <${Field} label="Operation" placeholder="for example kv" ...${bound("kind")} />
+      <${Field} label="Target" placeholder="part of a name" ...${bound("on")} />
+      <${Field} label="Limit" options=${["200", "1000", "10000"]} ...${bound("limit")} />
       <button class="primary">Search</button>
     </form>
-    <${Table} title="Entries" of=${trail} rows=${trail.data} columns=${columns} empty="No entry fits." />`;
+    <${Table} title="Entries" of=${trail} rows=${trail.data && withRestoresFolded(trail.data)} columns=${columns}
+      empty="No matching entries." />`;
 }
+
+const STATES = { whole: "intact", changed: "modified" };
 
 function Integrity() {
   const trail = useTrail({ verify: true });
   return html`
-    <${Table} title="Kept parts of the log" of=${trail} rows=${trail.data} empty="No part has been sealed yet."
-      columns=${[["Segment"], ["State", "State", badge], ["Problem"]]} />`;
+    <${Table} title="Audit log segments" of=${trail} rows=${trail.data} empty="No segment has been sealed yet."
+      columns=${[["Segment"], ["State", ({ State }) => STATES[State] ?? State, badge], ["Problem"]]} />`;
 }
 
 export default ({ query, me }) => html`
-  <${Heading} title="Audit" />
+  <${Heading} title="Audit log" />
   <${Tabs} names=${["entries", "integrity"]} chosen=${query.tab ?? "entries"} />
   <${query.tab === "integrity" ? Integrity : Entries} query=${query} me=${me} />`;

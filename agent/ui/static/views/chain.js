@@ -1,14 +1,13 @@
-// The discovery chain of a service as a picture, and the weights of its splitter.
+// The routing of a service: its discovery chain as a graph, or the listeners and routes of a gateway.
 
-import { useState } from "../vendor/hooks.js";
 import { to } from "../address.js";
-import { entryChange, part, useLive } from "../api.js";
+import { part, useLive, usePolled } from "../api.js";
 import { Graph } from "../graph.js";
 import { keyOf } from "../layout.js";
-import { Action, Card, Field, Loaded, Overtaken, html, lines, sum } from "../parts.js";
+import { Card, Loaded, html, lines } from "../parts.js";
 import { Table } from "../table.js";
-
-const named = (service, subset) => (subset ? `${service} ${subset}` : service);
+import { Gateway } from "./gateway.js";
+import { Subsets } from "./subsets.js";
 
 function matched({ PathExact, PathPrefix, PathRegex, Methods = [], Header = [], QueryParam = [] } = {}) {
   const path = PathExact ?? PathRegex ?? `${PathPrefix ?? "/"}*`;
@@ -36,39 +35,22 @@ function drawn({ Nodes, Targets }) {
   return { nodes, edges: [...Map.groupBy(ways, keyOf).values()].map(joined) };
 }
 
-function Weights({ stored }) {
-  const [draft, setDraft] = useState();
-  const entry = draft ?? stored;
-  const Splits = entry.Splits.map((split) => ({ ...split, Weight: Number(split.Weight ?? 0) }));
-  const rounded = (weight) => Math.round(100 * weight) / 100;
-  const total = rounded(sum(Splits, "Weight"));
-  function weigh(at, Weight) {
-    const other = (split) => (Splits.length === 2 ? { ...split, Weight: rounded(100 - Weight) } : split);
-    setDraft({ ...entry, Splits: entry.Splits.map((split, i) => (i === at ? { ...split, Weight } : other(split))) });
-  }
-  return html`
-    <${Card} title="Weights"><div class="stack">
-      <div class="fields">${entry.Splits.map((split, i) => html`
-        <${Field} label=${named(split.Service ?? entry.Name, split.ServiceSubset)} type="number" min="0" max="100"
-          step="any" value=${split.Weight ?? 0} set=${(weight) => weigh(i, weight)} />`)}
-      </div>
-      ${total !== 100 && html`<p class="note warn">They add up to ${total}, and have to make 100.</p>`}
-      ${entry.ModifyIndex !== stored.ModifyIndex && html`<${Overtaken} reload=${() => setDraft()} />`}
-      <${Action} label="Save weights" ...${entryChange({ ...entry, Splits })} disabled=${!draft || total !== 100}
-        done=${() => setDraft()} />
-    </div><//>`;
-}
-
-export function Chain({ name }) {
+function Chain({ name, since }) {
   const chain = useLive(`discovery-chain/${part(name)}?explain`);
-  const splitter = useLive(`config/service-splitter/${part(name)}`);
   return html`
+    <${Subsets} name=${name} since=${since} />
     <${Card} title="Discovery chain"><${Loaded} of=${chain}>${({ Chain }) => html`
-      <${Graph} key=${String(Object.keys(Chain.Nodes))} label="The chain" isLow ...${drawn(Chain)}>
+      <${Graph} key=${String(Object.keys(Chain.Nodes))} label="Discovery chain" isLow ...${drawn(Chain)}>
         Protocol: ${Chain.Protocol}
       <//>`}
     <//><//>
-    ${splitter.data && html`<${Weights} stored=${splitter.data} />`}
-    <${Table} title="Why it is so" rows=${Object.entries(chain.data?.Explanation ?? {})}
-      columns=${[["Step", 0], ["Because", 1, lines]]} />`;
+    <${Table} title="Explanation" rows=${Object.entries(chain.data?.Explanation ?? {})}
+      columns=${[["Step", 0], ["Reason", 1, lines]]} />`;
+}
+
+/** `kind`: that of a registered gateway. A gateway may also have an entry and no instance. */
+export function Routing({ name, kind, since }) {
+  const entry = usePolled(!kind && `internal/page/gateway/${part(name)}`, Infinity);
+  if (kind || entry.data) return html`<${Gateway} name=${name} />`;
+  return html`<${Loaded} of=${entry}>${() => html`<${Chain} name=${name} since=${since} />`}<//>`;
 }

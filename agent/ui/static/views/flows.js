@@ -1,4 +1,4 @@
-// The ledger as a table.
+// The flow log as a table.
 
 import { amend } from "../address.js";
 import { cli } from "../api.js";
@@ -16,6 +16,8 @@ const DETAILS = new Map([
   ["nodes", [["Node", "Node", nodeLink]]],
 ]);
 
+const GROUPS = [...DETAILS.keys()].map((by) => [by, by === "answers" ? "status classes" : by]);
+
 export default function Flows({ query: { since = "5m", by = "pairs", source, destination, denied } }) {
   const keys = [...ENDS, ...(DETAILS.get(by) ?? [])];
   const words = keys.map(([key]) => key.toLowerCase()).join();
@@ -24,18 +26,18 @@ export default function Flows({ query: { since = "5m", by = "pairs", source, des
   const flags = [`-since=${since}`, ...ends, denied && "-denied", `-by=${words}`];
   return html`
     <${Heading} title="Flows">
-      <${Switch} label="Only denied" on=${denied} set=${(denied) => amend({ denied })} />
+      <${Switch} label="Denied only" on=${denied} set=${(denied) => amend({ denied })} />
       <${CopyAsCli} command=${cli(by === "routes" ? "mesh routes" : "mesh edges", ...flags)} />
     <//>
     <div class="fields">
       <${Field} label="Source" placeholder="any" value=${source} set=${(source) => amend({ source })} />
       <${Field} label="Destination" placeholder="any" value=${destination}
         set=${(destination) => amend({ destination })} />
-      <${Field} label="By" options=${[...DETAILS.keys()]} value=${by} set=${(by) => amend({ by })} />
+      <${Field} label="Group by" options=${GROUPS} value=${by} set=${(by) => amend({ by })} />
       <${Period} since=${since} />
     </div>
     <${Gaps} of=${flows.data} />
-    <${Table} title="Flows" of=${flows} rows=${flows.rows} empty="No such traffic in this time."
-      columns=${[...keys, ["Requests"], ...SIGNALS, ["Last", "Last", time]]}
+    <${Table} title="Flows" of=${flows} rows=${flows.rows} empty="No matching traffic in this time range."
+      columns=${[...keys, ["Requests"], ...SIGNALS, ["Last seen", "Last", time]]}
       actions=${(flow) => link(edgeAddress(flow, since), "Why?")} />`;
 }

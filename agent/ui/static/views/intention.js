@@ -10,22 +10,23 @@ import {
 } from "../parts.js";
 import { Table } from "../table.js";
 import { Gaps } from "../traffic.js";
+import { L7 } from "../decisions.js";
+import { Permissions, emptyPath, newPermission } from "./permissions.js";
 
-const EXAMPLE = [{ Action: "allow", HTTP: { PathPrefix: "/", Methods: ["GET"] } }];
 const CHANGES = [
   ["Call", (one) => [one.Source, "→", one.Destination, one.Method, one.Route].filter(Boolean).join(" ")],
-  ["Was", "Was", badge],
-  ["Becomes", "Becomes", badge],
+  ["Before", "Was", badge],
+  ["After", "Becomes", badge],
   ["Requests"],
-  ["Last", "Last", time],
+  ["Last seen", "Last", time],
 ];
 
 export const Explanation = ({ of }) => html`
   <${Facts} of=${{
     Decision: badge(of.Allowed ? "allowed" : "denied"),
     Intention: text(of.Winner),
-    Because: lines(of.Because),
-    Overruled: of.Overruled.length > 0 && lines(of.Overruled),
+    Reason: lines(of.Because),
+    Overrides: of.Overruled.length > 0 && lines(of.Overruled),
     Default: of.Default,
   }} />`;
 
@@ -52,8 +53,8 @@ function firstForm(base, old, allows, request) {
   const given = (old ?? base.Sources.find((one) => one.Name === "*"))?.Permissions;
   const permissions = given && allows ? [permissionFor(request), ...given] : given;
   return {
-    action: permissions ? "by request" : allows ? "allow" : (old?.Action ?? "allow"),
-    permissions: JSON.stringify(permissions ?? EXAMPLE, null, 2),
+    action: permissions ? L7 : allows ? "allow" : (old?.Action ?? "allow"),
+    permissions: permissions ?? [newPermission()],
     description: old?.Description ?? "",
   };
 }
@@ -62,14 +63,12 @@ function firstForm(base, old, allows, request) {
 function drafted(base, source, form) {
   const at = base.Sources.findIndex((one) => one.Name === source);
   const { Action, Permissions, ...kept } = base.Sources[at] ?? { Name: source };
-  try {
-    const rule = form.action === "by request" ? { Permissions: JSON.parse(form.permissions) } : { Action: form.action };
-    const own = { ...kept, ...rule, Description: form.description };
-    if (form.action === "remove") return { entry: { ...base, Sources: base.Sources.toSpliced(at, 1) } };
-    return { entry: { ...base, Sources: at < 0 ? [...base.Sources, own] : base.Sources.with(at, own) } };
-  } catch (error) {
-    return { error };
-  }
+  if (form.action === "remove") return { entry: { ...base, Sources: base.Sources.toSpliced(at, 1) } };
+  const error = form.action === L7 && (form.error ?? emptyPath(form.permissions));
+  if (error) return { error };
+  const rule = form.action === L7 ? { Permissions: form.permissions } : { Action: form.action };
+  const own = { ...kept, ...rule, Description: form.description };
+  return { entry: { ...base, Sources: at < 0 ? [...base.Sources, own] : base.Sources.with(at, own) } };
 }
 
 function Draft({ source, destination, request = {}, allows, stored, reload, done }) {
@@ -86,33 +85,35 @@ function Draft({ source, destination, request = {}, allows, stored, reload, done
   // Every host reads its ledger for this, so a description that is being typed is left out.
   const rules = written ? entryChange(drafted(base, source, { ...form, description: "" }).entry) : change;
   const simulated = useAsked(rules && "connect/flows/simulate?since=14d", rules?.body);
-  const isByRequest = form.action === "by request";
+  const isByRequest = form.action === L7;
   const fault = error ?? lint.error;
   return html`
     <div class="fields">
-      <${Field} label="Action" options=${["allow", "deny", "by request", ...(old ? ["remove"] : [])]}
-        ...${bound("action")} />
+      <${Field} label="Action" options=${["allow", "deny", L7, ...(old ? [["remove", "delete intention"]] : [])]}
+        value=${form.action} set=${(action) => setForm((was) => ({ ...was, action, error: undefined }))} />
       <${Field} label="Description" ...${bound("description")} />
     </div>
     ${isByRequest && html`
-      <${Field} label="Permissions, as JSON: the first that fits counts" rows="12" ...${bound("permissions")} />
+      <${Permissions} permissions=${form.permissions} error=${form.error}
+        set=${(permissions, error) => setForm((was) => ({ ...was, permissions, error }))} />`}
+    <h3>Preview</h3>
+    ${isByRequest && html`
       <div class="fields">
-        <${Field} label="Try the method" ...${bound("method")} /><${Field} label="Try the path" ...${bound("path")} />
+        <${Field} label="Test method" ...${bound("method")} /><${Field} label="Test path" ...${bound("path")} />
       </div>`}
-    <h3>Before you save</h3>
     <${Problem} error=${fault} />
     ${!fault && written && html`
       <${Loaded} of=${[lint, why]}>${(remarks, told) => html`
         ${remarks.map((remark) => html`<p class="note warn">${remark.Text}</p>`)}
-        ${!remarks.length && html`<p class="note good">The lint finds nothing.</p>`}
+        ${!remarks.length && html`<p class="note good">No lint warnings.</p>`}
         <${Explanation} of=${told} />`}
       <//>`}
     ${!fault && html`
       <${Gaps} of=${simulated.data} />
       ${simulated.data?.FilteredByACLs && html`
-        <p class="note warn">Your token may not see all flows: this may change others, too.</p>`}
-      <${Table} title="Real flows that change" of=${simulated} rows=${simulated.data?.Changes} columns=${CHANGES}
-        size=${8} empty="None, of ${counted(simulated.data?.Flows ?? 0, "flow")} in the last 14 days." />`}
+        <p class="note warn">Flows are filtered by ACLs. This change may affect traffic that you cannot see.</p>`}
+      <${Table} title="Affected traffic" of=${simulated} rows=${simulated.data?.Changes} columns=${CHANGES}
+        size=${8} empty="None of the ${counted(simulated.data?.Flows ?? 0, "flow")} in the last 14 days." />`}
     ${stored.ModifyIndex !== base.ModifyIndex && html`<${Overtaken} reload=${reload} />`}
     <${Action} label="Save intention" ...${change} disabled=${!change || fault?.status === 400} done=${done} />`;
 }

@@ -2,7 +2,8 @@
 
 import { useState } from "../vendor/hooks.js";
 import { amend, go, here } from "../address.js";
-import { useLive } from "../api.js";
+import { part, usePolled } from "../api.js";
+import { useIntentions } from "../decisions.js";
 import { Card, Drawer, Field, Heading, Loaded, Tabs, badge, cut, html, link, toneOf } from "../parts.js";
 import { Exports, Table } from "../table.js";
 import { ENDS } from "../traffic.js";
@@ -10,12 +11,9 @@ import { IntentionEditor } from "./intention.js";
 
 const SIDE_MAX = 40;
 const COLUMNS = [...ENDS, ["Action", "Action", badge], ["Precedence"], ["Description"]];
-const close = () => go(here({ source: "", destination: "", new: "" }));
+const close = () => go(here({ source: "", destination: "", new: "", id: "" }));
 
-function Matrix({ rows, otherwise, query }) {
-  const actions = new Map(rows.map((row) => [`${row.Source}\n${row.Destination}`, row.Action]));
-  const own = (source, destination) => actions.get(`${source}\n${destination}`);
-  const holds = (from, to) => own(from, to) ?? own("*", to) ?? own(from, "*") ?? own("*", "*") ?? otherwise;
+function Matrix({ intentions: { rows, own, holds }, query }) {
   const side = (field, filter = "") =>
     [...new Set(["*", ...rows.map((row) => row[field])])].filter((name) => name.includes(filter)).sort();
   const [sources, destinations] = [side("Source", query.from), side("Destination", query.to)];
@@ -42,8 +40,9 @@ function Matrix({ rows, otherwise, query }) {
         </tbody>
       </table></div>
       <p class="pages">
-        A filled cell has an intention of its own. The others follow from a wildcard or the default.
-        ${Math.max(sources.length, destinations.length) > SIDE_MAX && ` A side shows ${SIDE_MAX}: filter for the rest.`}
+        A filled cell has its own intention. The others come from a wildcard intention or the default.
+        ${Math.max(sources.length, destinations.length) > SIDE_MAX &&
+          ` Only ${SIDE_MAX} names are shown per axis.`}
       </p>
     <//>`;
 }
@@ -63,23 +62,22 @@ function Pair() {
 }
 
 export default function Intentions({ query }) {
-  const { tab = "list", source, destination } = query;
-  const entries = useLive("config/service-intentions");
-  const otherwise = entries.headers?.get("X-Rostra-Default-Intention");
-  const rows = entries.data?.flatMap((entry) => entry.Sources.map((one) => (
-    { ...one, Source: one.Name, Destination: entry.Name, Action: one.Action || "by request" }
-  )));
-  const matrix = () => html`<${Matrix} rows=${rows} otherwise=${otherwise} query=${query} />`;
+  const byId = usePolled(query.id && `connect/intentions/${part(query.id)}`, Infinity);
+  const { tab = "list", source = byId.data?.SourceName, destination = byId.data?.DestinationName } = query;
+  const intentions = useIntentions();
+  const { entries, rows, otherwise } = intentions;
+  const matrix = () => html`<${Matrix} intentions=${intentions} query=${query} />`;
   return html`
     <${Heading} title="Intentions">
-      <span class="faint">Without an intention: ${badge(otherwise)}</span>
+      <span class="faint">Default: ${badge(otherwise)}</span>
       <a class="button primary" href=${here({ new: true })}>New intention</a>
     <//>
+    ${(byId.error || byId.data === null) && html`<p class="note warn">No intention with this ID was found.</p>`}
     <${Tabs} names=${["list", "matrix"]} chosen=${tab} />
     ${tab === "matrix" ? html`<${Loaded} of=${entries}>${matrix}<//>` : html`
       <${Table} title="Intentions" of=${entries} rows=${rows} columns=${COLUMNS}
         actions=${(row) => link(here({ source: row.Source, destination: row.Destination }), "Edit")}
-        empty="There is no intention that you may see." />`}
+        empty="No intentions found." />`}
     ${source && destination ? html`
       <${Drawer} key=${[source, destination].join()} title="${source} → ${destination}" close=${close}>
         <${IntentionEditor} source=${source} destination=${destination} done=${close} />

@@ -4,6 +4,7 @@ import { useState } from "../vendor/hooks.js";
 import { go, to, withQuery } from "../address.js";
 import { CONFLICT, call, cli, part, piped, useLive, usePolled } from "../api.js";
 import { Action, Card, Facts, Field, Heading, Loaded, badge, html, link, nodeLink, text, time } from "../parts.js";
+import { CodeField, parsed } from "../editor.js";
 import { Table } from "../table.js";
 
 const bytesOf = (base64) => Uint8Array.from(atob(base64), (char) => char.charCodeAt(0));
@@ -25,9 +26,15 @@ function Lock({ name }) {
     <${Facts} of=${{
       "Locked by": Holder && html`${text(Holder.Name || Holder.Session)} on ${nodeLink(Holder.Node)}`,
       Since: Holder && time(Holder.Since),
-      "Ends in": Holder?.EndsIn,
-      "Last hold": LastHold && html`${text(LastHold.Name || LastHold.Session)}: ${text(LastHold.Reason)}`,
+      "Expires in": Holder?.EndsIn,
+      "Previous holder": LastHold && html`${text(LastHold.Name || LastHold.Session)}: ${text(LastHold.Reason)}`,
     }} />`;
+}
+
+/** It does not block saving, because a value may be any text. */
+function JsonCheck({ value }) {
+  const { error } = parsed(value);
+  return html`<small class=${error ? "warn" : "good"} role="status">${error?.message ?? "Valid JSON"}</small>`;
 }
 
 /** Without `name` it makes a key in `folder`. */
@@ -45,16 +52,17 @@ function Editor({ name, folder, stored }) {
   return html`
     <div class="stack">
       ${!name && html`<${Field} label="Key" value=${key} set=${setKey} />`}
-      ${name && !stored && html`<p class="note">There is no such key. Saving makes it.</p>`}
+      ${name && !stored && html`<p class="note">This key does not exist. Saving creates it.</p>`}
       ${stored?.LockIndex > 0 && html`<${Lock} name=${name} />`}
-      <${Field} label=${isBinary ? "Value, as base64" : "Value"} rows="14" value=${value}
+      <${CodeField} label=${isBinary ? "Value (base64)" : "Value"} rows="14" value=${value} isPlain=${isBinary}
         set=${(value) => setDraft({ ...(draft ?? present), value })} />
+      ${!isBinary && (key.endsWith(".json") || /^\s*[[{]/.test(value)) && html`<${JsonCheck} value=${value} />`}
       ${cas !== present.ModifyIndex && html`
-        <p class="note warn" role="status">Somebody has ${stored ? "changed" : "deleted"} this key meanwhile.</p>
-        <${Field} label="Stored now" rows="6" readonly value=${present.value} />
+        <p class="note warn" role="status">Someone else has ${stored ? "changed" : "deleted"} this key.</p>
+        <${Field} label="Current value" rows="6" readonly value=${present.value} />
         <div class="row">
-          <button onClick=${() => setDraft()}>Take theirs</button>
-          <button onClick=${() => setDraft({ ...present, value, isBinary })}>Keep mine</button>
+          <button onClick=${() => setDraft()}>Discard my changes</button>
+          <button onClick=${() => setDraft({ ...present, value, isBinary })}>Keep my changes</button>
         </div>`}
       <div class="row">
         <${Action} label="Save" run=${save} done=${saved} disabled=${!name && key === folder}
@@ -72,13 +80,13 @@ export default function Keys({ query }) {
   const found = useLive(key && `kv/${part(key)}`, { parse });
   const isFolder = (name) => name.endsWith("/") && name !== folder;
   const entry = (name) =>
-    link(to("kv", { [isFolder(name) ? "folder" : "key"]: name }), name.slice(folder.length) || "(the folder's value)");
+    link(to("kv", { [isFolder(name) ? "folder" : "key"]: name }), name.slice(folder.length) || "(folder value)");
   const steps = folder.match(/[^/]*\//g) ?? [];
   const about = found.data && html`
     ${found.data.Session && badge("locked")}<small>index ${found.data.ModifyIndex}, flags ${found.data.Flags}</small>`;
   return html`
     <${Heading} title="Key/value"><a class="button primary" href=${to("kv", { folder, new: true })}>New key</a><//>
-    <nav class="row tree" aria-label="Folders above">
+    <nav class="row tree" aria-label="Path">
       ${["All keys", ...steps].map((step, i) => html`
         <a href=${to("kv", { folder: steps.slice(0, i).join("") })} aria-current=${i === steps.length ? "page" : null}>
           <bdi>${step}</bdi>
@@ -87,7 +95,7 @@ export default function Keys({ query }) {
     <div class=${key || query.new ? "beside" : ""}>
       <${Table} title="Keys" of=${keys} rows=${keys.data?.toSorted((a, b) => isFolder(b) - isFolder(a))}
         columns=${[["Name", (name) => name, entry], ["Kind", (name) => (isFolder(name) ? "folder" : "key")]]}
-        empty="There is no key here that you may see." />
+        empty="No keys found." />
       ${key ? html`
         <${Card} key=${key} title=${key} tools=${about}>
           <${Loaded} of=${found}>${(stored) => html`<${Editor} name=${key} folder=${folder} stored=${stored} />`}<//>

@@ -1,19 +1,23 @@
 // Logging in with a token, or at an OpenID provider, which sends the browser back to /ui/oidc/callback.
 
 import { useEffect, useState } from "../vendor/hooks.js";
-import { call, keepToken } from "../api.js";
+import { call, keepToken, token } from "../api.js";
 import { Card, Field, Heading, Problem, html } from "../parts.js";
 
 const CALLBACK = "/ui/oidc/callback";
+const INVALID = "Invalid token. Enter the SecretID of a token that exists and has not expired.";
 
-/** The page begins anew, so nothing stays of what another token saw. */
+/** Reloads the UI, so that nothing remains of what another token could read. */
 function enter(secret, back) {
   keepToken(secret);
   location.replace(/^\/ui\/(?!login|oidc)\w*(\?|$)/.test(back) ? back : "/ui/");
 }
 
 async function withToken(secret, back) {
-  await call("GET", "acl/token/self", undefined, { secret });
+  // `fetch` cannot send other characters in a header.
+  if (!/^[!-~]+$/.test(secret)) throw new Error(INVALID);
+  await call("GET", "acl/token/self", undefined, { secret })
+    .catch((error) => Promise.reject(error.status === 403 ? new Error(INVALID) : error));
   sessionStorage.removeItem("made-here");
   enter(secret, back);
 }
@@ -32,8 +36,8 @@ async function comeBack({ state, code, error, error_description }) {
   const { back, ...begun } = JSON.parse(sessionStorage.getItem("oidc")) ?? {};
   sessionStorage.removeItem("oidc");
   history.replaceState(null, "", "/ui/login");
-  if (!begun.ClientNonce) throw new Error("This login did not begin in this tab. Begin it again.");
-  if (!code) throw new Error(`The provider says: ${error_description ?? error}`);
+  if (!begun.ClientNonce) throw new Error("This login did not begin in this tab. Log in again.");
+  if (!code) throw new Error(`The provider refused the login: ${error_description ?? error}`);
   const made = await call("POST", "acl/oidc/callback", { ...begun, State: state, Code: code });
   sessionStorage.setItem("made-here", "yes");
   enter(made.SecretID, back);
@@ -46,23 +50,30 @@ export default function Login({ query, me }) {
   useEffect(() => {
     if (location.pathname === CALLBACK) comeBack(query).catch(setError);
   }, []);
+  const back = query.back ?? location.pathname + location.search;
+  function skip() {
+    sessionStorage.setItem("anonymous", "yes");
+    enter("", back);
+  }
   const submits = (logIn, given) => (event) => {
     event.preventDefault();
-    logIn(given.trim(), query.back ?? location.pathname + location.search).catch(setError);
+    logIn(given.trim(), back).catch(setError);
   };
   return html`
     <div class="stack narrow">
       <${Heading} title="Log in" />
-      ${me.isRefused && html`<p class="note warn">Your token has ended, or was deleted.</p>`}
-      ${!isSecureContext && html`<p class="note warn">This is plain HTTP: the network can read your token.</p>`}
+      <p class="faint">${me.hasAcls ? "This cluster has ACLs enabled." : "ACLs are disabled. No login is needed."}</p>
+      ${me.isRefused && token() && html`<p class="note warn">Your token has expired or was deleted.</p>`}
+      ${!isSecureContext && html`<p class="note warn">Over plain HTTP, your token is sent unencrypted.</p>`}
       <${Problem} error=${error} />
-      <${Card} title="With a token"><form class="stack" onSubmit=${submits(withToken, secret)}>
-        <${Field} label="Secret" type="password" required value=${secret} set=${setSecret} />
+      <${Card} title="ACL token"><form class="stack" onSubmit=${submits(withToken, secret)}>
+        <${Field} label="SecretID" type="password" required value=${secret} set=${setSecret} />
         <button class="primary">Log in</button>
       </form><//>
-      <${Card} title="With single sign-on"><form class="stack" onSubmit=${submits(leaveForProvider, method)}>
-        <${Field} label="Auth method" placeholder="its name" required value=${method} set=${setMethod} />
-        <button>Continue at the provider</button>
+      <${Card} title="Single sign-on"><form class="stack" onSubmit=${submits(leaveForProvider, method)}>
+        <${Field} label="Auth method" required value=${method} set=${setMethod} />
+        <button>Log in with SSO</button>
       </form><//>
+      <button class="quiet" onClick=${skip}>Continue without logging in</button>
     </div>`;
 }

@@ -3,7 +3,7 @@
 import { h } from "../vendor/preact.js";
 import { to } from "../address.js";
 import { part, useLive, usePolled } from "../api.js";
-import { CHECKS, worst, worstFirst } from "../catalog.js";
+import { CHECKS, overall, worst, worstFirst } from "../catalog.js";
 import {
   Card, Facts, Heading, Loaded, badge, code, html, link, nodeLink, pairs, serviceLink, tags, text, time,
 } from "../parts.js";
@@ -39,18 +39,18 @@ function Nodes() {
   }
   const columns = [
     ["Node", "Node", nodeLink],
-    ["Checks", "Status", badge],
+    ["Health", "Status", overall],
     ["Agent", "Agent", badge],
     ["Role"],
     ["Address"],
     ["Version"],
-    ["To the nearest server", toServers, latency],
+    ["RTT to nearest server", toServers, latency],
     ["Meta", (node) => pairs(node.Meta).filter((pair) => !pair.endsWith("=")), tags],
   ];
   return html`
     <${Heading} title="Nodes" />
     <${Table} title="Nodes" of=${[nodes, problems]} rows=${worstFirst(rows)} columns=${columns}
-      empty="There is no node that you may see." />`;
+      empty="No nodes found." />`;
 }
 
 function Certificates({ member, me }) {
@@ -59,7 +59,7 @@ function Certificates({ member, me }) {
   const own = usePolled(isOperator && `internal/page/certificate/${part(member.Node)}`, 60_000);
   return html`
     <${Card} title="Certificates"><${Facts} of=${{
-      "Valid until": own.error ? text(own.error.message) : own.data && time(own.data.EndsMs),
+      Expires: own.error ? text(own.error.message) : own.data && time(own.data.EndsMs),
       Key: code(member.Key),
       "Cluster CA": member.Issuer && code(member.Issuer),
       "Mesh roots": mesh?.Bundles.find((one) => mesh.Bundles.length === 1 || one.Nodes.includes(member.Node))
@@ -81,7 +81,7 @@ function Node({ name, me }) {
     <div class="beside">
       <${Card} title="Node"><${Facts} of=${{
         Address: text(Node.Address),
-        Agent: member ? html`${badge(member.Status)} ${member.Role}` : "none: it was registered from outside",
+        Agent: member ? html`${badge(member.Status)} ${member.Role}` : "none (external node)",
         Version: member?.Version,
         Meta: tags(pairs(Node.Meta)),
       }} /><//>
@@ -90,8 +90,8 @@ function Node({ name, me }) {
     <${Table} title="Checks" of=${checks} rows=${worstFirst(checks.data)} columns=${CHECKS.toSpliced(2, 1)} />
     <${Table} title="Services" rows=${Object.values(Services ?? {})} columns=${SERVICES} />
     <${Table} title="Round-trip times" rows=${trips.sort((a, b) => a[1] - b[1])} size=${10}
-      columns=${[["To", 0, nodeLink], ["Estimate", 1, latency]]} empty="None is known." />`;
-  const nothing = html`<p class="empty">There is no such node that you may see.</p>`;
+      columns=${[["To", 0, nodeLink], ["Estimate", 1, latency]]} empty="No estimates yet." />`;
+  const nothing = html`<p class="empty">Node not found.</p>`;
   return html`
     <${Heading} title=${name} above=${link(to("nodes"), "Nodes")} />
     <${Loaded} of=${node}>${(found) => (found ? shown(found) : nothing)}<//>`;

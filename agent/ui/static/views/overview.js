@@ -3,12 +3,14 @@
 import { to } from "../address.js";
 import { usePolled } from "../api.js";
 import { CHECKS, useHealth, worstFirst } from "../catalog.js";
-import { Heading, Problem, Tile, badge, counted, html, link, nodeLink, number, sum, tags, time } from "../parts.js";
+import { Heading, Problem, Tile, badge, html, link, nodeLink, number, sum, tags, time } from "../parts.js";
+import { Refused, useRefused } from "../refused.js";
+import { seesAll } from "../session.js";
 import { Table } from "../table.js";
-import { ENDS, Gaps, edgeAddress, isFailing, rate, useFlows } from "../traffic.js";
+import { ENDS, Gaps, edgeAddress, errorShare, errors, isFailing, rate, useFlows } from "../traffic.js";
 
 const CHANGES = [
-  ["When", (change) => new Date(change.AtMs).toISOString(), time],
+  ["Time", (change) => new Date(change.AtMs).toISOString(), time],
   ["Change", "What", badge],
   ["Kind"],
   ["Name"],
@@ -16,20 +18,35 @@ const CHANGES = [
   ["Node", "Node", nodeLink],
 ];
 const CALLS = [
-  ...ENDS, ["Failed calls", "Failed"], ["Denied tries", "Denied"],
-  ["Denied by", "DeniedBy", tags], ["Last", "Last", time],
+  ...ENDS, ["Errors", errorShare, errors], ["Failed"], ["Denied"], ["Denied by", "DeniedBy", tags],
+  ["Last seen", "Last", time],
 ];
 
-/** For a tile: how many are not well, once that is known. */
-const verdict = (count, what, otherwise) =>
-  count !== undefined && { tone: count ? "bad" : "good", note: count ? `${number(count)} ${what}` : otherwise };
+/** The note of a tile. It is green only if `found` is current and the token may read all of `resources`. */
+function verdict(found, count, what, otherwise, ...resources) {
+  if (found.error) return { tone: "warn", note: "unknown" };
+  if (count === undefined) return {};
+  if (count) return { tone: "bad", note: `${number(count)} ${what}` };
+  return seesAll(...resources) ? { tone: "good", note: otherwise } : { note: "filtered by ACLs" };
+}
+
+function ofTraffic(flows) {
+  if (!flows.rows) return {};
+  const [failed, denied] = ["Failed", "Denied"].map((field) => sum(flows.rows, field));
+  const note = `${number(failed)} failed, ${number(denied)} denied`;
+  if (failed || denied) return { tone: failed ? "bad" : "warn", note };
+  if (flows.data.Silent?.length || flows.data.Truncated) return { tone: "warn", note: "incomplete" };
+  const said = verdict(flows, 0, "", "no errors", "service", "intention");
+  return flows.rows.length || said.tone !== "good" ? said : {};
+}
 
 function ServersTile() {
-  const { data, error } = usePolled("operator/autopilot/state", 5000);
+  const found = usePolled("operator/autopilot/state", 5000);
+  const { data, error } = found;
   const servers = data && Object.values(data.Servers);
   const ailing = servers?.filter((server) => !server.Healthy).length;
-  const well = data?.FailureTolerance ? `can lose ${data.FailureTolerance}` : "healthy, none to spare";
-  const said = error ? { tone: "bad", note: error.message } : verdict(ailing, "unhealthy", well);
+  const well = `healthy, failure tolerance ${data?.FailureTolerance}`;
+  const said = error ? { tone: "bad", note: error.message } : verdict(found, ailing, "unhealthy", well);
   return html`<${Tile} label="Servers" href=${to("servers")} value=${servers?.length} ...${said} />`;
 }
 
@@ -39,6 +56,7 @@ export default function Overview({ me }) {
   const changes = usePolled("internal/page/changes");
   const ca = usePolled(me.may("read", "operator") && "connect/ca/status", 30_000);
   const flows = useFlows();
+  const refused = useRefused().data;
   const calls = flows.rows?.filter((flow) => flow.Denied || isFailing(flow));
   const [names, ailing, instances, passing] = services.data ?? [];
   const ailingNodes = problems.data && new Set(problems.data.filter((one) => !one.ServiceID).map((one) => one.Node));
@@ -49,20 +67,23 @@ export default function Overview({ me }) {
     <${Gaps} of=${flows.data} />
     <div class="tiles" aria-busy=${[services, nodes, flows].some((one) => one.data === undefined && !one.error)}>
       <${Tile} label="Services" href=${to("services")} value=${names}
-        ...${verdict(ailing, "with problems", "all passing")} />
+        ...${verdict(services, ailing, "with problems", "all passing", "service", "node")} />
       <${Tile} label="Instances" href=${to("services")} value=${instances}
-        ...${verdict(instances && instances - passing, "not passing", "all passing")} />
+        ...${refused?.length && instances === passing
+          ? verdict(services, refused.length, "refused")
+          : verdict(services, instances && instances - passing, "not passing", "all passing", "service", "node")} />
       <${Tile} label="Nodes" href=${to("nodes")} value=${nodes.data?.length}
-        ...${verdict(ailingNodes?.size, "with problems", "all passing")} />
+        ...${verdict(problems, ailingNodes?.size, "with problems", "all passing", "node")} />
       ${me.may("read", "operator") && html`<${ServersTile} />`}
       <${Tile} label="Traffic, 5 minutes" href=${to("topology")} value=${flows.rows && rate(sum(flows.rows, "Rate"))}
-        ...${flows.rows && verdict(sum(flows.rows, "Denied"), "denied", counted(flows.rows.length, "edge"))} />
+        ...${ofTraffic(flows)} />
     </div>
-    <${Table} title="Problems" of=${problems} rows=${worstFirst(problems.data)} columns=${CHECKS} size=${10}
-      empty="All checks that you may see pass." />
+    <${Refused} rows=${refused} />
+    <${Table} title="Failing checks" of=${problems} rows=${worstFirst(problems.data)} columns=${CHECKS} size=${10}
+      empty=${seesAll("service", "node") ? "All checks are passing." : "No failing checks are visible to you."} />
     ${calls?.length > 0 && html`
       <${Table} title="Denied and failing calls" rows=${calls} columns=${CALLS} size=${10}
         actions=${(flow) => link(edgeAddress(flow), "Why?")} />`}
     <${Table} title="Changes in the last hour" of=${changes} rows=${changes.data} columns=${CHANGES} size=${10}
-      empty="Nothing has changed." />`;
+      empty=${seesAll("service", "node", "intention") ? "No changes." : "No changes are visible to you."} />`;
 }

@@ -1,4 +1,4 @@
-// The members of Raft, how they are, and who waits to be let in.
+// The Raft peers, their health, and the servers that wait for admission.
 
 import { call, cli, part, usePolled } from "../api.js";
 import { Action, Heading, Problem, Tile, badge, bytes, code, html, nodeLink } from "../parts.js";
@@ -14,7 +14,7 @@ const SERVERS = [
   ["Address"],
   ["Version"],
   ["Last contact", "LastContact"],
-  ["Index", "LastIndex"],
+  ["Last index", "LastIndex"],
   ["Disk free", "Free", room],
 ];
 
@@ -26,14 +26,14 @@ const raft = (method, route, verb, { ID }) => ({
 
 const changes = (server) => html`
   ${server.Voter && server.Healthy && !server.Leader && html`
-    <${Action} label="Make leader" sure="Hand the leadership to ${server.Node}?"
+    <${Action} label="Make leader" sure="Transfer leadership to ${server.Node}?"
       ...${raft("POST", "transfer-leader", "transfer-leader", server)} />`}
   ${server.Healthy === false && html`
-    <${Action} label="Remove" sure="Take ${server.Node} out of the cluster?"
+    <${Action} label="Remove" sure="Remove ${server.Node} from the cluster?"
       ...${raft("DELETE", "peer", "remove-peer", server)} />`}`;
 
 const admits = (server) => html`
-  <${Action} label="Let in" sure="Let ${server.Node} in? A server gets every secret of the cluster."
+  <${Action} label="Admit" sure="Admit ${server.Node}? A server receives all cluster secrets."
     ...${raft("POST", "peer", "add-peer", server)} />`;
 
 export default function Servers({ me }) {
@@ -54,9 +54,9 @@ export default function Servers({ me }) {
         <${Tile} label="Leader" value=${leader?.Node ?? "none"} />
         <${Tile} label="Term" value=${leader?.LastTerm} />
         <${Tile} label="Voters" value=${rows.filter((server) => server.Voter).length} />
-        <${Tile} label="Can lose" value=${health?.FailureTolerance} />
+        <${Tile} label="Failure tolerance" value=${health?.FailureTolerance} />
       </div>`}
-    <${Table} title="Members of Raft" of=${known} rows=${rows} columns=${SERVERS} actions=${mayWrite && changes} />
-    <${Table} title="Waiting to be let in" of=${led} rows=${led.data?.Waiting} columns=${WAITING}
-      actions=${mayWrite && admits} empty="No server waits." />`;
+    <${Table} title="Raft peers" of=${known} rows=${rows} columns=${SERVERS} actions=${mayWrite && changes} />
+    <${Table} title="Waiting for admission" of=${led} rows=${led.data?.Waiting} columns=${WAITING}
+      actions=${mayWrite && admits} empty="No servers are waiting." />`;
 }

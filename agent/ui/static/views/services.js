@@ -1,65 +1,95 @@
 // All services, and one with its instances, checks and traffic.
 
 import { h } from "../vendor/preact.js";
-import { useEffect, useState } from "../vendor/hooks.js";
 import { to } from "../address.js";
 import { part, useLive } from "../api.js";
-import { CHECKS, health, useServices, worst, worstFirst } from "../catalog.js";
+import { CHECKS, health, isPartial, overall, useServices, worst, worstFirst } from "../catalog.js";
 import {
-  Card, Heading, Loaded, Tabs, Tile, badge, counted, html, lines, link, nodeLink, pairs, serviceLink, tags,
+  Heading, Lazy, Tabs, Tile, badge, counted, html, lines, link, nodeLink, number, pairs, serviceLink, tags,
 } from "../parts.js";
+import { Refused, useRefused } from "../refused.js";
 import { Table } from "../table.js";
-import { ENDS, Gaps, Minutes, SIGNALS, edgeAddress, latency, percent, rate, useFlows } from "../traffic.js";
+import { Period, errorShare, errors, latency, percent, rate, useFlows } from "../traffic.js";
 
-export default ({ query: { name, tab } }) => (name ? h(Service, { name, tab }) : h(Services));
+/** A gateway receives its requests from outside the mesh, so they are counted as its outbound traffic. */
+const isEntrance = (kind) => ["api-gateway", "ingress-gateway"].includes(kind);
+const isComplete = ({ data }) => data && !data.FilteredByACLs && !data.Silent?.length;
+
+export default ({ query: { name, tab, since } }) => (name ? h(Service, { name, tab, since }) : h(Services));
 
 function share(passing, { Instances }) {
-  const background = `linear-gradient(90deg, #2fa56d ${(100 * passing) / (Instances || 1)}%, #e0566a 0)`;
+  const color = isPartial("passing") ? "var(--wire)" : "#2fa56d";
+  const background = `linear-gradient(90deg, ${color} ${(100 * passing) / (Instances || 1)}%, #e0566a 0)`;
   return html`<span class="share" style=${{ background }} />${passing}`;
 }
 
 function Services() {
-  const services = useServices();
-  const flows = new Map(useFlows({ by: "destination" }).rows?.map((flow) => [flow.Destination, flow]));
-  const signal = (field) => (service) => flows.get(service.Name)?.[field];
+  const [services, refused] = [useServices(), useRefused()];
+  const byName = (found, end) => new Map(found.rows?.map((flow) => [flow[end].toLowerCase(), flow]));
+  const hasGateways = services.data?.some((service) => isEntrance(service.Mesh)) ?? false;
+  const counts = useFlows({ by: "destination" });
+  const inbound = byName(counts, "Destination");
+  const outbound = byName(useFlows({ by: "source", isWanted: hasGateways }), "Source");
+  const flowOf = (service) => (isEntrance(service.Mesh) ? outbound : inbound).get(service.Name.toLowerCase());
+  const idle = (service) => (service.Mesh && isComplete(counts) ? "no inbound traffic" : "–");
   const columns = [
     ["Service", "Name", serviceLink],
-    ["Health", "Status", badge],
+    ["Health", "Status", overall],
     ["Instances"],
     ["Passing", "Passing", share],
     ["Mesh"],
-    ["Rate", signal("Rate"), (each, service) => (service.Mesh ? rate(each) : "–")],
-    ["Success", signal("Success"), percent],
-    ["p99", signal("P99Ms"), latency],
+    ["Rate", (service) => flowOf(service)?.Rate, (each, service) => (each ? rate(each) : idle(service))],
+    ["Errors", (service) => errorShare(flowOf(service)), errors],
+    ["Denied", (service) => flowOf(service)?.Denied || null],
+    ["p99", (service) => flowOf(service)?.P99Ms, latency],
     ["Tags", "Tags", (all) => tags(all.length > 8 ? [...all.slice(0, 7), "…"] : all)],
   ];
   return html`
     <${Heading} title="Services" />
+    <${Refused} rows=${refused.data} />
     <${Table} title="Services" of=${services} rows=${services.data} columns=${columns}
-      empty="There is no service that you may see." />`;
+      empty="No services found." />`;
 }
 
-function Service({ name, tab = "instances" }) {
+function Service({ name, tab = "instances", since = "5m" }) {
   const instances = useLive(`health/service/${part(name)}`);
-  const flow = useFlows({ destination: name, by: "destination" }).rows?.[0];
+  const kind = instances.data?.find((one) => one.Service.Kind?.endsWith("-gateway"))?.Service.Kind;
+  const end = isEntrance(kind) ? "source" : "destination";
+  const flows = useFlows({ [end]: name, by: end, since });
+  const flow = flows.rows?.[0];
+  const unit = flow?.Protocol === "tcp" ? "connection" : "request";
+  const refused = [name, `${name}-sidecar-proxy`].flatMap((one) => useRefused(one).data ?? []);
   const passing = instances.data?.filter((one) => worst(one.Checks) === "passing" && !one.Guarded).length;
   const held = instances.data?.filter((one) => one.Guarded).length;
+  // The modules for charts and graphs are loaded only when their tab is opened.
+  const tabs = new Map([
+    ["instances", () => html`<${Instances} name=${name} instances=${instances} />`],
+    ["traffic", () => html`
+      <${Lazy} key="traffic" load=${() => import("./metrics.js")} part="Traffic" ...${{ name, end, since }} />`],
+    ["routing", () => html`
+      <${Lazy} key="routing" load=${() => import("./chain.js")} part="Routing" ...${{ name, kind, since }} />`],
+  ]);
+  const chosen = tabs.has(tab) ? tab : "instances";
   return html`
-    <${Heading} title=${name} above=${link(to("services"), "Services")}>
-      <a class="button" href=${to("topology", { service: name })}>Topology around it</a>
-      <a class="button" href=${to("intentions", { intentions: name })}>Its intentions</a>
+    <${Heading} title=${name} above=${kind ? link(to("gateways"), "Gateways") : link(to("services"), "Services")}>
+      <${Period} since=${since} />
+      <a class="button" href=${to("topology", { service: name })}>Topology</a>
+      <a class="button" href=${to("intentions", { intentions: name })}>Intentions</a>
     <//>
     ${held > 0 && html`
-      <p class="note warn" role="status">Too many instances have failed at once: the guard holds ${held} of them in
-        answers for one window. <span class="mono">rostra operator guard release</span> takes them out now.</p>`}
+      <p class="note warn" role="status">Too many instances failed at once, so the health guard keeps ${held} of them
+        ${" "}in results for one window. To remove them now, run <code>rostra operator guard release</code>.</p>`}
+    <${Refused} rows=${refused} />
     <div class="tiles">
       <${Tile} label="Passing" value=${passing} note="of ${counted(instances.data?.length ?? 0, "instance")}" />
-      <${Tile} label="Rate" value=${rate(flow?.Rate)} note="in the last 5 minutes" />
-      <${Tile} label="Success" value=${percent(flow?.Success)} note=${flow && `${flow.Denied} denied`} />
-      <${Tile} label="p99" value=${latency(flow?.P99Ms)} note=${flow && `p50 ${latency(flow.P50Ms)}`} />
+      <${Tile} label="Rate" value=${flow ? rate(flow.Rate) : "–"}
+        note=${flow ? counted(flow.Requests, unit) : isComplete(flows) && "no inbound traffic"} />
+      <${Tile} label="Errors" value=${percent(errorShare(flow))} note=${flow && `${number(flow.Failed)} failed`} />
+      <${Tile} label="Denied" value=${flow?.Denied ?? "–"} note=${flow && "by intentions"} />
+      <${Tile} label="p99 latency" value=${latency(flow?.P99Ms)} note=${flow && `p50 ${latency(flow.P50Ms)}`} />
     </div>
-    <${Tabs} names=${["instances", "traffic", "routing"]} chosen=${tab} />
-    <${tab === "traffic" ? Traffic : tab === "routing" ? Routing : Instances} name=${name} instances=${instances} />`;
+    <${Tabs} names=${[...tabs.keys()]} chosen=${chosen} />
+    ${tabs.get(chosen)()}`;
 }
 
 function Instances({ name, instances }) {
@@ -70,7 +100,7 @@ function Instances({ name, instances }) {
     ...Service,
     ...candidates.get(`${Node.Node}/${Service.ID}`),
     Node: Node.Node,
-    Address: `${Service.Address || Node.Address}:${Service.Port}`,
+    Address: [Service.Address || Node.Address, Service.Port].filter(Boolean).join(":"),
     Status: worst(Checks),
     GuardedStatus: Checks.find((check) => check.GuardedStatus)?.GuardedStatus,
     FlapScore: Checks.find((check) => check.FlapScore)?.FlapScore,
@@ -80,8 +110,8 @@ function Instances({ name, instances }) {
     ["Health", "Status", health],
     ["Node", "Node", nodeLink],
     ["Address"],
-    ["With ?passing", (one) => one.Why && (one.In ? "in" : "out"), badge],
-    ["Why", (one) => one.Why?.map((why) => why.Text) ?? [], lines],
+    ["In healthy results", (one) => one.Why && (one.In ? "included" : "excluded"), badge],
+    ["Reason", (one) => one.Why?.map((why) => why.Text) ?? [], lines],
     ["Tags", "Tags", tags],
     ["Meta", (one) => pairs(one.Meta), tags],
   ];
@@ -89,25 +119,7 @@ function Instances({ name, instances }) {
   const distinct = new Map(checks.map((check) => [`${check.Node}/${check.CheckID}`, check]));
   return html`
     <${Table} title="Instances" of=${[instances, explained]} rows=${worstFirst(rows)} columns=${columns}
-      empty="It has no instance that you may see." />
+      empty="No instances found." />
     <${Table} title="Checks" of=${proxies} rows=${worstFirst([...distinct.values()])}
       columns=${CHECKS.with(1, ["Instance", "ServiceID"])} />`;
-}
-
-function Traffic({ name }) {
-  const flows = useFlows({ service: name });
-  return html`
-    <${Gaps} of=${flows.data} />
-    <${Card} title="Requests to it"><${Minutes} destination=${name} /><//>
-    <${Table} title="Calls" of=${flows} rows=${flows.rows} columns=${[...ENDS, ...SIGNALS]}
-      actions=${(flow) => link(edgeAddress(flow), "Why?")} empty="No traffic in the last 5 minutes." />`;
-}
-
-/** The library that lays pictures out is loaded only here. */
-function Routing({ name }) {
-  const [module, setModule] = useState({});
-  useEffect(() => {
-    import("./chain.js").then((data) => setModule({ data }), (error) => setModule({ error }));
-  }, []);
-  return html`<${Loaded} of=${module}>${({ Chain }) => h(Chain, { name })}<//>`;
 }

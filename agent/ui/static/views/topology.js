@@ -1,37 +1,51 @@
-// Who calls whom, as the proxies have counted it. An edge opens its figures, and why it is allowed or denied.
+// Who calls whom, as the proxies have counted it. An edge opens its stats, and why it is allowed or denied.
 
 import { useMemo, useState } from "../vendor/hooks.js";
 import { amend, go, here, to, withQuery } from "../address.js";
 import { usePolled } from "../api.js";
-import { useServices } from "../catalog.js";
+import { isPartial, useServices } from "../catalog.js";
+import { useIntentions } from "../decisions.js";
 import { Graph } from "../graph.js";
 import {
   Drawer, Facts, Field, Heading, Loaded, Switch, badge, bytes, counted, html, link, number, tags, time, toneOf, toned,
 } from "../parts.js";
 import { Table } from "../table.js";
 import {
-  ENDS, Gaps, Minutes, Period, SIGNALS, isFailing, latency, percent, rate, security, useFlows,
+  ENDS, Gaps, Period, SIGNALS, errorShare, isFailing, latency, percent, rate, security, useFlows,
 } from "../traffic.js";
 import { Explanation, IntentionEditor } from "./intention.js";
+import { History } from "./metrics.js";
 
-const toneOfFlow = (flow) => (flow.Denied ? "bad" : isFailing(flow) || !flow.Secured ? "warn" : "plain");
+/** Subsets are drawn only in a graph with at most this many edges. */
+const EDGES_WITH_SUBSETS_MAX = 60;
+
+/** The current intentions decide, not past denials. If they depend on the request, the proxies' last decision does. */
+const isBlocked = ({ Decision, Blocked, Denied, Requests }) =>
+  Decision === "deny" || (Decision !== "allow" && (Blocked || (Denied > 0 && Denied >= Requests)));
+const isPartlyDenied = (flow) => flow.Decision !== "allow" && flow.Denied > 0;
+const toneOfFlow = (flow) =>
+  isBlocked(flow) ? "bad" : isFailing(flow) || isPartlyDenied(flow) || !flow.Secured ? "warn" : "plain";
+const trafficOf = (name) => to("services", { name, tab: "traffic" });
 const opened = (flow) => here({ source: flow.Source, destination: flow.Destination });
 
 /** Texts are made when they are read: of thousands of edges only a few are labelled. */
 class Edge {
-  constructor(flow, idOf) {
-    Object.assign(this, { flow, from: idOf(flow.Source), to: idOf(flow.Destination), tone: toneOfFlow(flow) });
+  constructor(flow, from, to) {
+    Object.assign(this, { flow, from, to, tone: toneOfFlow(flow) });
     this.width = Math.min(4, 1.3 + Math.log10(1 + flow.Rate));
   }
 
   get label() {
-    const { Denied, Rate, Success } = this.flow;
-    return Denied ? `${number(Denied)} denied` : `${rate(Rate)} · ${percent(Success)}`;
+    const { flow } = this;
+    if (isBlocked(flow)) return "denied";
+    return flow.Success == null ? rate(flow.Rate) : `${rate(flow.Rate)} · ${percent(errorShare(flow))} err`;
   }
 
   get note() {
-    const { P99Ms, Denied } = this.flow;
-    return Denied || P99Ms == null ? security(this.flow) : `${latency(P99Ms)} · ${security(this.flow)}`;
+    const { flow } = this;
+    if (isBlocked(flow)) return flow.Denied ? counted(flow.Denied, "denial") : "no denials yet";
+    if (isPartlyDenied(flow)) return `${number(flow.Denied)} denied`;
+    return flow.P99Ms == null ? security(flow) : `${latency(flow.P99Ms)} · ${security(flow)}`;
   }
 
   get said() {
@@ -39,11 +53,11 @@ class Edge {
   }
 
   get href() {
-    return opened(this.flow);
+    return this.flow.Subset ? trafficOf(this.from) : opened(this.flow);
   }
 }
 
-function drawn(flows = [], services = [], { service, idle }) {
+function drawn(flows = [], subsets = [], services = [], { service, idle }) {
   // Flows have destinations in lower case, and people type names in any. A box has the name of the catalog.
   const known = new Map(services.map((one) => [one.Name.toLowerCase(), one]));
   const idOf = (name) => known.get(name.toLowerCase())?.Name ?? name;
@@ -55,34 +69,57 @@ function drawn(flows = [], services = [], { service, idle }) {
     const isOfSidecar = Status !== "passing" && Passing === Instances;
     const count = isOfSidecar ? `sidecar ${Status}` : `${Passing}/${Instances} passing`;
     const href = id === chosen ? to("services", { name: id }) : here({ service: id });
-    return { id, href, note: Status ? count : "", tone: toneOf(Status), isChosen: id === chosen };
+    const tone = isPartial(Status) ? "plain" : toneOf(Status);
+    return { id, href, note: Status ? count : "", tone, isChosen: id === chosen };
   });
-  return { nodes, edges: flows.map((flow) => new Edge(flow, idOf)) };
+  const edges = flows.map((flow) => new Edge(flow, idOf(flow.Source), idOf(flow.Destination)));
+  const totals = `${counted(nodes.length, "service")}, ${counted(edges.length, "edge")}`;
+  const called = new Set(edges.map((edge) => edge.to));
+  for (const flow of subsets.filter((one) => one.Subset && called.has(idOf(one.Destination)))) {
+    const name = idOf(flow.Destination);
+    const id = `${name}, subset ${flow.Subset}`;
+    nodes.push({ id, title: flow.Subset, note: `subset of ${name}`, href: trafficOf(name) });
+    edges.push(new Edge({ ...flow, Decision: "allow" }, name, id));
+  }
+  return { nodes, edges, totals };
 }
 
 export default function Topology({ query }) {
-  const { service, since = "5m", source, destination, problems, idle } = query;
+  const { service, since = "5m", source, destination, problems, idle, versions } = query;
   const services = useServices();
   const flows = useFlows({ service, since });
-  const rows = flows.rows?.filter((flow) => !problems || toneOfFlow(flow) !== "plain");
-  const graph = useMemo(() => drawn(rows, services.data, query), [flows.rows, services.data, location.search]);
+  const { entries, decision } = useIntentions();
+  const rows = useMemo(
+    () => flows.rows
+      ?.map((flow) => ({ ...flow, Decision: decision(flow.Source, flow.Destination) }))
+      .filter((flow) => !problems || toneOfFlow(flow) !== "plain"),
+    [flows.rows, entries.data, problems],
+  );
+  const isWanted = Boolean(versions || service) && rows?.length <= EDGES_WITH_SUBSETS_MAX;
+  const subsets = useFlows({ destination: service, since, by: "destination,subset", isWanted });
+  const graph = useMemo(
+    () => drawn(rows, subsets.rows, services.data, query),
+    [rows, subsets.rows, services.data, location.search],
+  );
   const picture = () => html`
-    <${Graph} key=${[service, problems, idle].join()} label="Who calls whom" ...${graph}>
-      ${counted(graph.nodes.length, "service")}, ${counted(graph.edges.length, "edge")}
-      ${toned("plain", "rate · success, p99")}${toned("warn", "failing or without mTLS")}${toned("bad", "╌ denied")}
+    <${Graph} key=${[service, problems, idle, versions].join()} label="Service topology" ...${graph}>
+      ${graph.totals}${toned("plain", "rate · errors, p99")}${toned("warn", "errors, some denials or no mTLS")}
+      ${toned("bad", "╌ denied now")}
     <//>`;
-  const nothing = () => html`<p class="empty">No such traffic in this time. A call shows here within seconds.</p>`;
+  const nothing = () => html`<p class="empty">No matching traffic in this time range.</p>`;
   return html`
-    <${Heading} title="Topology" above=${service && link(here({ service: "" }), "The whole mesh")}>
-      <${Switch} label="Only problems" on=${problems} set=${(problems) => amend({ problems })} />
+    <${Heading} title="Topology" above=${service && link(here({ service: "" }), "All services")}>
+      <${Switch} label="Problems only" on=${problems} set=${(problems) => amend({ problems })} />
       <${Switch} label="Idle services" on=${idle} set=${(idle) => amend({ idle })} />
-      <${Field} label="Around" placeholder="a service" value=${service} set=${(service) => amend({ service })} />
+      ${!service && html`<${Switch} label="Subsets" on=${versions} set=${(versions) => amend({ versions })} />`}
+      <${Field} label="Service" placeholder="all" value=${service} set=${(service) => amend({ service })} />
       <${Period} since=${since} />
     <//>
     <${Gaps} of=${flows.data} />
     <div class="card"><${Loaded} of=${flows}>${graph.nodes.length ? picture : nothing}<//></div>
-    <${Table} title="Edges" rows=${rows?.toSorted((a, b) => b.Denied - a.Denied)} columns=${[...ENDS, ...SIGNALS]}
-      size=${20} actions=${(flow) => link(opened(flow), "Why?")} empty="No traffic." />
+    <${Table} title="Edges" rows=${rows?.toSorted((a, b) => b.Denied - a.Denied)} size=${20}
+      columns=${[...ENDS, ...SIGNALS, ["Intention now", "Decision", badge]]}
+      actions=${(flow) => link(opened(flow), "Why?")} empty="No traffic." />
     ${source && destination && html`
       <${Call} key=${[source, destination].join()} source=${source} destination=${destination} since=${since}
         flow=${flows.rows?.find((flow) => flow.Source === source && flow.Destination === destination)} />`}`;
@@ -90,14 +127,14 @@ export default function Topology({ query }) {
 
 const figures = (flow) => ({
   [flow.Protocol === "tcp" ? "Connections" : "Requests"]:
-    `${number(flow.Requests)}, of which ${number(flow.Failed)} failed (${number(flow.Denied)} tries denied)`,
-  Rate: `${rate(flow.Rate)}, with retries ${rate(flow.ActualRate)}`,
-  Success: flow.Success != null && `${percent(flow.Success)}, of all tries ${percent(flow.ActualSuccess)}`,
+    `${number(flow.Requests)} (${number(flow.Failed)} failed, ${number(flow.Denied)} denied)`,
+  Rate: `${rate(flow.Rate)} (${rate(flow.ActualRate)} with retries)`,
+  Errors: flow.Success != null && `${percent(errorShare(flow))} (${percent(1 - flow.ActualSuccess)} before retries)`,
   Latency: flow.P50Ms != null && [50, 95, 99].map((p) => `p${p} ${latency(flow[`P${p}Ms`])}`).join(" · "),
   Bytes: `${bytes(flow.BytesSent)} sent, ${bytes(flow.BytesReceived)} received`,
-  Secured: badge(security(flow)),
+  Security: badge(security(flow)),
   "Denied by": flow.DeniedBy.length > 0 && tags(flow.DeniedBy),
-  Last: time(flow.Last),
+  "Last seen": time(flow.Last),
 });
 
 function Call({ source, destination, since, flow }) {
@@ -108,12 +145,12 @@ function Call({ source, destination, since, flow }) {
   const why = usePolled(withQuery("connect/intentions/explain", { source, destination, ...request }));
   const isDenied = why.data?.Allowed === false;
   const decision = html`
-    <h3>What the intentions say now${request.path && ` of ${request.method} ${request.path}`}</h3>
+    <h3>Current decision${request.path && ` for ${request.method} ${request.path}`}</h3>
     <${Loaded} of=${[why, denied]}>${(told) => html`
       <${Explanation} of=${told} />
       <div class="row">
         <button class="primary" onClick=${() => setEditing(true)}>${isDenied ? "Allow…" : "Edit intention…"}</button>
-        <a class="button" href=${to("flows", { source, destination, since, by: "routes" })}>Its flows</a>
+        <a class="button" href=${to("flows", { source, destination, since, by: "routes" })}>Show flows</a>
       </div>`}
     <//>`;
   return html`
@@ -121,8 +158,8 @@ function Call({ source, destination, since, flow }) {
       ${isEditing ? html`
         <${IntentionEditor} source=${source} destination=${destination} request=${request} allows=${isDenied}
           done=${() => setEditing(false)} />` : html`
-        ${flow ? html`<${Facts} of=${figures(flow)} />` : html`<p class="empty">No traffic in this time.</p>`}
-        <${Minutes} source=${source} destination=${destination} />
-        ${source === "(unknown)" ? html`<p class="note">This caller showed no identity of the mesh.</p>` : decision}`}
+        ${flow ? html`<${Facts} of=${figures(flow)} />` : html`<p class="empty">No traffic in this time range.</p>`}
+        ${source === "(unknown)" ? html`<p class="note">This caller presented no mesh identity.</p>` : decision}
+        <${History} source=${source} destination=${destination} />`}
     <//>`;
 }

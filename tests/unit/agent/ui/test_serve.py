@@ -32,6 +32,11 @@ async def test_no_other_file_is_served(name: str) -> None:
     assert (await Page().answer(f"/ui/{name}", {})).status == 404
 
 
+@pytest.mark.parametrize("path", ["dc1/kv/app/config.json/edit", "_default/~default/dc1/nodes/a.example.com"])
+async def test_consul_url_with_a_dot_opens_the_web_ui(path: str) -> None:
+    assert (await Page().answer(f"/ui/{path}", {})).body == (STATIC / "index.html").read_bytes()
+
+
 def test_vendored_files_have_their_hashes_and_their_licences_are_named() -> None:
     files = {path.name: path.read_bytes() for path in (STATIC / "vendor").iterdir()}
     sums = {line[66:]: line[:64] for line in files.pop("SHA256SUMS").decode().splitlines()}

@@ -1,0 +1,33 @@
+// The current intentions, and which of them applies to a pair of services.
+
+import { useMemo } from "./vendor/hooks.js";
+import { useLive } from "./api.js";
+
+/** The action of an intention that has permissions. */
+export const L7 = "L7 permissions";
+
+const keyOf = (source, destination) => `${source}\n${destination}`.toLowerCase();
+
+/**
+ * `own`: the action of the intention for exactly this pair. `holds`: the action that applies, by precedence.
+ * `decision`: the same for a flow, where a required JWT also makes the result depend on the request.
+ */
+export function useIntentions() {
+  const entries = useLive("config/service-intentions");
+  const otherwise = entries.headers?.get("X-Rostra-Default-Intention");
+  const found = useMemo(() => {
+    const rows = entries.data?.flatMap((entry) => entry.Sources.map((one) => (
+      { ...one, Source: one.Name, Destination: entry.Name, Action: one.Action || L7, needsJwt: Boolean(entry.JWT) }
+    )));
+    const byPair = new Map(rows?.map((row) => [keyOf(row.Source, row.Destination), row]));
+    const exact = (from, to) => byPair.get(keyOf(from, to));
+    const winner = (from, to) => exact(from, to) ?? exact("*", to) ?? exact(from, "*") ?? exact("*", "*");
+    const holds = (from, to) => winner(from, to)?.Action ?? otherwise;
+    function decision(from, to) {
+      if (from.startsWith("(") || to.startsWith("(")) return undefined; // "(unknown)" and "(others)" are no services
+      return winner(from, to)?.needsJwt && holds(from, to) === "allow" ? "JWT required" : holds(from, to);
+    }
+    return { rows, own: (from, to) => exact(from, to)?.Action, holds, decision };
+  }, [entries.data, otherwise]);
+  return { ...found, entries, otherwise };
+}

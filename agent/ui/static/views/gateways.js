@@ -1,0 +1,37 @@
+// All gateways: those with a configuration entry, and those with a registered instance.
+
+import { to } from "../address.js";
+import { usePolled } from "../api.js";
+import { overall, useServices } from "../catalog.js";
+import { Heading, html, link, tags, toned } from "../parts.js";
+import { Table } from "../table.js";
+import { errorShare, errors, rate, useFlows } from "../traffic.js";
+
+const KINDS = ["api-gateway", "ingress-gateway", "terminating-gateway"];
+
+export default function Gateways() {
+  const services = useServices();
+  const entries = KINDS.map((kind) => usePolled(`config/${kind}`, 5000));
+  const flows = new Map(useFlows({ by: "source" }).rows?.map((flow) => [flow.Source.toLowerCase(), flow]));
+  const registered = (services.data ?? []).filter((one) => KINDS.includes(one.Mesh));
+  const all = [...registered.map((one) => ({ ...one, Kind: one.Mesh })), ...entries.flatMap((one) => one.data ?? [])];
+  const rows = [...Map.groupBy(all, (one) => one.Name.toLowerCase())].map(([key, [first, second]]) => ({
+    Instances: 0, ...second, ...first, flow: flows.get(key),
+  }));
+  const listeners = ({ Listeners }) =>
+    Listeners?.map((one) => `${one.Protocol ?? "tcp"} ${one.Hostname ?? ""}:${one.Port}`);
+  const columns = [
+    ["Gateway", "Name", (name) => link(to("services", { name, tab: "routing" }), name)],
+    ["Kind"],
+    ["Health", (one) => (one.Instances ? one.Status : "no instances"),
+      (status, one) => (one.Instances ? overall(status) : toned("warn", status))],
+    ["Instances"],
+    ["Listeners", listeners, tags],
+    ["Rate", (one) => one.flow?.Rate, (each, one) => (one.Kind === "terminating-gateway" ? "–" : rate(each))],
+    ["Errors", (one) => errorShare(one.flow), errors],
+  ];
+  return html`
+    <${Heading} title="Gateways" />
+    <${Table} title="Gateways" of=${[services, ...entries]} rows=${rows} columns=${columns}
+      empty="No gateways found." />`;
+}
