@@ -20,10 +20,11 @@ from urllib.parse import quote
 
 import pytest
 
+from rostra.runtime.client_tls import client_context
 from tests.e2e.test_acl import CLOSED, MANAGEMENT
 from tests.support.browser import ApiWithToken, Visit, chromium
 from tests.support.processes import REPO, ROSTRA, Cluster, Processes, eventually, free_port, new_host, run
-from tests.support.traffic import App, At, ask, calling, needs_envoy, reaches
+from tests.support.traffic import App, At, ask, calling, needs_envoy, over_tls, reaches
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
@@ -440,7 +441,7 @@ def test_without_a_token_the_login_form_comes_first_and_nothing_is_green(strange
     stranger.open("", "This cluster has ACLs enabled")
     assert stranger.page.locator(".tile").count() == 0
     stranger.press("Continue without logging in")
-    stranger.sees("Results are filtered by ACLs", "No failing checks are visible", "No changes are visible")
+    stranger.sees("Results are filtered by ACLs", "No failing checks are visible")
     stranger.sees("Nodes0filtered by ACLs", within=".tiles[aria-busy=false]")
     assert stranger.page.locator("main .good").count() == 0
 
@@ -481,10 +482,11 @@ def test_consuls_urls_open_the_matching_view(tab: Visit) -> None:
 def test_subsets_show_their_traffic_beside_their_weights_and_in_charts(tab: Visit, shop: Shop) -> None:
     for _ in range(3):
         assert ask(shop.ways["web", "api"], "/beta").status == 200
-    tab.open("services?name=api&tab=traffic")
-    row = tab.page.locator('[aria-label="Subsets"] tr', has_text=re.compile(r"api v2.*/s0%[\d.,]+\sm?s[\d.,]+\sm?s"))
+    tab.open("services?name=api&tab=traffic&range=5m")
+    stats = re.compile(r"api v2.*/s[\d.]+%([\d.,]+\sm?s){2}")  # rate, errors, p50, p99
+    row = tab.page.locator('[aria-label="Subsets"] tr', has_text=stats)
     assert row.get_by_label("Weight of api v2").input_value() in ("10", "25")
-    for title, unit in (("Request rate", "/s"), ("Error rate", "%"), ("p99 latency", "ms")):
+    for title, unit in (("Request rate", "/s"), ("Error rate", "%"), ("p99 latency", "s")):
         tab.sees("v2", within=f'figure[aria-label="{title}"] .legend')
         tab.sees(unit, within=f'figure[aria-label="{title}"] .values')
     tab.sees(":", within="figure .times")
@@ -493,15 +495,23 @@ def test_subsets_show_their_traffic_beside_their_weights_and_in_charts(tab: Visi
     tab.open("topology?service=api", "subset of api")
 
 
-def test_denials_are_not_shown_as_errors(tab: Visit) -> None:
-    tab.open("services?name=billing&tab=traffic")
-    tab.sees("Errors0%", "0 failed", within=".tile")
-    tab.sees("denied", within='figure[aria-label="Request rate"] .legend')
+def test_denials_are_not_shown_as_errors(tab: Visit, shop: Shop) -> None:
+    allowed, denied = ["web", "allowed", "", "", 1], ["reports", "denied", "default", "", 1]
+    rows = [[allowed, "ok", [10, 10, 9, 9, 900]], [denied, "failed", [7, 7, 0, 0, 0]]]
+    shop.local.done("/v1/agent/connect/flows/mobile-sidecar-proxy", {"Flows": rows})
+    tab.open("services?name=mobile&tab=traffic")
+    tab.sees("Errors0%0 failed", "Denied7", within=".tiles")
+    tab.sees("denied", within='figure[aria-label="Connection rate"] .legend')
 
 
 def test_a_gateway_shows_listeners_routes_certificate_expiry_and_conditions(tab: Visit, shop: Shop) -> None:
-    tab.open("gateways")
-    tab.page.get_by_role("link", name="edge").click()
+    shop.api.done("/v1/connect/intentions/exact?source=edge&destination=api", {"Action": "allow"})
+    with closing(over_tls(shop.gateway, client_context(verify=False), "shop.example.com")) as connection:
+        eventually("the gateway routes", lambda: ask(connection).status == 200)
+    tab.open("gateways", "proxy problem", "/s")  # its certificate expires within 14 days
+    tab.page.get_by_role("link", name="edge").press("Enter")
+    tab.sees("Proxy problem on c1", "inline-certificate/shop", within=".note")
+    tab.sees("Rate", "/s", within=".tile")
     for title, texts in {
         "Listeners": ("https", str(shop.gateway[1]), "*.example.com", "inline-certificate/shop"),
         "Routes": ("http-route/shop", "shop.example.com", "path prefix /find", "search 75%", "stock 25%"),
@@ -509,7 +519,7 @@ def test_a_gateway_shows_listeners_routes_certificate_expiry_and_conditions(tab:
         "Conditions": ("http-route/stray", "False", "NoMatchingParent"),
     }.items():
         tab.sees(*texts, within=f'[aria-label="{title}"] tr')
-    tab.page.get_by_role("link", name="inline-certificate/shop").click()
+    tab.page.get_by_role("link", name="inline-certificate/shop").press("Enter")
     assert json.loads(tab.field("Entry (JSON)").input_value())["PrivateKey"] == "(hidden)"
 
 

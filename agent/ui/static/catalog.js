@@ -14,6 +14,9 @@ export const worstFirst = (rows) => rows?.toSorted((a, b) => RANKS[b.Status] - R
 export const isPartial = (status) => status === "passing" && !seesAll("service", "node");
 export const overall = (status) => (isPartial(status) ? toned("plain", "visible checks pass") : badge(status));
 
+/** An agent reports a problem of a proxy as a passing check, so that the instance stays in the mesh. */
+export const isProxyProblem = (check) => Boolean(check.CheckID?.startsWith("_envoy:"));
+
 /** The true status of a check or an instance, and what keeps answers from following it. */
 export function health(status, { GuardedStatus, FlapScore }) {
   const held = [GuardedStatus && "guarded", FlapScore && `flapping (score ${FlapScore})`].filter(Boolean);
@@ -21,7 +24,7 @@ export function health(status, { GuardedStatus, FlapScore }) {
 }
 
 export const CHECKS = [
-  ["Status", "Status", health],
+  ["Status", "Status", (status, check) => (isProxyProblem(check) ? toned("warn", "problem") : health(status, check))],
   ["Service", "ServiceName", serviceLink],
   ["Node", "Node", nodeLink],
   ["Check", "Name"],

@@ -57,6 +57,7 @@ export function Chart({ title, times, series, format, least = 1 }) {
     const share = (clientX - currentTarget.getBoundingClientRect().left - LEFT) / (width - LEFT - RIGHT);
     point(Math.round(Math.min(1, Math.max(0, share)) * (times.length - 1)));
   }
+  const layers = [...series.entries()].sort(([, a], [, b]) => (b.tone === "plain") - (a.tone === "plain"));
   const at = Math.min(pointed ?? Infinity, times.length - 1);
   return html`
     <figure class="chart" ref=${frame} aria-label=${title}>
@@ -72,9 +73,9 @@ export function Chart({ title, times, series, format, least = 1 }) {
           <text x=${x(tick)} y=${HEIGHT - 5}>${clock(tick, step)}</text>`)}
         </g>
         ${pointed !== undefined && html`<line x1=${x(times[at])} x2=${x(times[at])} y1=${TOP} y2=${y(0)} />`}
-        ${series.map((one, i) => html`<path class=${look(one, i)} d=${path(one)} />`).reverse()}
-        ${series.map((one, i) => one.values[at] != null && html`
-          <circle class=${look(one, i)} cx=${x(times[at])} cy=${y(one.values[at])} r="3.5" />`).reverse()}
+        ${layers.map(([i, one]) => html`<path class=${look(one, i)} d=${path(one)} />`)}
+        ${layers.map(([i, one]) => one.values[at] != null && html`
+          <circle class=${look(one, i)} cx=${x(times[at])} cy=${y(one.values[at])} r="3.5" />`)}
       </svg>
       <ul class="legend">${series.map((one, i) => html`
         <li><i class=${look(one, i)} /><bdi>${cut(one.name, 24)}</bdi> <b>${format(one.values[at])}</b></li>`)}

@@ -39,7 +39,7 @@ export function text(value) {
 const TONES = {
   good: ["passing", "allow", "allowed", "alive", "active", "healthy", "included", "mTLS", "intact"],
   warn: ["warning", "unknown", "plaintext", "previous", "paused"],
-  bad: ["critical", "deny", "denied", "failed", "unhealthy", "excluded", "modified", "refused"],
+  bad: ["critical", "deny", "denied", "failed", "unhealthy", "excluded", "modified"],
 };
 export const toneOf = (word) => Object.keys(TONES).find((tone) => TONES[tone].includes(word)) ?? "plain";
 export const toned = (tone, word) => html`<span class="badge ${tone}">${word}</span>`;

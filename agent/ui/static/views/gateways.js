@@ -1,13 +1,19 @@
 // All gateways: those with a configuration entry, and those with a registered instance.
 
 import { to } from "../address.js";
-import { usePolled } from "../api.js";
-import { overall, useServices } from "../catalog.js";
+import { part, usePolled } from "../api.js";
+import { isProxyProblem, overall, useServices } from "../catalog.js";
 import { Heading, html, link, tags, toned } from "../parts.js";
 import { Table } from "../table.js";
 import { errorShare, errors, rate, useFlows } from "../traffic.js";
 
 const KINDS = ["api-gateway", "ingress-gateway", "terminating-gateway"];
+
+function Health({ name, status }) {
+  const { data, error } = usePolled(status === "passing" && `health/checks/${part(name)}`, 5000);
+  if (status === "passing" && (!data || error)) return toned("plain", "unknown");
+  return data?.some(isProxyProblem) ? toned("warn", "proxy problem") : overall(status);
+}
 
 export default function Gateways() {
   const services = useServices();
@@ -24,10 +30,11 @@ export default function Gateways() {
     ["Gateway", "Name", (name) => link(to("services", { name, tab: "routing" }), name)],
     ["Kind"],
     ["Health", (one) => (one.Instances ? one.Status : "no instances"),
-      (status, one) => (one.Instances ? overall(status) : toned("warn", status))],
+      (status, one) =>
+        (one.Instances ? html`<${Health} name=${one.Name} status=${status} />` : toned("warn", status))],
     ["Instances"],
     ["Listeners", listeners, tags],
-    ["Rate", (one) => one.flow?.Rate, (each, one) => (one.Kind === "terminating-gateway" ? "–" : rate(each))],
+    ["Rate", (one) => one.flow?.Rate, (each, one) => (each ? rate(each) : "–")],
     ["Errors", (one) => errorShare(one.flow), errors],
   ];
   return html`

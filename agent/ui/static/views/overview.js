@@ -75,7 +75,8 @@ export default function Overview({ me }) {
       <${Tile} label="Nodes" href=${to("nodes")} value=${nodes.data?.length}
         ...${verdict(problems, ailingNodes?.size, "with problems", "all passing", "node")} />
       ${me.may("read", "operator") && html`<${ServersTile} />`}
-      <${Tile} label="Traffic, 5 minutes" href=${to("topology")} value=${flows.rows && rate(sum(flows.rows, "Rate"))}
+      <${Tile} label="Traffic, 5 minutes" href=${to("topology")}
+        value=${flows.rows && (flows.rows.length ? rate(sum(flows.rows, "Rate")) : "–")}
         ...${ofTraffic(flows)} />
     </div>
     <${Refused} rows=${refused} />

@@ -43,7 +43,9 @@ export default function Servers({ me }) {
   const state = usePolled("operator/autopilot/state", 2000);
   const disks = usePolled("internal/page/disks", 15_000).data;
   const health = state.error ? undefined : state.data;
-  const rows = known.data?.Servers.map((one) => ({ ...health?.Servers[one.ID], ...disks?.[one.ID], ...one }));
+  const rows = known.data?.Servers.map((one) => (
+    { ...health?.Servers[one.ID], ...disks?.[one.ID], ...one, LastIndex: health?.Servers[one.ID]?.LastIndex }
+  ));
   const leader = rows?.find((server) => server.Leader);
   const mayWrite = me.may("write", "operator");
   return html`

@@ -3,7 +3,7 @@
 import { h } from "../vendor/preact.js";
 import { to } from "../address.js";
 import { part, useLive } from "../api.js";
-import { CHECKS, health, isPartial, overall, useServices, worst, worstFirst } from "../catalog.js";
+import { CHECKS, health, isPartial, isProxyProblem, overall, useServices, worst, worstFirst } from "../catalog.js";
 import {
   Heading, Lazy, Tabs, Tile, badge, counted, html, lines, link, nodeLink, number, pairs, serviceLink, tags,
 } from "../parts.js";
@@ -79,6 +79,8 @@ function Service({ name, tab = "instances", since = "5m" }) {
     ${held > 0 && html`
       <p class="note warn" role="status">Too many instances failed at once, so the health guard keeps ${held} of them
         ${" "}in results for one window. To remove them now, run <code>rostra operator guard release</code>.</p>`}
+    ${instances.data?.flatMap((one) => one.Checks).filter(isProxyProblem).slice(0, 5).map((check) => html`
+      <p class="note warn"><b>Proxy problem on ${check.Node}:</b> ${check.Output}</p>`)}
     <${Refused} rows=${refused} />
     <div class="tiles">
       <${Tile} label="Passing" value=${passing} note="of ${counted(instances.data?.length ?? 0, "instance")}" />
