@@ -42,7 +42,7 @@ class _Target(NamedTuple):
 
 
 async def summary(request: Request, agent: Agent) -> Response:
-    """The listeners of a gateway with their routes and backends, and the conditions of its configuration entries."""
+    """Returns a gateway's listeners with their routes and backends, and the conditions of its entries."""
     gateway, routes = await _entries(request, agent)
     if gateway is None:
         return json_response(None)
@@ -58,7 +58,7 @@ async def summary(request: Request, agent: Agent) -> Response:
 
 
 async def certificates(request: Request, agent: Agent) -> Response:
-    """The certificate that each TLS listener of a gateway presents, from at most 16 handshakes made by this agent."""
+    """Returns the certificate that each TLS listener of a gateway presents. The agent makes at most 16 handshakes."""
     gateway, routes = await _entries(request, agent)
     listeners = [one for one in _listeners(gateway, routes) if one["TLS"]] if gateway else []
     if gateway is None or not listeners:

@@ -44,7 +44,7 @@ _PROBLEM, _MEMBER = Shape(_problem), Shape(_member)
 
 
 async def access(request: Request, agent: Agent) -> Response:
-    """Whether ACLs are enabled, and for each resource whether the caller may read all of it.
+    """Returns whether ACLs are enabled, and for each resource whether the caller may read all of it.
 
     The response depends only on the caller's permissions, so it does not reveal whether anything is hidden.
     """

@@ -244,7 +244,10 @@ def test_the_pictures_of_the_readme_show_real_traffic(tab: Visit, shop: Shop) ->
             stack.enter_context(calling(at, 2 if pair in DENIED else 0.03 + i / 50))
             for i, (pair, at) in enumerate(shop.ways.items())
         ]
-        eventually("rates have traffic behind them", lambda: all(one.total() >= 15 for one in calls), 40, 0.2)
+        wanted = 100 if os.environ.get("ROSTRA_RECORD_PICTURES") else 15  # the charts need several minutes
+        eventually(
+            "rates have traffic behind them", lambda: all(one.total() >= wanted for one in calls), 3 * wanted, 0.2
+        )
         tab.open("topology?since=1m", *VIEWS["topology"])
         shoot(tab, "topology", directory)
         tab.open("services?name=api&tab=traffic&since=1m&range=5m", *VIEWS["services?name=api&tab=traffic"])
@@ -499,7 +502,7 @@ def test_denials_are_not_shown_as_errors(tab: Visit, shop: Shop) -> None:
     allowed, denied = ["web", "allowed", "", "", 1], ["reports", "denied", "default", "", 1]
     rows = [[allowed, "ok", [10, 10, 9, 9, 900]], [denied, "failed", [7, 7, 0, 0, 0]]]
     shop.local.done("/v1/agent/connect/flows/mobile-sidecar-proxy", {"Flows": rows})
-    tab.open("services?name=mobile&tab=traffic")
+    tab.open("services?name=mobile&tab=traffic&range=5m")
     tab.sees("Errors0%0 failed", "Denied7", within=".tiles")
     tab.sees("denied", within='figure[aria-label="Connection rate"] .legend')
 
@@ -573,7 +576,7 @@ def test_the_key_editor_highlights_and_checks_json(tab: Visit) -> None:
 
 
 def test_a_restore_is_one_row_of_the_audit_log(browser: Any, module_processes: Processes) -> None:
-    api = module_processes.server("restored").api
+    api = module_processes.server("solo").api
     eventually("the server takes writes", lambda: api.put("/v1/kv/a", b"1").status == 200)
     api.done("/v1/snapshot", api.get("/v1/snapshot").body)
     tab = Visit(browser, api.address)
@@ -587,12 +590,14 @@ def test_a_refused_registration_shows_its_reason(browser: Any, module_processes:
     acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'
     flags = f"-hcl={acls}", '-hcl=service { name = "billing" port = 80 }'
     api = ApiWithToken(module_processes.server("refusing", *flags, wait=False).api, MANAGEMENT)
-    eventually("it is refused", lambda: api.get("/v1/internal/refused-registrations").json(), 30)
+    eventually("it is refused", lambda: "lacks permission" in api.get("/v1/internal/refused-registrations").text, 20)
     tab = Visit(browser, api.address, MANAGEMENT)
     with tab.context:
         for view in ("overview", "services", "services?name=billing"):
             tab.open(view)
-            tab.sees("billing", "service:write", "-create-token", within='[aria-label="Refused registrations"]')
+            tab.sees(
+                "billing", "Permission denied", "not in the catalog", within='[aria-label="Refused registrations"]'
+            )
         shoot(tab, "refused")
     assert tab.faults == []
 

@@ -13,7 +13,7 @@ export const useRefused = (name) => usePolled(withQuery("internal/refused-regist
 
 export function Refused({ rows }) {
   if (!rows?.length) return null;
-  const lacksPermission = rows.some((row) => /Permission denied|ACL not found/.test(row.Reason));
+  const lacksPermission = rows.some((row) => /service:write|ACL not found/.test(row.Reason));
   return html`
     <${Table} title="Refused registrations" rows=${rows} columns=${COLUMNS} size=${10}>
       <p class="note bad">These instances are not in the catalog.${lacksPermission && html`

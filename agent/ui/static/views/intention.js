@@ -17,7 +17,7 @@ const CHANGES = [
   ["Call", (one) => [one.Source, "→", one.Destination, one.Method, one.Route].filter(Boolean).join(" ")],
   ["Before", "Was", badge],
   ["After", "Becomes", badge],
-  ["Requests"],
+  ["Attempts", "Requests"], // the destination counts each retry
   ["Last seen", "Last", time],
 ];
 

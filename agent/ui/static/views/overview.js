@@ -60,6 +60,9 @@ export default function Overview({ me }) {
   const calls = flows.rows?.filter((flow) => flow.Denied || isFailing(flow));
   const [names, ailing, instances, passing] = services.data ?? [];
   const ailingNodes = problems.data && new Set(problems.data.filter((one) => !one.ServiceID).map((one) => one.Node));
+  const ofServices = (count, what, refusals) => (refusals && !count
+    ? verdict(services, refusals, "refused")
+    : verdict(services, count, what, "all passing", "service", "node"));
   return html`
     <${Heading} title="Overview" />
     <${Problem} error=${!problems.error && (services.error ?? flows.error)} />
@@ -67,11 +70,9 @@ export default function Overview({ me }) {
     <${Gaps} of=${flows.data} />
     <div class="tiles" aria-busy=${[services, nodes, flows].some((one) => one.data === undefined && !one.error)}>
       <${Tile} label="Services" href=${to("services")} value=${names}
-        ...${verdict(services, ailing, "with problems", "all passing", "service", "node")} />
+        ...${ofServices(ailing, "with problems", new Set(refused?.map((one) => one.ServiceName)).size)} />
       <${Tile} label="Instances" href=${to("services")} value=${instances}
-        ...${refused?.length && instances === passing
-          ? verdict(services, refused.length, "refused")
-          : verdict(services, instances && instances - passing, "not passing", "all passing", "service", "node")} />
+        ...${ofServices(instances && instances - passing, "not passing", refused?.length)} />
       <${Tile} label="Nodes" href=${to("nodes")} value=${nodes.data?.length}
         ...${verdict(problems, ailingNodes?.size, "with problems", "all passing", "node")} />
       ${me.may("read", "operator") && html`<${ServersTile} />`}
