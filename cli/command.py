@@ -97,7 +97,7 @@ class Call:
 
     def said_as_json(self, value: Any) -> bool:
         """Whether -format=json was given; then the value has been said."""
-        if self.flags["format"] != "json":
+        if self.flags.get("format") != "json":
             return False
         say(tabbed_json(value))
         return True
@@ -126,7 +126,6 @@ class Command(NamedTuple):
     takes: int | None = None
     program: Callable[[list[str]], int] | None = None  # takes its own flags: the agent, the server, the proxy
     program_help: Callable[[], str] | None = None
-    mixes: bool = False  # obsolete: flags may follow the arguments of every command
     example: str = ""
     child_at: int | None = None
     second_is_data: Callable[[str], bool] | None = None

@@ -7,10 +7,10 @@ import hashlib
 import json
 
 from rostra.cli.api import HttpReply, Query, path
-from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.entry_files import OWNERSHIP, applied, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.output import as_json, columns, joined, note, say
+from rostra.cli.output import as_json, columns, joined, note, paint, say
 from rostra.mesh.entries import KINDS, EntryKey, kind_named, schema, show, title
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions_among
@@ -96,18 +96,26 @@ def _changes(call: Call) -> Json:
     with failing("Error reading the entries of the cluster"):
         present, indexes = read_cluster(call.client, KINDS if call["prune"] else {kind for kind, _ in wanted})
     after = applied(call, wanted, present)
+    diffs: list[Json] = []
     changes: Json = {"Write": [], "Delete": [], "CAS": {}}
     for key in sorted(present.keys() | after.keys()):
         old, new = _lines(present, key), _lines(after, key)
         if old != new:
             name = "/".join(key)
             ends = (name if old else "(new)", name if new else "(deleted)")
-            say(*difflib.unified_diff(old, new, *ends, lineterm=""))
+            action = "update" if old and new else "create" if new else "delete"
+            lines = list(difflib.unified_diff(old, new, *ends, lineterm=""))
+            diffs.append({"Kind": key[0], "Name": key[1], "Action": action, "Diff": lines})
             changes["Write" if new else "Delete"].append(after.get(key, name))
             changes["CAS"][name] = indexes.get(key, 0)
-    if not changes["CAS"]:
-        say("No changes")
+    if not call.said_as_json(diffs):
+        say(*([_coloured(line) for diff in diffs for line in diff["Diff"]] or ["No changes"]))
     return changes
+
+
+def _coloured(line: str) -> str:
+    style = "bold" if line.startswith(("+++ ", "--- ")) else {"+": "green", "-": "red", "@": "dim"}.get(line[:1])
+    return paint(line, style) if style else line
 
 
 def _lines(entries: dict[EntryKey, Json], key: EntryKey) -> list[str]:
@@ -121,7 +129,8 @@ def _lines(entries: dict[EntryKey, Json], key: EntryKey) -> list[str]:
 
 def _schema(call: Call) -> None:
     if not call.args:
-        say(columns([[kind.name, kind.help] for kind in KINDS.values()]))
+        if not call.said_as_json({kind.name: kind.help for kind in KINDS.values()}):
+            say(columns([[kind.name, kind.help] for kind in KINDS.values()]))
         return
     try:
         say(as_json(schema(kind_named(call.args[0])), 2, ensure_ascii=True))
@@ -170,7 +179,7 @@ COMMANDS = {
         "config read -kind=KIND -name=NAME",
         "Show an entry",
         _read,
-        (_KIND, _NAME),
+        (_KIND, _NAME, ALWAYS_JSON),
         "server",
         takes=0,
         example="rostra config read -kind=service-defaults -name=api",
@@ -204,7 +213,7 @@ COMMANDS = {
         "config diff [options] FILE|DIR...",
         "Show what apply would change",
         _diff,
-        OWNERSHIP,
+        (*OWNERSHIP, FORMAT),
         "server",
         text="Exit status: 0 if there are no changes, 2 if there are changes, 1 on an error.",
         example="rostra config diff mesh/",
@@ -222,6 +231,7 @@ COMMANDS = {
         "config schema [KIND]",
         "List the kinds, or show the JSON Schema of one",
         _schema,
+        (FORMAT,),
         takes=1,
         example="rostra config schema service-router",
     ),

@@ -254,7 +254,9 @@ def _prove(host: Host, name: str, domains: Sequence[str], deadline: float) -> No
 
 
 COMMANDS = {
-    "explain": explain.COMMANDS["dns"]._replace(usage="dns explain [options] NAME"),
+    "explain": explain.COMMANDS["dns"]._replace(
+        usage="dns explain [options] NAME", example="rostra dns explain web.service.consul"
+    ),
     "setup": Command(
         "dns setup [options]",
         "Configure this host's resolver to forward service names to the agent",

@@ -228,7 +228,7 @@ def _with_proxies(api: Api, client: Client) -> Api:
 COMMANDS = {
     "": Command(
         "doctor [options]",
-        "Tests this host, and says how to fix each problem",
+        "Test this host, and say how to fix each problem",
         _doctor,
         (
             Flag("config-dir", f"Configuration directory of the agent. Default: {CONFIG_DIR}. Repeatable.", "texts"),

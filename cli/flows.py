@@ -53,18 +53,18 @@ _COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
 #: What each command does, by what it sums up, and its figures.
 _TABLES = {
     "stat": (
-        "Shows the success rate, request rate and latency of each service",
+        "Show the success rate, request rate and latency of each service",
         "destination",
         "PROTOCOL SUCCESS RPS P50 P95 P99 DENIED",
     ),
-    "top": ("Shows the most frequent calls", "source,destination,method,route", "REQUESTS SUCCESS P50 P99 LAST"),
+    "top": ("Show the most frequent calls", "source,destination,method,route", "REQUESTS SUCCESS P50 P99 LAST"),
     "edges": (
-        "Shows which services call each other, and which calls are denied",
+        "Show which services call each other, and which calls are denied",
         "source,destination",
         "SECURED SUCCESS RPS P99 DENIED DENIED_BY",
     ),
     "routes": (
-        "Shows the traffic of each route, with and without retries",
+        "Show the traffic of each route, with and without retries",
         "destination,method,route",
         "EFFECTIVE_SUCCESS EFFECTIVE_RPS ACTUAL_SUCCESS ACTUAL_RPS P50 P95 P99 DENIED",
     ),
@@ -275,13 +275,13 @@ OF_MESH = {
     )
     for name, summary, run, flags in (
         *((n, about[0], partial(_show, n), _OF_TABLES + (_WIDE,) * (n == "edges")) for n, about in _TABLES.items()),
-        ("tap", "Shows recent calls, as each end saw them", partial(_tap), (_since("10s"), *_WHICH)),
+        ("tap", "Show recent calls, as each end saw them", partial(_tap), (_since("10s"), *_WHICH)),
     )
 }
 OF_INTENTION = {
     "simulate": Command(
         "intention simulate -f FILE|DIR [options]",
-        "Shows which recorded flows a change of intentions would allow or deny",
+        "Show which recorded flows a change of intentions would allow or deny",
         _simulate,
         (
             Flag("f", "File with a configuration entry, or a directory of them. Repeatable.", "texts"),
@@ -296,7 +296,7 @@ OF_INTENTION = {
     ),
     "suggest": Command(
         "intention suggest [options]",
-        "Generates the narrowest intentions that allow the recorded flows",
+        "Generate the narrowest intentions that allow the recorded flows",
         _suggest,
         (
             Flag("service", "Generate intentions only for this destination."),

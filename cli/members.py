@@ -85,7 +85,7 @@ def _address(member: dict[str, Any]) -> str:
 COMMANDS = {
     "": Command(
         "members [options]",
-        "Lists the nodes of the cluster",
+        "List the nodes of the cluster",
         _members,
         (
             FORMAT,
@@ -97,6 +97,7 @@ COMMANDS = {
         ),
         reach="agent",
         takes=0,
+        example="rostra members -status=alive",
         text="Build is the Consul API version that the agent announces. Rostra is the version that the node runs.\n"
         "With -detailed, the tag acls is 1 if ACLs are enabled. The exit status is 2 if no node matches.",
     )

@@ -375,7 +375,7 @@ COMMANDS = {
     **flows.OF_MESH,
     "check": Command(
         "mesh check [options] SERVICE [UPSTREAM]",
-        "Tests the path from a service or gateway to its upstreams",
+        "Test the path from a service or gateway to its upstreams",
         check_service,
         (
             Flag(

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from rostra.cli.api import Client, path
-from rostra.cli.command import FORMAT, Call, Command, did_you_mean
+from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, did_you_mean
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, say, tabbed_json
 
@@ -140,7 +140,7 @@ _LEVEL = (
 COMMANDS = {
     "status": Command(
         "proxy status [options] [SERVICE]",
-        "Shows the state and problems of this host's proxies",
+        "Show the state and problems of this host's proxies",
         _status,
         (FORMAT,),
         "agent",
@@ -148,11 +148,17 @@ COMMANDS = {
         1,
     ),
     "config": Command(
-        "proxy config [options] SERVICE", "Prints a proxy's Envoy configuration as JSON", _config, (), "agent", "", 1
+        "proxy config [options] SERVICE",
+        "Print a proxy's Envoy configuration as JSON",
+        _config,
+        (ALWAYS_JSON,),
+        "agent",
+        "",
+        1,
     ),
     "clusters": Command(
         "proxy clusters [options] SERVICE",
-        "Lists a proxy's endpoints as Envoy sees them",
+        "List a proxy's endpoints as Envoy sees them",
         _clusters,
         (FORMAT,),
         "agent",
@@ -161,7 +167,7 @@ COMMANDS = {
     ),
     "routes": Command(
         "proxy routes [options] SERVICE",
-        "Lists a proxy's HTTP routes in the order they are matched",
+        "List a proxy's HTTP routes in the order they are matched",
         _routes,
         (FORMAT,),
         "agent",
@@ -170,7 +176,7 @@ COMMANDS = {
     ),
     "log-level": Command(
         "proxy log-level [options] SERVICE LEVEL",
-        "Sets the log level of a proxy's Envoy",
+        "Set the log level of a proxy's Envoy",
         _log_level,
         (),
         "agent",

@@ -92,7 +92,7 @@ COMMANDS = {
     "rebuild": recover_rebuild.COMMAND,
     "plan": Command(
         "recover plan DIR...",
-        "Compares the data directories of surviving servers, and shows what each choice loses",
+        "Compare the data directories of surviving servers, and show what each choice loses",
         _plan,
         (FORMAT,),
         text=_DIRECTORIES
@@ -104,7 +104,7 @@ See docs/operate/quorum-recovery.md.
     ),
     "apply": Command(
         "recover apply -keep=DIR -members=NAME[,NAME...] [options] [DIR...]",
-        "Restores quorum by continuing the cluster from one data directory",
+        "Restore quorum by continuing the cluster from one data directory",
         _apply,
         (
             Flag("keep", "The data directory to continue from."),

@@ -226,7 +226,7 @@ def _reported() -> Iterator[None]:
 
 COMMAND = Command(
     "recover rebuild -recovery-key=FILE [options] SNAPSHOT",
-    "Rebuilds a cluster that has lost all servers, from a snapshot",
+    "Rebuild a cluster that has lost all servers, from a snapshot",
     _rebuild,
     (
         KEY_FLAG,

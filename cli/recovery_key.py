@@ -85,7 +85,7 @@ def _status(call: Call) -> None:
 COMMANDS = {
     "create": Command(
         "recovery-key create [options] FILE",
-        "Creates the key that rebuilds the cluster from a snapshot",
+        "Create the key that rebuilds the cluster from a snapshot",
         _create,
         (Flag("replace", "Replace the current key. Earlier snapshots still need the previous key.", "switch"), FORMAT),
         reach="agent",
@@ -97,7 +97,7 @@ The servers keep only the public half of the key. See docs/operate/disaster-reco
     ),
     "status": Command(
         "recovery-key status [options]",
-        "Shows the ID of the cluster's recovery key",
+        "Show the ID of the cluster's recovery key",
         _status,
         (FORMAT,),
         reach="agent",

@@ -13,7 +13,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from rostra.cli import snapshot_contents
 from rostra.cli.api import path
-from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, columns, note, progress, say, wide_columns
 from rostra.cli.recovery_key import KEY_FLAG, read_key
@@ -208,7 +208,7 @@ def _counted(pieces: Iterable[bytes]) -> Iterator[bytes]:
 COMMANDS = {
     "save": Command(
         "snapshot save [options] FILE",
-        "Saves a snapshot of the cluster's state",
+        "Save a snapshot of the cluster's state",
         _save,
         (
             Flag(
@@ -226,7 +226,7 @@ value, so it gets mode 0600. The CAs' private keys and token secrets are encrypt
     ),
     "restore": Command(
         "snapshot restore [options] FILE",
-        "Restores a snapshot into the running cluster",
+        "Restore a snapshot into the running cluster",
         _restore,
         (
             Flag("keep", "Parts of the current state to keep, separated by commas: acl, ca, operator.", default=""),
@@ -241,7 +241,7 @@ are lost, use `rostra recover rebuild` instead.""",
     ),
     "verify": Command(
         "snapshot verify -recovery-key=FILE [options] SNAPSHOT",
-        "Checks that a snapshot and a recovery key can rebuild the cluster",
+        "Check that a snapshot and a recovery key can rebuild the cluster",
         _verify,
         (KEY_FLAG, FORMAT),
         takes=1,
@@ -252,7 +252,7 @@ It needs no agent and writes nothing.""",
     ),
     "inspect": Command(
         "snapshot inspect [options] FILE",
-        "Shows information about a snapshot file",
+        "Show information about a snapshot file",
         _inspect,
         (
             FORMAT,
@@ -266,8 +266,9 @@ It needs no agent and writes nothing.""",
     ),
     "decode": Command(
         "snapshot decode FILE",
-        "Prints the contents of a snapshot file, one JSON object a line",
+        "Print the contents of a snapshot file, one JSON object a line",
         _decode,
+        (ALWAYS_JSON,),
         takes=1,
         text="""
 Each line is {"Type": …, "Data": …}; the first is the SnapshotHeader. It needs no agent. The output includes every
@@ -276,7 +277,7 @@ value and stored credential: protect it like the file.""",
     ),
     "agent": Command(
         "snapshot agent [options]",
-        "Saves snapshots on a schedule",
+        "Save snapshots on a schedule",
         run,
         (
             Flag("interval", "How often to save; 0 saves once and exits. Default: 1h.", "duration", 3600.0),

@@ -302,13 +302,13 @@ COMMANDS = {
         (
             "shift",
             "SERVICE SUBSET PERCENT",
-            "Sends a percentage of a service's requests to a subset",
+            "Send a percentage of a service's requests to a subset",
             _shift,
             _SHIFT,
             _AUTO,
         ),
-        ("status", "SERVICE", "Shows the weight, errors and latency of each subset", _status, _STATUS, ""),
-        ("rollback", "SERVICE", "Restores the weights from before the last shift", _rollback, (), ""),
-        ("fault", "SERVICE", "Delays or fails a service's requests for a limited time", _fault, _FAULT, _REPLACES),
+        ("status", "SERVICE", "Show the weight, errors and latency of each subset", _status, _STATUS, ""),
+        ("rollback", "SERVICE", "Restore the weights from before the last shift", _rollback, (), ""),
+        ("fault", "SERVICE", "Delay or fail a service's requests for a limited time", _fault, _FAULT, _REPLACES),
     )
 }

@@ -106,7 +106,7 @@ _ADMIN = unsupported(
 COMMANDS = {
     "proxy": Command(
         "troubleshoot proxy [options] [SERVICE]",
-        "Runs `mesh check` for the proxies of this host",
+        "Run `mesh check` for the proxies of this host",
         _proxy,
         (
             Flag("upstream-envoy-id", "Check only the upstream with this name.", default=""),
@@ -121,7 +121,7 @@ COMMANDS = {
     ),
     "upstreams": Command(
         "troubleshoot upstreams [options] [SERVICE]",
-        "Lists the upstreams of the proxies of this host",
+        "List the upstreams of the proxies of this host",
         _upstreams,
         (*_ADMIN, FORMAT),
         reach="server",
@@ -130,7 +130,7 @@ COMMANDS = {
     ),
     "ports": Command(
         "troubleshoot ports [options]",
-        "Tests whether the TCP ports of a host accept connections",
+        "Test whether the TCP ports of a host accept connections",
         _ports,
         (
             Flag("host", "Name or IP address of the host. Default: that of CONSUL_HTTP_ADDR."),

@@ -110,8 +110,9 @@ def test_help_shows_own_options_with_defaults_before_the_http_options():
     assert "-http-addr" in http
 
 
-def test_every_example_is_a_valid_command_line():
+def test_every_command_has_a_valid_example():
     for name, command in COMMANDS.items():
+        assert f"rostra {name}" in command.example, f"{name} has no example"
         for line in example_lines(command):
             if line.startswith("#"):
                 continue

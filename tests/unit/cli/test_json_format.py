@@ -4,9 +4,45 @@ import json
 
 import pytest
 
+from rostra.cli.main import NOUNS, commands_of
+
+#: The commands that do not take -format=json, by reason. Every other command must take it.
+WITHOUT_JSON = {
+    "runs a program": "agent, server, connect envoy, connect proxies, connect proxy, exec, lock, snapshot agent",
+    "prints or writes a file in its own format": """audit export, completion, completion words, connect ca csr, debug,
+        intention suggest, keygen, login, snapshot save, tls ca create, tls cert create, tls seal, tls unseal""",
+    "only succeeds or fails": "config validate, keyring, validate",
+    "makes a change": """config apply, config delete, config write, connect ca import, connect ca rotate,
+        connect ca set-config, connect expose, force-leave, init, intention create, intention delete, join,
+        join-token revoke, kv delete, kv import, kv put, leave, logout, operator autopilot set-config,
+        operator cluster-ca drop-secret, operator cluster-ca rotate, operator cluster-ca take-secret,
+        operator guard release, operator guard set-config, operator node restore, operator node revoke,
+        operator raft add-peer, operator raft remove-peer, operator raft transfer-leader, proxy log-level,
+        query delete, query set, recover apply, recover rebuild, reload, services deregister, services register,
+        session destroy, snapshot restore, traffic fault, traffic rollback, traffic shift""",
+}
 ROW = {"Key": "a", "Value": "eA==", "Flags": 0}
 MAINTENANCE = {"_service_maintenance:web": {"ServiceID": "web", "Notes": "disk"}}
 COORDINATE = {"Node": "a", "Coord": {"Vec": [0.0] * 8, "Error": 1.0, "Adjustment": 0.0, "Height": 0.001}}
+
+
+def test_every_command_that_shows_data_takes_format_json():
+    without = {
+        f"{noun} {name}".strip()
+        for noun in NOUNS
+        for name, command in commands_of(noun).items()
+        if not any(flag.name == "format" and "json" in flag.values for flag in command.flags)
+    }
+    assert without == {name.strip() for names in WITHOUT_JSON.values() for name in names.split(",")}
+
+
+def test_json_of_config_diff(agent, rostra_cli, tmp_path):
+    agent.on("GET", "/v1/config/service-defaults", [])
+    (file := tmp_path / "web.hcl").write_text('Kind = "service-defaults"\nName = "web"\nProtocol = "http"')
+    done = rostra_cli("config", "diff", str(file), "-format=json")
+    (change,) = json.loads(done.out)
+    assert (done.status, change["Kind"], change["Name"], change["Action"]) == (2, "service-defaults", "web", "create")
+    assert change["Diff"] == rostra_cli("config", "diff", str(file)).out.splitlines()
 
 
 @pytest.mark.parametrize(
