@@ -509,8 +509,12 @@ def test_denials_are_not_shown_as_errors(tab: Visit, shop: Shop) -> None:
 
 def test_a_gateway_shows_listeners_routes_certificate_expiry_and_conditions(tab: Visit, shop: Shop) -> None:
     shop.api.done("/v1/connect/intentions/exact?source=edge&destination=api", {"Action": "allow"})
-    with closing(over_tls(shop.gateway, client_context(verify=False), "shop.example.com")) as connection:
-        eventually("the gateway routes", lambda: ask(connection).status == 200)
+
+    def is_routed() -> bool:
+        with closing(over_tls(shop.gateway, client_context(verify=False), "shop.example.com")) as connection:
+            return ask(connection).status == 200
+
+    eventually("the gateway routes", is_routed)
     tab.open("gateways", "proxy problem", "/s")  # its certificate expires within 14 days
     tab.page.get_by_role("link", name="edge").press("Enter")
     tab.sees("Proxy problem on c1", "inline-certificate/shop", within=".note")

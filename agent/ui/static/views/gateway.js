@@ -27,10 +27,12 @@ function backends(_, { Backends }) {
   return Backends.map(({ Name, Weight }) => html`<div>${serviceLink(Name)}${share(Weight)}</div>`);
 }
 
-function validity({ ExpiresMs, Error: problem }) {
+function validity({ ExpiresMs, Subject, Error: problem }) {
   if (problem) return ["bad", "check failed"];
   const days = Math.floor((ExpiresMs - Date.now()) / DAY_MS);
   if (days < 0) return ["bad", "expired"];
+  // A certificate of the mesh CA is valid for only a few days.
+  if (/\.svc\.[\w.-]+\.consul$/.test(Subject)) return ["good", "renews automatically"];
   return [days < EXPIRY_WARNING_DAYS ? "warn" : "good", days ? `${counted(days, "day")} left` : "less than a day left"];
 }
 
