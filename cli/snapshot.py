@@ -160,7 +160,7 @@ def _inspect(call: Call) -> None:
         sizes = {"TotalSize": sum(one["Sum"] for one in stats), "TotalSizeKV": sum(one["Sum"] for one in keys or ())}
         call.said_as_json({"Meta": snapshot_contents.header(saved), "Stats": stats, "StatsKV": keys, **sizes})
         return
-    say(wide_columns(saved.describe()))
+    say(*(f"{name:<12} {value}" for name, value in saved.describe()))  # values start in the same column as in Consul
     if keys is not None:
         rows = [[one["Name"], str(one["Count"]), f"{one['Sum']}B"] for one in keys]
         total = ["Total", str(sum(one["Count"] for one in keys)), f"{sum(one['Sum'] for one in keys)}B"]
