@@ -29,6 +29,10 @@ if TYPE_CHECKING:
     # Imported where a file is read: an agent that is told all by flags needs no parser.
     from rostra.wire import hcl
 
+#: Keys of early Consul versions. The most similar key, `grpc`, means something else, so it must not be suggested.
+_REMOVED_KEYS = ("ports.rpc", "addresses.rpc")
+_REMOVE_IT = "; current Consul does not accept it either, so remove it"
+
 
 def load(argv: Sequence[str], running: Config | None = None, *, as_writer: bool = False) -> Config:
     """The configuration that these arguments (without program and noun) and the files they name make up.
@@ -200,8 +204,8 @@ class Loading(Found):
         for raw, item in value.items():
             name = _find(raw, names)
             if name is None:
-                message = f"unknown configuration key{_did_you_mean(raw, names)}"
-                self.problem(document.where(value, raw), prefix + raw, message)
+                hint = _REMOVE_IT if (prefix + raw).lower() in _REMOVED_KEYS else _did_you_mean(raw, names)
+                self.problem(document.where(value, raw), prefix + raw, f"unknown configuration key{hint}")
             elif item is not None:
                 yield name, raw, item, document.where(value, raw)
 

@@ -92,6 +92,13 @@ def test_key_outside_of_its_block_is_an_error_that_names_the_block(key, meant):
     assert error_of(nested(key, "x")).endswith(f'{key}: unknown configuration key; did you mean "{meant}"?')
 
 
+@pytest.mark.parametrize(("key", "value"), [("ports.rpc", 8400), ("addresses.rpc", "127.0.0.1")])
+def test_removed_rpc_key_is_not_mistaken_for_grpc(key, value):
+    """Following a suggestion of `grpc` would open a plaintext gRPC listener that the user never wanted."""
+    message = error_of(nested(key, value))
+    assert message.endswith(f"{key}: unknown configuration key; current Consul does not accept it either, so remove it")
+
+
 @pytest.mark.parametrize("block", ["defaults", "https", "grpc", "internal_rpc"])
 def test_every_tls_block_takes_all_keys_of_consul(block):
     texts = "".join(f'{key} = "" ' for key in ("ca_file", "ca_path", "cert_file", "key_file", "tls_cipher_suites"))
