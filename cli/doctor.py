@@ -139,15 +139,18 @@ def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tu
 
 
 def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
-    """Return a client for the agent of this configuration, through its socket if possible, or for another if named."""
+    """Return a client for the agent of this configuration, through its socket if possible.
+
+    CONSUL_HTTP_ADDR often names a server for other commands, so only -http-addr overrides the socket.
+    """
     from rostra.agent.doctor.host import http_address, listens
     from rostra.agent.node_settings import api_socket
 
     own, socket = dict(flags), api_socket(config.data_dir)
-    given = own["http-addr"] or address_from(os.environ)
-    if (not given or _is_address_of(config, parse_address(given))) and listens(socket):
+    given = own["http-addr"]
+    if (not given or _is_address_of(config, parse_address(given))) and config.data_dir and listens(socket):
         own["http-addr"] = f"unix://{socket}"
-    elif not given:
+    elif not given and not address_from(os.environ):
         own["http-addr"] = http_address(config)
         if not own["http-addr"]:
             return None

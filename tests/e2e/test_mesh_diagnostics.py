@@ -383,9 +383,19 @@ def test_what_acls_hide_is_not_reported_as_absent(mesh: Mesh) -> None:
         for command in ("members", "catalog services", "intention list", "proxy status"):
             assert mesh.rostra(*command.split(), token=token).err.count(said) == 1, command
         mesh.shows("mesh check web", "SKIP", "registration", "that the token may read", token=token)
-    mesh.shows(f"doctor -token={blind}", "SKIP", "proxies", "may not read all services")
+    skipped = "SKIP  proxies            the token may not read all services"
+    eventually("doctor says so", lambda: skipped in mesh.rostra("doctor", f"-token={blind}").out, 20)
     members = mesh.rostra("members", "-detailed")
     assert (members.err, "acls=1" in members.out, "rostra=0." in members.out) == ("", True, True)
+
+
+def test_doctor_tests_the_tokens_if_the_flag_names_this_agent_and_says_why_not_otherwise(mesh: Mesh) -> None:
+    def agent_token(address: str) -> Any:
+        findings = json.loads(mesh.rostra("doctor", f"-http-addr={address}", "-format=json").out)["Findings"]
+        return next(one for one in findings if one["Name"] == "agent-token")
+
+    eventually("the test runs", lambda: agent_token(mesh.api.address)["Status"] == "healthy", 20)
+    assert agent_token(f"{mesh.host}:{free_port(mesh.host)}")["Skipped"]
 
 
 def test_no_fault_remains(mesh: Mesh) -> None:
