@@ -158,6 +158,8 @@ def _state(proxy: Json) -> Iterator[Result]:
 def _allowed(call: Call, *permissions: tuple[str, str, str]) -> list[bool]:
     asked = [{"Resource": resource, "Access": access, "Segment": name} for resource, access, name in permissions]
     reply = call.client.request("POST", path("internal", "acl", "authorize"), body=json.dumps(asked).encode())
+    if reply.status == 401:  # ACLs are disabled
+        return [True] * len(asked)
     return [bool(one["Allow"]) for one in call.client.decoded(reply)]
 
 

@@ -7,14 +7,12 @@ credentials, no request body and no data on a TCP connection, and it follows no 
 
 from __future__ import annotations
 
-import re
 import socket
 import ssl
 import struct
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from http.client import HTTPConnection, HTTPException, HTTPMessage
-from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
@@ -27,8 +25,6 @@ RESPONSE_S = 20.0
 #: The agent leaves requests with this User-Agent out of its statistics on trace propagation.
 _USER_AGENT = "rostra-mesh-check"
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1", "localhost": "127.0.0.1"}
-#: The command line of Envoy, of the built-in proxy, or of the Rostra process that supervises them.
-_PROXY_COMMAND = re.compile(rb"^envoy\0|\0rostra(\.[a-z_.]+)?\0|/(rostra|consul)\0")
 _SEE_PROXY = "see `rostra proxy status` and the agent's log"
 
 
@@ -174,18 +170,17 @@ def _judge(name: str, found: str, status: int, headers: HTTPMessage, request: Re
 
 def _listener_problem(name: str, at: Listener) -> Result | None:
     """Return a result unless a proxy listens at this address, on this host."""
+    from rostra.agent.doctor.host import foreign_program
+
     pid = _owner(at)
     if pid is None and at.is_supervised:
         return Result(FAIL, name, f"nothing listens on {at}", _SEE_PROXY)
     if pid is None:
         why = f"nothing listens on {at} here, and the agent does not run this proxy"
         return Result(SKIP, name, why, "start the proxy, or run this command in its network namespace")
-    if pid and at.is_supervised:
-        with suppress(OSError):
-            if not _PROXY_COMMAND.search(Path(f"/proc/{pid}/cmdline").read_bytes()):
-                program = Path(f"/proc/{pid}/comm").read_text(errors="replace").strip()
-                fix = "stop that program, or give the listener another port"
-                return Result(FAIL, name, f"{at} is in use by {program} (pid {pid}), not by the proxy", fix)
+    if pid and at.is_supervised and (program := foreign_program(pid)):
+        fix = "stop that program, or give the listener another port"
+        return Result(FAIL, name, f"{at} is in use by {program} (pid {pid}), not by the proxy", fix)
     return None
 
 

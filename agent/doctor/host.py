@@ -167,6 +167,18 @@ def process(pid: int) -> Process | None:
     return Process(pid, int(found[1]) if found and found[1].isdigit() else 1 << 30)
 
 
+#: The command line of Envoy, of the built-in proxy, or of the Rostra process that supervises them.
+_PROXY_COMMAND = re.compile(rb"^envoy\0|\0rostra(\.[a-z_.]+)?\0|/(rostra|consul)\0")
+
+
+def foreign_program(pid: int) -> str:
+    """Return the name of a process that is neither a proxy nor Rostra; "" if it is one of them or cannot be read."""
+    with suppress(OSError):
+        if (command := Path(f"/proc/{pid}/cmdline").read_bytes()) and not _PROXY_COMMAND.search(command):
+            return Path(f"/proc/{pid}/comm").read_text(errors="replace").strip()
+    return ""
+
+
 def foreign_addresses(config: Config) -> tuple[str, ...]:
     """Those to listen on that this host does not have."""
     wanted = (config.bind_addr, *config.http_addrs, *config.dns_addrs, *config.https_addrs)
