@@ -170,7 +170,7 @@ def test_the_environment_fills_in_what_flags_do_not_say():
         (["-proxy-id=a", "-lifeline-fd=x"], "not a number"),
         (["-proxy-id=a", "-nonsense=1"], "flag provided but not defined: -nonsense"),
         (["-proxy-id=a", "-http_addr=1"], "not defined: -http_addr"),
-        (["-proxy-id=a", "-log-level=loud"], "none of trace"),
+        (["-proxy-id=a", "-log-level=loud"], "not one of trace"),
         (["-proxy-id=a", "-idle-timeout=-1"], "positive"),
         (["-proxy-id=a", "-upstream=db:1"], "belong to -service"),
         (["web"], "unexpected argument"),
