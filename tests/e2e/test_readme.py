@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import REPO, ROSTRA, Processes
+from tests.support.processes import REPO, ROSTRA, Processes, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -78,7 +78,7 @@ def test_tour_commands_print_what_the_page_says(processes: Processes) -> None:
     for (commands, answer), seen in zip(found, said, strict=True):
         if answer:
             assert shape(seen) == shape(answer), f"{commands}\nthe page says\n{answer}\nbut it was\n{seen}"
-    assert processes.left() == []
+    eventually("no process is left", lambda: processes.left() == [])
 
 
 def test_the_units_and_the_configuration_of_the_operators_page_are_whole(processes: Processes) -> None:
