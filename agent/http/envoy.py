@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rostra.agent.context import Agent
 from rostra.agent.http.declared import parameters
-from rostra.agent.http.permissions import agent_write, at_servers, holds_key_of_proxy, row_by_row
+from rostra.agent.http.permissions import agent_write, holds_key_of_proxy, row_by_row
 from rostra.agent.http.reads import anonymous, not_all
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.mesh.ads_ports import load_ads
@@ -113,5 +113,5 @@ ROUTES = (
     Route("GET", _ENVOY + "/config/{id}", resources, holds_key_of_proxy, query=parameters(), datacenter=False),
     Route("GET", _ENVOY + "/clusters/{id}", clusters, holds_key_of_proxy, query=parameters(), datacenter=False),
     Route("PUT", _ENVOY + "/log-level/{id}", log_level, agent_write, query=parameters("loglevel"), datacenter=False),
-    Route("GET", "/v1/connect/traffic/{service}", traffic, at_servers, query=parameters()),
+    Route("GET", "/v1/connect/traffic/{service}", traffic, row_by_row, query=parameters()),
 )

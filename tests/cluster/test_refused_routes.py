@@ -326,6 +326,7 @@ def test_every_route_says_what_it_asks_of_its_caller() -> None:
     assert {r.path for r in all_routes() if r.may is row_by_row} == {
         "/v1/connect/flows",
         "/v1/connect/flows/simulate",
+        "/v1/connect/traffic/{service}",
         "/v1/internal/page/access",
         "/v1/agent/connect/proxies",
         "/v1/internal/refused-registrations",

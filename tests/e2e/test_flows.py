@@ -238,6 +238,23 @@ def test_a_token_sees_only_flows_between_services_that_it_may_read(mesh: Mesh) -
     assert api.put(f"/v1/agent/connect/flows/web-sidecar-proxy?token={token}", {"Flows": []}).status == 403
 
 
+def test_the_denied_callers_of_a_subset_are_named_only_to_a_token_that_may_read_them(mesh: Mesh) -> None:
+    api = mesh.front.api
+    api.done("/v1/acl/policy", {"Name": "one", "Rules": 'service "api" { policy = "read" }'})
+    token = api.put("/v1/acl/token", {"Policies": [{"Name": "one"}]}).json()["SecretID"]
+    write(mesh.front, entry("service-splitter", "api", Splits=[{"ServiceSubset": "v1", "Weight": 100}]))
+
+    def names(query: str, source: str) -> bool:
+        ask(mesh.of["batch"][0])
+        rows = api.get(f"/v1/connect/traffic/api{query}").json()["Callers"]
+        return any((row["Source"], row["Failures"]) == (source, 0) and row["Denied"] for row in rows)
+
+    eventually("batch is named", partial(names, "", "batch"), 15, 0.2)
+    eventually("it is hidden", partial(names, f"?token={token}", "(hidden by ACLs)"), 15, 0.2)
+    assert api.get("/v1/connect/traffic/api?token=anonymous").status == 403
+    api.done("/v1/config/apply", {"Delete": ["service-splitter/api"]})
+
+
 def test_bad_questions_are_refused_and_silence_is_a_state(mesh: Mesh) -> None:
     for query, said in (("since=soon", "such as 90s"), ("since=15d", "to 14d"), ("by=colour", "source, destination")):
         answer = mesh.front.api.get(f"/v1/connect/flows?{query}")
