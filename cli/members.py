@@ -9,7 +9,7 @@ from typing import Any
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns, note, pairs, say
+from rostra.cli.output import columns, is_terminal, note, pairs, say
 from rostra.runtime.consul_version import is_called_consul
 
 _STATUS = {0: "none", 1: "alive", 2: "leaving", 3: "left", 4: "failed"}
@@ -56,9 +56,8 @@ def _plain(members: list[dict[str, Any]], servers_in: str) -> list[list[str]]:
             ]
         )
     versions = [_tags(m, servers_in).get("rostra", "-") for m in members]
-    if set(versions) == {"-"} or is_called_consul():
+    if set(versions) == {"-"} or is_called_consul() or not is_terminal():  # scripts get Consul's columns
         return rows
-    # The last column, so that scripts which cut Consul's columns keep working.
     return [[*row, version] for row, version in zip(rows, ["Rostra", *versions])]
 
 
@@ -98,7 +97,8 @@ COMMANDS = {
         reach="agent",
         takes=0,
         example="rostra members -status=alive",
-        text="Build is the Consul API version that the agent announces. Rostra is the version that the node runs.\n"
+        text="Build is the Consul API version that the agent announces. On a terminal,"
+        " the column Rostra is the version that the node runs.\n"
         "With -detailed, the tag acls is 1 if ACLs are enabled. The exit status is 2 if no node matches.",
     )
 }

@@ -28,8 +28,6 @@ _LOOK_S = 0.5
 #: Windows in a row with too few requests, after which nothing is decided.
 _QUIET_MAX = 3
 _NO_COUNTS: Json = {"Counts": []}
-_HEADINGS = {key: key.upper() for key in ("Subset", "Weight", "Requests", "Failures")}
-_HEADINGS |= {"P50Ms": "P50_MS", "P99Ms": "P99_MS", "Denied": "DENIED"}
 
 
 class _Splitter:
@@ -191,7 +189,7 @@ def _status(call: Call) -> None:
     if call.said_as_json({"Legs": legs, "FaultsUntil": until}):
         return
     if legs:
-        say(columns([list(_HEADINGS.values()), *([str(leg[key]) for key in _HEADINGS] for leg in legs)]))
+        say(columns([list(legs[0]), *([*map(str, leg.values())] for leg in legs)]))
         hosts = len({row["Node"] for row in after["Counts"]})
         measured = f"Last {call['for']:g} s, measured by callers on {hosts} host{'s' * (hosts != 1)}"
         say(measured if hosts else f"No caller has reported requests to {service}")
