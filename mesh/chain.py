@@ -147,7 +147,7 @@ class _Compiler:
         rest = {"Match": {"HTTP": {"PathPrefix": "/"}}, "Destination": {"Service": own.service, "Namespace": "default"}}
         routes = [self._route(own, route) for route in (*router.get("Routes", ()), rest)]
         name = self._node("router", f"{own.service}.default", Routes=routes)
-        self._because(name, f"{title(router)} has the routes; the last one is implied")
+        self._because(name, f"{title(router)} defines the routes; the last route is the implicit default")
         return name
 
     def _route(self, own: _Target, route: Json) -> Json:
@@ -169,7 +169,7 @@ class _Compiler:
 
     def _splits(self, splitter: Json, own: _Target, way: tuple[str, ...]) -> Iterator[Json]:
         """Those of nested splitters take the place of the one that leads to them."""
-        self._because(way[0], f"{title(splitter)} has {'the' if len(way) == 1 else 'nested'} weights")
+        self._because(way[0], f"{title(splitter)} sets {'the' if len(way) == 1 else 'nested'} weights")
         for split in splitter["Splits"]:
             self._step()
             target, weight = own.towards(split), split.get("Weight", 0)
@@ -207,10 +207,10 @@ class _Compiler:
         shown: Json = {"ConnectTimeout": format_duration(timeout_ns), "Target": target.id}
         if resolver.keys() <= {"Kind", "Name", "Meta"}:
             shown["Default"] = True
-            self._because(name, f"no service-resolver says anything of {target.service}: all its instances count")
+            self._because(name, f"no service-resolver configures {target.service}, so all its instances are used")
         for field in ("ConnectTimeout", "RequestTimeout", "LoadBalancer"):
             if field in resolver:
-                self._because(name, f"{title(resolver)} has the {field}")
+                self._because(name, f"{title(resolver)} sets {field}")
         if "RequestTimeout" in resolver:
             shown["RequestTimeout"] = resolver["RequestTimeout"]
         if "PrioritizeByLocality" in resolver:
@@ -234,7 +234,7 @@ class _Compiler:
                 target = redirected
             elif not target.subset and "DefaultSubset" in resolver:
                 target = target._replace(subset=resolver["DefaultSubset"])
-                reasons.append(f"{title(resolver)} has the DefaultSubset {target.subset}")
+                reasons.append(f"{title(resolver)} sets DefaultSubset to {target.subset}")
             else:
                 shown = self._target(target, resolver)
                 if self._targets.setdefault(target.id, shown) != shown:
@@ -280,7 +280,9 @@ class _Compiler:
         protocol, entry = protocol_of(service, self._find)
         if not self._protocol:
             self._protocol = protocol
-            self._because("Protocol", f"{entry} says {protocol}" if entry else "no entry names one, so it is tcp")
+            self._because(
+                "Protocol", f"{entry} sets it to {protocol}" if entry else "no entry sets it; the default is tcp"
+            )
         elif (protocol in HTTP_PROTOCOLS) != (self._protocol in HTTP_PROTOCOLS):
             raise BadRequest(
                 f'discovery chain "{self._service}" uses inconsistent protocols; service "{service}" has "{protocol}" '

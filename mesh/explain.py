@@ -31,26 +31,26 @@ def explain_call(policy: Policy, source: str, destination: str, request: HttpReq
 def _of_connection(source: str, destination: str, fitting: list[HttpIntention], allowed: bool) -> tuple[list[str], str]:
     """Why, and what would change it."""
     if fitting and (fitting[0].permissions or fitting[0].jwt):
-        why = f"it is about requests, but {destination} speaks tcp: nobody could look at them, so it denies"
+        why = f"the intention has L7 rules, but {destination} uses tcp, so all connections are denied"
         return [why], f'set Protocol = "http" in the service-defaults of {destination}'
     is_exact = bool(fitting) and precedence(*fitting[0][:2]) == precedence(source, destination)
     flags = ["-deny" if allowed else "-allow", *(["-replace"] if is_exact else ())]
-    why = "the most exact intention decides" if fitting else "no intention fits, so the default decides"
+    why = "the most specific intention applies" if fitting else "no intention matches, so the default policy applies"
     return [why], shlex.join(["rostra", "intention", "create", *flags, source, destination])
 
 
 def _of_request(winner: HttpIntention, request: HttpRequest, verdict: Verdict) -> tuple[list[str], str]:
     if verdict.refusal:
-        return [verdict.refusal], "send a request without that fault"
+        return [verdict.refusal], "correct the request"
     if not winner.permissions:
-        return ["its token has all that the entry asks for"], "ask for another claim in the JWT of the entry"
+        return ["the request's JWT meets the entry's requirements"], "require another claim in the entry's JWT block"
     at = len(verdict.passed)
     reasons = [f"an application may read the path as {verdict.path}"] if verdict.path != request.path else []
-    reasons += [f"Permissions[{i}] does not fit: {why}" for i, why in enumerate(verdict.passed)]
+    reasons += [f"Permissions[{i}] does not match: {why}" for i, why in enumerate(verdict.passed)]
     change = f"add a permission that {'denies' if verdict.allowed else 'allows'} {request.method} {verdict.path}"
     if at == len(winner.permissions):
-        return [*reasons, "no permission fits, so the default decides"], change
-    fits = f"Permissions[{at}] fits, and says {winner.permissions[at]['Action']}"
+        return [*reasons, "no permission matches, so the default policy applies"], change
+    fits = f"Permissions[{at}] matches, and its action is {winner.permissions[at]['Action']}"
     return [*reasons, fits], f"{change} before Permissions[{at}]"
 
 

@@ -62,7 +62,7 @@ class Findings:
             try:
                 whole_pattern(text)
             except BadRequest as error:
-                at.breaks(f"{at.path[-1]} is no regular expression of RE2: {error.message}")
+                at.breaks(f"{at.path[-1]} is not a valid RE2 regular expression: {error.message}")
 
 
 class Place(NamedTuple):

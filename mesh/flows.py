@@ -181,7 +181,7 @@ def read_row(row: Any) -> tuple[Flow, Tally]:
     fields, tally = row
     flow = Flow(*fields[: len(_KINDS)])
     if [*map(type, flow)] != _KINDS or not BUCKETS <= len(tally) <= BUCKETS + len(BOUNDS_US):
-        raise ValueError("a flow has fields of other kinds")
+        raise ValueError("a flow has fields of the wrong type")
     if type(sum(tally)) is not int or min(tally) < 0 or max(tally) > _SUM_MAX or flow.time_ms >> 46:
         raise ValueError("a flow has impossible counts")
     if flow.text_bytes > _TEXT_BYTES_MAX:

@@ -18,7 +18,7 @@ from rostra.mesh.kinds.routing import HASHING, http_match
 from rostra.mesh.proxy_config import warnings
 from rostra.wire.durations import MILLISECOND, format_duration
 
-ONLY_TCP = "only Envoy looks into requests: on a host without it, sources with Permissions or a JWT are denied"
+ONLY_TCP = "only Envoy inspects requests: on a host without it, sources with Permissions or a JWT are denied"
 #: Each rule is compared with so many before it, and a catch-all is found anywhere.
 _COMPARED_MAX = 32
 
@@ -53,13 +53,13 @@ def remarks_among(entries: Mapping[EntryKey, Json], default_allow: bool | None =
             yield entry, remark
         for service in services_of(entry):
             if service not in named:
-                yield entry, Remark("nowhere", f'it sends traffic to "{service}", of which no entry speaks')
+                yield entry, Remark("nowhere", f'it sends traffic to "{service}", which has no configuration entry')
 
 
 def unnameable(name: str, at: Path = ()) -> Iterator[Remark]:
     """About the source or the destination of an intention."""
     if name != ANY and not can_be_service(name):
-        yield Remark("never-matches", f'no certificate can name a service "{name}"', at)
+        yield Remark("never-matches", f'"{name}" is not a valid service name in a certificate', at)
 
 
 def _intentions(entry: Json, find: Find) -> Iterator[Remark]:
@@ -76,9 +76,13 @@ def _intentions(entry: Json, find: Find) -> Iterator[Remark]:
             for other in sorted(banned):
                 yield Remark("shadowed", f"it overrules {other} => * (deny)", at)
         if not is_http and source.get("Action") != "deny" and (permissions or "JWT" in entry):
-            yield Remark("not-http", f"it denies all, for {name} speaks tcp: set Protocol in its service-defaults", at)
+            yield Remark(
+                "not-http",
+                f"all connections are denied because {name} uses tcp: set Protocol in its service-defaults",
+                at,
+            )
         if "OpenConnections" in source and source.get("Action") == "allow":
-            yield Remark("never-matches", "OpenConnections counts for a deny only", at)
+            yield Remark("never-matches", "OpenConnections applies only to a deny intention", at)
         yield from _unreachable([*map(_match_of, permissions)], (*at, "Permissions"))
 
 
@@ -133,19 +137,19 @@ def _router(entry: Json, find: Find) -> Iterator[Remark]:
         # Envoy pauses for up to 25 ms before the first retry, twice as long before the next, and 250 ms at most.
         pauses_ns = (sum(25 << n for n in range(min(retries, 4))) + 250 * max(0, retries - 4)) * MILLISECOND
         if 0 < timeout_ns <= pauses_ns:
-            took = f"{format_duration(pauses_ns)}, and the request ends after {format_duration(timeout_ns)}"
-            yield Remark("retries", f"the pauses between {retries} retries can take {took}", at)
+            took = f"{format_duration(pauses_ns)}, but the request times out after {format_duration(timeout_ns)}"
+            yield Remark("retries", f"the backoff for {retries} retries can take {took}", at)
         if retries and not any(name.startswith(("RetryOn", "PerTry")) for name in to):
-            yield Remark("retries", "without RetryOn, NumRetries counts only for requests that no instance got", at)
+            yield Remark("retries", "without RetryOn, only requests that reached no instance are retried", at)
 
 
 def _resolver(entry: Json, find: Find) -> Iterator[Remark]:
     balancer = entry.get("LoadBalancer", {})
     if balancer.get("Policy") in HASHING and "HashPolicies" not in balancer:
-        yield Remark("no-hash", "without HashPolicies an instance is chosen by chance", ("LoadBalancer",))
+        yield Remark("no-hash", "without HashPolicies, instances are chosen at random", ("LoadBalancer",))
     if entry.get("Redirect", {}).get("Service", entry["Name"]).lower() != entry["Name"].lower():
         for field in sorted(entry.keys() - {"Kind", "Name", "Meta", "Redirect"}):
-            yield Remark("unreachable", "the Redirect comes before it", (field,))
+            yield Remark("unreachable", "it has no effect, because Redirect takes precedence", (field,))
 
 
 def _terminating(entry: Json, find: Find) -> Iterator[Remark]:
@@ -168,7 +172,7 @@ def _service_defaults(entry: Json, find: Find) -> Iterator[Remark]:
 def _of_requests(entry: Json, find: Find) -> Iterator[Remark]:
     if protocol_of(entry["Name"], find)[0] not in HTTP_PROTOCOLS:
         unless = ", unless it is a gateway" * (entry["Kind"] == "rate-limit")
-        yield Remark("not-http", f"it does nothing while {entry['Name']} speaks tcp{unless}")
+        yield Remark("not-http", f"it has no effect while {entry['Name']} uses tcp{unless}")
 
 
 _OF_KIND: dict[str, Callable[[Json, Find], Iterator[Remark]]] = {
@@ -188,10 +192,12 @@ def _unreachable(matches: Sequence[Json], at: Path) -> Iterator[Remark]:
     catch_all = [i for i, one in enumerate(demands) if one.covers(_Demands.of({}))][:1]
     for i, match in enumerate(matches):
         if "?" in match.get("PathExact", "") + match.get("PathPrefix", ""):
-            yield Remark("never-matches", "a path ends before its `?`", (*at, i))
+            yield Remark(
+                "never-matches", "it never matches, because a path does not include the query string (`?`)", (*at, i)
+            )
         for earlier in (*catch_all, *range(max(0, i - _COMPARED_MAX), i)):
             if earlier < i and demands[earlier].covers(demands[i]):
-                yield Remark("unreachable", f"{at[-1]}[{earlier}] takes every request that would fit", (*at, i))
+                yield Remark("unreachable", f"{at[-1]}[{earlier}] already matches all of these requests", (*at, i))
                 break
 
 

@@ -111,7 +111,7 @@ def _differences(
         for allowed, those in methods.items():
             yield "allowed" if allowed else "denied", _told(sample, those)
     if jwts or len(samples) > _SAMPLES_MAX or any(one["HTTP"].keys() & {"PathRegex", "Header"} for one in permissions):
-        yield "changed", "further requests may be decided otherwise: see its patterns, headers and tokens"
+        yield "changed", "other requests may be affected too: review its regular expressions, headers and JWT rules"
 
 
 def _samples(matches: list[Json], jwts: list[Json]) -> Iterator[HttpRequest]:

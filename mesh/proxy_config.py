@@ -24,7 +24,11 @@ class _Objects(Type):
             found = json.loads(f"[{LONG_TEXT.read(given, at) or ''}]")
         except (ValueError, RecursionError):
             found = [None]
-        return tuple(found) if all(type(one) is dict for one in found) else at.is_not("JSON in a text", given)
+        return (
+            tuple(found)
+            if all(type(one) is dict for one in found)
+            else at.is_not("a string that contains JSON objects", given)
+        )
 
 
 def _fields(type: Type, names: str) -> list[Field]:
@@ -34,7 +38,7 @@ def _fields(type: Type, names: str) -> list[Field]:
 def _host_port(text: str) -> Iterator[str]:
     found = re.fullmatch(r"(?:|localhost|[0-9]+(?:\.[0-9]+){3}|\[[0-9a-fA-F:]+\]):([0-9]{1,5})", text)
     if found is None or int(found[1]) > 65535:
-        yield f'"{text[:64]}" is no IP address with a port'
+        yield f'"{text[:64]}" is not an IP address with a port'
 
 
 def _tags(tags: list[str]) -> Iterator[str]:
@@ -44,7 +48,7 @@ def _tags(tags: list[str]) -> Iterator[str]:
         label = re.sub(r"\W", "_", name)
         is_source = re.fullmatch(r"local_cluster|consul\.source\.[a-z]+", name)
         if label in seen or (label.startswith(("envoy_", "rostra_", "consul_", "local_cluster")) and not is_source):
-            yield f"the tag {name} is taken"
+            yield f"the tag {name} is reserved or given twice"
         elif not re.fullmatch(r"[a-z][a-z0-9_]*", label):
             yield f'the tag "{name}" must begin with a letter, and be ASCII'
         seen.add(label)

@@ -65,7 +65,7 @@ IGNORED: tuple[Ignored, ...] = (
         "nodes always use mutual TLS 1.3 with certificates of the cluster's own CA, and verify a server by its key"),
     harmless(_in_tls("defaults https grpc internal_rpc", "use_auto_cert"),
         "a TLS port without `cert_file` always serves the certificate of `auto_encrypt`, or else the node's own"),
-    harmless("tls_prefer_server_cipher_suites", "the server's order of cipher suites always applies"),
+    harmless("tls_prefer_server_cipher_suites", "the server's cipher suite order always applies"),
     harmless("encrypt_verify_incoming encrypt_verify_outgoing", "traffic between nodes is always encrypted"),
     harmless("disable_keyring_file -disable-keyring-file", "there is no keyring file"),
     unsupported(
@@ -82,19 +82,19 @@ IGNORED: tuple[Ignored, ...] = (
     unsupported("audit.*", "the audit log is not configured here: servers always keep one, see `rostra audit`"),
 
     # Limits
-    unsupported("limits.rpc_handshake_timeout", "a handshake between nodes may always take 3s", _shorter_than(3)),
+    unsupported("limits.rpc_handshake_timeout", "the handshake timeout between nodes is fixed at 3s", _shorter_than(3)),
     unsupported("limits.rpc_max_conns_per_client",
         "a server allows 8 connections for each node's key, and does not count them by address", _below(8)),
     unsupported("limits.grpc_max_conns_per_client", "gRPC connections are not limited by address", _below(2**31)),
     unsupported("http_config.max_header_bytes limits.http_max_header_bytes",
-        "the headers of a request may always have 256 KiB", _below(256 << 10)),
+        "the size limit for request headers is fixed at 256 KiB", _below(256 << 10)),
     unsupported("http_config.read_timeout http_config.read_header_timeout http_config.write_timeout",
-        "a request may always take 30s, plus the wait of a blocking query", _shorter_than(30)),
+        "the request timeout is fixed at 30s, plus the wait time of a blocking query", _shorter_than(30)),
     unsupported("http_config.idle_timeout", "an idle connection is always closed after 5m", _shorter_than(300)),
     harmless("limits.rpc_client_timeout performance.rpc_hold_timeout rpc_hold_timeout",
         "requests to the servers have fixed deadlines"),
     harmless("disable_http_unprintable_char_filter disable_kv_key_validation",
-        "the checks of paths and keys cannot be relaxed"),
+        "validation of paths and keys cannot be disabled"),
 
     # Other datacenters, and Consul Enterprise
     unsupported(
@@ -120,7 +120,7 @@ IGNORED: tuple[Ignored, ...] = (
     # Membership and Raft
     unsupported("reconnect_timeout advertise_reconnect_timeout",
         "a failed node is not removed after this time: use `rostra force-leave -prune`"),
-    unsupported("server_rejoin_age_max", "a server may start however long it was down"),
+    unsupported("server_rejoin_age_max", "a server can rejoin after any length of downtime"),
     unsupported("leave_drain_time", "write it as `performance.leave_drain_time`"),
     harmless("rejoin_after_leave -rejoin", "an agent always joins its cluster when it starts"),
     harmless("disable_host_node_id -disable-host-node-id", "the node ID is random, and kept in the data directory"),
@@ -132,9 +132,9 @@ IGNORED: tuple[Ignored, ...] = (
 
     # Reads, DNS and the mesh
     unsupported("dns_config.allow_stale",
-        "DNS answers from what the agent last knew while no server can be reached", _other_than(True)),
+        "DNS always serves the agent's cached data while no server is reachable", _other_than(True)),
     unsupported("dns_config.max_stale",
-        "DNS answers from what the agent last knew, however old; alert on the metric `dns.age_seconds`",
+        "DNS serves the agent's cached data without an age limit; alert on the metric `dns.age_seconds`",
         _shorter_than(87600 * 3600)),
     harmless(
         "cache.* discovery_max_stale dns_config.use_cache dns_config.cache_max_age http_config.use_cache"
@@ -147,16 +147,16 @@ IGNORED: tuple[Ignored, ...] = (
     unsupported("connect.virtual_ip_cidr_v4 connect.virtual_ip_cidr_v6", "the range of virtual IPs is fixed"),
     unsupported("connect.enable_serverless_plugin", "Envoy extensions are not applied"),
     harmless("ports.proxy_min_port ports.proxy_max_port",
-        "no port is taken from these ranges"),
+        "no ports are allocated from this range"),
     harmless(
         "xds.* performance.enable_xds_load_balancing performance.grpc_keepalive_interval"
         " performance.grpc_keepalive_timeout",
-        "each agent serves the Envoys of its own host"),
+        "each agent serves xDS to the Envoy proxies on its own host"),
 
     # Logs, metrics and the web UI
-    unsupported("log_sublevels.*", "`log_level` applies to all parts"),
+    unsupported("log_sublevels.*", "`log_level` applies to all subsystems"),
     unsupported("telemetry.circonus_*", "metrics are not sent to Circonus"),
-    unsupported("telemetry.enable_host_metrics", "there are no metrics of the host: use a node exporter"),
+    unsupported("telemetry.enable_host_metrics", "host metrics are not collected: use a node exporter"),
     harmless(
         "telemetry.prometheus_retention_time telemetry.retry_failed_connection telemetry.disable_compat_1.9"
         " telemetry.disable_per_tenancy_usage_metrics telemetry.certificate.enabled"

@@ -138,7 +138,7 @@ def _duration(value: Any) -> float:
 def _port(value: Any) -> int:
     port = _integer(value)
     if not -1 <= port <= 65535:
-        raise ValueError(f"invalid port {port}: 1 to 65535, or -1 to switch it off")
+        raise ValueError(f"invalid port {port}: use 1 to 65535, or -1 to disable it")
     return port
 
 
@@ -175,7 +175,7 @@ def _secret_key(value: Any) -> Secret:
     text = str(_only(str)(value))
     secrets = text.split(",") if text else []
     if len(secrets) > 2:
-        raise ValueError("more than two keys: during a change it is the new one, a comma, and the old one")
+        raise ValueError("more than two keys: during a rotation, give the new key and the old key as NEW,OLD")
     for secret in secrets:
         try:
             raw = binascii.a2b_base64(secret.strip().encode("ascii"), strict_mode=True)

@@ -96,7 +96,7 @@ def _upstreams(config: Json) -> Iterator[str]:
             problem = "Wildcard name is not supported" if name else "Name is required"
             yield f"error in upstream override for {name}: {problem}"
     for name in repeated(map(str.lower, filter(None, names))):
-        yield f"error in upstream override for {name}: it is there twice"
+        yield f"error in upstream override for {name}: it is specified twice"
 
 
 def _addresses(addresses: tuple[str, ...]) -> Iterator[str]:
@@ -104,7 +104,7 @@ def _addresses(addresses: tuple[str, ...]) -> Iterator[str]:
         yield f"Duplicate address '{address}' is not allowed"
     for address in addresses:
         if not re.fullmatch(r"[A-Za-z0-9_.-]+|[0-9A-Fa-f:.]+", address):
-            yield f"Destination address '{address}' is invalid: it is no IP address and no host name"
+            yield f"Destination address '{address}' is invalid: it must be an IP address or a host name"
 
 
 def _service_defaults(entry: Json) -> Iterator[str]:
@@ -165,9 +165,9 @@ def access_log_faults(logs: Json) -> Iterator[str]:
 
 def _config(config: Json) -> Iterator[str]:
     if "bind_port" in config:
-        yield "bind_port belongs into a registration: all proxies of a host would take this port"
+        yield "set bind_port in the service registration: here, all proxies on a host would bind the same port"
     if not re.fullmatch(r"[\w.:-]{0,255}", str(config.get("bind_address", ""))):
-        yield "bind_address is no address"
+        yield "bind_address is not a valid address"
     protocol = config.get("protocol", "")
     if type(protocol) is not str or protocol.lower() not in ("", *PROTOCOL.words.split()):
         yield f'protocol "{protocol!s:.64}" is not supported; it may be tcp, http, http2, grpc'
@@ -256,7 +256,7 @@ MESH = Kind(
 def _consumer(consumer: Json) -> Iterator[str]:
     yield from parts.exactly_one("Peer Partition SamenessGroup")(consumer)
     if "*" in consumer.values():
-        yield "exporting to all is not supported: name each consumer"
+        yield "a wildcard consumer is not supported: name each consumer"
 
 
 _CONSUMER = Block(

@@ -51,7 +51,7 @@ def _ingress_listener(listener: Json) -> Iterator[str]:
         if is_tcp and "Hosts" in service:
             yield f"Associating hosts to a service is not supported for the tcp protocol {on}"
         if is_tcp and (service.get("RequestHeaders") or service.get("ResponseHeaders")):
-            yield f"changes of headers are only valid for http, http2 and grpc protocols {on}"
+            yield f"header modifiers are only valid for http, http2 and grpc protocols {on}"
         if not name:
             yield f"Service name cannot be blank {on}"
         if name == "*" and "Hosts" in service:
@@ -163,7 +163,7 @@ TERMINATING = Kind(
 
 def _api_listener(listener: Json) -> Iterator[str]:
     if not re.fullmatch(r"[A-Za-z0-9-]+", name := listener.get("Name", "")):
-        yield f'listener name "{name}" is invalid: it takes letters, numbers and dashes, and at least one'
+        yield f'listener name "{name}" is invalid: it must consist of one or more letters, digits and dashes'
     if listener.get("Protocol") == "tcp" and "Hostname" in listener:
         yield "hostname specification is not supported when using TCP"
     if how_many(listener.get("TLS", {}), "SDS Certificates") > 1:
@@ -179,7 +179,7 @@ def _api_gateway(entry: Json) -> Iterator[str]:
             continue
         if "CertResource" not in sds and (own or "Enabled" in general):
             yield (
-                f"Listeners[{i}]: TLS needs Certificates or an SDS.CertResource: without, the listener would speak "
+                f"Listeners[{i}]: TLS needs Certificates or an SDS.CertResource; otherwise the listener would serve "
                 "plain text"
             )
         elif "CertResource" in general.get("SDS", ()) and "ClusterName" not in sds:
@@ -320,7 +320,7 @@ _HTTP_BACKEND = Block(
 def _backends(services: tuple[Json, ...]) -> Iterator[str]:
     own = (how_many(one.get("Filters", {}), "URLRewrite RetryFilter TimeoutFilter") for one in services)
     if len(services) > 1 and any(own):
-        yield "with several services, URLRewrite, RetryFilter and TimeoutFilter belong into the Filters of the rule"
+        yield "with several services, URLRewrite, RetryFilter and TimeoutFilter must be set in the rule's Filters"
 
 
 _RULE = Block(

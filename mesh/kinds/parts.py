@@ -126,12 +126,12 @@ def one_line(text: str) -> Iterator[str]:
 
 def new_path(path: str) -> Iterator[str]:
     if not re.fullmatch(r"/[!-~]*", path):
-        yield f"{path[:64]!r} is no path: it begins with /, and blanks and other odd characters are escaped"
+        yield f"{path[:64]!r} is not a valid path: begin it with /, and percent-encode spaces and non-ASCII characters"
 
 
 def header_name(name: str) -> Iterator[str]:
     if not _TOKEN.fullmatch(name.removeprefix(":")):
-        yield f"{name[:64]!r} is no name of a header"
+        yield f"{name[:64]!r} is not a valid header name"
 
 
 def _changeable(headers: Json | tuple[str, ...]) -> Iterator[str]:
@@ -146,7 +146,7 @@ def tries_fit(retries: Json, timeouts: Json) -> Iterator[str]:
     """A try that may take as long as its request leaves no time for the next."""
     each, whole = retries.get("PerTryTimeout", 0), timeouts.get("RequestTimeout", 0)
     if each and not whole:  # else that of a resolver would count, which may change
-        yield "PerTryTimeout needs a RequestTimeout beside it, for all tries together"
+        yield "PerTryTimeout requires a RequestTimeout, which limits all attempts together"
     if 0 < whole <= each:
         tries = retries.get("NumRetries", 1) + 1
         yield (

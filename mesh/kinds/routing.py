@@ -13,7 +13,7 @@ from rostra.mesh.kinds.parts import COUNT, NAME, SWITCH, TEXT, how_many
 
 def _service(name: str) -> Iterator[str]:
     if not parts.can_be_service(name):
-        yield f'no service of the mesh can be called "{name}"'
+        yield f'"{name}" is not a valid name for a mesh service'
 
 
 _WHERE_TO = (

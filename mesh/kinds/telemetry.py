@@ -49,28 +49,28 @@ def tracing_of(general: Json, own: Json) -> Json:
 def _url(text: str) -> Iterator[str]:
     found = re.fullmatch(r"https?://(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::([0-9]{1,5}))?(?:/[\w./~-]*)?", text, re.ASCII)
     if not found or not 0 < int(found[1] or 80) < 65536:
-        yield "a collector is http://HOST:PORT or https://HOST:PORT, without password or query: anybody may read it"
+        yield "use http://HOST:PORT or https://HOST:PORT, without password or query: anyone can read this entry"
 
 
 def _logs(logs: Json) -> Iterator[str]:
     yield from access_log_faults(logs)
     yield from log_format.faults(logs)
     if not re.fullmatch(r"\w[\w.-]{0,127}", logs.get("Path", "none")):
-        yield "Path is the name of a file in each agent's access_log_dir, such as access.log"
+        yield "Path must be the name of a file in each agent's access_log_dir, such as access.log"
 
 
 def _whole(entry: Json) -> Iterator[str]:
     if entry.get("Name", "").lower() != "global":
         taken: list[str] = [name for name in ("Backend", "Metrics", "Logs") if name in entry]
         taken += [f"{part}.{key}" for part, own in _OF_SERVICE.items() for key in entry.get(part, ()) if key not in own]
-        yield from (f"{name} belongs into the entry telemetry/global" for name in taken)
+        yield from (f"{name} can only be set in the entry telemetry/global" for name in taken)
         return
     backend = entry.get("Backend", {})
     named = backend.keys() - {"CACert"}
     if not named and (backend or entry.get("Tracing", {}).get("Enabled")):
         yield "Backend needs one of OTLP, Zipkin and Datadog"
     if {"Zipkin", "Datadog"} <= named:
-        yield "spans go to one place: name Zipkin or Datadog"
+        yield "Zipkin and Datadog cannot both be set"
     pushed = [name for name in ("Metrics", "Logs") if "Enabled" in entry.get(name, {})]
     pushed += ["AccessLogs"] * (entry.get("AccessLogs", {}).get("Type") == "otlp")
     yield from (f"{name} need Backend.OTLP" for name in pushed if "OTLP" not in named)
@@ -80,7 +80,7 @@ def _whole(entry: Json) -> Iterator[str]:
 
 def _tags(tags: Json) -> Iterator[str]:
     if not all(re.fullmatch(r"[\w./-]{1,64}", name) for name in tags):
-        yield "the name of a tag has up to 64 letters, digits and . / _ -"
+        yield "a tag name must consist of 1 to 64 letters, digits and . / _ -"
 
 
 _BACKEND = Block(

@@ -38,7 +38,7 @@ _FILES = [
     ("open.hcl", 'node_name = "x"\nports {\n', "3:1: expected"),
     ("type.hcl", 'server = "yes"\n', "1:1: server: must be true or false, not a string"),
     ("range.hcl", "ports { http = 70000 }\n",
-     "1:9: ports.http: invalid port 70000: 1 to 65535, or -1 to switch it off"),
+     "1:9: ports.http: invalid port 70000: use 1 to 65535, or -1 to disable it"),
     ("duration.hcl", 'retry_interval = "soon"\n',
      '1:1: retry_interval: invalid duration "soon": write it like "30s", "5m" or "1h30m"'),
     ("nameless.hcl", "\nservice {\n  port = 80\n}\n", "2:1: service: a service definition needs a name"),

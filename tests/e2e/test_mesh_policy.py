@@ -178,11 +178,11 @@ def test_open_connections_are_listed_and_ended_by_who_is_at_their_ends(mesh: Mes
 def test_permissions_on_a_service_that_speaks_tcp_deny_and_explain_says_why(mesh: Mesh, agent: Agent) -> None:
     body = {"Permissions": [permission("allow", PathPrefix="/")]}
     answer = agent.api.put("/v1/connect/intentions/exact?source=web&destination=api", body)
-    assert "api speaks tcp" in answer.headers["X-Rostra-Warnings"]
+    assert "api uses tcp" in answer.headers["X-Rostra-Warnings"]
     assert agent.api.get("/v1/config/service-intentions/api").json()["Sources"][0].items() >= body.items()
     reaches(mesh, "")
     done = agent.rostra("intention", "explain", "web", "api")
-    assert (done.status, "it is about requests, but api speaks tcp" in done.out) == (1, True), done
+    assert (done.status, "has L7 rules, but api uses tcp" in done.out) == (1, True), done
 
 
 def test_explain_follows_a_request_with_its_token(agent: Agent, tmp_path: Path) -> None:
@@ -200,8 +200,8 @@ def test_explain_follows_a_request_with_its_token(agent: Agent, tmp_path: Path) 
         assert (told["Allowed"], told["Overruled"]) == (allowed, ["* => db (allow), precedence 8"])
     assert told["Because"] == [
         "an application may read the path as /admin",
-        "Permissions[0] does not fit: there is no valid token of sso",
-        "Permissions[1] fits, and says deny",
+        "Permissions[0] does not match: there is no valid token of sso",
+        "Permissions[1] matches, and its action is deny",
     ]
 
 

@@ -144,7 +144,7 @@ def test_flags_win_over_files_and_fragments_over_flags(write: Any) -> None:
         (["-retryjoin=x"], 'flag provided but not defined: -retryjoin; did you mean "-retry-join"?'),
         (["-node"], "flag needs an argument: -node"),
         (["-http-port=x"], '-http-port: must be a port number, not "x"'),
-        (["-http-port=70000"], "-http-port: invalid port 70000: 1 to 65535, or -1 to switch it off"),
+        (["-http-port=70000"], "-http-port: invalid port 70000: use 1 to 65535, or -1 to disable it"),
         (["-server=maybe"], '-server: must be true or false, not "maybe"'),
         (["-retry-interval=5x"], '-retry-interval: invalid duration "5x": write it like "30s", "5m" or "1h30m"'),
         (["-log-level=loud"], '-log-level: invalid log level "loud": one of trace, debug, info, warn, error'),
@@ -203,7 +203,7 @@ def test_settings_that_contradict_each_other_are_one_line(argv: list[str], messa
 def test_during_a_change_the_new_and_the_old_secret_are_accepted_and_a_third_is_not() -> None:
     assert load([*BASE, f"-encrypt={KEY},{KEY}"]).encrypt.reveal() == f"{KEY},{KEY}"
     (line,) = problems(*BASE, f"-encrypt={KEY},{KEY},{KEY}")
-    assert line == "-encrypt: more than two keys: during a change it is the new one, a comma, and the old one"
+    assert line == "-encrypt: more than two keys: during a rotation, give the new key and the old key as NEW,OLD"
     assert KEY not in line
 
 

@@ -65,10 +65,10 @@ def test_http_and_grpc_may_meet_and_each_node_says_which_entry_made_it_so() -> N
         entry("service-resolver", "new", ConnectTimeout="1s"),
     )
     reasons = compile_chain("web", entries.get, HERE).reasons
-    assert reasons["Protocol"] == ["proxy-defaults/global says http"]
+    assert reasons["Protocol"] == ["proxy-defaults/global sets it to http"]
     assert reasons["resolver:new.default.dc1"] == [
         "service-resolver/old redirects to new.default.dc1",
-        "service-resolver/new has the ConnectTimeout",
+        "service-resolver/new sets ConnectTimeout",
     ]
 
 

@@ -48,13 +48,17 @@ def test_retries_that_outlast_their_request_and_a_route_to_nowhere_are_named() -
 @pytest.mark.parametrize(
     ("destination", "source", "said"),
     [
-        ("db", {"Name": "a/b", "Action": "deny"}, 'Sources[0]: no certificate can name a service "a/b"'),
-        ("a/b", {"Action": "deny"}, 'Name: no certificate can name a service "a/b"'),
-        ("db", {"Action": "allow", "OpenConnections": "keep"}, "Sources[0]: OpenConnections counts for a deny only"),
+        ("db", {"Name": "a/b", "Action": "deny"}, 'Sources[0]: "a/b" is not a valid service name in a certificate'),
+        ("a/b", {"Action": "deny"}, 'Name: "a/b" is not a valid service name in a certificate'),
+        (
+            "db",
+            {"Action": "allow", "OpenConnections": "keep"},
+            "Sources[0]: OpenConnections applies only to a deny intention",
+        ),
         (
             "db",
             {"Permissions": [permission("deny", PathExact="/a?b")]},
-            "Sources[0].Permissions[0]: a path ends before its `?`",
+            "Sources[0].Permissions[0]: it never matches, because a path does not include the query string (`?`)",
         ),
     ],
 )

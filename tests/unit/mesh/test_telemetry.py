@@ -35,7 +35,7 @@ def policy(*entries: Any) -> Policy:
     ],
 )
 def test_the_owner_of_a_service_names_no_address_file_or_format(fields: Any) -> None:
-    assert "belongs into the entry telemetry/global" in faults("web", **fields)
+    assert "can only be set in the entry telemetry/global" in faults("web", **fields)
     assert not faults("global", **{"Backend": BACKEND} | fields)
 
 

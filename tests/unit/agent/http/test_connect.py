@@ -335,5 +335,5 @@ async def test_each_write_of_a_plain_intention_warns_just_of_a_name_that_can_nev
     changed = await api.put(f"/v1/connect/intentions/{made.json['ID']}", body)
     exact = await api.put(f"/v1/connect/intentions/exact?source={source}&destination={destination}", body)
     assert ([*made.json], changed.json, exact.json) == (["ID"], made.json, True)
-    wanted = r'["no certificate can name a service \"a/b\""]' if "a/b" in (source, destination) else None
+    wanted = r'["\"a/b\" is not a valid service name in a certificate"]' if "a/b" in (source, destination) else None
     assert [reply.headers["X-Rostra-Warnings"] for reply in (made, changed, exact)] == 3 * [wanted]

@@ -67,7 +67,7 @@ async def test_a_registration_wakes_a_filtered_list_of_services(api, monkeypatch
 
 @pytest.mark.parametrize(
     ("tls", "text"),
-    [({"Enabled": True}, "would speak plain text"), ({"SDS": {"CertResource": "x"}}, "ClusterName is required")],
+    [({"Enabled": True}, "would serve plain text"), ({"SDS": {"CertResource": "x"}}, "ClusterName is required")],
 )
 async def test_a_gateways_tls_needs_a_certificate(api, tls, text):
     assert text in (await api.put("/v1/config", GATEWAY | {"TLS": tls})).text
