@@ -313,6 +313,6 @@ def test_too_few_file_descriptors_that_cannot_be_raised_are_one_warning(processe
     )
     eventually("it is ready", agent.is_registered, 15)
     [line] = agent.process.lines
-    assert "[WARN]  agent: few file descriptors" in line
+    assert "[WARN]  agent: low file descriptor limit" in line
     assert "limit=256" in line
     assert "ulimit -n" in line
