@@ -299,4 +299,4 @@ def _raise_fd_limit(log: Log) -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
             soft = hard
     if soft != resource.RLIM_INFINITY and soft < _FDS_WANTED:
-        log.warn("few file descriptors", limit=soft, change="raise LimitNOFILE of the unit (or ulimit -n)")
+        log.warn("low file descriptor limit", limit=soft, change="raise LimitNOFILE of the unit (or ulimit -n)")

@@ -83,7 +83,7 @@ def test_it_says_what_is_wrong_with_a_snapshot_file_and_fails(start, tmp_path):
 
 def test_few_file_descriptors_are_told(start):
     process = start(preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128)))
-    assert process.log.read_text().count("few file descriptors: limit=128") == 1
+    assert process.log.read_text().count("low file descriptor limit: limit=128") == 1
 
 
 def admin_port(process) -> int:
