@@ -47,8 +47,9 @@ from rostra.wire.errors import Conflict, Internal
 #: Names the snapshot that a data directory was rebuilt from, so that an interrupted play can resume.
 MARKER = "rebuilt-from"
 JOIN_TTL_MS = 3_600_000
-#: Indexes also grow with the snapshot's age, so that a second rebuild from it starts above the first one.
+#: Indexes also grow with the clock, so that a second rebuild starts above the first one, even from another snapshot.
 WRITES_PER_MS_MAX = 100
+_EPOCH_MS = 1_767_225_600_000  # 2026-01-01, which precedes every snapshot that has recovery data
 #: More elections than the lost cluster can have held since: none of its logs can win against the rebuilt one.
 LOST_TERMS_MAX = 1_000_000
 
@@ -108,7 +109,10 @@ class Rebuild:
         age_ms = max(0, self._now_ms - saved.origin.saved_at_ms)
         loaded = Loader(tables)
         # Clients have seen indexes that the snapshot lacks. Every response must be newer than those.
-        loaded.index = saved.origin.at_index + LOST_WRITES_MAX + age_ms * WRITES_PER_MS_MAX
+        loaded.index = max(
+            saved.origin.at_index + LOST_WRITES_MAX + age_ms * WRITES_PER_MS_MAX,
+            (self._now_ms - _EPOCH_MS) * WRITES_PER_MS_MAX,
+        )
         tables.replaced.put("", loaded.index)
         self._store = Store()
         self._store.adopt(loaded)

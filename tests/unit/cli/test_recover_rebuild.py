@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -166,11 +167,20 @@ def test_a_rebuild_writes_private_files_and_never_replaces_a_server(site: Site) 
     assert f"belongs to a server of cluster {CLUSTER}" in site.refusal()
 
 
-def test_a_later_rebuild_from_the_same_snapshot_has_higher_indexes(site: Site) -> None:
-    def floor(age_s: int) -> int:
-        with site.save(saved_at_ms=int((time.time() - age_s) * 1000)).open("rb") as file:
+def test_a_later_rebuild_has_higher_indexes_whichever_snapshot_it_uses(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    began = int(time.time())
+
+    def floor(saved_s: int, rebuilt_s: int, at_index: int = site.saved.index) -> int:
+        monkeypatch.setattr("rostra.server.rebuild.time", SimpleNamespace(time=lambda: began + rebuilt_s))
+        with site.save(saved_at_ms=(began + saved_s) * 1000, at_index=at_index).open("rb") as file:
             rebuild = Rebuild(open_with_key(file, KEY))
         assert (list(rebuild.tables.members.rows), list(rebuild.tables.revoked.rows)) == (["c1"], ["ab" * 32])
         return rebuild.tables.replaced.rows[""]
 
-    assert floor(7200) - 10**8 > floor(3600) > site.saved.index + 10**9
+    first = floor(-86400, 0)
+    assert first > site.saved.index + 10**9
+    assert floor(-86400, 3600) > first + 10**8
+    assert floor(-60, 3600) > first + 10**8  # a newer snapshot was found
+    assert floor(60, 7200, first) > floor(60, 3600, first) > first + 10**9  # a snapshot of the rebuilt cluster
