@@ -67,15 +67,6 @@ class Register:
         former = tables.node_by_id.get(self.node_id.lower(), node)
         if former != node and not can.node_write(former):
             return False
-        if not can.node_write(node):
-            for check in self.checks:
-                check_id = str(check.get("id") or check.get("name") or "")
-                if is_reserved(check_id) and not _is_reserved_for(check_id, str(check.get("service_id"))):
-                    return False
-                here = tables.checks_like(node, check_id)
-                owners = [tables.checks.rows[key].service_name for key in here]
-                if not all(owner and can.service_write(owner) for owner in owners):
-                    return False
         names = {check["service_name"] for check in self.checks if isinstance(check.get("service_name"), str)}
         ids = {str(check.get("service_id")) for check in self.checks if check.get("service_id")}
         if self.service is not None:
@@ -85,7 +76,19 @@ class Register:
             if self.service.get("kind") == "connect-proxy" and isinstance(proxy, dict):
                 names.add(str(proxy.get("destination_service_name") or ""))  # as which it is found
         names |= {tables.services.rows[key].name for each in ids for key in tables.services_like(node, each)}
-        return all(can.service_write(name) for name in names if name)
+        # The services come first, because a refusal names the first permission that was missing.
+        if not all(can.service_write(name) for name in names if name):
+            return False
+        if not can.node_write(node):
+            for check in self.checks:
+                check_id = str(check.get("id") or check.get("name") or "")
+                if is_reserved(check_id) and not _is_reserved_for(check_id, str(check.get("service_id"))):
+                    return False
+                here = tables.checks_like(node, check_id)
+                owners = [tables.checks.rows[key].service_name for key in here]
+                if not all(owner and can.service_write(owner) for owner in owners):
+                    return False
+        return True
 
     def _changes_node(self, old: NodeRow | None) -> bool:
         if self.service is None and not self.checks:
