@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Mapping
 from typing import Any
+from urllib.parse import unquote
 
 from rostra.cli.api import ApiError, is_port, path
 from rostra.cli.command import Call, Command, Flag
@@ -28,9 +29,11 @@ def _register(call: Call) -> None:
     query = {"create-token": "1" if call["create-token"] else None}
     for service in services if call["create-token"] else ():
         _check_token_can_be_created(call, service)
+    node = ""  # an older agent does not name it
     for service in services:
         with failing(f"Error registering service {service['Name']!r}"):
             done = call.client.put(path("agent", "service", "register"), service, query)
+        node = unquote(done.headers.get("X-Rostra-Node", ""))
         for warning in done.warnings:
             note(f"Warning: {warning}")
         if reason := done.headers.get("X-Rostra-Sync-Error"):
@@ -40,20 +43,20 @@ def _register(call: Call) -> None:
     deadline = time.monotonic() + call["wait"]
     for service in services if call["wait"] else ():
         with failing(f"Service {service['Name']!r} is registered, but not healthy"):
-            _wait_until_healthy(call, service, deadline)
+            _wait_until_healthy(call, service, node, deadline)
 
 
-def _wait_until_healthy(call: Call, service: dict[str, Any], deadline: float) -> None:
+def _wait_until_healthy(call: Call, service: dict[str, Any], node: str, deadline: float) -> None:
     own_id = service.get("ID") or service["Name"]
     has_sidecar = "SidecarService" in service.get("Connect", {})
     for service_id in (own_id, f"{own_id}-sidecar-proxy") if has_sidecar else (own_id,):
-        while problem := _why_unhealthy(call, service_id):
+        while problem := _why_unhealthy(call, node, service_id):
             if time.monotonic() >= deadline:
                 raise Failed(problem)
             time.sleep(0.2)
 
 
-def _why_unhealthy(call: Call, service_id: str) -> str:
+def _why_unhealthy(call: Call, node: str, service_id: str) -> str:
     """Return "" if the instance passes its checks at the agent, and the catalog shows that too."""
     answer = call.client.request("GET", path("agent", "health", "service", "id", service_id))
     local = json.loads(answer.body) if answer.status in (429, 503) else call.client.decoded(answer)
@@ -62,7 +65,9 @@ def _why_unhealthy(call: Call, service_id: str) -> str:
             return f"check {check['CheckID']} is {check['Status']}: {check['Output'].strip() or 'it has not run yet'}"
     name = local["Service"]["Service"]
     listed = call.client.get(path("health", "service", name), {"passing": "1"})
-    if not any(one["Service"]["ID"] == service_id for one in listed):
+    if not any(
+        one["Service"]["ID"] == service_id and node.lower() in ("", one["Node"]["Node"].lower()) for one in listed
+    ):
         return f"the catalog does not list {service_id} as passing; see `rostra explain service {name}`"
     return ""
 

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
+from urllib.parse import quote
 
 from rostra.acl.authorizer import DENIED
 from rostra.agent.checks.check import CRITICAL, MAINTENANCE, PASSING, WARNING, aggregate
@@ -43,7 +44,11 @@ T = TypeVar("T")
 Json = dict[str, Any]
 
 SYNC_ERROR_CHARS_MAX = 300
-TOKEN_HEADER = "X-Rostra-Token"  # noqa: S105
+TOKEN_HEADER, NODE_HEADER = "X-Rostra-Token", "X-Rostra-Node"
+_ALSO_IN_A_FILE = (
+    "service %s was loaded from a configuration file. If it is still there, remove it from that file: otherwise the"
+    " next reload or restart replaces this registration, and the service loses its new token"
+)
 #: After so long without an answer of the servers, a proxy is shown as it was registered.
 _DEFAULTS_S = 1.0
 _WITH_PROXY = frozenset(("connect-proxy", "mesh-gateway", "ingress-gateway", "terminating-gateway", "api-gateway"))
@@ -58,22 +63,27 @@ async def register_service(request: Request, agent: Agent) -> Response:
 
     Better: it responds when the catalog has the service, or gives the reason in `X-Rostra-Synced` and
     `X-Rostra-Sync-Error`. With `?create-token`, `X-Rostra-Token` has `created` or `kept`, and the token's AccessorID.
+    `X-Rostra-Node` has the node's name, if the caller has `node:read`.
     """
-    definition, headers = _service_in(request, agent), {}
+    definition, headers, found = _service_in(request, agent), {}, list[str]()
     replace = request.query.flag("replace-existing-checks")
     register = partial(agent.local.register_service, definition, replace_existing_checks=replace, can=request.can)
     if request.query.flag("create-token"):
         async with agent.creating_token:
             await _changed(agent.local.preview_service(definition, can=request.can))  # no token for a bad definition
             token = _token_for(request, agent, definition)
+            if (before := agent.local.services.get(token.service_id)) is not None and before.from_file:
+                found.append(_ALSO_IN_A_FILE % token.service_id)
             kept = await token.present_secret(agent.local, agent.servers)
             service_id = await _changed(register(token=kept or await token.create(agent.servers, request.caller)))
         headers[TOKEN_HEADER] = f"{'kept' if kept else 'created'} {token.accessor}"
     else:
         service_id = await _changed(register(token=request.own_token))
     those = filter(None, map(agent.local.services.get, (service_id, service_id + SIDECAR_SUFFIX)))
-    found = [text for one in those if one.row.proxy for text in warnings(one.row.proxy)]
+    found += [text for one in those if one.row.proxy for text in warnings(one.row.proxy)]
     response = await settled(agent, service_id)
+    if request.can.node_read(agent.node_name):
+        headers[NODE_HEADER] = quote(agent.node_name)
     response.headers = {**response.headers, **as_header(found), **headers}
     return response
 

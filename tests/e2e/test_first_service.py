@@ -15,6 +15,8 @@ from tests.support.processes import Api, Done, Processes, eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
+REFUSED = "/v1/internal/refused-registrations"
+
 
 @dataclass
 class Site:
@@ -57,8 +59,7 @@ def site(module_processes: Processes) -> Site:
 
 
 def test_refused_registration_is_shown_on_every_node_until_it_is_fixed(site: Site) -> None:
-    path = "/v1/internal/refused-registrations"
-    (refused,) = eventually("the leader has the report", lambda: site.get(path), 20)
+    (refused,) = eventually("the leader has the report", lambda: site.get(REFUSED), 20)
     assert (refused["Node"], refused["ServiceID"], refused["ServiceName"]) == ("c1", "billing", "billing")
     assert "service:write" in refused["Reason"]
     for done in (site.at_server("explain", "service", "billing"), site.at_client("explain", "service", "billing")):
@@ -69,10 +70,11 @@ def test_refused_registration_is_shown_on_every_node_until_it_is_fixed(site: Sit
     node, service = 'node "c1" { policy = "read" }', 'service "billing" { policy = "read" }'
     for rules, expected in ((node, []), (service, []), (f"{node}\n{service}", [refused])):
         token = site.token(rules)
-        assert [site.get(path, token, host) for host in (site.server, site.client)] == [expected, expected]
+        assert [site.get(REFUSED, token, host) for host in (site.server, site.client)] == [expected, expected]
 
-    assert site.at_client("services", "register", "-create-token", "-name=billing").status == 0
-    eventually("the report is withdrawn", lambda: site.get(path) == [])
+    done = site.at_client("services", "register", "-create-token", "-name=billing")
+    assert (done.status, "remove it from that file" in done.err) == (0, True), done
+    eventually("the report is withdrawn", lambda: site.get(REFUSED) == [])
     assert site.at_server("explain", "service", "billing").status == 0
 
 
@@ -116,6 +118,20 @@ def test_wait_fails_with_the_check_that_does_not_pass(site: Site, tmp_path: Path
     done = site.at_client("services", "register", "-create-token", "-wait=1ms", f"{tmp_path}/job.hcl")
     assert done.status == 1
     assert "Service 'job' is registered, but not healthy: check service:job is critical" in done.err
+
+
+def test_wait_does_not_mistake_another_nodes_instance_for_a_refused_one(site: Site, tmp_path: Path) -> None:
+    assert site.at_server("services", "register", "-create-token", "-wait=30s", "-name=twin").status == 0
+    unfit = site.token('service "other" { policy = "write" }')
+    (tmp_path / "twin.hcl").write_text(f'service {{ name = "twin", token = "{unfit}" }}')
+    done = site.at_client("services", "register", "-wait=1ms", f"{tmp_path}/twin.hcl")
+    assert (done.status, "the catalog does not list twin as passing" in done.err) == (1, True), done
+    reasons = eventually(
+        "it is refused",
+        lambda: [one["Reason"] for one in site.get(REFUSED, host=site.client) if one["ServiceID"] == "twin"],
+    )
+    assert "lacks permission 'service:write' on \"twin\"" in reasons[0]
+    assert site.at_client("services", "deregister", "-id=twin").status == 0
 
 
 def test_validation_error_of_an_entry_is_shown_without_a_status_code(site: Site, tmp_path: Path) -> None:
