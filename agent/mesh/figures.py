@@ -2,7 +2,7 @@
 
 Callers count, so a request that never reached its instance is a failure too, and so is a try that was repeated.
 Denied requests say nothing about a subset, and are counted apart: all those of a caller that the intentions deny, and
-every response with status 403.
+every response with status 403 or the gRPC status PERMISSION_DENIED.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ EVERY_S = 1.0
 ROWS_MAX = 256
 #: A destination may learn of an allow later than its caller's agent, so a caller counts as denied for more rounds.
 _DENIED_ROUNDS = 3
-#: Of gRPC, the statuses that blame the server.
+#: Of gRPC, the statuses that blame the server, and 7, with which Envoy denies a request.
 _COUNTERS = (
     r"(?:retry\.)?upstream_rq_(?:completed|5xx|403|50[0234])|upstream_rq_time|upstream_cx_none_healthy"
-    r"|upstream_cx_connect_fail|grpc\.(?:2|4|13|14|15)"
+    r"|upstream_cx_connect_fail|grpc\.(?:2|4|7|13|14|15)"
 )
 _COUNTER = re.compile(
     r"^cluster\.(?:[^.]+~)?([^.~]+)\.([^~]+)\.default\.[^.]+\.internal\.[^.]+\.consul\.(?:source~([^.]+)\.)?"
@@ -112,7 +112,8 @@ def counted(page: bytes) -> dict[tuple[str, ...], _Counts]:
     for stat in (each for one in json.loads(page)["stats"] for each in one.get("histograms", (one,))):
         if match := _COUNTER.match(stat["name"]):
             counts, name = found.setdefault((match[2].lower(), match[1], match[3] or ""), Counter()), match[4]
-            counts["grpc" if name.startswith("grpc") else name.rpartition("_")[2]] += stat.get("value", 0)
+            kind = "403" if name == "grpc.7" else "grpc" if name.startswith("grpc") else name.rpartition("_")[2]
+            counts[kind] += stat.get("value", 0)
             if name == "retry.upstream_rq_completed":
                 counts["retried"] += stat["value"]
             for bucket in stat.get("buckets", ()):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from typing import Any
 
-from rostra.agent.mesh.figures import Tally
+from rostra.agent.mesh.figures import Tally, counted
 
 
 def counters(completed: int, **others: int) -> Counter[Any]:
@@ -32,3 +33,12 @@ def test_a_caller_counts_again_some_rounds_after_it_is_allowed_and_across_a_rest
     tally.take(counters(18, s5xx=13, s503=13), False)
     tally.take(counters(2), False)
     assert totals(tally) == {"denied": 13, "requests": 7}
+
+
+def test_denied_grpc_requests_do_not_dilute_the_error_rate() -> None:
+    cluster = "cluster.v2.api.default.dc1.internal.domain.consul"
+    values = {"upstream_rq_completed": 1000, "grpc.7": 995, "grpc.13": 5}  # all with the HTTP status 200
+    page = json.dumps({"stats": [{"name": f"{cluster}.{name}", "value": n} for name, n in values.items()]})
+    tally = Tally(last=Counter())
+    tally.take(counted(page.encode())["api", "v2", ""], False)
+    assert totals(tally) == {"requests": 5, "denied": 995, "failures": 5, "gRPC error": 5}
