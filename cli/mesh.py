@@ -15,7 +15,7 @@ from typing import NamedTuple
 from rostra.cli import diagnosis, flows
 from rostra.cli.api import ApiError, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.diagnosis import FAIL, OK, SKIP, Result
+from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, OK, SKIP, Result
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.proxy import Json, of_envoy, proxies_of
 
@@ -235,6 +235,10 @@ def _inbound(check: _Check, settings: Json) -> Iterator[Result]:
     if port or socket_path:
         address = settings.get("LocalServiceAddress") or "127.0.0.1"
         yield mesh_probes.application(mesh_probes.Listener(address, port, socket_path))
+    elif check.proxy["Envoy"] and not settings.get("LocalServicePorts"):
+        # Without an application, Envoy closes a TCP connection before the handshake.
+        yield Result(NOT_APPLICABLE, "inbound listener", "the service has no port, so it only calls other services")
+        return
     if public := check.proxy.get("PublicListener"):
         at = mesh_probes.Listener(public["Address"], public["Port"], is_supervised=check.is_supervised)
         yield mesh_probes.mesh_handshake("inbound listener", at, _roots_pem(check.call), check.proxy["Service"], "mesh")
@@ -370,7 +374,22 @@ def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) 
         timeouts_s = [timeout_ms / 1000]
     target = (check.call["path"] or "/") if config.get("protocol", chain["Protocol"]) != "tcp" else ""
     at = Listener(upstream.get("LocalBindAddress") or "127.0.0.1", port, socket_path, check.is_supervised)
-    return send(name, at, Request(target, bool(check.call["path"]), connect_timeout_s=max(timeouts_s)), service)
+    request = Request(target, bool(check.call["path"]), connect_timeout_s=max(timeouts_s))
+    if not target and "builtin" in check.proxy["Engines"]:  # unlike Envoy, it tries each instance only once
+        services = {service, *(one["Service"] for one in chain["Targets"].values())}
+        request = request._replace(attempts=min(request.attempts, _instances(check.call, services) or request.attempts))
+    return send(name, at, request, service)
+
+
+def _instances(call: Call, services: Iterable[str]) -> int:
+    """Count the sidecars of these services, healthy or not. 0 if some are hidden by ACLs or behind a gateway."""
+    total = 0
+    for service in services:
+        rows = call.client.get(path("health", "connect", service))
+        if not rows or call.client.was_filtered:
+            return 0
+        total += len(rows)
+    return total
 
 
 COMMANDS = {

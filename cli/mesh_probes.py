@@ -22,6 +22,10 @@ from rostra.runtime.client_tls import client_context, describe
 from rostra.wire.address import host_port
 
 RESPONSE_S = 20.0
+#: The longest wait for a silent TCP connection.
+SILENCE_S = 30.0
+#: How many connection attempts the built-in proxy and Envoy make for one TCP connection.
+ATTEMPTS_MAX = 4
 #: The agent leaves requests with this User-Agent out of its statistics on trace propagation.
 _USER_AGENT = "rostra-mesh-check"
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1", "localhost": "127.0.0.1"}
@@ -41,7 +45,7 @@ class Listener(NamedTuple):
 
 
 class Request(NamedTuple):
-    """What to send. Without `path` the connection only has to stay open for longer than `connect_timeout_s`.
+    """What to send. Without `path` the connection only has to outlast `attempts` times `connect_timeout_s`.
 
     `is_chosen`: the user gave the path, so a refusal of it is a failure and not a reason to try another.
     """
@@ -51,6 +55,7 @@ class Request(NamedTuple):
     host: str = ""
     uses_tls: bool = False
     connect_timeout_s: float = 5.0
+    attempts: int = ATTEMPTS_MAX
 
 
 def is_on_this_host(agent_address: str) -> bool:
@@ -125,8 +130,9 @@ def send(name: str, at: Listener, request: Request, destination: str) -> Result:
 
 
 def _hold_open(name: str, connection: socket.socket, at: Listener, request: Request, fix: str) -> Result:
-    """A proxy accepts a connection before it reaches the destination, and closes it if that fails or times out."""
-    wait_s = min(request.connect_timeout_s + 1, RESPONSE_S)
+    """A proxy accepts a connection before it reaches the destination, and closes it after its last failed attempt."""
+    gives_up_s = request.attempts * request.connect_timeout_s
+    wait_s = min(gives_up_s + 1, SILENCE_S)
     connection.settimeout(wait_s)
     try:
         if connection.recv(1):
@@ -134,10 +140,10 @@ def _hold_open(name: str, connection: socket.socket, at: Listener, request: Requ
     except ConnectionResetError:
         pass
     except TimeoutError:
-        if wait_s <= request.connect_timeout_s:
-            why = f"the connection through {at} stayed open for {wait_s:g} s, but the connect timeout is longer"
+        if wait_s <= gives_up_s:
+            why = f"the connection through {at} stayed open for {wait_s:g} s, but the proxy may try for longer"
             return Result(SKIP, name, why, fix)
-        return Result(OK, name, f"the connection through {at} stayed open for {wait_s:g} s, past the connect timeout")
+        return Result(OK, name, f"the connection through {at} stayed open for {wait_s:g} s, past all connect timeouts")
     return Result(FAIL, name, f"the connection through {at} was closed without any data", fix)
 
 

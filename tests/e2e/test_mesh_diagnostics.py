@@ -12,7 +12,7 @@ import socket
 import tempfile
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, redirect_stderr, redirect_stdout
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -180,6 +180,14 @@ def test_a_healthy_mesh_has_no_fault_and_real_traffic_shows_it(mesh: Mesh) -> No
     assert set(mesh.app.seen) == {"/", "/shop"}
 
 
+def test_a_service_without_a_port_is_healthy_behind_envoy(mesh: Mesh) -> None:
+    with (
+        mesh.changed(intentions("db", web="allow", extra="allow")),
+        mesh.extra(Config={"engine": "envoy"}, Upstreams=[mesh.upstream("db")]),
+    ):
+        mesh.shows("mesh check extra", "ok", "request to db", "the application sent data")
+
+
 # -- faults ------------------------------------------------------------------------------------------------------------
 
 Seed = Callable[[Mesh], Iterator[None]]
@@ -230,6 +238,21 @@ def dead_application(mesh: Mesh) -> Iterator[None]:
         yield
     finally:
         mesh.register("db", mesh.db.port)
+
+
+@fault(("mesh check extra", "request to hung", "closed without any data"))
+def several_instances_that_never_respond(mesh: Mesh) -> Iterator[None]:
+    """The proxy tries one after the other, so the connection outlasts a single connect timeout."""
+    with ExitStack() as stack:
+        for name in "abc":
+            port = stack.enter_context(socket.create_server((mesh.host, 0))).getsockname()[1]
+            service = {"Service": name, "Kind": "connect-proxy", "Port": port}
+            service |= {"Proxy": {"DestinationServiceName": "hung"}}
+            mesh.call("PUT", "/v1/catalog/register", {"Node": "far", "Address": mesh.host, "Service": service})
+        stack.callback(mesh.call, "PUT", "/v1/catalog/deregister", {"Node": "far"})
+        entries = entry("service-resolver", "hung", ConnectTimeout="1s"), intentions("hung", extra="allow")
+        with mesh.changed(*entries), mesh.extra(Upstreams=[mesh.upstream("hung")]):
+            yield
 
 
 @fault(("mesh check edge", "listener", "returned 500 from the application"))

@@ -39,11 +39,11 @@ def test_nothing_is_sent_to_the_unix_socket_of_another_program(tmp_path: Path) -
     assert (result.status, "not by the proxy" in result.found) == (FAIL, True)
 
 
-@pytest.mark.parametrize(("connect_timeout_s", "expected"), [(0.01, OK), (60, SKIP)])
+@pytest.mark.parametrize(("connect_timeout_s", "expected"), [(0.01, OK), (0.1, SKIP), (60, SKIP)])
 def test_a_silent_connection_passes_only_after_the_connect_timeout(
     connect_timeout_s: float, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mesh_probes, "RESPONSE_S", 0.2)
+    monkeypatch.setattr(mesh_probes, "SILENCE_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as server:
         at = Listener(*server.getsockname(), is_supervised=False)
         assert mesh_probes.send("x", at, Request(connect_timeout_s=connect_timeout_s), "db").status == expected
