@@ -22,6 +22,8 @@ _KEPT_MAX = 4096
 _METHODS = {method.encode(): method for method in METHODS.split()} | {b"": ""}
 #: The statuses of gRPC that blame the server, and the flags of a connection that was never made.
 _GRPC_FAILURES, _UNREACHED = ("2", "4", "13", "14", "15"), re.compile("UF|UH|UO|URX|NC|NR")
+#: Envoy denies a gRPC request with this status and HTTP status 200. It is counted like a 403.
+_GRPC_DENIED = "7"
 #: Numbers and UUIDs, which would make each line a new one.
 _VALUE = re.compile(rb"/(?:[0-9]|[0-9a-f]{8}-[0-9a-f]{4}-[0-9])[\w-]*")
 _REFUSED = re.compile(r"SAN.matcher,.certificate.SANs.are.\[[^\]]*?(spiffe://[^\],]+)")
@@ -110,4 +112,6 @@ def _service_of(uri: str) -> str:
 
 def _class_of(status: str) -> str:
     http, _, grpc = status.partition(" ")
+    if grpc == _GRPC_DENIED:
+        return "4xx"
     return "failed" if not 100 <= int(http) < 600 else "5xx" if grpc in _GRPC_FAILURES else f"{http[0]}xx"
