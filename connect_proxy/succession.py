@@ -13,7 +13,6 @@ to SHARE, RELEASE or JOIN, and this proxy attaches the filter in both directions
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import socket
@@ -46,6 +45,8 @@ def give_to(sock: socket.socket, user_id: int) -> None:
 
 def take_all(sock: socket.socket) -> None:
     """Of the two that listen on this port, the second one gets all new connections. Raises OSError."""
+    import ctypes  # agents import this module for its constants, and do not need it
+
     program = ctypes.create_string_buffer(struct.pack("HBBI", _RETURN, 0, 0, 1))
     filter_ = struct.pack("HP", 1, ctypes.addressof(program))
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_REUSEPORT_CBPF, filter_)

@@ -213,7 +213,7 @@ def test_the_real_consul_lists_members(consul: Consul, agent: Agent) -> None:
     head, row = _said(consul("members")).splitlines()
     assert head.split() == ["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]
     assert row.split()[:4] == ["cli-node", f"{agent.host}:{agent.ports.serf}", "alive", "server"]
-    assert [line.split()[:-1] for line in agent.said("members").splitlines()] == [head.split(), row.split()]
+    assert [line.split() for line in agent.said("members").splitlines()] == [head.split(), row.split()]
 
 
 def test_the_real_consul_lists_the_catalog_as_ours_does(consul: Consul, agent: Agent) -> None:
