@@ -53,9 +53,12 @@ def _examined(call: Call) -> int:
     if config is not None and not config.dev:
         _check_access([config.data_dir])
 
-    def ask_agent() -> tuple[Api | None, tuple[str, ...]]:
+    def ask_agent() -> tuple[Api | None, tuple[str, ...]] | Failed:
         assert config is not None
-        return _ask_agent(config, call.flags)
+        try:
+            return _ask_agent(config, call.flags)
+        except Failed as e:  # a flag or variable is unusable, which says nothing about the agent
+            return Failed(e.message, CANNOT_RUN)
 
     findings = examine(gather(config, given, problems, https_problem, ask_agent))
     results = [_result(one) for one in findings]
@@ -241,7 +244,7 @@ COMMANDS = {
         reach="agent",
         takes=0,
         text="Run it as root or as the agent's user. It changes nothing, and the agent need not be running.\n"
-        "Exit status: 0 if all tests passed, 1 if one failed, 2 if this user may not read the agent's files,\n"
+        "Exit status: 0 if all tests passed, 1 if one failed, 2 if it cannot read the agent's files or the token,\n"
         "3 if no test failed but some were skipped. docs/operate/troubleshooting.md explains each test.",
         example="rostra doctor\nrostra doctor -config-dir=/opt/rostra/config -format=json",
     )

@@ -37,14 +37,21 @@ def gather(
     config_paths: Iterable[str],
     problems: tuple[str, ...],
     https_problem: str,
-    ask_agent: Callable[[], tuple[Api | None, tuple[str, ...]]],
+    ask_agent: Callable[[], tuple[Api | None, tuple[str, ...]] | Exception],
 ) -> Facts:
-    """`ask_agent`: what the agent answers, and the servers that it names; raises nothing."""
+    """Run all probes.
+
+    `ask_agent` runs in a thread, and returns the agent's response and the servers that it names. If it returns an
+    exception instead, that is raised here, before any other probe has run.
+    """
     if config is None:
         return Facts(time.time(), __version__, config_problems=problems)
     data_dir = "" if config.dev else config.data_dir
     ports = host.ports(config)
-    api, peers = _within(WITHIN_S, {"api": ask_agent})[0].get("api") or (None, ())
+    response = _within(WITHIN_S, {"api": ask_agent})[0].get("api") or (None, ())
+    if isinstance(response, Exception):
+        raise response
+    api, peers = response
     proxies = [number for _, number in api.proxies] if api is not None else []
     secrets = [
         part

@@ -59,3 +59,15 @@ def test_who_listens_at_the_port_while_the_agent_is_away_learns_no_token(
     rostra_cli("doctor", f"-config-file={tmp_path}/agent.json")
     assert agent.asked
     assert not {name.lower() for one in agent.asked for name in one.headers} & {"x-consul-token", "authorization"}
+
+
+@pytest.mark.parametrize("variable", ["CONSUL_HTTP_TOKEN_FILE", "CONSUL_NAMESPACE"])
+def test_an_unusable_client_setting_is_named_in_one_line(
+    rostra_cli: Any, agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    monkeypatch.setenv(variable, f"{tmp_path}/missing")
+    settings = {"data_dir": f"{tmp_path}/data", "bind_addr": "127.0.0.91", "client_addr": "127.0.0.91"}
+    (tmp_path / "agent.json").write_text(json.dumps(settings))
+    done = rostra_cli("doctor", f"-config-dir={tmp_path}", f"-http-addr={agent.address}")
+    assert (done.status, done.out, done.err.count("\n")) == (2, "", 1)
+    assert (f"token file {tmp_path}/missing" if variable.endswith("FILE") else variable) in done.err
