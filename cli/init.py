@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
-from rostra.cli.output import joined, say
+from rostra.cli.output import despite_output_errors, joined, say
 from rostra.cli.recovery_key import create_key
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.inputs import STDIN, read_secret
@@ -35,6 +35,7 @@ READY_S = 60.0
 _OF_A_JOIN = {"tls", "node-id", "servers.json", "acl-tokens.json"}
 
 
+@despite_output_errors()
 def _init(call: Call) -> int:
     if call["consul-api"] not in (None, *ANNOUNCED):
         raise UsageError(f"-consul-api must be {' or '.join(ANNOUNCED)}")

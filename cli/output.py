@@ -12,12 +12,15 @@ from __future__ import annotations
 import io
 import os
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from rostra.runtime.escape import escape, escape_block, escape_json
 
 _progress = ""
+#: Within `despite_output_errors`: the errors of writes to stdout so far.
+_deferred: list[OSError] | None = None
 _STYLES = {"green": 32, "yellow": 33, "red": 31, "bold": 1, "dim": 2}
 
 
@@ -122,7 +125,12 @@ def note(*lines: str) -> None:
     """Print warnings, hints or errors to stderr."""
     progress("")
     flush()
-    sys.stderr.write(f"{joined(lines)}\n")
+    try:
+        sys.stderr.write(f"{joined(lines)}\n")
+    except OSError:
+        if _deferred is None:
+            raise
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
 
 
 def say_raw(data: bytes) -> None:
@@ -165,10 +173,38 @@ def flush() -> None:
 def _to_stdout(operation: Callable[..., object], *data: str | bytes) -> None:
     try:
         operation(*data)
-    except BrokenPipeError:
-        raise
     except OSError as e:
-        raise OutputError(f"cannot write to stdout: {e.strerror or e}") from None
+        if _deferred is not None:
+            _deferred.append(e)
+            discard_output()
+        elif isinstance(e, BrokenPipeError):
+            raise
+        else:
+            raise _output_error(e) from None
+
+
+def _output_error(error: OSError) -> OutputError:
+    return OutputError(f"cannot write to stdout: {error.strerror or error}")
+
+
+@contextmanager
+def despite_output_errors() -> Iterator[None]:
+    """Let a command that must not stop halfway finish, although its output can no longer be written.
+
+    Afterwards, a closed pipe causes a warning, and any other error raises OutputError.
+    """
+    global _deferred
+    errors: list[OSError] = []
+    _deferred = errors
+    try:
+        yield
+    finally:
+        flush()
+        if errors and isinstance(errors[0], BrokenPipeError):
+            note("Warning: stdout was closed, so the rest of the output was discarded, including any token in it.")
+        _deferred = None
+    if errors and not isinstance(errors[0], BrokenPipeError):
+        raise _output_error(errors[0])
 
 
 def open_standard_files() -> None:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.init import FILE_NAME, start_in_background
-from rostra.cli.output import joined, note, say
+from rostra.cli.output import despite_output_errors, joined, note, say
 from rostra.cli.recovery_key import KEY_FLAG
 from rostra.cli.snapshot import opened_with_key
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 PROBE_S = 10.0
 
 
+@despite_output_errors()
 def _rebuild(call: Call) -> None:
     from rostra.agent import tokens
     from rostra.agent.node_settings import keeps_tokens

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,6 +27,10 @@ class Machine:
         local_secret(local_secret_path(processes.env))
 
     def init(self, name: str, *flags: str) -> Done:
+        return run([*ROSTRA, "init", *self.prepare(name), *flags], env=self.processes.env, timeout_s=120)
+
+    def prepare(self, name: str) -> list[str]:
+        """Give a node its address and ports, and return its flags."""
         host = new_host()
         ports = Ports.free(host)
         self.nodes[name] = host, ports
@@ -32,8 +38,7 @@ class Machine:
         numbers = {"http": ports.http, "dns": ports.dns, "server": ports.server, "serf_lan": ports.serf}
         (self.root / name / "ports.json").write_text(json.dumps({"ports": numbers}))
         words = [f"-node={name}", f"-bind={host}", f"-client={host}", f"-config-dir={self.root / name}"]
-        words += [f"-data-dir={self.root / name}/data", *flags]
-        return run([*ROSTRA, "init", *words], env=self.processes.env, timeout_s=120)
+        return [*words, f"-data-dir={self.root / name}/data"]
 
     def api(self) -> Api:
         host, ports = self.nodes["s1"]
@@ -106,3 +111,27 @@ def test_management_token_file_is_private_and_never_overwritten(machine: Machine
     done = machine.init("other", f"-management-token-file={machine.token_file}")
     assert (done.status, "already exists" in done.err) == (1, True)
     assert not (machine.root / "other/rostra.hcl").exists()
+
+
+def test_init_and_rebuild_start_the_agent_although_their_output_is_closed(machine: Machine) -> None:
+    node, token = machine.root / "piped", machine.root / "piped.token"
+    flags = [*machine.prepare("piped"), "-start", f"-management-token-file={token}"]
+    env = {**machine.processes.env, "PYTHONUNBUFFERED": "1"}
+
+    def start(*words: str) -> int:
+        reader, writer = os.pipe()
+        os.close(reader)
+        with open(writer, "wb") as closed:
+            done = subprocess.run([*ROSTRA, *words], stdout=closed, stderr=closed, env=env, timeout=120, check=False)
+        assert done.returncode == 0
+        assert "agent is running" in (node / "data/agent.log").read_text()
+        return int((node / "data/agent.pid").read_text())
+
+    pid = start("init", *flags)
+    host, ports = machine.nodes["piped"]
+    save = ["snapshot", "save", f"-http-addr={host}:{ports.http}", f"-token-file={token}", f"{node}/backup.snap"]
+    assert run([*ROSTRA, *save], env=env, timeout_s=60).status == 0
+    send(pid, signal.SIGTERM)
+    eventually("the agent has stopped", lambda: not is_alive(pid), 30)
+    (node / "data").rename(node / "lost")
+    assert is_alive(start("recover", "rebuild", *flags, f"-recovery-key={node}/recovery.key", f"{node}/backup.snap"))
