@@ -468,11 +468,17 @@ def _lacking(permission: str) -> Fault:
 # -- the servers -------------------------------------------------------------------------------------------------------
 
 
+_ALL_SERVERS_DOWN = (
+    "start the servers, or open 8300/tcp to them; if all of them are lost, see docs/operate/disaster-recovery.md"
+)
+
+
 def _server_ports(facts: Facts) -> Verdict:
     if not facts.servers:
         return _no_servers(facts)
+    fix = _ALL_SERVERS_DOWN if all(one.unreachable for one in facts.servers) else ""
     return [
-        Fault(f"{_called(one)} is unreachable from this host: {one.unreachable}")
+        Fault(f"{_called(one)} is unreachable from this host: {one.unreachable}", fix)
         for one in facts.servers
         if one.unreachable and not (one.is_here and facts.core is None)
     ]
@@ -487,7 +493,11 @@ def _joins(facts: Facts) -> Verdict:
             return NotRun("it depends on trust, which failed")
         return _not_applicable("this node does not join through `retry_join`")
     told = {one.address.rpartition(":")[0] for one in facts.servers or () if one.unreachable or one.distrust}
-    return [Fault(f"{where}: {why}") for where, why in facts.joins.items() if not _is_of(where, told)]
+    faults = [Fault(f"{where}: {why}") for where, why in facts.joins.items() if not _is_of(where, told)]
+    if facts.joins and not faults:  # another test reports these hosts
+        cause = "server-ports" if any(one.unreachable for one in facts.servers or ()) else "trust"
+        return NotRun(f"it depends on {cause}, which failed")
+    return faults
 
 
 def _is_of(address: str, hosts: set[str]) -> bool:

@@ -181,3 +181,12 @@ def test_the_page_has_every_test_in_its_words() -> None:
     page = (Path(__file__).parents[4] / "docs/operate/troubleshooting.md").read_text()
     rows = [f"| `{test.name}` | {test.holds} | {test.mend} |" for test in TESTS]
     assert [line for line in page.splitlines() if line.startswith("| `")] == rows, "\n".join(rows)
+
+
+@pytest.mark.parametrize("down", [1, 3])
+def test_unreachable_servers_do_not_pass_as_join_addresses(down: int) -> None:
+    lost = [Answer(one.address, unreachable="refused") for one in (S1, S2, S3)[:down]]
+    joins = {one.address.replace("8300", "8301"): "refused" for one in lost}
+    found = {one.name: one for one in examine(replace(WELL, servers=(*lost, *(S1, S2, S3)[down:]), joins=joins))}
+    assert found["join-addresses"].status == UNKNOWN
+    assert ("docs/operate/disaster-recovery.md" in found["server-ports"].mend) == (down == 3)
