@@ -1,7 +1,7 @@
 """A recovery key and its file. Servers know only the public half, and encrypt to it with HPKE (RFC 9180).
 
-The file has one line: `rostra-recovery1.CLUSTER_ID.BASE64URL(X25519 private key)`. The cluster's ID only serves error
-messages. A key's ID is the start of the SHA-256 of its public half.
+The file has one line: `rostra-recovery1.CLUSTER_ID.KEY_ID.BASE64URL(X25519 private key)`. The cluster's ID only serves
+error messages. A key's ID is the start of the SHA-256 of its public half, so it is also the key's checksum.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rostra.runtime.files import placing
 from rostra.wire.errors import BadRequest
 
 PREFIX = "rostra-recovery1"
-_LINE = re.compile(PREFIX + r"\.([0-9A-Za-z-]{1,64})\.([0-9A-Za-z_-]{43})")
+_LINE = re.compile(PREFIX + r"\.([0-9A-Za-z-]{1,64})\.([0-9A-Za-z]{16})\.([0-9A-Za-z_-]{43})")
 _INFO = b"rostra recovery v1"
 
 
@@ -40,7 +40,13 @@ class RecoveryKey:
         """Raises BadRequest, which does not repeat the text."""
         if (found := _LINE.fullmatch(text.strip())) is None:
             raise BadRequest(f"not a recovery key, or a damaged one: expected one line that starts with {PREFIX}")
-        return cls(found[1], X25519PrivateKey.from_private_bytes(base64.urlsafe_b64decode(found[2] + "=")))
+        key = cls(found[1], X25519PrivateKey.from_private_bytes(base64.urlsafe_b64decode(found[3] + "=")))
+        if key.id != found[2]:
+            raise BadRequest(
+                "the recovery key is damaged: it does not match the key ID in its line; check it for a typo, or use"
+                " another copy"
+            )
+        return key
 
     @property
     def public_key(self) -> bytes:
@@ -54,7 +60,7 @@ class RecoveryKey:
         """Create the file durably, with mode 0600. Raises OSError, and FileExistsError instead of overwriting."""
         secret = base64.urlsafe_b64encode(self.private_key.private_bytes_raw()).decode().rstrip("=")
         with placing(path, put=os.link) as file:
-            file.write(f"{PREFIX}.{self.cluster_id}.{secret}\n".encode())
+            file.write(f"{PREFIX}.{self.cluster_id}.{self.id}.{secret}\n".encode())
 
     def decrypt(self, data: bytes) -> bytes:
         """Raises BadRequest."""

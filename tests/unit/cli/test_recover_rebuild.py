@@ -112,6 +112,15 @@ def test_a_wrong_key_is_refused_with_the_cluster_of_each(site: Site, cluster: st
     assert reason in site.run("snapshot", "verify").err
 
 
+@pytest.mark.parametrize("at", [-20, -50], ids=["secret", "key ID"])
+def test_a_key_with_a_typo_is_reported_as_damaged(site: Site, at: int) -> None:
+    text = (file := site.directory / "recovery.key").read_text()
+    file.write_text(text[:at] + ("1" if text[at] == "0" else "0") + text[at + 1 :])
+    for message in (site.refusal(), site.run("snapshot", "verify").err):
+        assert "the recovery key is damaged" in message
+        assert text[-19:].strip() not in message
+
+
 def test_a_file_that_is_no_key_is_refused_without_showing_it(site: Site) -> None:
     (site.directory / "recovery.key").write_text("hunter2\n")
     assert "not a recovery key" in (refusal := site.refusal())
