@@ -152,7 +152,8 @@ def _get(name: str, connection: socket.socket, at: Listener, request: Request, f
     http.sock = connection
     http.request("GET", request.path, headers={"User-Agent": _USER_AGENT})
     with http.getresponse() as response:
-        found = f"GET {request.host}{request.path} returned {response.status}"
+        host = f" (Host: {request.host})" if request.host else ""
+        found = f"GET {request.path}{host} returned {response.status}"
         return _judge(name, found, response.status, response.headers, request, fix)
 
 

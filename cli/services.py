@@ -39,7 +39,8 @@ def _register(call: Call) -> None:
         if reason := done.headers.get("X-Rostra-Sync-Error"):
             note(f"Warning: {service['Name']} is not in the catalog yet, and the agent keeps trying: {reason}")
         outcome, _, accessor = done.headers.get("X-Rostra-Token", "").partition(" ")
-        say(f"Registered service: {service['Name']}" + (f" ({outcome} token {accessor})" if outcome else ""))
+        about_token = f" ({outcome} token with AccessorID {accessor})" if outcome else ""
+        say(f"Registered service: {service['Name']}{about_token}")
     deadline = time.monotonic() + call["wait"]
     for service in services if call["wait"] else ():
         with failing(f"Service {service['Name']!r} is registered, but not healthy"):

@@ -86,7 +86,7 @@ def test_repeated_registration_reuses_the_token_and_never_stores_the_callers(sit
 
     first = register("-name=web")
     (token,) = site.tokens_of("web-1")
-    assert first == f"Registered service: web (created token {token['AccessorID']})\n"
+    assert first == f"Registered service: web (created token with AccessorID {token['AccessorID']})\n"
     assert [one["ServiceName"] for one in token["ServiceIdentities"]] == ["web"]
     assert "(kept token" in register("-name=web", "-port=81")
     assert site.tokens_of("web-1") == [token]

@@ -176,7 +176,8 @@ def test_a_healthy_mesh_has_no_fault_and_real_traffic_shows_it(mesh: Mesh) -> No
     mesh.shows("mesh check web", "ok", "request to db", "the application sent data")
     mesh.shows("mesh check db", "ok", "inbound listener", "valid mesh certificate of db")
     mesh.shows("mesh check exit", "ok", "listener", "valid mesh certificate of billing")
-    mesh.shows("mesh check edge api", "ok", "listener", "GET shop.example.com/shop returned 200 from the application")
+    found = "GET /shop (Host: shop.example.com) returned 200 from the application"
+    mesh.shows("mesh check edge api", "ok", "listener", found)
     assert set(mesh.app.seen) == {"/", "/shop"}
 
 
