@@ -275,6 +275,7 @@ def _connected(envoys: Envoys, feed: Feed, by_hand: str) -> Iterator[None]:
     connection = _connection.get()
     connection.feeds += 1
     envoys.feeds[feed] = by_hand
+    envoys.started_by_hand(by_hand)
     envoys.changed()
     try:
         yield

@@ -68,9 +68,13 @@ class _Divided:
             self._due.cancel()
 
     def place(self) -> None:
-        """Without a usable Envoy, every listener is the built-in proxy's. They move once there is one."""
+        """Without a usable Envoy, every listener is the built-in proxy's. They move once there is one.
+
+        An Envoy that was started by hand has all listeners whatever their protocol, so nothing is handed over.
+        """
         lacks = bool(self._owner.lack)
-        self.handover.want(dict.fromkeys(self.wanted, Step.BUILTIN) if lacks else self.wanted, at_once=lacks)
+        at_once = lacks or self.row.id in self._owner.feeds.values()
+        self.handover.want(dict.fromkeys(self.wanted, Step.BUILTIN) if lacks else self.wanted, at_once=at_once)
 
     def _changed(self) -> None:
         self._due = self._due or asyncio.get_running_loop().call_soon(self._decide)
@@ -194,6 +198,11 @@ class Envoys:
         for followed in filter(None, (self.configs.followed(proxy_id), *fed)):
             followed.placement_changed()
         self.changed([proxy_id])
+
+    def started_by_hand(self, proxy_id: str) -> None:
+        """End any handover of this sidecar: the agent stops both of the proxies that it runs for it."""
+        if proxy_id in self._divided:
+            self._divided[proxy_id].place()
 
     def handover_notes(self, proxy_id: str) -> list[str]:
         return self._divided[proxy_id].handover.notes() if proxy_id in self._divided else []

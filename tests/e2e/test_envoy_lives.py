@@ -267,6 +267,25 @@ def test_an_envoy_by_hand_has_the_proxy_for_as_long_as_its_token_allows(closed: 
     closed.is_served_by("envoy")
 
 
+def test_an_envoy_started_by_hand_needs_no_handover(closed: Closed, processes: Processes) -> None:
+    agent, token = closed.agent, closed.token_of("solo")
+    caller(agent, "solo", "api")
+    flags = [*closed.flags(token)[:-1], "-sidecar-for=solo", *closed.tls_flags]
+    envoy = processes.start([*ROSTRA, "connect", "envoy", *flags, "--", "-l", "warn"])
+    eventually("it is connected", lambda: status(agent, "solo")["Engines"] == ["envoy (by hand)"], 30)
+    for protocol in ("tcp", "http"):
+        version = agent.api.get("/v1/agent/service/solo-sidecar-proxy").json()["ContentHash"]
+        write(agent, entry("service-defaults", "solo", Protocol=protocol))
+        eventually(
+            "the agent has the protocol",
+            lambda old=version: agent.api.get("/v1/agent/service/solo-sidecar-proxy").json()["ContentHash"] != old,
+        )
+        assert status(agent, "solo")["Handovers"] == []
+    envoy.stop()
+    eventually("the agent's Envoy is back", lambda: status(agent, "solo")["Engines"] == ["envoy"], 30)
+    agent.api.done("/v1/agent/service/deregister/solo")
+
+
 def test_the_token_of_another_service_gets_nothing(closed: Closed, processes: Processes) -> None:
     flags = [*closed.flags(closed.token_of("api")), "-grpc-addr={}:{}".format(*closed.grpc)]
     envoy = started(processes, json.loads(closed.agent.said("connect", "envoy", "-bootstrap", *flags)))
