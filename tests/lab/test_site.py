@@ -353,7 +353,7 @@ def test_a_canary_is_shifted_and_rolled_back(ansible: Ansible) -> None:
     answers("404")
     assert next(said) == "api: 90% v1, 10% v2\n"
     answers("200 404")
-    assert "the callers of 1 hosts" in next(said)
+    assert "callers on 1 host" in next(said)
     host["web-1"].said("systemctl", "reload", "rostra-proxies")
     eventually("Envoy has a successor", lambda: "epoch=1" in host["web-1"].said("journalctl", "-u", "rostra-proxies"))
     next(said)

@@ -140,11 +140,12 @@ def explained(error):
 
 
 @contextmanager
-def asking_with(option, about, error, ready_s=0, environ=os.environ):
+def asking_with(option, about, error, ready_s=0, environ=None):
     """An Api with what `option(name)` gives. What is refused raises `error`: about what, where, why, what to do.
 
-    If no option names a token, it comes from `environ`.
+    If no option names a token, it comes from `environ`, by default the process's environment.
     """
+    environ = os.environ if environ is None else environ
     address, token, token_file, ca_file = map(option, ("address", "token", "token_file", "ca_file"))
     try:
         yield Api(address, token if token or token_file else token_in(environ), token_file, ca_file, ready_s)
