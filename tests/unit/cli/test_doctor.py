@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 
 from rostra.runtime.secret import generate_secret
+from tests.support.ports import kept_port
 
 
 def test_a_fault_says_what_was_found_and_how_to_fix_it(rostra_cli: Any, tmp_path: Path) -> None:
     file = tmp_path / "agent.hcl"
-    file.write_text(f'data_dir = "{tmp_path}/data"\nencrypt = "{generate_secret()}"\nbind_addr = "127.0.0.1"\n')
+    ports = f"ports {{ http = {kept_port()}, dns = -1 }}"  # doctor must not probe another agent's default ports
+    file.write_text(f'data_dir = "{tmp_path}/data"\nencrypt = "{generate_secret()}"\nbind_addr = "127.0.0.1"\n{ports}')
     file.chmod(0o644)
     done = rostra_cli("doctor", f"-config-file={file}")
     assert done.status == 1
@@ -51,7 +53,7 @@ def test_who_listens_at_the_port_while_the_agent_is_away_learns_no_token(
     (tmp_path / "data" / "acl-tokens.json").write_text('{"agent": "of-the-agent"}')
     settings = {
         "data_dir": f"{tmp_path}/data",
-        "ports": {"http": port},
+        "ports": {"http": port, "dns": -1},
         "acl": {"enabled": True, "enable_token_persistence": True, "tokens": {"default": "by-default"}},
         "services": [{"name": "web", "port": 80, "token": "of-a-service"}],
     }
