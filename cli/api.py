@@ -244,8 +244,8 @@ class Client:
             return f"cannot reach {where}, port 80: {_reason(error)}; agents use 8500, give the address with its port"
         if isinstance(error, ConnectionRefusedError | FileNotFoundError):
             return (
-                f"cannot reach {where}: {_reason(error)}. Is it running? Start one with 'rostra agent -dev', "
-                "or name another with -http-addr or CONSUL_HTTP_ADDR"
+                f"cannot reach {where}: {_reason(error)}. Is it running? Start it, or name another with -http-addr or "
+                "CONSUL_HTTP_ADDR. To try Rostra, run 'rostra agent -dev'"
             )
         if isinstance(error, TimeoutError):
             return f"{where} did not respond in time; give another address with -http-addr or CONSUL_HTTP_ADDR"

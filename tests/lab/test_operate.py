@@ -37,6 +37,8 @@ print([port for port in (22, 8300, 8301, 8500, 21000) if not socket.socket().con
 NOT_OURS = ("root/.ansible", "tmp/", "var/tmp/", "var/log/journal/", "run/")
 #: What there was before the last change of users, which the tools of the system keep.
 FORMER_USERS = {f"+ etc/{name}-" for name in ("passwd", "group", "shadow", "gshadow")}
+#: What Debian's daily timers write if they happen to fire during a test.
+APT_TIMERS = ("var/backups/apt.", "var/cache/apt/", "var/lib/apt/daily_lock")
 
 
 def _is_same(path: Path, former: Path) -> bool:
@@ -56,7 +58,7 @@ def traces(host: hosts.Host, tree: Path) -> dict[str, set[str]]:
     units = host.said("systemctl", "list-units", "--all", "--plain", "--no-legend", "--type=service,timer,socket,path")
     processes = host.said("ps", "-eo", "user:32,args").splitlines()
     return {
-        "files": {file for file in files if not file[2:].startswith(NOT_OURS)} - FORMER_USERS,
+        "files": {file for file in files if not file[2:].startswith(NOT_OURS + APT_TIMERS)} - FORMER_USERS,
         "users": set(host.said("cat", "/etc/passwd", "/etc/group", "/etc/shadow", "/etc/gshadow").splitlines()),
         "units": {line.split()[0] for line in units.splitlines() if "@" not in line.split()[0]},
         "rules": set(host.said("nft", "list", "ruleset").splitlines()),

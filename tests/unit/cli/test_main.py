@@ -155,7 +155,7 @@ def test_a_refused_connection_says_what_where_and_what_to_do(rostra_cli: Any, mo
         1,
         "",
         f"Error retrieving members: cannot reach the agent at http://{address}: connection refused. Is it running? "
-        "Start one with 'rostra agent -dev', or name another with -http-addr or CONSUL_HTTP_ADDR\n",
+        "Start it, or name another with -http-addr or CONSUL_HTTP_ADDR. To try Rostra, run 'rostra agent -dev'\n",
     )
 
 
