@@ -602,7 +602,7 @@ class RunningAgent:
             except RostraError as e:
                 return e
 
-        outcome = await asyncio.shield(self._tasks.start(name, told()))
+        outcome: T | RostraError = await asyncio.shield(self._tasks.start(name, told()))
         if isinstance(outcome, RostraError):
             raise outcome
         return outcome

@@ -117,7 +117,7 @@ class _Answers:
             members = self._client.get(path("agent", "members"))
         except Failed:
             return math.inf
-        return sum(member["Status"] == 1 for member in members)
+        return sum(1 for member in members if member["Status"] == 1)
 
     def _take(self, key: str) -> None:
         node, _, name = key.removeprefix(self._above).partition("/")

@@ -295,7 +295,7 @@ def _context(protocol: int, identity: Identity) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
-    context.verify_flags |= _NO_CHECK_TIME  # type: ignore[operator]  # see `peer_public_key`
+    context.verify_flags |= _NO_CHECK_TIME  # see `peer_public_key`
     context.load_cert_chain(identity.cert_path, identity.key_path)
     context.load_verify_locations(cadata=identity.anchors_pem)
     if protocol == ssl.PROTOCOL_TLS_SERVER:  # none of them is a server, for whom a client looks

@@ -23,7 +23,7 @@ from rostra.acl.refusal import refusal
 from rostra.runtime.log import get
 from rostra.server.lockout import CAN_LOCK_OUT, check_lockout
 from rostra.server.members.level import ClusterLevel
-from rostra.server.raft.log import Outcome, RaftLog
+from rostra.server.raft.log import RaftLog
 from rostra.server.rights import secret_hash
 from rostra.server.spans import Spans
 from rostra.server.state.acl import NO_ACLS, SetToken
@@ -42,6 +42,7 @@ from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.level import LEVEL
+from rostra.wire.outcome import Outcome
 from rostra.wire.rounds import Rounds
 from rostra.wire.turns import turns
 

@@ -101,7 +101,8 @@ class Probing:
         witness = self._rota.pick(is_fit, self._node.clock())
         if not witness:
             return b""
-        awaited = self._awaited[witness, nonce] = asyncio.get_running_loop().create_future()
+        awaited: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._awaited[witness, nonce] = awaited
         try:
             async with asyncio.timeout(PROBE_S):
                 await self._witnesses[witness][1].send_bytes(

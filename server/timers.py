@@ -9,7 +9,7 @@ import time
 from typing import Any
 
 from rostra.runtime.metrics import Histogram, durations
-from rostra.server.raft.proposals import Outcome
+from rostra.wire.outcome import Outcome
 
 #: The timers of each kind of command.
 TIMED = {

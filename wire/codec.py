@@ -158,7 +158,7 @@ def _decoder(kind: str, spec: _Spec) -> Callable[[Any], Any]:
     names: dict[str, Any] = {"cls": spec.cls, "slowly": functools.partial(_decode_slowly, kind, spec)}
     names["WrongInside"] = _WrongInside
     head, optional, arguments = [], [], []
-    fields = dataclasses.fields(spec.cls)  # type: ignore[arg-type]
+    fields = dataclasses.fields(spec.cls)
     for at, field in enumerate(fields):
         accepted, inside = spec.shapes[field.name]
         names[f"accepted{at}"], names[f"inside{at}"] = accepted, inside

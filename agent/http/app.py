@@ -180,7 +180,8 @@ class HttpServer:
                 f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._server, handshake_s)
             )
             serving.add_done_callback(lambda _: sock.close())
-            return sock.getsockname()[:2]
+            bound: tuple[str, int] = sock.getsockname()[:2]
+            return bound
         if sock:
             listener = await loop.create_server(self._server, sock=sock, backlog=BACKLOG)
         else:

@@ -482,7 +482,7 @@ class Connection(RequestHandler):
         began = self._request_count - before
         if self._upgraded and not self._plain:  # we take up no other protocol
             assert self._parser is not None
-            self._parser.set_upgraded(False)  # type: ignore[attr-defined]
+            self._parser.set_upgraded(False)
             self._upgraded = False
         if began and not self._plain and isinstance(error := self._messages[-1][0], _ErrInfo):
             error.exc.with_traceback(None)  # that holds the frame that holds the error

@@ -489,7 +489,8 @@ class Shape:
 def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
     """`view` without the objects that the expression, which `is_meant` tests, leaves out."""
     shape = view.shape
-    show, dump = shape.show, shape.dump
+    show = shape.show
+    dump: Callable[[Key, Any], bytes] = shape.dump
 
     def encode(key: Key, row: Row) -> bytes:
         shown = show(key, row)

@@ -20,6 +20,7 @@ import orjson
 from rostra.acl.authorizer import DENIED
 from rostra.acl.intention import precedence
 from rostra.agent.cluster.servers_port import Key, Row
+from rostra.agent.definitions.definition import listener_address
 from rostra.agent.mesh.closed_snapshot import Closer
 from rostra.agent.mesh.division import SIDECAR, service_of, wants_supervision
 from rostra.agent.mesh.leaf import Leaf as OwnLeaf
@@ -29,7 +30,7 @@ from rostra.agent.mesh.placement import Placement, Step, step_of
 from rostra.agent.mesh.revocation import Revocations
 from rostra.agent.mesh.upstreams import Instance, entries_in, resolve, upstreams_of, whole_in, with_defaults
 from rostra.agent.mesh.watched import Watched
-from rostra.agent.registration.local import LocalAgent, listener_address
+from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.tokens import Tokens
 from rostra.connect_proxy.snapshot import (

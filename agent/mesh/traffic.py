@@ -16,7 +16,7 @@ from rostra.acl.intention import decide
 from rostra.acl.permission import HttpIntention
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.cluster.servers_port import Row
-from rostra.agent.definitions.definition import SIDECAR_SUFFIX
+from rostra.agent.definitions.definition import SIDECAR_SUFFIX, listener_address
 from rostra.agent.mesh.division import SIDECAR, is_envoys, settings_of
 from rostra.agent.mesh.placement import Step, step_of
 from rostra.agent.mesh.proxycfg import FollowedProxy, ProxyConfigs, Resolved, Served, as_given
@@ -35,7 +35,6 @@ from rostra.agent.mesh.upstreams import (
 )
 from rostra.agent.mesh.watched import Watched
 from rostra.agent.registration.bounds import ports_of
-from rostra.agent.registration.local import listener_address
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.rights import Known
 from rostra.connect_proxy.snapshot import UPSTREAMS_MAX, Address, Endpoint, ProxySnapshot

@@ -60,10 +60,13 @@ class ControlPlane:
 
     @property
     def _tags(self) -> Json:
-        return self.tracing["Tags"]
+        tags: Json = self.tracing["Tags"]
+        return tags
 
     def _draw(self) -> bool:
-        return random() * 100 < self.tracing["ControlPlane" if "ControlPlane" in self.tracing else "Sampling"]  # noqa: S311
+        percent: float = self.tracing["ControlPlane" if "ControlPlane" in self.tracing else "Sampling"]
+        return random() * 100 < percent  # noqa: S311
 
     def _is_slow(self, took_ns: int) -> bool:
-        return 0 < self.tracing["Slow"] <= took_ns
+        slow_ns: int = self.tracing["Slow"]
+        return 0 < slow_ns <= took_ns

@@ -59,7 +59,7 @@ def add_resolver(made: Made, outbound: Outbound, resolver: str) -> str:
     """The name of the cluster for that node of the chain."""
     node = outbound.chain["Nodes"][resolver]
     targets = [outbound.chain["Targets"][target] for target in targets_of(node)]
-    name = _customized(outbound, targets[0]) + targets[0]["Name"]
+    name: str = _customized(outbound, targets[0]) + targets[0]["Name"]
     if (CLUSTERS, made.own.scope + name) in made.resources:
         return made.own.scope + name
     for hatch in outbound.config.get("envoy_cluster_json", ()):

@@ -195,7 +195,7 @@ class Core(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__raftLeader = None
 
     def commit_index(self) -> int:
-        return self._SyncObj__raftCommitIndex  # type: ignore[no-any-return]
+        return self._SyncObj__raftCommitIndex
 
     def applied_index(self) -> int:
         return self._SyncObj__raftLastApplied

@@ -130,17 +130,17 @@ class SessionRow(NamedTuple):
     @property
     def checks(self) -> tuple[str, ...]:
         """More checks to rely on, under the name that they had before Consul 1.7."""
-        return self[10] if len(self) > 10 else ()  # type: ignore[misc, no-any-return]
+        return self[10] if len(self) > 10 else ()  # type: ignore[misc]
 
     @property
     def ttl(self) -> str:
         """As it was given, where `ttl_ms` would be shown otherwise."""
-        return self[11] if len(self) > 10 else ""  # type: ignore[misc, no-any-return]
+        return self[11] if len(self) > 10 else ""  # type: ignore[misc]
 
     @property
     def lock_delay_ns(self) -> int:
         """As it was given, where `lock_delay_ms` is rounded or bounded."""
-        return self[12] if len(self) > 10 else -1  # type: ignore[misc, no-any-return]
+        return self[12] if len(self) > 10 else -1  # type: ignore[misc]
 
 
 def session_row(*fields: Any) -> SessionRow:

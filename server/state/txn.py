@@ -275,7 +275,7 @@ def _do(part: Any, tx: Tx) -> Iterable[Row]:
         return (_at_level(part.registered(tables), tables),)
     if isinstance(part, LookAtCatalog):
         return [_at_level(row, tables) for row in done]
-    return () if done is True else done  # type: ignore[no-any-return]
+    return () if done is True else done
 
 
 def _at_level(row: Any, tables: Tables) -> Any:
