@@ -1,7 +1,7 @@
 """Auth methods: whom a login is believed by what another system signed, and which rights follow from what it says.
 
 The settings are Consul's (https://developer.hashicorp.com/consul/docs/secure/acl/auth-method/jwt, and `oidc`).
-What is signed, `server/logins.py` finds out; this says what the claims mean.
+What is signed, `server/methods/login.py` finds out; this says what the claims mean.
 """
 
 # ruff: noqa: RUF009  (_named() returns a dataclass field)

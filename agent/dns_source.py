@@ -26,7 +26,7 @@ from rostra.server.state.catalog import BARE_SERVICE_NAMES, Nodes, ServiceAddres
 from rostra.server.state.coordinate import Coordinates
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances, ServiceInstances
-from rostra.server.state.query import QueriesToRun, QueryRow
+from rostra.server.state.prepared_query import QueriesToRun, QueryRow
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.address import pack_address
 from rostra.wire.durations import SECOND, parse_duration

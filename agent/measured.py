@@ -32,7 +32,7 @@ COUNTERS = frozenset(
     batches snapshots_taken snapshots_sent snapshots_installed
     """.split()  # noqa: SIM905
 )
-#: What a core says in other forms than the rest, see `server/measured.py`.
+#: What a core says in other forms than the rest, see `server/methods/metrics.py`.
 APART = frozenset({"consul", "autopilot"})
 #: As dashboards colour them.
 STATUSES = {"passing": 0, "warning": 1, "critical": 2}

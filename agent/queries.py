@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from rostra.agent.cluster.results import RowSet
 from rostra.agent.cluster.servers_port import Row
 from rostra.agent.definitions.definition import meta_problem
-from rostra.server.state.query import TEMPLATE, QueryRow
+from rostra.server.state.prepared_query import TEMPLATE, QueryRow
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.durations import parse_duration
 from rostra.wire.errors import BadRequest

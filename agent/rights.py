@@ -18,7 +18,7 @@ from rostra.acl.rights import Rights
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.servers_port import Servers
 from rostra.server.state.acl import RIGHTS
-from rostra.server.state.granules import granule_hash
+from rostra.server.state.watch_keys import granule_hash
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader, Timeout
 

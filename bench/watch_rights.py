@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from rostra.acl.authorizer import Everything
+from rostra.server.node.watches import Watches
 from rostra.server.state.catalog import Register
 from rostra.server.state.cluster import Bootstrap
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.store import Store
-from rostra.server.watches import Watches
 from rostra.wire.rpc import ServedStream
 from tests.support.entries import encode_entry
 

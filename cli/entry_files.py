@@ -110,7 +110,7 @@ def decoded(shown: Json) -> Json:
 
 def read_snapshot(name: str) -> dict[EntryKey, Json]:
     """Raises Failed."""
-    from rostra.server.saved import look
+    from rostra.server.backup.verify import look
     from rostra.server.state.config_entry import all_entries
     from rostra.wire.errors import RostraError
 

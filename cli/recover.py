@@ -1,7 +1,7 @@
 """`rostra recover`: what to do when a majority of the servers is lost. Reads data directories while no server runs.
 
-A thin edge over `server/raft/`: recovery_disk.py reads and writes the directories, recovery.py compares and decides,
-recovery_text.py says it.
+A thin edge over `server/raft/`: server/recovery/disk.py reads and writes the directories, server/recovery/plan.py
+compares and decides, server/recovery/report.py says it.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ def _plan(call: Call) -> int:
     if not call.args:
         raise UsageError("give the data directories of all surviving servers")
     found = _look(call.args)
-    from rostra.server.raft.recovery import plan_recovery
-    from rostra.server.raft.recovery_text import as_object, describe, describe_plan
+    from rostra.server.recovery.plan import plan_recovery
+    from rostra.server.recovery.report import as_object, describe, describe_plan
 
     if call.said_as_json({"Directories": [as_object(each, found) for each in found]}):
         return 0
@@ -42,9 +42,9 @@ def _apply(call: Call) -> None:
         raise UsageError("say who the members are: -members=NAME,… or -peers=FILE")
     found = _look([call["keep"], *call.args])
     keep = found[0]
-    from rostra.server.raft.recovery import choose, members_by_name, members_by_peers_json, plan_recovery
-    from rostra.server.raft.recovery_disk import write
-    from rostra.server.raft.recovery_text import describe_change
+    from rostra.server.recovery.disk import write
+    from rostra.server.recovery.plan import choose, members_by_name, members_by_peers_json, plan_recovery
+    from rostra.server.recovery.report import describe_change
 
     if keep.is_empty:
         raise Failed(f"{keep.path} cannot be kept: {(*keep.problems, 'there is no log in it')[0]}")
@@ -67,7 +67,7 @@ def _apply(call: Call) -> None:
 
 
 def _look(paths: Sequence[str]) -> list[Any]:
-    from rostra.server.raft.recovery_disk import look
+    from rostra.server.recovery.disk import look
 
     try:
         found = [look(Path(path)) for path in paths]

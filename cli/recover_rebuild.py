@@ -1,7 +1,7 @@
 """`rostra recover rebuild`: sets up the first server of a lost cluster from a snapshot and the recovery key.
 
-Everything is checked before anything is written. `server/rebuild.py` builds the state and fills the data directory;
-this module settles the configuration, and makes sure that no server of the cluster still runs.
+Everything is checked before anything is written. `server/backup/rebuild.py` builds the state and fills the data
+directory; this module settles the configuration, and makes sure that no server of the cluster still runs.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from rostra.wire.errors import RostraError
 
 if TYPE_CHECKING:
     from rostra.agent.config import Config
-    from rostra.server.rebuild import Rebuild
+    from rostra.server.backup.rebuild import Rebuild
 
 #: How long a lost server's address may take to respond. A busy server must not pass for a lost one.
 PROBE_S = 10.0
@@ -39,7 +39,7 @@ def _rebuild(call: Call) -> None:
     from rostra.agent import tokens
     from rostra.agent.node_settings import keeps_tokens
     from rostra.runtime.files import write_once
-    from rostra.server.rebuild import Rebuild, check_empty
+    from rostra.server.backup.rebuild import Rebuild, check_empty
 
     if not call.args or not call["recovery-key"]:
         raise UsageError("give the recovery key and the snapshot: -recovery-key=FILE SNAPSHOT")
@@ -161,7 +161,7 @@ def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
     import tempfile
 
     from rostra.agent.cluster.join import AgentInfo, discover
-    from rostra.server.rebuild import certified_identity, join_addresses
+    from rostra.server.backup.rebuild import certified_identity, join_addresses
 
     running: list[str] = []
 

@@ -1,6 +1,6 @@
 """`rostra snapshot save|restore|verify|inspect|decode|agent`: the servers' state in a file, and back.
 
-A thin edge over `server/saved.py`, which proves that a file can be restored from, and says what is in it.
+A thin edge over `server/backup/verify.py`, which proves that a file can be restored from, and says what is in it.
 `snapshot_agent.py` saves by the clock.
 """
 
@@ -21,14 +21,14 @@ from rostra.cli.snapshot_agent import run
 from rostra.wire.errors import RostraError
 
 if TYPE_CHECKING:
-    from rostra.server.saved import Saved
+    from rostra.server.backup.verify import Saved
 
 #: A large state goes through the log of every server.
 RESTORE_S = 3600.0
 
 
 def _save(call: Call) -> None:
-    from rostra.server.saved import save
+    from rostra.server.backup.verify import save
 
     where = _with_appended(call, Path(_file(call)))
     if where.exists() and not where.is_file():
@@ -73,7 +73,7 @@ def _restore(call: Call) -> None:
 def _preview(call: Call, file: IO[bytes]) -> None:
     import tempfile
 
-    from rostra.server.saved import changes, look
+    from rostra.server.backup.verify import changes, look
     from rostra.server.state.resource import parts
 
     where = Path(tempfile.gettempdir())
@@ -91,7 +91,7 @@ def _preview(call: Call, file: IO[bytes]) -> None:
 
 
 def _verified(call: Call) -> Saved:
-    from rostra.server.saved import look
+    from rostra.server.backup.verify import look
 
     with _opened(call) as file, failing("Error verifying snapshot"), _told(Path(call.args[0])):
         return look(file)
@@ -99,7 +99,7 @@ def _verified(call: Call) -> Saved:
 
 def opened_with_key(call: Call) -> Saved:
     """Return the snapshot that the argument names, with what the key of -recovery-key decrypts. Raises Failed."""
-    from rostra.server.saved import open_with_key
+    from rostra.server.backup.verify import open_with_key
 
     key = read_key(call["recovery-key"])
     with _opened(call) as file, _told(Path(call.args[0])):
@@ -108,7 +108,7 @@ def opened_with_key(call: Call) -> Saved:
 
 def _verify(call: Call) -> None:
     from rostra.runtime.wall import show_time
-    from rostra.server.rebuild import Rebuild
+    from rostra.server.backup.rebuild import Rebuild
     from rostra.server.state.cluster_ca import trust_of
 
     if not call["recovery-key"]:

@@ -37,11 +37,11 @@ def due_in(directory: Path, interval_s: float, now_s: float) -> float:
 
 def save(client: Client, directory: Path, retain: int) -> None:
     """One more snapshot, and none above `retain`, where that is not 0. Raises Failed."""
-    from rostra.server import saved
+    from rostra.server.backup import verify
 
     file = directory / time.strftime(_NAME, time.gmtime())
     try:
-        found = saved.save(file, client.follow(path("snapshot")))
+        found = verify.save(file, client.follow(path("snapshot")))
         say(f"Saved and verified snapshot to index {found.origin.at_index}: {file}, {found.bytes} bytes")
         for old in snapshots(directory)[:-retain] if retain else ():
             old.unlink(missing_ok=True)

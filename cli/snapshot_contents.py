@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from rostra.server.saved import Saved
+    from rostra.server.backup.verify import Saved
 
 Json = dict[str, Any]
 

@@ -10,7 +10,7 @@ composition roots; knows no sockets. `cryptography` is imported inside the funct
     <data_dir>/tls/trust.json    anchors of the cluster and whether the enrolment CA is still one
     <data_dir>/tls/issued.pem    certificate issued by the cluster CA, when there is one
     <data_dir>/tls/node.pem, anchors.pem   what TLS uses; made anew from the above at each start
-    <data_dir>/tls/lived.json    that a server has run with this key, see server/members/lived.py
+    <data_dir>/tls/lived.json    that a server has run with this key, see server/members/incarnation.py
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -33,48 +34,50 @@ from rostra.runtime.log_outputs import LogOutputs, open_outputs
 from rostra.runtime.secret import parse_secrets
 from rostra.runtime.service import EXIT_FAIL_STOP, Tasks, cannot, end_with_threads, take_turns_with_threads
 from rostra.runtime.steps import LoopSteps
-from rostra.server.acls import Acls, reset_index
-from rostra.server.acts import Acts
-from rostra.server.audit.acts import Audit
-from rostra.server.ca.change import ClusterCa
-from rostra.server.ca.enrolment import Enrolment
-from rostra.server.ca.founding import found
+from rostra.server.ca.cluster_ca_rotation import ClusterCa
+from rostra.server.ca.initialize import found
 from rostra.server.ca.leaves import LeafSigner
 from rostra.server.ca.mesh_ca import MeshCa
+from rostra.server.ca.node_certificates import NodeCertificates, bound_member
 from rostra.server.ca.own_certificate import OwnCertificate
 from rostra.server.ca.seal_keys import SealKeys
-from rostra.server.ca.tokens import keep_tokens
-from rostra.server.connections import Connections
-from rostra.server.endpoint import Act, Endpoint
-from rostra.server.flows import Flows
-from rostra.server.glance import Glance
-from rostra.server.guard import keep_guard
-from rostra.server.joining import Joining
-from rostra.server.leader import LeaderDuties
-from rostra.server.listeners import listen, socket_path
-from rostra.server.logins import Logins
-from rostra.server.measured import measured
+from rostra.server.ca.vault_tokens import keep_tokens
+from rostra.server.leader.duties import LeaderDuties
+from rostra.server.leader.health_guard import keep_guard
+from rostra.server.leader.probing import Probing
 from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.bootstrap import Bootstrap
-from rostra.server.members.founding import JOIN
-from rostra.server.members.lived import look, way_out
-from rostra.server.members.membership import FILE_NAME, Membership, ServerInfo, load
+from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerInfo, load
+from rostra.server.members.bootstrap_protocol import JOIN
+from rostra.server.members.enrolment import Enrolment
+from rostra.server.members.incarnation import look, way_out
+from rostra.server.members.rediscovery import Standing
 from rostra.server.members.roster import Roster
-from rostra.server.members.standing import Standing
-from rostra.server.node import ServerNode
-from rostra.server.peers import Peers, dial
-from rostra.server.probing import Probing
+from rostra.server.methods.acl import Acls, reset_index
+from rostra.server.methods.audit import Audit
+from rostra.server.methods.cluster import Acts
+from rostra.server.methods.connections import Connections
+from rostra.server.methods.flows import Flows
+from rostra.server.methods.join import Joining
+from rostra.server.methods.login import Logins
+from rostra.server.methods.metrics import measured
+from rostra.server.methods.recovery_key import RecoveryKeys
+from rostra.server.methods.streams import Streams
+from rostra.server.methods.token_secrets import TokenSecrets
+from rostra.server.methods.ui import Glance
+from rostra.server.node.authorizers import AclSettings, TokenRights
+from rostra.server.node.server_node import ServerNode
+from rostra.server.node.server_pool import Peers, dial
+from rostra.server.raft.configuration import LEARNER, REPLICA, Members, voters
 from rostra.server.raft.journal import Place, has_journal
 from rostra.server.raft.log import RaftLog, Timing
-from rostra.server.raft.members import LEARNER, REPLICA, Members, voters
-from rostra.server.raft.recovery_disk import peers_files
-from rostra.server.recovery_key import RecoveryKeys
-from rostra.server.requests import Peer
-from rostra.server.rights import AclSettings, TokenRights
+from rostra.server.recovery.disk import peers_files
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.endpoint import Endpoint
+from rostra.server.rpc.listeners import listen, socket_path
+from rostra.server.rpc.method import Act
 from rostra.server.settings import CoreSettings
-from rostra.server.state.granules import hide_granules
-from rostra.server.streams import Streams
-from rostra.server.token_secrets import TokenSecrets
+from rostra.server.state.watch_keys import hide_granules
 from rostra.wire.errors import Conflict, NoLeader, RostraError
 from rostra.wire.rpc import RpcClient, hello
 
@@ -232,10 +235,12 @@ class Core:
             holds=lambda *node: self._endpoint.agents.holds(*node),
             metrics=self.metrics,
         )
-        self._mesh_ca = MeshCa(node, self._seal_keys, self._acts.bound, s.ca_config, s.trust_domain, s.token_dirs)
+        self._certificates = NodeCertificates(node)
+        bound = partial(bound_member, node)
+        self._mesh_ca = MeshCa(node, self._seal_keys, bound, s.ca_config, s.trust_domain, s.token_dirs)
         node.on_effects = self._note_names
         node.on_outdated = lambda: self._exit(EXIT_DAMAGED)
-        self._own_certificate = OwnCertificate(self._identity, node, self._acts, s.node_name)
+        self._own_certificate = OwnCertificate(self._identity, node, self._certificates, s.node_name)
         of_acls = {**acls.table, **logins.table, **self._token_secrets.table} if s.acl_enabled else {}
         self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})
 
@@ -245,7 +250,7 @@ class Core:
         joining = Joining(
             node,
             self._enrolment,
-            self._acts,
+            self._certificates,
             servers=self._servers,
             others=self._peers.clients,
             has_acls=s.acl_enabled,
@@ -261,6 +266,7 @@ class Core:
             bootstrap=self._greeted,
             acts={
                 **self._acts.table,
+                **self._certificates.table,
                 **joining.table,
                 **self._audit.table,
                 **RecoveryKeys(node).table,
@@ -441,7 +447,7 @@ class Core:
         )
         if any(m.id == self._identity.node_id and not m.votes for m in members):
             # It was let in later. While the log is read, older lists are in force, of servers that may be gone. So
-            # those that let it in are heard as well, until `standing.py` finds that the list in force needs no help.
+            # those that let it in are heard as well, until `rediscovery.py` finds that the list in force needs no help.
             raft.introduce(members)
         # Before the rows are loaded: they stay, and a cyclic collection over them would only hold the loop.
         gc.collect()

@@ -1,6 +1,6 @@
 """A saved snapshot as a file: a gzipped tar of `meta.json`, `state.bin` and `SHA256SUMS`, as Consul's, and a seal.
 
-The state's bytes are ours, see `server/state/capture.py`. gzip and tar do not look at every byte that they have. So a
+The state's bytes are ours, see `server/state/snapshot.py`. gzip and tar do not look at every byte that they have. So a
 last, empty member of the gzip file has the SHA-256 of all before it as its comment. `tar xzf` and Consul's own
 `snapshot inspect` read such a file like any other. Who may have it, and what its rows mean, is decided elsewhere.
 """

@@ -29,7 +29,7 @@ from rostra.runtime.log import get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.service import Tasks
 from rostra.server.state.acl import RIGHTS
-from rostra.server.state.granules import granule_hash
+from rostra.server.state.watch_keys import granule_hash
 from rostra.wire.errors import Denied, NoLeader, RostraError
 
 log = get("agent.results")

@@ -22,7 +22,7 @@ from rostra.agent.cluster.servers_port import Barrier, Delta, Mode, ReadAnswer
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tls import explain
-from rostra.server.state.needs import NEEDS
+from rostra.server.state.required_level import NEEDS
 from rostra.wire.address import host_port
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value

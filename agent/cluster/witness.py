@@ -1,4 +1,4 @@
-"""This agent probes silent nodes for the leader, which may not reach what this host does (`server/probing.py`).
+"""This agent probes silent nodes for the leader, which may not reach what this host does (`server/leader/probing.py`).
 
 Orders come from its server alone. It begins TLS, goes on only where the suspect's key answers, and brings back the
 suspect's signature. Of everything else it says nothing, not even that it has failed: it is of no use as a scanner.

@@ -21,7 +21,7 @@ from rostra.agent.definitions.location import location_fields
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE, Type
 from rostra.mesh.merge import has_listener
-from rostra.server.state.given import STATUSES
+from rostra.server.state.normalize import STATUSES
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.address import host_port
 from rostra.wire.durations import SECOND

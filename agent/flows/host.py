@@ -1,7 +1,7 @@
 """The ledger as the agent's loop sees it: what proxies report goes to one thread, and so do all questions.
 
 A host that has never had a proxy has no thread, and no server asks it. Else it keeps a stream open, on which its server
-passes questions (`server/flows.py`).
+passes questions (`server/methods/flows.py`).
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.service_token import ServiceToken
 from rostra.mesh.proxy_config import warnings
 from rostra.runtime.flags import BOOLEANS
-from rostra.server.state.given import STATUSES
+from rostra.server.state.normalize import STATUSES
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError
 

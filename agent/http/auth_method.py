@@ -45,7 +45,7 @@ _BINDING = Table(
 _LOGIN = Table(fields(Type.TEXT, "auth_method bearer_token"), fields(Type.TEXT_MAP, "meta"))
 _AUTH_URL = Table(fields(Type.TEXT, "auth_method redirect_uri client_nonce"), fields(Type.TEXT_MAP, "meta"))
 _CALLBACK = Table(fields(Type.TEXT, "auth_method state code client_nonce"))
-#: As `server/logins.py` has it: a selector is read here, before the log.
+#: As `server/methods/login.py` has it: a selector is read here, before the log.
 _SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
 
 

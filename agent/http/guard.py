@@ -9,8 +9,8 @@ from rostra.agent.http.errors import write
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.http.ui import in_turns
-from rostra.server.state.guard import SETTINGS_KEY, GuardState, ReleaseGuard, SetGuard
-from rostra.server.state.losses import GuardRow, LossRow
+from rostra.server.state.health_guard import SETTINGS_KEY, GuardState, ReleaseGuard, SetGuard
+from rostra.server.state.health_guard_decision import GuardRow, LossRow
 from rostra.server.state.rows import read_row
 from rostra.wire.durations import MILLISECOND, format_duration
 from rostra.wire.errors import BadRequest

@@ -29,7 +29,7 @@ from rostra.agent.queries import check, chooser, definitions_in
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.health import ConnectInstances, ServiceInstances
-from rostra.server.state.query import DeleteQuery, Queries, QueriesToRun, QueryRow, SetQuery
+from rostra.server.state.prepared_query import DeleteQuery, Queries, QueriesToRun, QueryRow, SetQuery
 from rostra.server.state.rows import NodeRow, read_row
 from rostra.wire.errors import BadRequest
 

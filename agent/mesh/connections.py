@@ -1,7 +1,7 @@
 """The open connections of this host's built-in proxies: listed or ended, for a caller here or by order of a server.
 
-`server/connections.py` passes the orders, and has asked for the caller's rights. `read_host` reads what another host
-has answered, and believes nothing of its form.
+`server/methods/connections.py` passes the orders, and has asked for the caller's rights. `read_host` reads what another
+host has answered, and believes nothing of its form.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ from rostra.runtime.filter import compiled
 from rostra.server.state.config_entry import ChainEntries, ConfigEntries
 from rostra.server.state.gateway import GatewayInstances
 from rostra.server.state.health import ConnectInstances
-from rostra.server.state.query import QueriesToRun, QueryRow
+from rostra.server.state.prepared_query import QueriesToRun, QueryRow
 from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow, read_row
 from rostra.wire.durations import MILLISECOND, parse_duration
 from rostra.wire.errors import BadRequest

@@ -1,4 +1,4 @@
-"""Reports this node's refused registrations to the leader, so that any agent can show them (`server/refusals.py`)."""
+"""Report this node's refused registrations to the leader, so that any agent can show them."""
 
 from __future__ import annotations
 

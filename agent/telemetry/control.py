@@ -45,7 +45,7 @@ class ControlPlane:
         return replace(caller, trace=f"00-{trace}-{own}-01") if is_sampled else caller, end
 
     def applied(self, traceparent: str, kind: str, start_ns: int, commit_ns: int, apply_ns: int) -> None:
-        """What the core of this host tells while it leads: see server/spans.py."""
+        """What the core of this host tells while it leads: see server/node/spans.py."""
         if came := _TRACEPARENT.match(traceparent):
             for name, times in (("commit", (start_ns, commit_ns)), ("apply", (start_ns + commit_ns, apply_ns))):
                 self.send(Span(ROSTRA, f"{name} {kind}", "internal", came[1], new_id(), came[2], *times, self._tags))

@@ -34,7 +34,7 @@ class Stage(Protocol):
     def used(self, server: str) -> Used: ...
 
     def metrics(self, server: str) -> dict[str, Any]:
-        """See `server/measured.py`."""
+        """See `server/methods/metrics.py`."""
 
     def agents_used(self) -> tuple[float, int]:
         """Processor time of all light agents so far, and the bytes that they have received, TLS included."""

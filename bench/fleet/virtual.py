@@ -40,9 +40,9 @@ from rostra.runtime import log as logging
 from rostra.runtime.secret import generate_secret
 from rostra.runtime.tls import peer_key_hash
 from rostra.server import run
-from rostra.server.endpoint import Endpoint
 from rostra.server.raft.log import RaftLog
-from rostra.server.requests import Peer
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.endpoint import Endpoint
 from rostra.server.settings import CoreSettings
 from rostra.server.state.catalog import SERF_HEALTH, Register
 from rostra.server.state.cluster import BindNode

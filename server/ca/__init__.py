@@ -1,17 +1,13 @@
-"""Certificates: of the cluster's nodes, and of the mesh.
+"""The cluster CA, which certifies nodes, and the mesh CA, which certifies services.
 
-issue.py             (authority, request, now, serial) → certificate
-founding.py          what the first leader makes
-
-enrolment.py         which key a node's name belongs to
-own_certificate.py   this server's own, renewed in time
-change.py            another cluster CA
-
-mesh_ca.py           what operators and the leader do with the mesh CA, by way of:
-  settings.py, rotation.py, status.py   pure: its configuration, its steps, what is told of it
-  providers.py, trial.py                who signs an intermediate, and whether proxies would take it
-  vault.py, vault_client.py, vault_login.py   Vault as that provider: its PKI engine, HTTP API and auth methods
-tokens.py            renews the tokens for Vault
-leaves.py            signs for services
-seal_keys.py         its secrets in the log;  sealing.py: in saved snapshots
+issue.py                 builds and signs certificates
+initialize.py            creates both CAs when the first leader is elected
+node_certificates.py     issues certificates to nodes; `own_certificate.py` renews this server's own
+cluster_ca_rotation.py   replaces the cluster CA
+mesh_ca.py               the mesh CA's RPC methods and leader tasks
+settings.py              its configuration; `rotation.py` has its rotation steps, `status.py` its status (all pure)
+providers.py             signs intermediates; `chain_check.py` tests that proxies would accept the chain
+vault.py                 Vault as a provider, with `vault_client.py`, `vault_login.py` and `vault_tokens.py`
+leaves.py                issues leaf certificates to services
+seal_keys.py             encrypts CA secrets in the Raft log; `sealing.py` does so in saved snapshots
 """

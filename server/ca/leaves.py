@@ -11,18 +11,18 @@ from typing import Any
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.identity import AgentIdentity, ServiceIdentity
 from rostra.mesh.gateways import INGRESS, certificate_names
-from rostra.server.acts import SIGNING_MAX, by_its_key, text_in
 from rostra.server.ca.issue import CSR_BYTES_MAX, sign_leaf
+from rostra.server.ca.node_certificates import SIGNING_MAX
 from rostra.server.ca.rotation import chain_of
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.settings import Settings, settings_of
-from rostra.server.endpoint import Act
-from rostra.server.node import ServerNode
-from rostra.server.requests import Peer
+from rostra.server.node.server_node import ServerNode
+from rostra.server.node.timers import SIGN
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act, by_its_key, text_in
 from rostra.server.state.authority import Authority, authority_of, signing_key_name
 from rostra.server.state.config_entry import find_entry
 from rostra.server.state.tables import Tables
-from rostra.server.timers import SIGN
 from rostra.wire.address import SANS_MAX, is_address, is_dns_name
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.wall import show_time
-from rostra.server.acts import by_its_key, operator_read, operator_write, text_in
 from rostra.server.ca import issue, rotation
+from rostra.server.ca.chain_check import CHAIN_CHARS_MAX, tried_cross, tried_root
 from rostra.server.ca.leaves import present_ca
 from rostra.server.ca.providers import External, Provider, beside, new_provider, provider_of
 from rostra.server.ca.seal_keys import SealKeys
@@ -33,10 +33,9 @@ from rostra.server.ca.settings import (
     with_cluster_id,
 )
 from rostra.server.ca.status import health_of, status_of, warnings_of
-from rostra.server.ca.trial import CHAIN_CHARS_MAX, tried_cross, tried_root
-from rostra.server.endpoint import Act
-from rostra.server.node import ServerNode
-from rostra.server.requests import Peer
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act, by_its_key, operator_read, operator_write, text_in
 from rostra.server.state.authority import (
     HOLDERS_MAX,
     INTERMEDIATE_KEY,

@@ -1,7 +1,7 @@
 """This server's own certificate: of the cluster CA, renewed in time, and the anchors that it trusts are reported.
 
-`server/run.py` keeps it at work for as long as the server lives. The leader signs, by the same act as for agents
-(`server/acts.py`); until this server is in the log, there is nothing to ask for.
+`server/run.py` keeps it at work for as long as the server lives. The leader signs, in the same way as for agents
+(`node_certificates.py`); until this server is in the log, there is nothing to ask for.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from functools import partial
 from rostra.runtime import log as logging
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.wall import Wall, show_time
-from rostra.server.acts import Acts
-from rostra.server.node import ServerNode
+from rostra.server.ca.node_certificates import NodeCertificates
+from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster_ca import trust_of
 from rostra.wire.errors import NoLeader, RostraError, Timeout
 
@@ -30,8 +30,8 @@ RETRY_MIN_S, RETRY_S = 0.05, 1.0
 class OwnCertificate:
     """`name`: what the node of `identity` is called."""
 
-    def __init__(self, identity: NodeIdentity, node: ServerNode, acts: Acts, name: str) -> None:
-        self._identity, self._node, self._acts, self._name = identity, node, acts, name
+    def __init__(self, identity: NodeIdentity, node: ServerNode, certificates: NodeCertificates, name: str) -> None:
+        self._identity, self._node, self._certificates, self._name = identity, node, certificates, name
         self._trust_changed = asyncio.Event()
 
     def trust_changed(self) -> None:
@@ -68,7 +68,7 @@ class OwnCertificate:
         if cluster is None or not cluster.ca_cert_pem or member is None or member.key_hash != identity.key_hash:
             return False
         if time.time() >= identity.renew_at or not identity.trusts(*trust_of(tables)):
-            answer = await self._acts.certificate_for(member, identity.public_key, member.address)
+            answer = await self._certificates.certificate_for(member, identity.public_key, member.address)
             pems = answer["cert_pem"], answer["anchors_pem"]
             install = partial(identity.install_certificate, *pems, trust_enrolment=answer["trusts_secret"])
             installing = asyncio.ensure_future(asyncio.to_thread(install))
@@ -77,5 +77,5 @@ class OwnCertificate:
             finally:
                 await installing  # nothing stops a thread: a server that has stopped writes no more files
             log.info("renewed the certificate from the cluster CA", renew_at=show_time(identity.renew_at))
-        await self._acts.report(member, identity.anchor_hashes, identity.issuer)
+        await self._certificates.report(member, identity.anchor_hashes, identity.issuer)
         return True

@@ -1,7 +1,7 @@
 """Who has the key of a root: the servers themselves, Vault's PKI, or somebody outside.
 
 A provider signs an intermediate now and then, and servers sign all leaves with that. So the mesh does not notice
-a provider that is away. Nothing that one gives is believed before `trial.py` has tried it. All here but `beside`
+a provider that is away. Nothing that one gives is believed before `chain_check.py` has tried it. All here but `beside`
 blocks, and raises BadRequest.
 """
 

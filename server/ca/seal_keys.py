@@ -17,12 +17,11 @@ from typing import Any
 
 from rostra.runtime.files import sync, write_durably
 from rostra.runtime.secret import Secret
-from rostra.server.acts import by_its_key
 from rostra.server.ca.sealing import seal, unseal
-from rostra.server.endpoint import Act
-from rostra.server.node import ServerNode
-from rostra.server.raft.members import voters
-from rostra.server.requests import Peer
+from rostra.server.node.server_node import ServerNode
+from rostra.server.raft.configuration import voters
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act, by_its_key
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError
 

@@ -20,8 +20,8 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from rostra.acl.identity import AuthorityIdentity
 from rostra.runtime.enrolment_ca import pem
+from rostra.server.ca.chain_check import CHAIN_MAX
 from rostra.server.ca.settings import settings_of
-from rostra.server.ca.trial import CHAIN_MAX
 from rostra.server.ca.vault_client import Refused, VaultClient
 from rostra.server.ca.vault_login import login_request
 from rostra.server.state.authority import PROVIDER_TOKEN

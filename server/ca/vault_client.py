@@ -15,7 +15,7 @@ from typing import Any
 from rostra.runtime.client_tls import client_context
 from rostra.runtime.inputs import InputError, pem_path, read_pem
 from rostra.server.ca.secret_files import client_certificate_files, within_token_dirs
-from rostra.server.fetch import FETCH_S, Tls, Unreachable, fetch
+from rostra.server.http_client import FETCH_S, Tls, Unreachable, fetch
 from rostra.wire.errors import BadRequest
 
 CA_PATH_ENTRIES_MAX = 1024

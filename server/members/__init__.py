@@ -1,12 +1,12 @@
-"""Who the servers are: how they found a cluster, change their list, and know that they belong to it.
+"""Cluster membership: bootstrap, enrolment of nodes, and changes to the list of servers.
 
-membership.py     a cluster before there is a log: its values, and their reading
-founding.py       who proposes, what each may answer, when it is committed    pure
-bootstrap.py      founding with files, calls and time
-roster.py         changes of the list of servers
-standing.py       this server's own place in it
-introduction.py   how a server is heard by one whose list is too old to name it
-lived.py          whether a server has lived in this data directory, and up to where
-autopilot.py      the leader's care for the servers
-level.py          what all of them can do together
+bootstrap_file.py       the cluster's members before there is a Raft log, and how they are read
+bootstrap_protocol.py   the pure protocol by which the first servers agree on a cluster
+bootstrap.py            runs that protocol with files, RPC and timers
+enrolment.py            binds each node name to a key
+roster.py               adds and removes servers
+rediscovery.py          finds the cluster again after this server was removed or changed its address
+introduction.py         lets a server reach one whose member list is too old to include it
+incarnation.py          records that a server has run in this data directory, and how far its log went
+autopilot.py            promotes healthy servers and removes dead ones
 """

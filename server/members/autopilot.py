@@ -16,8 +16,8 @@ from typing import Any
 
 from rostra.runtime.log import RateLimited, get
 from rostra.server.members.roster import Roster, Waiting, address_of, majority
-from rostra.server.node import ServerNode
-from rostra.server.raft.members import LEARNER, Member
+from rostra.server.node.server_node import ServerNode
+from rostra.server.raft.configuration import LEARNER, Member
 from rostra.server.state.rows import AutopilotRow, MemberRow
 from rostra.wire.errors import NoLeader, RostraError, Timeout
 

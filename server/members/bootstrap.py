@@ -13,7 +13,7 @@ refused it for ever. So a proposal cannot be both complete and dead, and a serve
 An empty server that sees a cluster founds none. It asks to be let in ("bootstrap.join", see `roster.py`) until the
 servers of that cluster have it in their list. Then it stores that list, and is committed as well.
 
-`Founder` (founding.py) decides and is pure; `Bootstrap` owns the file, the calls and the time. Called by
+`Founder` (bootstrap_protocol.py) decides and is pure; `Bootstrap` owns the file, the calls and the time. Called by
 `server/run.py` (`run`) and by the RPC endpoint (`handle`). TLS settles before who may speak; this settles the roles.
 """
 
@@ -29,17 +29,7 @@ from rostra.runtime import log as _log
 from rostra.runtime.files import write_durably
 from rostra.runtime.service import Tasks
 from rostra.runtime.tls import explain
-from rostra.server.members.founding import (
-    COMMIT,
-    HELLO,
-    JOIN,
-    JOIN_EVERY_S,
-    Call,
-    Founder,
-    FoundingPlan,
-    Remark,
-)
-from rostra.server.members.membership import (
+from rostra.server.members.bootstrap_file import (
     EXPECT_MAX,
     FILE_NAME,
     PEERS_MAX,
@@ -49,7 +39,17 @@ from rostra.server.members.membership import (
     dump,
     load,
 )
-from rostra.server.raft.members import LEARNER, REPLICA
+from rostra.server.members.bootstrap_protocol import (
+    COMMIT,
+    HELLO,
+    JOIN,
+    JOIN_EVERY_S,
+    Call,
+    Founder,
+    FoundingPlan,
+    Remark,
+)
+from rostra.server.raft.configuration import LEARNER, REPLICA
 from rostra.wire.errors import BadRequest, Conflict, Internal, RostraError
 
 log = _log.get("bootstrap")

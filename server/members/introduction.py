@@ -4,7 +4,7 @@ A server that was away while the others changed may find nobody of its own list.
 is, not that it is a server. But only servers, and those that were, hold the key of the cluster CA: it is in the log. So
 a server shows its list with a proof made by that key, for the key that TLS knows it by; it is of no use to anyone else.
 The other one hears it (`RaftLog.introduce`) while there is no leader. Its vote counts for nothing: the log decides who
-a member is. Pure; `roster.py` and `standing.py` send and take it.
+a member is. Pure; `roster.py` and `rediscovery.py` send and take it.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import hmac
 from collections.abc import Mapping
 from typing import Any
 
-from rostra.server.members.membership import Membership, dump_membership, parse_membership
+from rostra.server.members.bootstrap_file import Membership, dump_membership, parse_membership
 
 _PURPOSE = "rostra: this key is a server's, 1"
 

@@ -2,8 +2,8 @@
 
 Only the leader changes it, one change at a time. A server that wants to be let in asks again and again
 ("bootstrap.join"); until an operator lets it in it is told nothing but who leads. Its identity is the key that TLS has
-proved. The list itself is Raft's (`raft/members.py`); `keep_rows` lets the members in the state follow it, and with
-them the names that they own. Called by the endpoint, by acts and by `autopilot.py`.
+proved. The list itself is Raft's (`raft/configuration.py`); `keep_rows` lets the members in the state follow it, and
+with them the names that they own. Called by the endpoint, by acts and by `autopilot.py`.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from rostra.runtime.log import RateLimited, get
-from rostra.server.ca.enrolment import enrolment_problem
-from rostra.server.members.founding import MEMBER, WAITING
+from rostra.server.members.bootstrap_file import Membership, ServerInfo, dump_membership, parse_server
+from rostra.server.members.bootstrap_protocol import MEMBER, WAITING
+from rostra.server.members.enrolment import enrolment_problem
 from rostra.server.members.introduction import introduce, introduced
-from rostra.server.members.membership import Membership, ServerInfo, dump_membership, parse_server
-from rostra.server.node import ServerNode
+from rostra.server.node.server_node import ServerNode
+from rostra.server.raft.configuration import LEARNER, REPLICA, VOTER, Member, Members, voters
 from rostra.server.raft.log import RaftLog
-from rostra.server.raft.members import LEARNER, REPLICA, VOTER, Member, Members, voters
-from rostra.server.requests import Peer, about_node
+from rostra.server.rpc.arguments import Peer, about_node
 from rostra.server.state.cluster import CLUSTER_CA_KEY, FORMER_CA_KEY, NEXT_CA_KEY, BindNode, SetMemberStatus, SetVoter
 from rostra.wire.address import host_port
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound, Timeout

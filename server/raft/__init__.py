@@ -1,24 +1,25 @@
-"""Raft: the replicated log of the servers, on pysyncobj's core with our journal, wire and rules.
+"""The servers' replicated log: pysyncobj's Raft algorithm with Rostra's journal, transport and safety checks.
 
-log.py          RaftLog, the port that the server uses: propose, read_index, lease, roles; it gives the others turns
-proposals.py    writes on their way into the log; applying.py what is committed, in order; reads.py rounds for reads
-core.py         pysyncobj's core; the private names of its class stand here only. log.py uses one of its transport's,
-                `_onMessageReceived`, to hand messages over
-guard.py        what the core may see and say; elections.py and replication.py are its two halves
-handover.py     leadership goes to another server
-membership.py   which list of members is in force; members.py what such a list is, changes.py how the leader changes it
-transport.py    the links to the other servers; messages.py what is said on them
-journal.py      the log on disk; snapshots.py the files of snapshots, snapshotting.py their making, sending, installing
-disk.py         the door to files; storage.py opens and closes them, stalls.py notices when the disk hangs
-lives.py        servers that have lost what they promised; witness.py remembers it of each
-recovery.py     when most servers are lost: which data directory to go on from; recovery_disk.py reads and writes them
+log.py                   `RaftLog`, the interface that the server uses: propose, read index, lease and roles
+proposals.py             batches writes into entries; `applying.py` applies committed ones in order
+read_index.py            confirms leadership for consistent reads
+pysyncobj_adapter.py     the only user of pysyncobj's private names, apart from `_onMessageReceived` in `log.py`
+message_filter.py        checks the messages to and from pysyncobj, with `elections.py` and `replication.py`
+leadership_transfer.py   hands leadership to another server
+configuration.py         a list of members; `active_configuration.py` says which one applies
+configuration_change.py  how the leader changes that list
+transport.py             connections to the other servers; `messages.py` has their format
+journal.py               the log on disk
+snapshots.py             snapshot files; `snapshotting.py` takes, sends and installs them
+disk.py                  file access; `storage.py` opens and closes the files, `stalls.py` detects a stalled disk
+amnesia.py               detects servers that lost acknowledged entries; `peer_history.py` stores the evidence
 """
 
-from rostra.server.raft.core import Timing
+from rostra.server.raft.configuration import Member
 from rostra.server.raft.disk import DirectoryInUse
 from rostra.server.raft.journal import DamagedJournal, NewerFormat, WrongJournal, has_journal
 from rostra.server.raft.log import RaftLog
-from rostra.server.raft.members import Member
+from rostra.server.raft.pysyncobj_adapter import Timing
 from rostra.server.raft.snapshotting import Limits, StateMachine
 
 __all__ = [

@@ -12,10 +12,10 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from rostra.server.raft.core import BATCH, NO_OP, Core
+from rostra.server.raft.configuration import MEMBERSHIP
 from rostra.server.raft.journal import Journal
-from rostra.server.raft.members import MEMBERSHIP
 from rostra.server.raft.proposals import Proposals
+from rostra.server.raft.pysyncobj_adapter import BATCH, NO_OP, Core
 from rostra.server.raft.snapshotting import Snapshots
 from rostra.wire.errors import Internal, NoLeader, Timeout
 

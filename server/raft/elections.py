@@ -12,9 +12,9 @@ import random
 import time
 from collections.abc import Callable, Iterable
 
-from rostra.server.raft.core import Core, Timing
 from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import Message
+from rostra.server.raft.pysyncobj_adapter import Core, Timing
 
 LOYALTY, LEASE = 0.9, 0.8
 

@@ -30,9 +30,9 @@ from typing import overload
 
 from pysyncobj.journal import Journal as CoreJournal
 
-from rostra.server.raft.core import NO_OP
+from rostra.server.raft.configuration import MEMBERSHIP, Members, decode_members
 from rostra.server.raft.disk import JOURNAL, Disk, File
-from rostra.server.raft.members import MEMBERSHIP, Members, decode_members
+from rostra.server.raft.pysyncobj_adapter import NO_OP
 from rostra.wire.errors import Conflict, Internal
 
 #: A log entry as the core wants it: (command, index, term). Always a tuple: the core compares with `!=`.

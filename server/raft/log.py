@@ -18,28 +18,28 @@ from typing import Any, NoReturn, TypeVar
 
 from rostra.runtime import log as logging
 from rostra.runtime.metrics import Histogram, durations, numbers
+from rostra.server.raft.active_configuration import Membership
+from rostra.server.raft.amnesia import Lives
 from rostra.server.raft.applying import Applying
-from rostra.server.raft.changes import Changes
-from rostra.server.raft.core import LEADER, Core, Timing, check_library
+from rostra.server.raft.configuration import Member, Members, voters
+from rostra.server.raft.configuration_change import Changes
 from rostra.server.raft.disk import Disk, delete
 from rostra.server.raft.elections import LEASE, Elections, boottime_ns
 from rostra.server.raft.fail_stop import or_stop
-from rostra.server.raft.guard import Guard
-from rostra.server.raft.handover import Handover, choose_heir
 from rostra.server.raft.journal import BEGINNING_PLACE, Place
-from rostra.server.raft.lives import Lives
-from rostra.server.raft.members import Member, Members, voters
-from rostra.server.raft.membership import Membership
+from rostra.server.raft.leadership_transfer import Handover, choose_heir
+from rostra.server.raft.message_filter import Guard
 from rostra.server.raft.messages import Message
+from rostra.server.raft.peer_history import Witness
 from rostra.server.raft.proposals import Proposals
-from rostra.server.raft.reads import Reads
+from rostra.server.raft.pysyncobj_adapter import LEADER, Core, Timing, check_library
+from rostra.server.raft.read_index import Reads
 from rostra.server.raft.replication import PeerStatus, Replication
 from rostra.server.raft.snapshots import Snapshot
 from rostra.server.raft.snapshotting import Limits, Snapshots, StateMachine
 from rostra.server.raft.stalls import Stalls
 from rostra.server.raft.storage import Storage
 from rostra.server.raft.transport import Dial, Links
-from rostra.server.raft.witness import Witness
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import NoLeader, RostraError
 from rostra.wire.outcome import Outcome

@@ -16,8 +16,8 @@ import msgpack
 
 from rostra.runtime import log as logging
 from rostra.runtime.metrics import Histogram, durations, numbers
-from rostra.server.raft.core import BATCH
 from rostra.server.raft.journal import Journal
+from rostra.server.raft.pysyncobj_adapter import BATCH
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout, TooLarge
 from rostra.wire.outcome import Outcome
 

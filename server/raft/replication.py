@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 
 from pysyncobj.node import Node
 
-from rostra.server.raft.core import Core, server
+from rostra.server.raft.configuration import Member
 from rostra.server.raft.journal import Journal
-from rostra.server.raft.members import Member
 from rostra.server.raft.messages import Message
+from rostra.server.raft.pysyncobj_adapter import Core, server
 
 #: One append carries up to this much (at least one entry), and this much is on its way unanswered per follower.
 MESSAGE_BYTES, WINDOW_BYTES = 128 << 10, 512 << 10

@@ -17,12 +17,12 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from rostra.runtime import log as logging
-from rostra.server.raft.core import Core
+from rostra.server.raft.active_configuration import Membership
 from rostra.server.raft.disk import SNAPSHOT, Disk, Done, File
-from rostra.server.raft.guard import BrokenInvariant
 from rostra.server.raft.journal import DamagedJournal, Journal
-from rostra.server.raft.membership import Membership
+from rostra.server.raft.message_filter import BrokenInvariant
 from rostra.server.raft.messages import Message
+from rostra.server.raft.pysyncobj_adapter import Core
 from rostra.server.raft.replication import Replication
 from rostra.server.raft.snapshots import (
     Incoming,

@@ -1,13 +1,14 @@
-"""The replicated state: a pure machine whose log is kept for ever.
+"""The replicated state machine. It is pure, and must apply every log entry of every earlier release.
 
-tables.py        the resources, one line for each: all below is made of this list
-kv catalog health session intention ca cluster operator event replacement
-                 per resource: its commands with their effect, its queries, its tables and what is derived from them
-resource.py      what a resource declares, with tables and granules in general
-rows.py          what tables hold; a newer resource has its row in its own file
-commands.py      the vocabularies: every command and every query
-entry.py         the bytes of a log entry               clients.py    who has which answer
-store.py         applies entries, evaluates queries     capture.py    dumps and loads
-transaction.py   Tx (writes with undo) and View (reads that note what they depend on)
-granules.py      names of what answers depend on
+tables.py        lists the resources; everything below is derived from that list
+kv.py, catalog.py, session.py and others   one resource each: its commands, queries and tables
+resource.py      how a resource declares its tables and watch keys
+rows.py          the row types; newer resources define theirs in their own file
+commands.py      all commands and queries, by kind
+entry.py         the encoding of a log entry
+dedup.py         deduplicates retried writes, by remembering each client's results
+store.py         applies entries and evaluates queries
+snapshot.py      dumps and loads the state; `restore.py` replaces it with a saved one
+transaction.py   `Tx` (writes with undo) and `View` (reads that record what they depend on)
+watch_keys.py    the names of what a query's result depends on
 """

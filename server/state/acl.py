@@ -1,9 +1,9 @@
 """Who may do what: policies, roles and tokens. What they allow, `acl/` decides; each server asks it for its callers.
 
 Of a token's secret there is a keyed hash. The leader makes it before the log, so that the secret is in none. If the
-cluster seals secrets (`server/token_secrets.py`), the leader adds an encrypted copy, which no query reads. A policy
-keeps its text; `Rights` of it are made when somebody is asked for, and are no part of the state. All that changes what
-a token may do touches RIGHTS: what was answered with it is not valid any more.
+cluster seals secrets (`server/methods/token_secrets.py`), the leader adds an encrypted copy, which no query reads. A
+policy keeps its text; `Rights` of it are made when somebody is asked for, and are no part of the state. All that
+changes what a token may do touches RIGHTS: what was answered with it is not valid any more.
 """
 
 from __future__ import annotations

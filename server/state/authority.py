@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
 from rostra.server.state.ca import ROOT_KEY
-from rostra.server.state.given import canonical
+from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import CaRow, RootRow
 from rostra.server.state.transaction import OfServers, Tables, Tx

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.given import canonical
+from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import CaRow, RootRow
 from rostra.server.state.transaction import OfServers, OpenToAll, Tables, Tx, Undivided, View

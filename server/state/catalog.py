@@ -16,9 +16,9 @@ from typing import Annotated, Any, ClassVar, TypeVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.coordinate import forget_coordinate
-from rostra.server.state.given import canonical, check_fields, service_fields, shared_fields
+from rostra.server.state.health_guard_decision import check_changed, forget_loss
 from rostra.server.state.lock import Ending
-from rostra.server.state.losses import check_changed, forget_loss
+from rostra.server.state.normalize import canonical, check_fields, service_fields, shared_fields
 from rostra.server.state.resource import Pair, Resource, Table, add, discard, move, take
 from rostra.server.state.rows import PROXY_PROBLEM, SERVICE_MAINTENANCE, CheckRow, NodeRow, ServiceRow, is_maintenance
 from rostra.server.state.session import end_session, end_sessions_of_check

@@ -12,7 +12,7 @@ from operator import itemgetter
 from typing import Annotated, ClassVar
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.given import shared_fields
+from rostra.server.state.normalize import shared_fields
 from rostra.server.state.resource import Resource, Table
 from rostra.server.state.rows import ClusterRow, MemberRow
 from rostra.server.state.transaction import PART_ROWS, OfServers, OpenToAll, Tx, View
@@ -80,7 +80,7 @@ class BindNode(OfServers):
             raise BadRequest(f"role {self.role!r} is none of {', '.join(ROLES)}")
         old = tx.tables.members.get(self.name)
         if old is None or old.key_hash != self.key_hash:
-            # A node that has the name under another key speaks for it no longer, see `server/agents.py`.
+            # A node that has the name under another key speaks for it no longer, see `server/rpc/agent_sessions.py`.
             tx.effect("name-bound", self.name, self.key_hash, old.key_hash if old is not None else "", tx.at_ms)
         if old is not None and old.key_hash != self.key_hash:
             if old.voter:

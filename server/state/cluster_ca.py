@@ -1,8 +1,9 @@
 """Whom the nodes trust: the cluster CA, and how another one takes its place.
 
 The new CA is made known first. Once every node trusts it, it issues the certificates, and each node gets one of them.
-When all show one, the former CA is trusted no more. Who was away all the time has to join again. `server/ca/change.py`
-takes the steps. Beside the cluster CA, that of `encrypt` is trusted until an operator drops it.
+When all show one, the former CA is trusted no more. Who was away all the time has to join again.
+`server/ca/cluster_ca_rotation.py` takes the steps. Beside the cluster CA, that of `encrypt` is trusted until an
+operator drops it.
 """
 
 from __future__ import annotations

@@ -21,8 +21,8 @@ from rostra.mesh.gateways import API, GATEWAYS, OF_GATEWAYS, ROUTES, conditions,
 from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.kinds.parts import is_name
-from rostra.server.state.given import canonical
 from rostra.server.state.intention import DeleteIntention, SetIntention, touch_entry
+from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View, granule_index

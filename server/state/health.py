@@ -2,7 +2,7 @@
 
 An instance's row is (NodeRow, ServiceRow, checks of the node then checks of the service). Catalog and health endpoints,
 DNS and proxies all derive their answers from it. The agent filters by status or tag, so that one watch serves them all.
-An instance that the guard holds is shown as passing (`losses.py`).
+An instance that the guard holds is shown as passing (`health_guard_decision.py`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import ClassVar
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.catalog import mesh_destination, note_odd, other_spellings
-from rostra.server.state.losses import as_last_good
+from rostra.server.state.health_guard_decision import as_last_good
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
 from rostra.server.state.transaction import OpenToAll, Tables, View

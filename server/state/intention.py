@@ -17,7 +17,7 @@ from rostra.acl.permission import connection_action
 from rostra.mesh.entries import CHARS_MAX, INTENTIONS, decode, lines, size_of, size_problems
 from rostra.mesh.graph import missing_providers
 from rostra.mesh.kinds.intentions import SOURCES_MAX, open_connections
-from rostra.server.state.given import canonical
+from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import IntentionRow
 from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View

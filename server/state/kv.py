@@ -14,11 +14,11 @@ from typing import Any, ClassVar
 from sortedcontainers import SortedList
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.granules import after_prefix, directory_of, parent_directories
 from rostra.server.state.lock import DELETED, Ending, begin_hold, end_hold
 from rostra.server.state.resource import Deletions, Resource, Table
 from rostra.server.state.rows import KVRow
 from rostra.server.state.transaction import PART_ROWS, Leader, Tables, Tx, Undivided, View
+from rostra.server.state.watch_keys import after_prefix, directory_of, parent_directories
 from rostra.wire.errors import BadRequest
 
 FLAGS_MAX = (1 << 64) - 1

@@ -1,7 +1,7 @@
 """The public half of the cluster's recovery key. Snapshots carry the cluster's identity encrypted to it.
 
 No query returns the public key: whoever knows it could make a snapshot that the recovery key accepts.
-`server/recovery_key.py` sets it, and `server/recovery_data.py` uses it.
+`server/methods/recovery_key.py` sets it, and `server/backup/recovery_data.py` uses it.
 """
 
 from __future__ import annotations

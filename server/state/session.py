@@ -17,7 +17,7 @@ from typing import ClassVar
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state import kv
 from rostra.server.state.lock import Ending, end_hold
-from rostra.server.state.query import end_queries_of
+from rostra.server.state.prepared_query import end_queries_of
 from rostra.server.state.resource import Pair, Resource, Table, add, take
 from rostra.server.state.rows import SessionRow, session_row
 from rostra.server.state.transaction import OfServers, OpenToAll, Tables, Tx, View

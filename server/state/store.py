@@ -2,7 +2,7 @@
 
 `apply_all` is called by one server's loop, in log order, with the bytes of entries. It returns what the
 world has to know, and raises only when this process must not go on. A refused command is a result like any other.
-`evaluate` runs a query on the present state. There is no clock, no chance and no I/O in here; `capture.py` carries a
+`evaluate` runs a query on the present state. There is no clock, no chance and no I/O in here; `snapshot.py` carries a
 store between processes.
 """
 
@@ -18,16 +18,15 @@ from zlib import crc32
 import msgpack
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
-from rostra.server.state import capture as capturing
-from rostra.server.state import recent
-from rostra.server.state.clients import Clients, Result
+from rostra.server.state import recent, snapshot
 from rostra.server.state.cluster import StateHash
 from rostra.server.state.commands import COMMAND_VOCABULARY
+from rostra.server.state.dedup import Clients, Result
 from rostra.server.state.entry import UnknownEntry, read_entry
-from rostra.server.state.granules import granule_hash, parent_directories
 from rostra.server.state.session import seen_index
 from rostra.server.state.tables import Tables
 from rostra.server.state.transaction import Key, Tx, View
+from rostra.server.state.watch_keys import granule_hash, parent_directories
 from rostra.wire.codec import Unknown, Vocabulary
 from rostra.wire.errors import RostraError
 
@@ -387,10 +386,10 @@ class Store:
     # -- snapshots ------------------------------------------------------------------------------------------------
 
     def capture(self) -> Iterator[bytes | None]:
-        """The state as it is at the first step, in chunks; see `capture.py`."""
-        return capturing.capture(self)
+        """The state as it is at the first step, in chunks; see `snapshot.py`."""
+        return snapshot.capture(self)
 
-    def adopt(self, loaded: capturing.Loader) -> None:
+    def adopt(self, loaded: snapshot.Loader) -> None:
         """Become what was loaded. What was handed out before (views, evaluations) shows the former state."""
         self.tables, self.clients = loaded.tables, loaded.clients
         self.index, self.history = loaded.index, loaded.history

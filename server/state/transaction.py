@@ -10,9 +10,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.granules import directory_of
 from rostra.server.state.resource import Table
 from rostra.server.state.rows import KVRow
+from rostra.server.state.watch_keys import directory_of
 
 if TYPE_CHECKING:  # `Tables` is made of the resources, whose commands and queries import this module
     from rostra.server.state.tables import Tables as Tables

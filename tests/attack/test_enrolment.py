@@ -17,11 +17,10 @@ from rostra.agent.cluster.joining import join
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.join_token import parse_join_token
 from rostra.runtime.secret import parse_secrets
-from rostra.server import leader as duties
-from rostra.server import liveness
-from rostra.server.ca import enrolment
-from rostra.server.ca.enrolment import BURST, Pace
-from rostra.server.peers import dial
+from rostra.server.leader import duties, failure_detector
+from rostra.server.members import enrolment
+from rostra.server.members.enrolment import BURST, Pace
+from rostra.server.node.server_pool import dial
 from rostra.server.run import Core
 from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError
 from rostra.wire.level import LEVEL
@@ -85,7 +84,9 @@ async def fails(cluster: Cluster, name: str) -> None:
     def is_silent() -> bool:
         core = cluster.leader()
         assert core is not None
-        return core._leader._liveness.silence_s(row(core, name), core.node.clock()) > liveness.BACK_S and not any(
+        return core._leader._liveness.silence_s(
+            row(core, name), core.node.clock()
+        ) > failure_detector.BACK_S and not any(
             name in dict(c._endpoint.agents.heard()) for c in cluster.cores.values()
         )
 
@@ -95,10 +96,10 @@ async def fails(cluster: Cluster, name: str) -> None:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(liveness, "GRACE_S", 0.0)
-    monkeypatch.setattr(liveness, "ROUND_S", 0.0)
-    monkeypatch.setattr(liveness, "VERDICT_S", 0.0)
-    monkeypatch.setattr(liveness, "RETRY_S", 0.0)
+    monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
+    monkeypatch.setattr(failure_detector, "ROUND_S", 0.0)
+    monkeypatch.setattr(failure_detector, "VERDICT_S", 0.0)
+    monkeypatch.setattr(failure_detector, "RETRY_S", 0.0)
 
 
 async def leader_and_others(cluster: Cluster) -> tuple[Core, list[Core]]:

@@ -150,7 +150,7 @@ def grown(few, many):
 
 @pytest.mark.parametrize(("use", "store"), [(use_intentions, store_intentions), (use_acls, store_acls)])
 async def test_one_access_does_not_visit_the_other_objects(tmp_path, monkeypatch, use, store):
-    monkeypatch.setattr("rostra.server.logins.TOGETHER_S", 0.0)
+    monkeypatch.setattr("rostra.server.methods.login.TOGETHER_S", 0.0)
     async with acl_cluster(tmp_path) as (core, (api,)):
 
         async def lines_per_request():
@@ -174,7 +174,7 @@ async def test_one_access_does_not_visit_the_other_objects(tmp_path, monkeypatch
 
 async def test_a_server_that_ignores_the_narrowing_fields_gives_the_same_results(tmp_path, monkeypatch):
     """Servers up to feature level 3 do, and send all rows."""
-    monkeypatch.setattr("rostra.server.logins.TOGETHER_S", 0.0)
+    monkeypatch.setattr("rostra.server.methods.login.TOGETHER_S", 0.0)
     monkeypatch.setattr(sys.modules[__name__], "STORED", 12)
     async with acl_cluster(tmp_path) as (core, (api,)):
         read = api.servers.read

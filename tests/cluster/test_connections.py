@@ -13,7 +13,7 @@ from rostra.acl.rights import Rights
 from rostra.agent.cluster.servers import ServerLink
 from rostra.agent.mesh.connections import Host, read_host
 from rostra.runtime.service import Tasks
-from rostra.server.rights import grants_in
+from rostra.server.node.authorizers import grants_in
 from rostra.server.state.catalog import Register
 from rostra.wire.errors import Denied, NotFound
 from rostra.wire.frames import pack, unpack

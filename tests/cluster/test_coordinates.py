@@ -11,7 +11,7 @@ import pytest
 from rostra.agent.cluster.known_servers import KnownServers
 from rostra.agent.cluster.place import Place
 from rostra.runtime import log
-from rostra.server import leader as duties
+from rostra.server.leader import duties
 from rostra.server.run import Core
 from rostra.server.state.coordinate import Coordinates
 from tests.support.cores import Cluster

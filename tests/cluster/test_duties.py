@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 
-from rostra.server import leader as duties
-from rostra.server import liveness
+from rostra.server.leader import duties, failure_detector
 from rostra.server.run import Core
 from rostra.server.state.catalog import Register
 from rostra.server.state.cluster import BindNode
@@ -33,7 +32,7 @@ WEB = {"id": "web", "name": "web", "port": 80}
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(duties, "TICK_S", 0.02)
     for name in ("ROUND_S", "VERDICT_S", "RETRY_S"):
-        monkeypatch.setattr(liveness, name, 0.02)
+        monkeypatch.setattr(failure_detector, name, 0.02)
 
 
 def server_of(cluster: Cluster) -> tuple[Core, Any, duties.LeaderDuties]:
@@ -72,7 +71,7 @@ async def test_a_node_that_failed_is_critical_although_leadership_was_lost_in_be
             return await real(command, **how)
 
         monkeypatch.setattr(node, "own_write", own_write)
-        monkeypatch.setattr(liveness, "GRACE_S", 0.0)
+        monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
         await eventually(lambda: refused)
         await eventually(lambda: status(core, "a1") == ("failed", "critical"), within_s=3.0)
 
@@ -99,7 +98,7 @@ async def test_a_node_that_is_heard_while_others_are_probed_is_not_declared_fail
 
         monkeypatch.setattr(node, "own_write", own_write)
         monkeypatch.setattr(leader, "_start_round", start_round)
-        monkeypatch.setattr(liveness, "GRACE_S", 0.0)
+        monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
         await eventually(lambda: "a2" in failed)
         assert failed == ["a2"]
 
@@ -151,7 +150,7 @@ async def test_a_node_that_cannot_be_registered_does_not_keep_the_leader_from_it
 async def test_a_node_whose_address_is_none_does_not_keep_the_leader_from_its_other_duties(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(liveness, "GRACE_S", 0.0)
+    monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
     async with Cluster(tmp_path, 1) as cluster:
         core, node, _ = server_of(cluster)
         await eventually(lambda: status(core, "s1") == ("alive", "passing"))
@@ -247,9 +246,9 @@ async def test_a_node_that_leaves_is_not_taken_for_alive_while_it_stops(
 async def test_a_node_that_does_not_come_back_from_its_restart_fails_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(liveness, "RESTART_S", 1.0)
-    monkeypatch.setattr(liveness, "SILENT_S", 0.1)
-    monkeypatch.setattr(liveness, "GRACE_S", 0.0)
+    monkeypatch.setattr(failure_detector, "RESTART_S", 1.0)
+    monkeypatch.setattr(failure_detector, "SILENT_S", 0.1)
+    monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
     async with Cluster(tmp_path, 1) as cluster:
         core, _, leader = server_of(cluster)
         announced = time.monotonic()
@@ -263,7 +262,7 @@ async def test_a_node_that_is_back_from_its_restart_fails_as_soon_as_any_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, seconds in {"RESTART_S": 3600.0, "PARTING_S": 1e-6}.items():
-        monkeypatch.setattr(liveness, name, seconds)
+        monkeypatch.setattr(failure_detector, name, seconds)
     async with Cluster(tmp_path, 1) as cluster:
         core, _, leader = server_of(cluster)
         leader.expect_restart("c1")

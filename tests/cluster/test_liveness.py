@@ -1,4 +1,4 @@
-"""Real servers and witnesses: what carries the plans of `liveness.py` out. Its rules are tested without a clock."""
+"""Failure detection with real servers and probing agents. The rules themselves have unit tests without a clock."""
 
 from __future__ import annotations
 
@@ -18,10 +18,9 @@ from rostra.agent.cluster.witness import witness
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.join_token import parse_join_token
 from rostra.runtime.service import Tasks
-from rostra.server import leader as duties
-from rostra.server import liveness
-from rostra.server.liveness import Round
-from rostra.server.requests import Peer
+from rostra.server.leader import duties, failure_detector
+from rostra.server.leader.failure_detector import Round
+from rostra.server.rpc.arguments import Peer
 from rostra.server.run import Core
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.cluster import BindNode
@@ -77,7 +76,7 @@ async def test_the_agent_of_another_server_brings_the_proof_of_a_node_that_the_l
         follower = await eventually(lambda: cluster.leader() and cluster.followers()[0])
         session = cluster.session(follower)
         tasks.start("witness", witness(session, identity_of(cluster, "near")))
-        monkeypatch.setattr(liveness, "GRACE_S", 0.0)
+        monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
 
         async def is_heard() -> bool:
             core = await cluster.leading()
@@ -144,7 +143,7 @@ async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("GRACE_S", "ROUND_S", "VERDICT_S", "RETRY_S"):
-        monkeypatch.setattr(liveness, name, 0.0)
+        monkeypatch.setattr(failure_detector, name, 0.0)
     async with Cluster(tmp_path, 2) as cluster:
         core = cluster.cores["s1"]
         await eventually(lambda: status(core, "s1") == status(core, "s2") == ("alive", "passing"))
@@ -171,7 +170,7 @@ async def test_the_node_of_a_server_fails_with_its_agent_and_stays_a_voter(
 async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_and_not_from_a_living_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(liveness, "GRACE_S", 3600.0)  # nobody fails by waiting
+    monkeypatch.setattr(failure_detector, "GRACE_S", 3600.0)  # nobody fails by waiting
     async with Cluster(tmp_path, 1) as cluster:
         core = cluster.cores["s1"]
         tables = core.node.store.tables
@@ -214,7 +213,7 @@ async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_a
 async def test_members_of_many_slices_are_all_registered_and_mended_in_their_turn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(liveness, "GRACE_S", 3600.0)
+    monkeypatch.setattr(failure_detector, "GRACE_S", 3600.0)
     for name, value in {"SLICE": 4, "COMPARED_SLICES": 2, "CHANGED_IN_A_ROUND": 8, "TICK_S": 0.02}.items():
         monkeypatch.setattr(duties, name, value)
     async with Cluster(tmp_path, 1) as cluster:

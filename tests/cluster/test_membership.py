@@ -12,14 +12,15 @@ from typing import Any
 import pytest
 
 from rostra.server import run
-from rostra.server.members import roster, standing
-from rostra.server.members.founding import JOIN, MEMBER, WAITING
+from rostra.server.members import rediscovery as standing
+from rostra.server.members import roster
+from rostra.server.members.bootstrap_file import FILE_NAME, Membership, ServerInfo
+from rostra.server.members.bootstrap_protocol import JOIN, MEMBER, WAITING
 from rostra.server.members.introduction import introduce
-from rostra.server.members.membership import FILE_NAME, Membership, ServerInfo
-from rostra.server.members.standing import Standing
+from rostra.server.members.rediscovery import Standing
 from rostra.server.raft import Limits, Member, RaftLog
-from rostra.server.raft.members import LEARNER, Members
-from rostra.server.requests import Peer
+from rostra.server.raft.configuration import LEARNER, Members
+from rostra.server.rpc.arguments import Peer
 from rostra.server.run import FOUND_MAX, Core, UnusableData
 from rostra.server.state.cluster import CLUSTER_CA_KEY, BindNode
 from rostra.server.state.kv import SetKey

@@ -15,7 +15,7 @@ import pytest
 import uvloop
 
 from rostra.server.raft import Limits, Member, RaftLog, Timing
-from rostra.server.raft.members import LEARNER, VOTER, Members
+from rostra.server.raft.configuration import LEARNER, VOTER, Members
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Conflict, NoLeader, RostraError, Timeout
 from tests.support.raft_state import AppliedEntries

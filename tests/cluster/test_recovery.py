@@ -14,7 +14,7 @@ import pytest
 from rostra.cli.main import main
 from rostra.server.raft.disk import DirectoryDisk
 from rostra.server.raft.journal import Journal
-from rostra.server.raft.recovery_disk import look
+from rostra.server.recovery.disk import look
 from rostra.server.run import UnusableData
 from rostra.server.state.kv import GetKey, SetKey
 from rostra.server.state.operator import SetAutopilot

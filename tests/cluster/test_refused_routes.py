@@ -35,7 +35,7 @@ from rostra.server.state.config_entry import ChangeEntries
 from rostra.server.state.event import FireEvent
 from rostra.server.state.intention import SetIntention
 from rostra.server.state.kv import SetKey
-from rostra.server.state.query import SetQuery
+from rostra.server.state.prepared_query import SetQuery
 from rostra.server.state.session import CreateSession
 from rostra.wire.caller import Caller
 from rostra.wire.level import LEVEL

@@ -48,8 +48,8 @@ async def test_an_agent_whose_first_choice_is_a_replica_goes_there_and_its_watch
 
 
 async def test_who_knocks_is_told_which_bound_is_near(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rostra.server.endpoint.clients_max", lambda level: 1)
-    monkeypatch.setattr("rostra.server.capacity.LOOK_S", 0.1)
+    monkeypatch.setattr("rostra.server.rpc.endpoint.clients_max", lambda level: 1)
+    monkeypatch.setattr("rostra.server.rpc.capacity.LOOK_S", 0.1)
     async with Cluster(tmp_path, size=1) as cluster:
         core = cluster.cores["s1"]
         identity = NodeIdentity.open(tmp_path / "a1", "a1", parse_secrets([cluster.secret]))

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from rostra.runtime.tls import Handshakes
-from rostra.server.endpoint import Act
-from rostra.server.node import ServerNode
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.method import Act
 from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
@@ -246,7 +246,7 @@ async def test_the_leader_takes_nothing_from_what_an_agent_has_said_of_its_node(
 async def test_a_crowd_at_the_door_takes_no_place_from_who_comes_from_the_host_of_a_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rostra.server.endpoint.Handshakes", partial(Handshakes, strangers_max=8, timeout_s=600))
+    monkeypatch.setattr("rostra.server.rpc.endpoint.Handshakes", partial(Handshakes, strangers_max=8, timeout_s=600))
     async with Cluster(tmp_path) as cluster:
         port = (await cluster.leading()).rpc_port
         doors = [

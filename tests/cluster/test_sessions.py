@@ -18,7 +18,7 @@ from rostra.agent.cluster import servers
 from rostra.agent.cluster.results import Results
 from rostra.agent.cluster.servers import ServerAddress
 from rostra.runtime import log
-from rostra.server.peers import dial
+from rostra.server.node.server_pool import dial
 from rostra.server.raft.log import RaftLog
 from rostra.server.run import Core
 from rostra.server.state.kv import GetKey, KeyNames, SetKey

@@ -14,14 +14,15 @@ import pytest
 from rostra.agent.cluster.results import Results
 from rostra.agent.cluster.servers import ServerLink
 from rostra.runtime import log as logging
-from rostra.server import leader, node
-from rostra.server.dump import DumpReader
+from rostra.server.backup.dump import DumpReader
+from rostra.server.leader import duties
+from rostra.server.node import server_node
 from rostra.server.raft.snapshotting import Limits
-from rostra.server.state import capture
-from rostra.server.state.capture import Loader
+from rostra.server.state import snapshot
 from rostra.server.state.catalog import Nodes, Register
 from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, ListKeys, SetKey
-from rostra.server.state.replacement import StageState
+from rostra.server.state.restore import StageState
+from rostra.server.state.snapshot import Loader
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, Conflict, Denied
 from rostra.wire.frames import pack, unpack
@@ -169,11 +170,11 @@ async def test_nodes_of_another_state_that_are_no_members_any_more_go(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody hears them, so nobody would notice that they are dead."""
-    monkeypatch.setattr(leader, "GRACE_S", 0.1)
+    monkeypatch.setattr(duties, "GRACE_S", 0.1)
     async with servers(tmp_path, 1) as cluster:
         (core,) = cluster.cores.values()
         session = cluster.session(core)
-        web, heard = {"name": "web"}, {"id": leader.SERF_HEALTH, "status": "passing"}
+        web, heard = {"name": "web"}, {"id": duties.SERF_HEALTH, "status": "passing"}
         await session.write(Register("gone", "10.0.0.1", service=web, checks=(heard,)))
         await session.write(Register("outside", "10.0.0.2", service=web))
         await replace(session, await dump(session))
@@ -210,7 +211,7 @@ async def test_a_state_that_nobody_goes_on_sending_is_dropped_by_the_leader(
     async with servers(tmp_path) as cluster:
         await cluster.followers()[0].node.own_write(StageState("gone", 0, pack(("state", 1, 5, 0))))
         await eventually(lambda: staged(cluster) == [1, 1, 1])
-        monkeypatch.setattr(leader, "STAGED_S", 0.1)
+        monkeypatch.setattr(duties, "STAGED_S", 0.1)
         await eventually(lambda: staged(cluster) == [0, 0, 0])
 
 
@@ -227,7 +228,7 @@ async def test_of_two_states_that_are_sent_at_once_one_wins(tmp_path: Path) -> N
 
 
 async def test_a_dump_is_of_one_index_while_others_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(capture, "COPY_ROWS", 1)  # each row in a turn of its own, between which others could write
+    monkeypatch.setattr(snapshot, "COPY_ROWS", 1)  # each row in a turn of its own, between which others could write
     async with servers(tmp_path, 1) as cluster:
         (core,) = cluster.cores.values()
         session = cluster.session(core)
@@ -302,7 +303,7 @@ async def test_streams_ask_for_rights_and_unknown_ones_are_told(tmp_path: Path) 
 
 
 async def test_a_former_state_is_let_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node, "FREED_AFTER_S", 0.0)
+    monkeypatch.setattr(server_node, "FREED_AFTER_S", 0.0)
     async with servers(tmp_path, 1) as cluster:
         (core,) = cluster.cores.values()
         session = cluster.session(core)

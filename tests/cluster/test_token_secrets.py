@@ -23,7 +23,7 @@ ADMIN = Caller(MANAGEMENT_TOKEN)
 
 @pytest.fixture(autouse=True)
 def look_often(monkeypatch):
-    monkeypatch.setattr("rostra.server.token_secrets.LOOK_S", 0.05)
+    monkeypatch.setattr("rostra.server.methods.token_secrets.LOOK_S", 0.05)
 
 
 def on_disk(directory: Path) -> bytes:

@@ -26,11 +26,11 @@ from rostra.runtime.secret import parse_secrets
 from rostra.runtime.service import Tasks
 from rostra.runtime.tls import peer_key_hash
 from rostra.runtime.wall import Wall
-from rostra.server.ca import enrolment
+from rostra.server.backup.dump import DumpReader, sealed
 from rostra.server.ca.own_certificate import OwnCertificate
-from rostra.server.dump import DumpReader, sealed
-from rostra.server.peers import dial
-from rostra.server.requests import Peer
+from rostra.server.members import enrolment
+from rostra.server.node.server_pool import dial
+from rostra.server.rpc.arguments import Peer
 from rostra.server.run import Core, UnusableData
 from rostra.server.settings import CoreSettings
 from rostra.server.state.catalog import Register
@@ -163,7 +163,7 @@ async def test_a_certificate_is_renewed_after_two_thirds_of_its_life(tmp_path: P
     async with Cluster(tmp_path, size=1) as cluster, Client(cluster, "c1") as client:
         await eventually(lambda: client.identity.is_enrolled)
         first = client.identity.cert_path.read_text()
-        (await cluster.leading())._acts._certificates.clear()
+        (await cluster.leading())._certificates._certificates.clear()
         client.certificate._wall.now = lambda: client.identity.renew_at - 1
         await client.certificate.renew()
         assert client.identity.cert_path.read_text() == first
@@ -180,7 +180,7 @@ async def test_a_clock_that_jumps_past_the_renewal_has_the_certificate_renewed_w
         await eventually(lambda: client.identity.is_enrolled)
         await eventually(lambda: client.identity.anchor_hashes == reported(cluster, "c1"))
         first = client.identity.cert_path.read_text()
-        (await cluster.leading())._acts._certificates.clear()
+        (await cluster.leading())._certificates._certificates.clear()
         set_by_s = client.identity.renew_at - time.time() + 1
         await eventually(lambda: client.identity.cert_path.read_text() != first)
 
@@ -595,8 +595,8 @@ async def test_connections_of_one_node_are_bounded_and_the_newest_stay(tmp_path:
 async def test_a_silent_session_is_not_a_living_node_and_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rostra.server.agents.FRESH_S", 0.3)
-    monkeypatch.setattr("rostra.server.endpoint.SILENT_S", 1.0)
+    monkeypatch.setattr("rostra.server.rpc.agent_sessions.FRESH_S", 0.3)
+    monkeypatch.setattr("rostra.server.rpc.endpoint.SILENT_S", 1.0)
     async with Cluster(tmp_path, size=1) as cluster:
         core, identity = await cluster.leading(), enrolled(cluster, "c1")
         async with line(core, identity) as caller:
@@ -655,7 +655,7 @@ async def test_a_server_that_has_stopped_writes_no_certificate_any_more(
         identity = copy.copy(core._identity)  # or the server's own keeper would find it due as well
         monkeypatch.setattr(identity, "install_certificate", install)
         identity.renew_at = 0.0
-        own = OwnCertificate(identity, core.node, core._acts, "s1")
+        own = OwnCertificate(identity, core.node, core._certificates, "s1")
         certifying = asyncio.create_task(own.keep())
         await eventually(begun.is_set)
         certifying.cancel()

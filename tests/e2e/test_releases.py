@@ -15,7 +15,7 @@ from rostra.server.state.cluster import RaiseLevel, ReapTombstones
 from rostra.server.state.commands import COMMANDS
 from rostra.server.state.intention import DeleteIntention, SetIntention
 from rostra.server.state.kv import DeleteKey
-from rostra.server.state.needs import NEEDS
+from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import encode_value

@@ -63,13 +63,17 @@ def _mutant(id: str, what: str, file: str, *changes: tuple[str, str], by: str, s
     return Mutant(id, what, file, changes, tuple(tests), range(seeds))
 
 
-GUARD, CORE, LOG = "server/raft/guard.py", "server/raft/core.py", "server/raft/log.py"
+GUARD, CORE, LOG = "server/raft/message_filter.py", "server/raft/pysyncobj_adapter.py", "server/raft/log.py"
 REPLICATION, ELECTIONS = "server/raft/replication.py", "server/raft/elections.py"
 TRANSPORT, MESSAGES = "server/raft/transport.py", "server/raft/messages.py"
 JOURNAL, SNAPSHOTS, SNAPSHOTTING = "server/raft/journal.py", "server/raft/snapshots.py", "server/raft/snapshotting.py"
-DISK, MEMBERS, MEMBERSHIP = "server/raft/disk.py", "server/raft/members.py", "server/raft/membership.py"
-PROPOSALS, APPLYING, READS = "server/raft/proposals.py", "server/raft/applying.py", "server/raft/reads.py"
-CHANGES, HANDOVER, LIVES = "server/raft/changes.py", "server/raft/handover.py", "server/raft/lives.py"
+DISK, MEMBERS, MEMBERSHIP = "server/raft/disk.py", "server/raft/configuration.py", "server/raft/active_configuration.py"
+PROPOSALS, APPLYING, READS = "server/raft/proposals.py", "server/raft/applying.py", "server/raft/read_index.py"
+CHANGES, HANDOVER, LIVES = (
+    "server/raft/configuration_change.py",
+    "server/raft/leadership_transfer.py",
+    "server/raft/amnesia.py",
+)
 STALLS, STORAGE = "server/raft/stalls.py", "server/raft/storage.py"
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -81,15 +85,15 @@ MUTANTS: tuple[Mutant, ...] = (
             'message = {**message, "commit_index": min(message["commit_index"], core.commit_index())}',
             "pass",
         ),
-        by="test_guard.py test_h1_an_append_without_a_place_in_the_log_commits_nothing",
+        by="test_message_filter.py test_h1_an_append_without_a_place_in_the_log_commits_nothing",
     ),
     _mutant(
         "H2.1",
         "appends reach the core as they are: it truncates after prevLogIdx",
         GUARD,
         ("message = self._only_conflicts(message)", "pass"),
-        by="""test_guard.py test_h2_a_late_heartbeat_truncates_nothing
-        test_guard.py test_h2_entries_sent_twice_in_other_batches_truncate_nothing""",
+        by="""test_message_filter.py test_h2_a_late_heartbeat_truncates_nothing
+        test_message_filter.py test_h2_entries_sent_twice_in_other_batches_truncate_nothing""",
         seeds=200,  # it takes messages that overtake one another: one seed in a hundred
     ),
     _mutant(
@@ -97,28 +101,28 @@ MUTANTS: tuple[Mutant, ...] = (
         "a known prefix commits what is behind it",
         GUARD,
         ('"commit_index": min(message["commit_index"], end),', '"commit_index": message["commit_index"],'),
-        by="test_guard.py test_h2_a_known_prefix_proves_no_more_than_itself",
+        by="test_message_filter.py test_h2_a_known_prefix_proves_no_more_than_itself",
     ),
     _mutant(
         "H2.3",
         "a known prefix acknowledges what is behind it",
         GUARD,
         ("self._answer_next = end + 1", "self._answer_next = None"),
-        by="test_guard.py test_h2_a_known_prefix_proves_no_more_than_itself",
+        by="test_message_filter.py test_h2_a_known_prefix_proves_no_more_than_itself",
     ),
     _mutant(
         "H2.4",
         "a committed entry may be replaced",
         GUARD,
         ("if start <= self._core.commit_index():", "if False:"),
-        by="test_guard.py test_a_leader_that_contradicts_a_committed_entry_stops_the_process",
+        by="test_message_filter.py test_a_leader_that_contradicts_a_committed_entry_stops_the_process",
     ),
     _mutant(
         "H2.5",
         "entries that come again commit more than the leader says",
         GUARD,
         ('"commit_index": min(message["commit_index"], end),', '"commit_index": end,'),
-        by="test_guard.py test_h2_entries_that_come_again_commit_no_more_than_the_leader_says",
+        by="test_message_filter.py test_h2_entries_that_come_again_commit_no_more_than_the_leader_says",
         seeds=SEEDS,
     ),
     _mutant(
@@ -148,7 +152,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the core compacts the log for a snapshot of its own",
         CORE,
         ("def _SyncObj__tryLogCompaction(self)", "def _no_compaction(self)"),
-        by="test_guard.py test_h3_h4_h22_the_core_never_drops_entries_for_a_snapshot_of_its_own",
+        by="test_message_filter.py test_h3_h4_h22_the_core_never_drops_entries_for_a_snapshot_of_its_own",
     ),
     _mutant(
         "H4.1",
@@ -292,7 +296,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the core may load a snapshot of its own, and swallow its failure",
         CORE,
         ('raise Internal("the core tried to load a snapshot of its own")', "return None"),
-        by="test_guard.py test_h9_the_core_never_loads_a_snapshot_of_its_own",
+        by="test_message_filter.py test_h9_the_core_never_loads_a_snapshot_of_its_own",
     ),
     _mutant(
         "H9.2",
@@ -330,7 +334,7 @@ MUTANTS: tuple[Mutant, ...] = (
             'if message["term"] != self._core.term() or not self._core.is_leader():  # H10: the core would count it',
             "if not self._core.is_leader():",
         ),
-        by="test_guard.py test_h10_an_answer_of_an_earlier_term_counts_for_nothing",
+        by="test_message_filter.py test_h10_an_answer_of_an_earlier_term_counts_for_nothing",
     ),
     _mutant(
         "H10.2",
@@ -340,56 +344,56 @@ MUTANTS: tuple[Mutant, ...] = (
             'if message["term"] != self._core.term() or not self._core.is_leader():  # H10\n',
             "if not self._core.is_leader():\n",
         ),
-        by="test_guard.py test_h10_an_answer_about_a_snapshot_of_an_earlier_term_counts_for_nothing",
+        by="test_message_filter.py test_h10_an_answer_about_a_snapshot_of_an_earlier_term_counts_for_nothing",
     ),
     _mutant(
         "H10.3",
         "a piece of a snapshot may be answered for more than is committed",
         GUARD,
         (' or message["index"] > self._core.commit_index():', ":"),
-        by="test_guard.py test_h10_a_follower_cannot_have_a_snapshot_beyond_what_is_committed",
+        by="test_message_filter.py test_h10_a_follower_cannot_have_a_snapshot_beyond_what_is_committed",
     ),
     _mutant(
         "H11.1",
         "every reset of a flight is honoured",
         REPLICATION,
         ('if message["r"] <= follower.reset_floor:', "if False:"),
-        by="test_guard.py test_h11_one_reset_is_honoured_per_flight",
+        by="test_message_filter.py test_h11_one_reset_is_honoured_per_flight",
     ),
     _mutant(
         "H11.2",
         "a follower that lacks entries looks for its place one by one",
         GUARD,
         ("next_index = min(next_index, self._core.commit_index() + 1)", "pass"),
-        by="test_guard.py test_h11_a_follower_that_misses_entries_asks_for_what_follows_its_commit_index",
+        by="test_message_filter.py test_h11_a_follower_that_misses_entries_asks_for_what_follows_its_commit_index",
     ),
     _mutant(
         "H12.1",
         "a follower that waits for a snapshot is sent entries all the time",
         REPLICATION,
         (" and not follower.streaming:\n                entries", ":\n                entries"),
-        by="test_guard.py test_h12_who_waits_for_a_snapshot_gets_one_message_a_round_and_its_answers_cause_none",
+        by="test_message_filter.py test_h12_who_waits_for_a_snapshot_gets_one_message_a_round_and_its_answers_cause_none",
     ),
     _mutant(
         "H12.2",
         "each answer of a follower that waits for a snapshot causes another message",
         REPLICATION,
         ("self.is_due = not follower.streaming", "self.is_due = True"),
-        by="test_guard.py test_h12_who_waits_for_a_snapshot_gets_one_message_a_round_and_its_answers_cause_none",
+        by="test_message_filter.py test_h12_who_waits_for_a_snapshot_gets_one_message_a_round_and_its_answers_cause_none",
     ),
     _mutant(
         "H12.3",
         "no bound on what is on its way to a follower",
         REPLICATION,
         (" and follower.flight_bytes < WINDOW_BYTES", ""),
-        by="test_guard.py test_a_window_bounds_what_is_on_its_way_to_a_silent_follower",
+        by="test_message_filter.py test_a_window_bounds_what_is_on_its_way_to_a_silent_follower",
     ),
     _mutant(
         "H12.4",
         "each answer causes another message",
         REPLICATION,
         ("        if self._core.next_index(follower.node) <= self._journal.last_index:\n", "        if True:\n"),
-        by="test_guard.py test_h12_an_answer_to_a_heartbeat_causes_no_message",
+        by="test_message_filter.py test_h12_an_answer_to_a_heartbeat_causes_no_message",
     ),
     _mutant(
         "H13.1",
@@ -399,42 +403,42 @@ MUTANTS: tuple[Mutant, ...] = (
             "        if self.is_loyal():\n            return False\n        term = self._core.term() + 1",
             "        return True\n        term = self._core.term() + 1",
         ),
-        by="test_guard.py test_an_isolated_server_asks_but_never_raises_its_term",
+        by="test_message_filter.py test_an_isolated_server_asks_but_never_raises_its_term",
     ),
     _mutant(
         "H13.2",
         "votes are given although the leader was heard just now",
         ELECTIONS,
         ("        return not self.is_loyal()\n", "        return True\n"),
-        by="test_guard.py test_who_heard_the_leader_lately_grants_nothing_and_does_not_campaign",
+        by="test_message_filter.py test_who_heard_the_leader_lately_grants_nothing_and_does_not_campaign",
     ),
     _mutant(
         "H13.3",
         "pre-votes are granted although the leader was heard just now",
         ELECTIONS,
         ("            and not self.is_loyal()\n        )", "        )"),
-        by="test_guard.py test_who_heard_the_leader_lately_grants_nothing_and_does_not_campaign",
+        by="test_message_filter.py test_who_heard_the_leader_lately_grants_nothing_and_does_not_campaign",
     ),
     _mutant(
         "H13.4",
         "nobody is told of a newer term",
         GUARD,
         ('self._send(peer_id, {"type": "stale", "term": self._core.term()})', "pass"),
-        by="test_guard.py test_h13_a_leader_of_the_past_is_told_the_term",
+        by="test_message_filter.py test_h13_a_leader_of_the_past_is_told_the_term",
     ),
     _mutant(
         "H13.5",
         "a leader that is told of a newer term stays",
         GUARD,
         ('self._core.adopt_term(message["term"])', "pass"),
-        by="test_guard.py test_h13_a_leader_follows_a_higher_term_so_that_the_other_can_rejoin",
+        by="test_message_filter.py test_h13_a_leader_follows_a_higher_term_so_that_the_other_can_rejoin",
     ),
     _mutant(
         "H13.6",
         "a pre-vote is granted to a shorter log",
         ELECTIONS,
         ('            and (message["last_log_term"], message["last_log_index"]) >= (last[2], last[1])\n', ""),
-        by="test_guard.py test_a_pre_vote_is_refused_to_a_shorter_log_and_a_known_term",
+        by="test_message_filter.py test_a_pre_vote_is_refused_to_a_shorter_log_and_a_known_term",
     ),
     _mutant(
         "H13.7",
@@ -444,21 +448,21 @@ MUTANTS: tuple[Mutant, ...] = (
             '        if message["term"] > self._core.term():\n            self._core.adopt_term',
             "        if True:\n            self._core.adopt_term",
         ),
-        by="test_guard.py test_h13_terms_never_fall",
+        by="test_message_filter.py test_h13_terms_never_fall",
     ),
     _mutant(
         "H13.8",
         "a refused pre-vote counts as granted",
         ELECTIONS,
         ('elif message["granted"] and message["term"] == self._asked_term', 'elif message["term"] == self._asked_term'),
-        by="test_guard.py test_refusals_and_grants_for_another_term_are_no_grants",
+        by="test_message_filter.py test_refusals_and_grants_for_another_term_are_no_grants",
     ),
     _mutant(
         "H13.9",
         "a leader grants pre-votes",
         ELECTIONS,
         ("            and not self._core.is_leader()\n", ""),
-        by="test_guard.py test_a_leader_grants_nobody_a_pre_vote",
+        by="test_message_filter.py test_a_leader_grants_nobody_a_pre_vote",
     ),
     _mutant(
         "H14.1",
@@ -529,14 +533,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "votes are counted, not voters",
         ELECTIONS,
         (" or vote in self._votes:", ":"),
-        by="test_guard.py test_h18_a_vote_that_comes_twice_is_one_vote",
+        by="test_message_filter.py test_h18_a_vote_that_comes_twice_is_one_vote",
     ),
     _mutant(
         "H19.1",
         "the leader counts itself before its own disk has the entry",
         REPLICATION,
         ('if message["success"] and message["next_node_idx"] - 1 > self._journal.durable_index:', "if False:"),
-        by="test_guard.py test_h19_an_answer_counts_when_the_leaders_own_disk_has_the_entry",
+        by="test_message_filter.py test_h19_an_answer_counts_when_the_leaders_own_disk_has_the_entry",
         seeds=SEEDS,
     ),
     _mutant(
@@ -551,14 +555,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "answers that wait for the leader's disk are counted without it",
         REPLICATION,
         ('while follower.held and follower.held[0]["next_node_idx"] - 1 <= durable:', "while follower.held:"),
-        by="test_guard.py test_h19_an_answer_counts_when_the_leaders_own_disk_has_the_entry",
+        by="test_message_filter.py test_h19_an_answer_counts_when_the_leaders_own_disk_has_the_entry",
     ),
     _mutant(
         "H19.4",
         "who elected itself alone speaks of its term before its disk has it",
         REPLICATION,
         ("        if self._began_alone and self._journal.durable_lsn < self._begun_lsn:\n", "        if False:\n"),
-        by="test_guard.py test_h19_who_elected_itself_alone_tells_nobody_before_its_disk_has_the_term",
+        by="test_message_filter.py test_h19_who_elected_itself_alone_tells_nobody_before_its_disk_has_the_term",
     ),
     _mutant(
         "H20.1",
@@ -568,7 +572,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "            self.dropped += 1\n            return\n        handle(peer_id, message)",
             "            self._deliver(Node(peer_id), message)\n            return\n        handle(peer_id, message)",
         ),
-        by="test_guard.py test_messages_that_this_house_does_not_speak_are_dropped",
+        by="test_message_filter.py test_messages_that_this_house_does_not_speak_are_dropped",
     ),
     _mutant(
         "H20.2",
@@ -576,7 +580,7 @@ MUTANTS: tuple[Mutant, ...] = (
         CORE,
         ("dynamicMembershipChange=False", "dynamicMembershipChange=True"),
         ("def _SyncObj__parseChangeClusterRequest(self", "def _no_change(self"),
-        by="test_guard.py test_h20_a_pickle_in_the_log_is_never_loaded",
+        by="test_message_filter.py test_h20_a_pickle_in_the_log_is_never_loaded",
     ),
     _mutant(
         "H20.3",
@@ -609,7 +613,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H20.7",
         "an agent may open a Raft connection",
-        "server/endpoint.py",
+        "server/rpc/endpoint.py",
         ("if server_id is None or server_id != peer.node_id:", "if False:"),
         by="tests/cluster/test_trust.py test_a_client_is_no_server_whatever_it_says",
     ),
@@ -639,7 +643,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H20.10",
         "a server may show another key than the list of members names",
-        "server/peers.py",
+        "server/node/server_pool.py",
         ("if key_hash is not None and shown != key_hash:", "if False:"),
         by="tests/cluster/test_sessions.py test_a_server_with_another_key_than_expected_leaves_no_unseen_exception",
     ),
@@ -651,7 +655,7 @@ MUTANTS: tuple[Mutant, ...] = (
             'if max(message.get("term", 0), message.get("current", 0)) > self._core.term() + TERMS_AHEAD_MAX:',
             "if False:",
         ),
-        by="test_guard.py test_h20_a_term_from_the_far_future_is_not_written_down",
+        by="test_message_filter.py test_h20_a_term_from_the_far_future_is_not_written_down",
     ),
     _mutant(
         "H21.1",
@@ -666,7 +670,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a list whose entry was replaced stays in force",
         MEMBERSHIP,
         ("while self._lists[-1][0] >= first and len(self._lists) > 1:", "while False:"),
-        by="test_membership.py test_h21_when_its_entry_is_replaced_the_list_before_is_in_force_again",
+        by="test_active_configuration.py test_h21_when_its_entry_is_replaced_the_list_before_is_in_force_again",
     ),
     _mutant(
         "H21.3",
@@ -683,7 +687,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a removed server and a learner campaign",
         ELECTIONS,
         ("        if not self._votes_itself or self.disk_hangs:  # H21", "        if False:  # H21"),
-        by="test_guard.py test_h21_who_does_not_vote_never_campaigns",
+        by="test_message_filter.py test_h21_who_does_not_vote_never_campaigns",
     ),
     _mutant(
         "H21.5",
@@ -693,21 +697,21 @@ MUTANTS: tuple[Mutant, ...] = (
             "self._SyncObj__otherNodes: set[Node] = deciding\n",
             "self._SyncObj__otherNodes: set[Node] = deciding | told\n",
         ),
-        by="test_guard.py test_h21_learners_are_told_everything_and_count_for_nothing",
+        by="test_message_filter.py test_h21_learners_are_told_everything_and_count_for_nothing",
     ),
     _mutant(
         "H21.6",
         "the votes of learners count",
         ELECTIONS,
         (" or peer_id not in self._voters or vote", " or vote"),
-        by="test_guard.py test_h21_the_vote_of_a_learner_is_none",
+        by="test_message_filter.py test_h21_the_vote_of_a_learner_is_none",
     ),
     _mutant(
         "H21.7",
         "a list of members counts although its entry was not taken",
         GUARD,
         ("        if entries and fits:", "        if entries:"),
-        by="test_guard.py test_h21_entries_that_do_not_fit_change_no_members",
+        by="test_message_filter.py test_h21_entries_that_do_not_fit_change_no_members",
     ),
     _mutant(
         "H21.8",
@@ -761,7 +765,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H21.14",
         "who comes back and knows none of the members believes none of them",
-        "server/members/standing.py",
+        "server/members/rediscovery.py",
         ("                self._hear(said, reply, key_hash)  # whoever", "                pass  # whoever"),
         by="tests/cluster/test_membership.py test_h21_who_comes_back_to_a_cluster_of_none_that_it_knows_follows_it",
     ),
@@ -775,7 +779,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "MOVED.1",
         "who has a leader does not look for a member that it cannot reach",
-        "server/members/standing.py",
+        "server/members/rediscovery.py",
         ("            if self._misses_one() or not self._has_asked:", "            if not self._has_asked:"),
         by="tests/sim/test_moves.py test_a_server_that_knows_only_old_addresses_is_looked_for_by_those_that_have_a_leader",
     ),
@@ -789,19 +793,19 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "MOVED.3",
         "a server is asked only where the list says that it is, not where it was heard from",
-        "server/members/standing.py",
+        "server/members/rediscovery.py",
         ("known = [host_port(*self._peers.where(m)) for m in others] + [", "known = ["),
         by="tests/sim/test_moves.py test_who_knows_where_all_are_tells_those_that_know_only_where_it_is",
     ),
     _mutant(
         "MOVED.4",
         "what others say of a server counts more than what it says itself",
-        "server/peers.py",
+        "server/node/server_pool.py",
         (
             "for known in (self._hints, self._hearsay):\n            place",
             "for known in (self._hearsay, self._hints):\n            place",
         ),
-        by="tests/unit/server/test_peers.py test_where_a_server_was_heard_from_is_tried_before_what_others_say_and_that_before_the_list",
+        by="tests/unit/server/node/test_server_pool.py test_where_a_server_was_heard_from_is_tried_before_what_others_say_and_that_before_the_list",
     ),
     _mutant(
         "MOVED.5",
@@ -813,7 +817,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "NAME.1",
         "the name of a failed node is free although another server has a connection of it",
-        "server/ca/enrolment.py",
+        "server/members/enrolment.py",
         ('return f"has a connection to server {name}" if held is True else ""', 'return ""'),
         by="tests/attack/test_enrolment.py test_the_name_of_a_failed_node_is_not_free_while_any_server_has_a_connection_of_it",
     ),
@@ -827,28 +831,28 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "NAME.3",
         "whoever shows another key is heard for the node of that name",
-        "server/leader.py",
+        "server/leader/duties.py",
         ('if member is not None and key_hash in ("", member.key_hash) and', "if member is not None and"),
         by="tests/attack/test_enrolment.py test_who_shows_another_key_is_not_heard_for_the_node_of_that_name",
     ),
     _mutant(
         "ENROL.1",
         "one address enrols as many names as it likes",
-        "server/ca/enrolment.py",
+        "server/members/enrolment.py",
         ("        return left >= 1\n", "        return True\n"),
         by="tests/attack/test_enrolment.py test_one_address_enrols_a_whole_deployment_at_once_and_then_one_each_second",
     ),
     _mutant(
         "ENROL.2",
         "names that were enrolled and never used stay",
-        "server/leader.py",
+        "server/leader/duties.py",
         ("        await self._forget_unused(unused, now)\n", ""),
         by="tests/attack/test_enrolment.py test_names_that_somebody_enrols_and_leaves_are_bounded_and_go",
     ),
     _mutant(
         "ENROL.3",
         "names that nobody uses have no bound",
-        "server/ca/enrolment.py",
+        "server/members/enrolment.py",
         ("if self._unused >= UNUSED_MAX:", "if False:"),
         by="tests/attack/test_enrolment.py test_where_too_many_names_are_unused_the_next_one_is_told_the_bound_and_what_to_do",
     ),
@@ -926,7 +930,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the lease is longer than the followers' loyalty",
         ELECTIONS,
         ("LOYALTY, LEASE = 0.9, 0.8", "LOYALTY, LEASE = 0.9, 1.2"),
-        by="test_guard.py test_the_lease_ends_before_its_followers_may_elect_another",
+        by="test_message_filter.py test_the_lease_ends_before_its_followers_may_elect_another",
     ),
     _mutant(
         "LEASE.2",
@@ -951,14 +955,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "a restarted server votes as if it had promised nothing",
         ELECTIONS,
         ("        self._heard_ns = clock()\n", "        self._heard_ns = clock() - int(60e9)\n"),
-        by="test_guard.py test_a_restarted_server_counts_as_having_heard_the_leader",
+        by="test_message_filter.py test_a_restarted_server_counts_as_having_heard_the_leader",
     ),
     _mutant(
         "LEASE.5",
         "rounds of a leadership before count for the lease",
         REPLICATION,
         ("follower.echoed = follower.reset_floor = NEVER", "follower.reset_floor = NEVER"),
-        by="test_guard.py test_what_was_answered_in_a_leadership_before_is_no_lease",
+        by="test_message_filter.py test_what_was_answered_in_a_leadership_before_is_no_lease",
     ),
     _mutant(
         "LEASE.6",
@@ -989,7 +993,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "who is offered leadership may take it later as well",
         ELECTIONS,
         ("            core.doTick(0)\n            self._transfer_term = -1\n", ""),
-        by="test_guard.py test_an_offer_of_leadership_is_taken_at_once_or_never",
+        by="test_message_filter.py test_an_offer_of_leadership_is_taken_at_once_or_never",
     ),
     _mutant(
         "READINDEX.1",
@@ -1031,7 +1035,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "two rounds of one moment are the same",
         REPLICATION,
         ("self.round = max(self._clock(), self.round + 1)", "self.round = self._clock()"),
-        by="test_guard.py test_rounds_grow_although_the_clock_stands_still",
+        by="test_message_filter.py test_rounds_grow_although_the_clock_stands_still",
     ),
     _mutant(
         "NOOP.1",
@@ -1068,8 +1072,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "one change of the members touches several voters",
         MEMBERS,
         ("    if len(voters(old) ^ voters(new)) > 1:", "    if False:"),
-        by="""test_membership.py test_two_voters_never_change_at_once
-        test_membership.py test_any_two_majorities_before_and_after_an_allowed_change_share_a_server""",
+        by="""test_active_configuration.py test_two_voters_never_change_at_once
+        test_active_configuration.py test_any_two_majorities_before_and_after_an_allowed_change_share_a_server""",
     ),
     _mutant(
         "MEMBERS.3",
@@ -1093,7 +1097,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "the last voter can be removed",
         MEMBERS,
         ("    if not voters(new):", "    if False:"),
-        by="test_membership.py test_the_last_voter_stays",
+        by="test_active_configuration.py test_the_last_voter_stays",
     ),
     _mutant(
         "TRANSFER.1",
@@ -1132,7 +1136,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a piece of a snapshot of an earlier leader is taken",
         GUARD,
         ('elif message["term"] == self._core.term() and self._core.leader_id() == peer_id:', "elif True:"),
-        by="test_guard.py test_a_piece_of_a_snapshot_counts_from_the_leader_of_this_term_only",
+        by="test_message_filter.py test_a_piece_of_a_snapshot_counts_from_the_leader_of_this_term_only",
     ),
     _mutant(
         "SNAP.3",
@@ -1209,7 +1213,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "BOOTSTRAP.1",
         "a cluster is founded before all its members hold it",
-        "server/members/founding.py",
+        "server/members/bootstrap_protocol.py",
         ("        if not lacking:\n", "        if True:\n"),
         by="""tests/unit/server/members/test_bootstrap.py test_crashes_at_any_step_and_lost_messages_still_end_in_one_cluster
         tests/unit/server/members/test_bootstrap.py test_islands_never_found_clusters_with_a_common_member""",
@@ -1217,14 +1221,14 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "BOOTSTRAP.2",
         "a founding that was refused may be held later",
-        "server/members/founding.py",
+        "server/members/bootstrap_protocol.py",
         ("        if cluster_id in stored.refused:\n", "        if False:\n"),
         by="tests/unit/server/members/test_bootstrap.py test_a_prepared_proposal_is_never_refused_and_a_refused_one_never_prepared",
     ),
     _mutant(
         "BOOTSTRAP.3",
         "a founding that is held may be refused",
-        "server/members/founding.py",
+        "server/members/bootstrap_protocol.py",
         (
             "        if self._is_mine(cluster_id):\n            return self.stored, f",
             "        if False:\n            return self.stored, f",
@@ -1234,7 +1238,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "BOOTSTRAP.4",
         "a cluster is founded beside one that is seen",
-        "server/members/founding.py",
+        "server/members/bootstrap_protocol.py",
         ("            self.existing = peer\n", "            pass\n"),
         by="tests/unit/server/members/test_bootstrap.py test_with_an_existing_cluster_in_sight_no_other_is_founded",
     ),
@@ -1258,37 +1262,37 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "LIVED.1",
         "a data directory is started without what its notes name",
-        "server/members/lived.py",
+        "server/members/incarnation.py",
         ("    _check_parts(directory, first, stored, has_log)\n", ""),
-        by="tests/unit/server/members/test_lived.py test_each_part_that_the_notes_name_must_be_there",
+        by="tests/unit/server/members/test_incarnation.py test_each_part_that_the_notes_name_must_be_there",
     ),
     _mutant(
         "LIVED.2",
         "a journal that ends before what is noted is believed",
         JOURNAL,
         ("        if found.place < reached:\n", "        if False:\n"),
-        by="test_witness.py test_a_servers_own_notes_of_its_journal_are_believed",
+        by="test_peer_history.py test_a_servers_own_notes_of_its_journal_are_believed",
         seeds=SEEDS,
     ),
     _mutant(
         "LIVED.3",
         "a note beside the key that is lost or old is made good by the other",
-        "server/members/lived.py",
+        "server/members/incarnation.py",
         ("    if first is None or (second is not None and first.starts < second.starts):\n", "    if False:\n"),
-        by="""tests/unit/server/members/test_lived.py test_an_older_note_beside_the_key_shows_nothing_any_more
-        tests/unit/server/members/test_lived.py test_a_lost_note_beside_the_log_is_no_loss_and_one_beside_the_key_is""",
+        by="""tests/unit/server/members/test_incarnation.py test_an_older_note_beside_the_key_shows_nothing_any_more
+        tests/unit/server/members/test_incarnation.py test_a_lost_note_beside_the_log_is_no_loss_and_one_beside_the_key_is""",
     ),
     _mutant(
         "LIVED.4",
         "a server runs with another server's key",
-        "server/members/lived.py",
+        "server/members/incarnation.py",
         ("    if found != key_hash:\n", "    if False:\n"),
-        by="tests/unit/server/members/test_lived.py test_the_key_is_the_one_that_the_others_know",
+        by="tests/unit/server/members/test_incarnation.py test_the_key_is_the_one_that_the_others_know",
     ),
     _mutant(
         "LIVED.5",
         "who is listed as a voter begins with an empty log",
-        "server/members/founding.py",
+        "server/members/bootstrap_protocol.py",
         (
             "        if mine.suffrage == VOTER:\n            self.counted_on",
             "        if False:\n            self.counted_on",
@@ -1298,32 +1302,32 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "LIVED.6",
         "a server that does not know a process of its own, which was seen, is heard",
-        "server/raft/witness.py",
+        "server/raft/peer_history.py",
         ("        if seen_process not in lineage and seen_starts > starts - len(lineage):\n", "        if False:\n"),
-        by="""test_witness.py test_a_server_knows_its_former_processes_however_often_it_was_started_since
-        test_witness.py test_the_vote_of_who_has_lost_its_log_counts_for_nothing""",
+        by="""test_peer_history.py test_a_server_knows_its_former_processes_however_often_it_was_started_since
+        test_peer_history.py test_the_vote_of_who_has_lost_its_log_counts_for_nothing""",
     ),
     _mutant(
         "LIVED.7",
         "a server whose log ends before what it has acknowledged is heard",
-        "server/raft/witness.py",
+        "server/raft/peer_history.py",
         ('        if said["last_index"] < acknowledged:\n', "        if False:\n"),
-        by="""test_witness.py test_a_log_never_ends_before_what_it_has_acknowledged
-        test_witness.py test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told_so""",
+        by="""test_peer_history.py test_a_log_never_ends_before_what_it_has_acknowledged
+        test_peer_history.py test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told_so""",
     ),
     _mutant(
         "LIVED.8",
         "what a server says counts although it has lost its log",
         LIVES,
         ("            self.lost.add(peer_id)\n", ""),
-        by="test_witness.py test_the_vote_of_who_has_lost_its_log_counts_for_nothing",
+        by="test_peer_history.py test_the_vote_of_who_has_lost_its_log_counts_for_nothing",
     ),
     _mutant(
         "LIVED.9",
         "a running server does not note how far its journal is",
         STORAGE,
         ("            self._on_reached(self._reached)\n", ""),
-        by="test_witness.py test_how_far_the_journal_is_is_noted_while_the_server_runs",
+        by="test_peer_history.py test_how_far_the_journal_is_is_noted_while_the_server_runs",
     ),
     _mutant(
         "LINK.1",
@@ -1442,7 +1446,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "DEDUP.3",
         "a write may be repeated after its result was acknowledged",
-        "server/state/clients.py",
+        "server/state/dedup.py",
         ("        if sequence < known:\n", "        if False:\n"),
         by="tests/unit/server/state/test_store.py test_results_are_forgotten_once_the_client_has_them",
         seeds=SEEDS,
@@ -1457,10 +1461,10 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "PARTS.2",
         "watches show what a half-done command has left",
-        "server/watches.py",
+        "server/node/watches.py",
         ("                await self._hub.until_whole()\n", ""),
         ("self._dirty or self._hub.store.is_partly)", "self._dirty)"),
         ("<= SLICE_ROWS and not self._hub.store.is_partly:", "<= SLICE_ROWS:"),
-        by="tests/unit/server/test_watches.py test_nobody_is_shown_a_tree_that_is_half_deleted",
+        by="tests/unit/server/node/test_watches.py test_nobody_is_shown_a_tree_that_is_half_deleted",
     ),
 )

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from rostra.server.raft.members import LEARNER, REPLICA, VOTER, Members
+from rostra.server.raft.configuration import LEARNER, REPLICA, VOTER, Members
 from rostra.wire.errors import RostraError
 from tests.sim.server import Machine, Server
 

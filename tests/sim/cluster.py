@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
-from rostra.server.raft.core import Timing
+from rostra.server.raft.pysyncobj_adapter import Timing
 from rostra.server.raft.snapshotting import Limits
 from tests.sim.changes import Operator
 from tests.sim.clients import Client

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from rostra.server.raft.journal import Place, inspect_journal
-from rostra.server.raft.witness import FILE_NAME as WITNESS
+from rostra.server.raft.peer_history import FILE_NAME as WITNESS
 from rostra.wire.errors import RostraError
 from tests.sim.disk import OpenDisk
 from tests.sim.server import Machine, Server

@@ -24,9 +24,10 @@ from typing import Any
 import pysyncobj.syncobj as library
 
 from rostra.runtime import log as logging
-from rostra.server import endpoint, peers
-from rostra.server.raft import core, journal, proposals, replication, snapshots, snapshotting, storage
+from rostra.server.node import server_pool as peers
+from rostra.server.raft import journal, proposals, pysyncobj_adapter, replication, snapshots, snapshotting, storage
 from rostra.server.raft import log as raft_log
+from rostra.server.rpc import endpoint
 from tests.sim.cluster import (
     CONVERGED_WITHIN_S,
     FAULTS_MIN,
@@ -265,12 +266,12 @@ def _in_order(set_peers: Callable[..., None]) -> Callable[..., None]:
 @contextlib.contextmanager
 def _virtual(world: World) -> Iterator[None]:
     """Clocks, chance and log lines of the code under test are the world's."""
-    core.check_library()
+    pysyncobj_adapter.check_library()
     replaced: list[tuple[Any, str, Any]] = [
         (library, "monotonicTime", _Time.monotonic),
         (library, "random", world.chance),
         (library, "logger", _Logger(world)),
-        (core.Core, "set_peers", _in_order(core.Core.set_peers)),
+        (pysyncobj_adapter.Core, "set_peers", _in_order(pysyncobj_adapter.Core.set_peers)),
         (raft_log, "check_library", lambda: None),
         (raft_log, "Links", ObservedLinks),
         (endpoint, "time", _Time),

@@ -14,18 +14,19 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from rostra.server.endpoint import Act, Endpoint
+from rostra.server.members.rediscovery import Standing
 from rostra.server.members.roster import Roster
-from rostra.server.members.standing import Standing
-from rostra.server.node import ServerNode
-from rostra.server.peers import Peers, dial
-from rostra.server.raft.core import LEADER
+from rostra.server.node.server_node import ServerNode
+from rostra.server.node.server_pool import Peers, dial
+from rostra.server.raft.configuration import Member, Members
 from rostra.server.raft.journal import BEGINNING_PLACE, Place
 from rostra.server.raft.log import RaftLog
-from rostra.server.raft.members import Member, Members
 from rostra.server.raft.messages import LINEAGE_MAX
+from rostra.server.raft.pysyncobj_adapter import LEADER
 from rostra.server.raft.transport import Link, Links
-from rostra.server.requests import Peer
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.endpoint import Endpoint
+from rostra.server.rpc.method import Act
 from rostra.server.state import cluster
 from rostra.server.state.kv import GetKey
 from rostra.wire.connection import FrameConnection
@@ -266,7 +267,7 @@ class Server:
         )
         await standing.keep()
 
-    # -- as in server/run.py and server/members/lived.py
+    # -- as in server/run.py and server/members/incarnation.py
 
     def _opened(self) -> None:
         self.machine.lineage += (self.process,)

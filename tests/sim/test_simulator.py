@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rostra.server.raft.transport import Links
-from rostra.server.state.clients import Clients
+from rostra.server.state.dedup import Clients
 from rostra.wire.connection import FrameConnection
 from tests.sim.cluster import Cluster, Profile
 from tests.sim.disk import OpenDisk, VirtualDisk

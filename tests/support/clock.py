@@ -19,7 +19,7 @@ import pytest
 import uvloop
 from pysyncobj import syncobj
 
-socket.inet_ntop = _socket.inet_ntop  # importing the library breaks it, see server/raft/core.py
+socket.inet_ntop = _socket.inet_ntop  # importing the library breaks it, see server/raft/pysyncobj_adapter.py
 
 #: The loop looks at the clock so often. So a much longer gap between two looks is a stall.
 TICK_S, STALL_S = 0.01, 0.04

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from rostra.server.state.clients import Result
+from rostra.server.state.dedup import Result
 from rostra.server.state.entry import FORMAT, pack_entry
-from rostra.server.state.granules import directories
 from rostra.server.state.store import Store, Touches
 from rostra.server.state.transaction import Key
+from rostra.server.state.watch_keys import directories
 from rostra.wire.codec import encode_value
 
 

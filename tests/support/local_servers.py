@@ -18,8 +18,8 @@ from rostra.agent.cluster.servers_port import Barrier, Delta, Mode, ReadAnswer
 from rostra.server.ca.issue import create_root, sign_leaf
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.cluster import Bootstrap
-from rostra.server.state.granules import granule_hash
 from rostra.server.state.store import Store
+from rostra.server.state.watch_keys import granule_hash
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import NoLeader, from_wire
 from rostra.wire.outcome import Outcome

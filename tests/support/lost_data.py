@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from rostra.server.members.lived import noted_places
+from rostra.server.members.incarnation import noted_places
 from rostra.server.run import Core
 from rostra.server.settings import CoreSettings
 from rostra.server.state.kv import SetKey

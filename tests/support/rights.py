@@ -17,7 +17,7 @@ from rostra.agent.http.reads import answer
 from rostra.agent.http.routing import Route
 from rostra.agent.registration.local import LocalAgent
 from rostra.mesh.entries import KINDS
-from rostra.server.acts import Acts
+from rostra.server.methods.cluster import Acts
 
 _QUESTIONS = frozenset(name for name in vars(Authorizer) if not name.startswith("_"))
 _OF_KINDS = ("may_read", "may_write")

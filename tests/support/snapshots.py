@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from rostra.runtime.secret import Secret
-from rostra.server.dump import sealed
-from rostra.server.state.capture import dump
+from rostra.server.backup.dump import sealed
+from rostra.server.state.snapshot import dump
 from rostra.server.state.store import Store
 from rostra.wire.archive import ArchiveWriter, Origin
 from rostra.wire.level import LEVEL

@@ -16,11 +16,11 @@ import msgpack
 from rostra.agent.cluster.servers_port import Barrier, Delta, Mode, ReadAnswer
 from rostra.server.state.cluster import Bootstrap, RaiseLevel
 from rostra.server.state.commands import COMMAND_VOCABULARY
-from rostra.server.state.granules import granule_hash
 from rostra.server.state.lock import about_lock
 from rostra.server.state.session import SessionInfo
 from rostra.server.state.store import Store
 from rostra.server.state.txn import Looks
+from rostra.server.state.watch_keys import granule_hash
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import NoLeader, RostraError, from_wire
 from rostra.wire.level import LEVEL

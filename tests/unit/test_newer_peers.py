@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from rostra.agent.cluster import join
-from rostra.server.members.membership import parse_membership, parse_server
-from rostra.server.requests import about_node
+from rostra.server.members.bootstrap_file import parse_membership, parse_server
+from rostra.server.rpc.arguments import about_node
 from rostra.wire.caller import read_caller
 
 SERVER = {"node_id": "id", "name": "s1", "address": "10.0.0.1", "rpc_port": 8300, "key_hash": "ab", "datacenter": "dc1"}

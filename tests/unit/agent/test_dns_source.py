@@ -16,7 +16,7 @@ from rostra.dns.resolver import Resolver, Wait
 from rostra.dns.source import Instance
 from rostra.server.state.catalog import Deregister, Nodes, Register
 from rostra.server.state.coordinate import Coordinates, UpdateCoordinates
-from rostra.server.state.query import SetQuery
+from rostra.server.state.prepared_query import SetQuery
 from tests.support.local_servers import LocalServers
 from tests.support.waiting import eventually
 

@@ -12,7 +12,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invaria
 from rostra.agent.queries import Definitions, check, chooser
 from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.health import ServiceInstances
-from rostra.server.state.query import DeleteQuery, Queries, QueriesToRun, QueryRow, SetQuery
+from rostra.server.state.prepared_query import DeleteQuery, Queries, QueriesToRun, QueryRow, SetQuery
 from rostra.server.state.session import CreateSession, DestroySession, Sessions
 from rostra.wire.errors import RostraError
 from tests.support.store_servers import StoreServers, over_the_wire

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rostra.runtime.data_directory import DataDirectory
-from rostra.server.raft.recovery_disk import look
+from rostra.server.recovery.disk import look
 from tests.support.data_directories import CLUSTER, make, member, node_id, write_snapshot
 
 FIVE = ("s1", "s2", "s3", "s4", "s5")

@@ -14,16 +14,16 @@ from typing import Any
 import pytest
 
 from rostra.runtime.recovery_key import RecoveryKey
+from rostra.server.backup.dump import sealed
+from rostra.server.backup.rebuild import Rebuild
+from rostra.server.backup.recovery_data import with_recovery_data
+from rostra.server.backup.verify import open_with_key
 from rostra.server.ca.issue import create_cluster_ca
-from rostra.server.dump import sealed
-from rostra.server.rebuild import Rebuild
-from rostra.server.recovery_data import with_recovery_data
-from rostra.server.saved import open_with_key
 from rostra.server.state.acl import AddTokenKey, BeginAcls
-from rostra.server.state.capture import Dump, dump
 from rostra.server.state.cluster import BindNode, Bootstrap, RaiseLevel
 from rostra.server.state.kv import SetKey
 from rostra.server.state.recovery_key import SetRecoveryKey
+from rostra.server.state.snapshot import Dump, dump
 from rostra.server.state.store import Store
 from rostra.wire.archive import ArchiveWriter, Origin
 from rostra.wire.frames import pack
@@ -182,7 +182,7 @@ def test_a_later_rebuild_has_higher_indexes_whichever_snapshot_it_uses(
     began = int(time.time())
 
     def floor(saved_s: int, rebuilt_s: int, at_index: int = site.saved.index) -> int:
-        monkeypatch.setattr("rostra.server.rebuild.time", SimpleNamespace(time=lambda: began + rebuilt_s))
+        monkeypatch.setattr("rostra.server.backup.rebuild.time", SimpleNamespace(time=lambda: began + rebuilt_s))
         with site.save(saved_at_ms=(began + saved_s) * 1000, at_index=at_index).open("rb") as file:
             rebuild = Rebuild(open_with_key(file, KEY))
         assert (list(rebuild.tables.members.rows), list(rebuild.tables.revoked.rows)) == (["c1"], ["ab" * 32])

@@ -25,7 +25,7 @@ from rostra.agent.telemetry.outbox import Collector
 from rostra.cli import handlers
 from rostra.cli.api import client_for
 from rostra.cli.errors import Failed
-from rostra.server.fetch import Unreachable, fetch
+from rostra.server.http_client import Unreachable, fetch
 from rostra.wire.targets import ANYWHERE
 
 ROOT = Path(__file__).parents[3]

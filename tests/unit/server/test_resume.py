@@ -21,15 +21,15 @@ from rostra.agent.cluster import servers
 from rostra.agent.cluster.results import Live, Results
 from rostra.agent.cluster.servers import ServerAddress, ServerLink
 from rostra.runtime.service import Tasks
-from rostra.server.endpoint import Endpoint
-from rostra.server.node import ServerNode
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.endpoint import Endpoint
 from rostra.server.state.acl import DeleteTokens
-from rostra.server.state.capture import dump
 from rostra.server.state.catalog import Deregister, Register, ServiceNames
 from rostra.server.state.cluster import Bootstrap
 from rostra.server.state.health import Checks, ServiceInstances
 from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
-from rostra.server.state.replacement import ReplaceState, StageState
+from rostra.server.state.restore import ReplaceState, StageState
+from rostra.server.state.snapshot import dump
 from rostra.wire.frames import pack, unpack
 from rostra.wire.rpc import Served
 from tests.support.authorizers import Only
@@ -285,7 +285,7 @@ class Counting(Lists):
 async def test_who_have_the_same_rows_cost_the_next_server_one_look_at_them(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rostra.server.answers.PACKED_S", 600.0)
+    monkeypatch.setattr("rostra.server.node.watch_queue.PACKED_S", 600.0)
     monkeypatch.setattr("rostra.wire.resume._SORTED_ROWS", 64)
     async with world_in(directory) as world, AsyncExitStack() as stack:
         query, can, lives = ListKeys(""), Counting("a"), list[Live]()
@@ -324,7 +324,7 @@ async def test_who_have_the_same_rows_cost_the_next_server_one_look_at_them(
         assert [await move(links[n], lives[n + 1]) for n in (2, 3)] == [303, 0]
 
 
-@pytest.mark.parametrize("bound", ["rostra.wire.resume.ROWS_MAX", "rostra.server.answers.OFFERED_BYTES_MAX"])
+@pytest.mark.parametrize("bound", ["rostra.wire.resume.ROWS_MAX", "rostra.server.node.watch_queue.OFFERED_BYTES_MAX"])
 async def test_beyond_a_bound_more_is_sent_and_the_answer_is_the_same(
     directory: Path, monkeypatch: pytest.MonkeyPatch, bound: str
 ) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from rostra.agent.cluster import servers
 from rostra.agent.cluster.servers import ServerAddress, ServerLink
-from rostra.server.liveness import MOVING_S
+from rostra.server.leader.failure_detector import MOVING_S
 from rostra.server.state.catalog import ServiceNames
 from rostra.server.state.kv import SetKey
 from rostra.wire.caller import ANONYMOUS

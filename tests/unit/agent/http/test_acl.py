@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from rostra.agent.config import Config
-from rostra.server.state.needs import NEEDS
+from rostra.server.state.required_level import NEEDS
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import Conflict
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rostra.server.requests import coordinate_in
+from rostra.server.rpc.arguments import coordinate_in
 from rostra.server.state.catalog import Register
 from rostra.server.state.coordinate import UpdateCoordinates
 from tests.unit.agent.http.test_reads import parked

@@ -7,7 +7,7 @@ import pytest
 from rostra.agent import config
 from rostra.agent.definitions.definition import parse_service
 from rostra.agent.registration.bounds import service_fields
-from rostra.server.state.needs import NEEDS
+from rostra.server.state.required_level import NEEDS
 from rostra.wire.errors import BadRequest
 
 PORTS = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "metrics", "Port": 9090, "Default": False}]

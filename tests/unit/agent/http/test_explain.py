@@ -25,7 +25,7 @@ from rostra.dns.answer import plan_texts
 from rostra.dns.message import encode_host
 from rostra.dns.resolver import Resolver, Wait
 from rostra.server.state.catalog import Register
-from rostra.server.state.query import SetQuery
+from rostra.server.state.prepared_query import SetQuery
 from rostra.wire.errors import BadRequest
 from rostra.wire.turns import Turns
 from tests.support.store_servers import StoreServers

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rostra.server.requests import coordinate_in
+from rostra.server.rpc.arguments import coordinate_in
 from rostra.server.state.coordinate import UpdateCoordinates
 from tests.support.processes import eventually
 from tests.support.real_consul import needs_consul

@@ -9,7 +9,7 @@ import pytest
 
 from rostra.server.members.autopilot import Health, Seen, failure_tolerance, follow, judge, plan, returns
 from rostra.server.members.roster import Waiting, find, majority, removal_problem
-from rostra.server.raft.members import LEARNER, REPLICA, VOTER, Member
+from rostra.server.raft.configuration import LEARNER, REPLICA, VOTER, Member
 from rostra.server.state.rows import AutopilotRow, MemberRow
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 

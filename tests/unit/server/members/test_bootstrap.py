@@ -12,7 +12,17 @@ import pytest
 
 from rostra.server.members import bootstrap as bs
 from rostra.server.members.bootstrap import Bootstrap
-from rostra.server.members.founding import (
+from rostra.server.members.bootstrap_file import (
+    FILE_NAME,
+    Membership,
+    ServerInfo,
+    Stored,
+    dump,
+    dump_membership,
+    load,
+    parse_membership,
+)
+from rostra.server.members.bootstrap_protocol import (
     COMMIT,
     FRESH_S,
     HELLO,
@@ -23,16 +33,6 @@ from rostra.server.members.founding import (
     REFUSE,
     WAITING,
     Founder,
-)
-from rostra.server.members.membership import (
-    FILE_NAME,
-    Membership,
-    ServerInfo,
-    Stored,
-    dump,
-    dump_membership,
-    load,
-    parse_membership,
 )
 from rostra.wire.errors import BadRequest, Conflict, Denied, Internal, TooLarge
 

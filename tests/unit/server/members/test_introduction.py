@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from rostra.server.members.bootstrap_file import Membership, ServerInfo
 from rostra.server.members.introduction import introduce, introduced
-from rostra.server.members.membership import Membership, ServerInfo
 from rostra.wire.errors import BadRequest
 
 KEY, CLUSTER = "the key of the CA", "c1"

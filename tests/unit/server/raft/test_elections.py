@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from rostra.server.raft.core import Timing
 from rostra.server.raft.elections import YIELD_S, Elections
+from rostra.server.raft.pysyncobj_adapter import Timing
 
 MS = 1_000_000
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from rostra.server.raft.configuration import Member, encode_members
 from rostra.server.raft.disk import DirectoryDisk, DirectoryInUse
 from rostra.server.raft.journal import (
     ENTRY_OVERHEAD_BYTES,
@@ -28,7 +29,6 @@ from rostra.server.raft.journal import (
     inspect_journal,
     segment_salt,
 )
-from rostra.server.raft.members import Member, encode_members
 from rostra.wire.errors import Internal
 from tests.support.recorded_disk import RecordedDisk
 

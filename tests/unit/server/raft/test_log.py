@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 
-from rostra.server.raft import RaftLog, Timing, stalls
-from rostra.server.raft import core as core_module
+from rostra.server.raft import RaftLog, Timing, pysyncobj_adapter, stalls
 from rostra.server.raft import log as log_module
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout, TooLarge
 from tests.support.raft_peers import STEADY, TIMING, Machine, Peer
@@ -169,7 +168,7 @@ async def test_an_entry_that_is_too_large_is_refused(machine: Machine) -> None:
 
 
 async def test_another_version_of_the_library_is_refused(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(core_module, "LIBRARY_SHA256", "0" * 64)
+    monkeypatch.setattr(pysyncobj_adapter, "LIBRARY_SHA256", "0" * 64)
     with pytest.raises(Internal, match=r"pysyncobj==0\.3\.17"):
         await machine.start(None)
 

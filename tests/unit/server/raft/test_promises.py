@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from rostra.server.raft import RaftLog, Timing
+from rostra.server.raft.configuration import LEARNER, Member, encode_members
 from rostra.server.raft.elections import LEASE, boottime_ns
-from rostra.server.raft.members import LEARNER, Member, encode_members
 from rostra.wire.errors import NoLeader, Timeout
 from tests.support.raft_peers import STEADY, Machine, Peer
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from rostra.server.raft.members import Member
-from rostra.server.raft.recovery import Found, SnapshotFound, effective, plan_recovery
+from rostra.server.raft.configuration import Member
+from rostra.server.recovery.plan import Found, SnapshotFound, effective, plan_recovery
 
 Entry = tuple[bytes, int, int]
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from rostra.server.raft.configuration import LEARNER, Member
 from rostra.server.raft.disk import DirectoryDisk
 from rostra.server.raft.journal import NewerFormat
-from rostra.server.raft.members import LEARNER, Member
 from rostra.server.raft.snapshots import (
     BLOCK_BYTES,
     CHUNK,

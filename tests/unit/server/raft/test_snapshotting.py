@@ -14,10 +14,10 @@ import msgpack
 import pytest
 
 from rostra.server.raft import DamagedJournal, Limits, Member, RaftLog, snapshotting
-from rostra.server.raft.core import BATCH, NO_OP, Timing
 from rostra.server.raft.disk import JOURNAL, DirectoryDisk
-from rostra.server.raft.guard import FULL_ASKS_EVERY
+from rostra.server.raft.message_filter import FULL_ASKS_EVERY
 from rostra.server.raft.messages import Message
+from rostra.server.raft.pysyncobj_adapter import BATCH, NO_OP, Timing
 from rostra.server.raft.snapshots import Snapshot, SnapshotWriter
 from tests.support.raft_peers import Machine, Peer
 from tests.support.raft_state import AppliedEntries, Applying, Loading

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from rostra.server.state.capture import Loader
 from rostra.server.state.catalog import Register
 from rostra.server.state.cluster import Bootstrap, RaiseLevel
+from rostra.server.state.snapshot import Loader
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import from_wire

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.server.rights import AclSettings, TokenRights, secret_hash
+from rostra.server.node.authorizers import AclSettings, TokenRights, secret_hash
 from rostra.server.state.acl import (
     ANONYMOUS,
     HIDDEN,
@@ -23,7 +23,7 @@ from rostra.server.state.acl import (
     Tokens,
 )
 from rostra.server.state.auth_method import SetBinding, SetMethod
-from rostra.server.state.query import Queries, SetQuery
+from rostra.server.state.prepared_query import Queries, SetQuery
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied
 

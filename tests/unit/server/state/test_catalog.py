@@ -10,8 +10,8 @@ from rostra.server.state.catalog import (
     ServiceAddresses,
     ServiceNames,
 )
-from rostra.server.state.given import canonical
 from rostra.server.state.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
+from rostra.server.state.normalize import canonical
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow
 from rostra.server.state.session import CreateSession, Sessions
 from rostra.wire.errors import BadRequest, Conflict

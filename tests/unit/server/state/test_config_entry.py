@@ -18,10 +18,10 @@ from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot
 from rostra.mesh.entries import INTENTIONS, key_of, title
 from rostra.mesh.graph import contradictions_among
 from rostra.mesh.plan import Policy, plan
-from rostra.server.dump import dry_restore
-from rostra.server.state.capture import dump
+from rostra.server.backup.dump import dry_restore
 from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries, all_entries
 from rostra.server.state.intention import DeleteIntention, IntentionsFor, SetIntention
+from rostra.server.state.snapshot import dump
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.level import LEVEL
 from tests.support.authorizers import Only

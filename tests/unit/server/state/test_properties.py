@@ -10,10 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rostra.server.state import capture
+from rostra.server.state import snapshot
 from rostra.server.state.catalog import Deregister, Nodes, NodeServices, Register, ServiceNames
 from rostra.server.state.cluster import BindNode, Members, RaiseLevel, ReapTombstones, SetMemberStatus
-from rostra.server.state.granules import granule_hash
 from rostra.server.state.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
 from rostra.server.state.intention import DeleteIntention, Intentions, IntentionsFor, SetIntention
 from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
@@ -28,6 +27,7 @@ from rostra.server.state.session import (
     Sessions,
 )
 from rostra.server.state.txn import LookAtKey, LookAtTree, transact
+from rostra.server.state.watch_keys import granule_hash
 from rostra.wire.level import LEVEL
 from tests.support.entries import apply, encode_entry
 
@@ -356,7 +356,7 @@ def test_a_server_restored_from_a_snapshot_goes_on_like_the_others(make_log, loa
         log.apply(as_command(command), client=(f"c{sequence % 3}", sequence, max(0, sequence - 5)))
     expected = (log.store.hash(), log.store.history)
     with pytest.MonkeyPatch.context() as small:
-        small.setattr(capture, "CHUNK_ROWS", chunk_rows)
+        small.setattr(snapshot, "CHUNK_ROWS", chunk_rows)
         chunks = log.store.capture()
         taken = [next(chunk for chunk in chunks if chunk is not None)]
         before = len(log.entries)

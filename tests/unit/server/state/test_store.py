@@ -6,20 +6,20 @@ from typing import Any, ClassVar
 import msgpack
 import pytest
 
-from rostra.server.state import capture, clients, cluster, kv
+from rostra.server.state import cluster, dedup, kv, snapshot
 from rostra.server.state import store as module
-from rostra.server.state.capture import Loader
 from rostra.server.state.catalog import Deregister, Nodes
 from rostra.server.state.cluster import RaiseLevel, ReapTombstones
 from rostra.server.state.commands import COMMANDS
 from rostra.server.state.entry import FORMAT, UnknownEntry, pack_entry
-from rostra.server.state.granules import granule_hash
 from rostra.server.state.health import Checks, ServiceInstances
 from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
 from rostra.server.state.rows import ClusterRow
 from rostra.server.state.session import CreateSession, DestroySession, Sessions
+from rostra.server.state.snapshot import Loader
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
+from rostra.server.state.watch_keys import granule_hash
 from rostra.wire.codec import Vocabulary
 from rostra.wire.errors import BadRequest, Conflict, Internal
 from rostra.wire.level import FIRST_LEVEL, LEVEL
@@ -195,7 +195,7 @@ def test_results_are_forgotten_once_the_client_has_them(log):
 
 
 def test_a_client_that_never_acknowledges_is_refused_and_can_go_on_after_it_does(log, monkeypatch):
-    monkeypatch.setattr(clients, "OUTSTANDING_MAX", 10)
+    monkeypatch.setattr(dedup, "OUTSTANDING_MAX", 10)
     for sequence in range(10):
         log.do(SetKey("a", b"%d" % sequence), client=("c", sequence, 0))
     with pytest.raises(BadRequest, match="more than 10 writes"):
@@ -213,7 +213,7 @@ def test_a_client_may_go_far_ahead_at_once(log):
 
 
 def test_the_client_that_wrote_least_recently_is_forgotten_first(log, reloaded, monkeypatch):
-    monkeypatch.setattr(clients, "CLIENTS_MAX", 3)
+    monkeypatch.setattr(dedup, "CLIENTS_MAX", 3)
     for client in ("c1", "c2", "c3", "c1"):
         log.apply(SetKey("a", client.encode()), client=(client, log.store.index, 0))
     copy = reloaded(log.store)
@@ -396,7 +396,7 @@ def test_an_entry_applied_while_tables_are_copied_ends_the_snapshot(log):
 
 
 def test_chunks_and_steps_of_copying_are_bounded(log, loaded, monkeypatch):
-    monkeypatch.setattr(capture, "COPY_ROWS", 400)
+    monkeypatch.setattr(snapshot, "COPY_ROWS", 400)
     for i in range(1000):
         log.do(SetKey(f"k{i:04}", b"x" * (100_000 if i < 5 else 1)), client=("c", i, 0))
     chunks = list(log.store.capture())
@@ -404,7 +404,7 @@ def test_chunks_and_steps_of_copying_are_bounded(log, loaded, monkeypatch):
     decoded = [msgpack.unpackb(chunk, strict_map_key=False) for chunk in chunks if chunk is not None]
     sizes = [len(chunk[1]) for chunk in decoded if chunk[0] == "kv"]
     assert sum(sizes) == 1000
-    assert max(sizes) == capture.CHUNK_ROWS
+    assert max(sizes) == snapshot.CHUNK_ROWS
     assert sizes[0] == 2
     parts = [client for chunk in decoded if chunk[0] == "clients" for client in chunk[1]]
     assert [len(part[3]) // 2 for part in parts] == [256, 256, 256, 232]

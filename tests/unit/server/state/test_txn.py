@@ -11,7 +11,7 @@ from rostra.acl.rights import Rights
 from rostra.server.state import txn
 from rostra.server.state.catalog import Deregister, NodeServices, Register
 from rostra.server.state.kv import NEVER, DeleteKey, DeleteTree, GetKey, KeyNames, SetKey
-from rostra.server.state.needs import NEEDS
+from rostra.server.state.required_level import NEEDS
 from rostra.server.state.session import CreateSession, Sessions
 from rostra.server.state.txn import (
     PARTS_MAX,

@@ -1,0 +1,283 @@
+"""A dump of the state on its way out, and back: then every row is looked at before it may go into the log, for ever.
+
+The bytes are the chunks of `state/snapshot.py`, one after the other. They come from a file, so nothing in them is
+believed: rows have the fields and types of theirs, belong to nodes that are there, and bear no index above that of the
+dump. The mesh's root can sign. Private keys are sealed (`ca/sealing.py`), and opened on their way back by servers
+alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Any
+
+import msgpack
+
+from rostra.mesh.entries import INTENTIONS
+from rostra.runtime.secret import Secret
+from rostra.server.backup.recovery_data import RECOVERY, RecoveryData
+from rostra.server.ca.settings import read_config
+from rostra.server.state.acl import TOKEN_KEY
+from rostra.server.state.authority import SECRETS, signing_key_name
+from rostra.server.state.config_entry import checked, source_of
+from rostra.server.state.health_guard import SetGuard
+from rostra.server.state.intention import SetIntention
+from rostra.server.state.normalize import service_fields
+from rostra.server.state.operator import SetAutopilot
+from rostra.server.state.rows import CaRow, IntentionRow, RootRow, SessionRow
+from rostra.server.state.snapshot import CHUNK_ROWS, FORMAT, Dump, Loader
+from rostra.server.state.tables import Tables
+from rostra.wire.bounds import ITEMS_MAX, check_arguments
+from rostra.wire.codec import decode_fields
+from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.frames import RPC_FRAME_BYTES_MAX, pack
+from rostra.wire.level import width_at
+
+#: Above what any state reaches: JSON's numbers are exact up to there.
+INDEX_MAX = 1 << 53
+#: How many writes a lost cluster may have made after a snapshot. Its watchers have seen those indexes.
+LOST_WRITES_MAX = 10**9
+#: Tables whose rows are of a node, and where they name it.
+_OF_NODES = {"services": 0, "checks": 0, "sessions": 1, "losses": 0}
+#: What a session's row may have behind its fields, see `SessionRow`.
+_TAIL = (tuple, str, int)
+#: Made once: tables hold each other, and a core collects no cycles.
+_EMPTY = Tables().all
+CA_TABLES = tuple(table.name for table in _EMPTY if table.part == "ca")
+
+
+def sealed(dump: Dump, secrets: Sequence[Secret], *, with_ca: bool = True) -> Dump:
+    """Return a dump, whose keys are open, as it may leave the cluster.
+
+    Without a cluster secret it has nothing of the mesh's CA, and only the hashes of tokens' secrets.
+    """
+    rows = dict(dump.rows)
+    if not (secrets and with_ca):
+        for name in CA_TABLES:
+            rows.pop(name, None)
+    if not (secrets and rows["token-keys"]):
+        rows["token-keys"], rows["token-secrets"] = [], []
+    for name, prefix in (("secrets", ""), ("token-keys", TOKEN_KEY)):
+        if keys := rows.get(name):
+            from rostra.server.ca.sealing import seal
+
+            rows[name] = [(key_name, seal(secrets[0], prefix + key_name, key)) for key_name, key in keys]
+    return Dump(dump.index, dump.history, rows)
+
+
+class DumpReader:
+    """`feed` gives the chunks that are good. Both raise BadRequest, or TooLarge."""
+
+    def __init__(self, level: int, keep: Collection[str] = (), secrets: Sequence[Secret] | None = None) -> None:
+        """`level`: in force where its state is to go. `keep`: parts to be left out. `secrets`: what opens the private
+        keys; None leaves them sealed, and nobody knows whether they fit."""
+        self._unpacker = msgpack.Unpacker(
+            use_list=False,
+            strict_map_key=True,
+            max_buffer_size=2 * RPC_FRAME_BYTES_MAX,
+            max_array_len=ITEMS_MAX,
+            max_map_len=ITEMS_MAX,
+        )
+        self._keep, self._open_with = keep, secrets
+        self.for_the_log: Callable[[str, str], str] = lambda name, key: key  # a server seals it anew
+        self.has_lost_token_key = False  # the tokens are restored, but their secrets cannot be shown
+        self._inactive: set[str] = set()  # the next root and former ones
+        self.index = 0  # of the dump, once it has begun
+        self._tables = {table.name: table for table in _EMPTY if table.stays is not True}  # that may follow
+        self._widths = {table.name: width_at(table.make, level) for table in _EMPTY}
+        self._nodes: set[str] = set()
+        self._roots: list[RootRow] = []
+        self._ca: CaRow | None = None
+        self._keys: dict[str, str] = {}
+        self._has_ended = False
+        self._offset = 0  # of the chunk that is being read
+        self.recovery: RecoveryData | None = None  # never goes into the log
+
+    def feed(self, data: bytes) -> Iterator[bytes]:
+        try:
+            self._unpacker.feed(data)
+            while True:
+                try:
+                    chunk = self._unpacker.unpack()
+                except msgpack.OutOfData:
+                    return
+                taken, self._offset = self._checked(chunk), self._unpacker.tell()
+                if taken:
+                    yield taken
+        except RostraError:
+            raise
+        except Exception as e:  # the library raises a dozen types for bad input
+            raise BadRequest(f"this is no dump of a state: {type(e).__name__}: {e}") from None
+
+    def finish(self) -> None:
+        if not self._has_ended:
+            raise BadRequest("the dump of the state has no end: it is not whole")
+        self._check_ca()
+
+    def _checked(self, chunk: Any) -> bytes:
+        name, *rest = chunk
+        if self._has_ended:
+            raise BadRequest("something follows the end of the dump")
+        if not self.index:
+            format_, self.index, _history = rest
+            if name != "state" or format_ != FORMAT or type(self.index) is not int or not 0 < self.index < INDEX_MAX:
+                raise BadRequest(f"this is no dump of a state in format {FORMAT}")
+        elif name == "end":
+            self._has_ended = True
+        elif name == RECOVERY:
+            self._take_recovery_data(*rest)
+            return b""
+        else:
+            if name not in self._tables:
+                raise BadRequest(f"table {str(name)[:64]!r} does not belong into a dump, or not there")
+            while next(iter(self._tables)) != name:
+                del self._tables[next(iter(self._tables))]
+            (rows,) = rest
+            if len(rows) > CHUNK_ROWS:
+                raise BadRequest(f"a chunk of more than {CHUNK_ROWS} rows")
+            if self._tables[name].part in self._keep:
+                return b""
+            if name == "secrets":
+                return pack((name, [self._opened(*row) for row in rows]))
+            for row in rows:
+                self._check(name, row)
+            if name == "token-keys" and self._open_with is not None:
+                rows = [row for one in rows for row in self._token_key(*one)]
+                return pack((name, rows)) if rows else b""
+        return pack(chunk)
+
+    def _take_recovery_data(self, rows: Any) -> None:
+        self._tables.clear()  # it authenticates only what precedes it, so no table may follow
+        for key_id, piece in rows:
+            if type(key_id) is not str or type(piece) is not bytes:
+                raise BadRequest("recovery: a row must be a key ID and bytes")
+            self.recovery = self.recovery or RecoveryData(key_id[:64], self._offset)
+            self.recovery.pieces.append(piece)
+
+    def _check(self, table: str, row: Any) -> None:
+        make, width = self._tables[table].make, self._widths[table]
+        if make is None:
+            name, index = row
+            fields: dict[str, Any] = {"name": name, "modify_index": index}
+            if type(name) is not str or type(index) is not int:
+                raise BadRequest(f"{table}: a row is a text and an index")
+        else:
+            kind: Any = make if isinstance(make, type) else SessionRow
+            names = kind._fields[:width]  # those that all servers of the cluster know
+            fields = dict(zip(names, row))
+            decode_fields(kind, fields, table)
+            if len(row) < len(kind._fields) - len(kind._field_defaults):
+                raise BadRequest(f"{table}: a row lacks fields")
+            tail = row[len(names) :]
+            if tail and (table != "sessions" or tuple(map(type, tail)) != _TAIL):
+                raise BadRequest(f"{table}: a row has more fields than all servers know: a newer version wrote it")
+        check_arguments({"row": tuple([value for value in row if type(value) is not bytes])})
+        if not all(0 <= fields.get(name, 0) <= self.index for name in ("create_index", "modify_index")):
+            raise BadRequest(f"{table}: a row is newer than the dump")
+        problems: list[str] = []
+        if table == "intentions":  # one with another action would keep all of them from the proxies
+            problems = SetIntention(*row[:3]).problems() + _of_requests(IntentionRow(*row))
+        elif table == "config-entries":
+            sources = _ANY_SOURCES if row[0].get("Kind") == INTENTIONS else {}
+            problems = _of_entry(row[0] | sources)
+        elif table == "autopilot":
+            problems = SetAutopilot(*row[:6]).problems()
+        elif table == "guard":
+            problems = SetGuard(*row[:3]).problems()
+        elif table == "roots":
+            self._roots.append(RootRow(*row))
+        elif table == "ca":
+            self._ca = CaRow(*row)
+            problems = _of_ca_config(self._ca.config)
+        elif table in ("rotation", "former-roots"):
+            self._inactive.update(filter(None, row[:1]))
+            problems = _of_ca_config(fields.get("config", {}))
+        for problem in problems:
+            raise BadRequest(f"{table}: {problem}")
+        if table == "services":
+            service_fields(row[0], fields)
+        if table == "nodes":
+            self._nodes.add(row[0])
+        elif table in _OF_NODES and row[_OF_NODES[table]] not in self._nodes:
+            raise BadRequest(
+                f"{table}: a row is of node {str(row[_OF_NODES[table]])[:64]!r}, which the dump does not have"
+            )
+
+    def _opened(self, name: Any, key: Any) -> tuple[str, str]:
+        if type(name) is not str or type(key) is not str:
+            raise BadRequest("secrets: a row is two texts")
+        if not name.startswith(SECRETS):
+            raise BadRequest(f"secrets: {name[:64]!r} is no key of a root of the mesh, and does not belong into a dump")
+        if self._open_with is not None:
+            from rostra.server.ca.sealing import unseal
+
+            key = unseal(self._open_with, name, key)
+        self._keys[name] = key
+        return name, self.for_the_log(name, key)
+
+    def _token_key(self, key_id: str, sealed: str) -> list[tuple[str, str]]:
+        """Return the row for the log, or none if the key was sealed with the secret of another cluster."""
+        from rostra.server.ca.sealing import unseal
+
+        try:
+            key = unseal(self._open_with or (), TOKEN_KEY + key_id, sealed)
+        except BadRequest:
+            self.has_lost_token_key = True
+            return []
+        return [(key_id, self.for_the_log(TOKEN_KEY + key_id, key))]
+
+    def _check_ca(self) -> None:
+        """Where the root cannot sign, the mesh ends with its leaves."""
+        if self._ca is None and not self._roots and not self._keys and not self._inactive:
+            return
+        from rostra.server.ca.issue import is_key_of, signer_of
+
+        active = [(root.id, root.trust_domain) for root in self._roots if root.active]
+        if self._ca is None or active != [(self._ca.active_root_id, self._ca.trust_domain)]:
+            raise BadRequest("roots: exactly one is the active one, and `ca` says which")
+        if not self._inactive <= {root.id for root in self._roots if not root.active}:
+            raise BadRequest("roots: the next one or a former one is not among them")
+        for root in self._roots:
+            key = self._keys.get(signing_key_name(root), "")
+            if (self._open_with is not None and not is_key_of(key, signer_of(root))) if key else root.active:
+                raise BadRequest(f"roots: the private key of root {root.id} is not there")
+
+
+#: What makes a whole entry of the row of a service-intentions entry.
+_ANY_SOURCES = {"Sources": ({"Name": "*", "Action": "deny"},)}
+
+
+def _of_ca_config(config: dict[str, Any]) -> list[str]:
+    return [] if read_config(config) == (config, {}) else ["the configuration is not as a server would have written it"]
+
+
+def _of_entry(entry: dict[str, Any]) -> list[str]:
+    """Whoever reads an entry relies on its decoded form."""
+    return [] if checked(entry) == entry else ["an entry is not as a server would have written it"]
+
+
+def _of_requests(row: IntentionRow) -> list[str]:
+    if not (row.permissions or row.jwt or row.drain_ms):
+        return []
+    # Names of the older API need not be those of an entry, and each part has a bound of its own.
+    source = source_of(row._replace(source="-", description=""))
+    entry = {"Kind": INTENTIONS, "Name": "-", "Sources": (source,)}
+    return _of_entry(entry) + (_of_entry(entry | _ANY_SOURCES | {"JWT": row.jwt}) if row.jwt else [])
+
+
+def dry_restore(pieces: Iterable[bytes], level: int, keep: Collection[str] = ()) -> Tables:
+    """What an empty store has after a restore of this dump. Raises BadRequest, TooLarge where a server would."""
+    return load_dump(pieces, DumpReader(level, keep))
+
+
+def load_dump(pieces: Iterable[bytes], reader: DumpReader) -> Tables:
+    """As `dry_restore`, with a reader that the caller can inspect afterwards."""
+    loader = Loader(Tables())
+    for piece in pieces:
+        for chunk in reader.feed(piece):
+            try:
+                loader.feed(chunk)
+            except (ValueError, TypeError, LookupError) as e:
+                raise BadRequest(f"the state cannot be read: {e}") from None
+    reader.finish()
+    return loader.tables

@@ -1,0 +1,242 @@
+"""Rebuilds a lost cluster: writes the data directory of its first server from a snapshot and the recovery key.
+
+No server runs meanwhile, so clients never see an empty cluster, which would refuse their tokens and close their
+proxies. The cluster keeps its ID, its CAs and its clients. The lost servers are removed, and their keys revoked.
+`Rebuild` works in memory; only `write` touches the data directory. Called by `rostra recover rebuild`.
+"""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+import time
+import uuid
+from pathlib import Path
+from typing import Any
+
+from rostra.runtime.data_directory import DataDirectory
+from rostra.runtime.enrolment_ca import JOIN_NAME, join_authority, pem
+from rostra.runtime.files import sync, write_durably
+from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.join_token import SECRET_BYTES, JoinToken
+from rostra.runtime.secret import Secret, generate_secret
+from rostra.server.backup.dump import LOST_WRITES_MAX
+from rostra.server.backup.verify import Saved
+from rostra.server.ca.issue import sign_node
+from rostra.server.ca.seal_keys import first_sealer
+from rostra.server.ca.sealing import seal
+from rostra.server.members import bootstrap_file
+from rostra.server.node.authorizers import secret_hash
+from rostra.server.raft.disk import DirectoryDisk
+from rostra.server.raft.snapshots import SnapshotWriter
+from rostra.server.state.acl import MANAGEMENT, TOKEN_KEY, SetToken
+from rostra.server.state.catalog import Deregister
+from rostra.server.state.cluster import CLUSTER_CA_KEY, BindNode, ForgetNode, SetVoter
+from rostra.server.state.cluster_ca import trust_of
+from rostra.server.state.entry import FORMAT, pack_entry
+from rostra.server.state.join_token import SetJoinToken
+from rostra.server.state.revoked import RevokeKey
+from rostra.server.state.rows import MemberRow
+from rostra.server.state.snapshot import Loader
+from rostra.server.state.store import Store
+from rostra.server.state.tables import Tables
+from rostra.wire.address import host_port
+from rostra.wire.codec import encode_value
+from rostra.wire.errors import Conflict, Internal
+
+#: Names the snapshot that a data directory was rebuilt from, so that an interrupted play can resume.
+MARKER = "rebuilt-from"
+JOIN_TTL_MS = 3_600_000
+#: Indexes also grow with the clock, so that a second rebuild starts above the first one, even from another snapshot.
+WRITES_PER_MS_MAX = 100
+_EPOCH_MS = 1_767_225_600_000  # 2026-01-01, which precedes every snapshot that has recovery data
+#: More elections than the lost cluster can have held since: none of its logs can win against the rebuilt one.
+LOST_TERMS_MAX = 1_000_000
+
+
+def lost_servers(tables: Tables) -> list[MemberRow]:
+    """The servers that the cluster had when the snapshot was saved."""
+    return [row for _, row in sorted(tables.members.rows.items()) if row.role == "server" and row.status != "left"]
+
+
+def join_addresses(servers: list[MemberRow]) -> list[str]:
+    return [host_port(server.address, server.serf_port) for server in servers]
+
+
+def check_empty(directory: Path) -> None:
+    """Raises Conflict, which names the cluster that the directory belongs to, if any."""
+    if not directory.exists() or not any(entry.name != "lost+found" for entry in directory.iterdir()):
+        return
+    stored = bootstrap_file.load(directory / "server" / bootstrap_file.FILE_NAME).committed
+    content = f"belongs to a server of cluster {stored.cluster_id}" if stored else "is not empty"
+    raise Conflict(
+        f"the data directory {directory} {content}. If a server's data survived, use `rostra recover plan` instead."
+        " Otherwise stop the agent and move the directory's contents away"
+    )
+
+
+def certified_identity(
+    tables: Tables, directory: Path, name: str, node_id: str = "", address: str = ""
+) -> NodeIdentity:
+    """Create a node key in `directory`, with a server's certificate from the recovered cluster CA."""
+    identity = NodeIdentity.open(directory, name, [generate_secret()], node_id=node_id)  # the secret is never used
+    trust = trust_of(tables)
+    certificate = sign_node(
+        trust.ca_pem,
+        tables.secrets.rows[CLUSTER_CA_KEY],
+        identity.public_key,
+        node_id=identity.node_id,
+        name=name,
+        role="server",
+        now_ms=int(time.time() * 1000),
+        serial=secrets.randbits(120) | 1,
+        address=address,
+    )
+    identity.install_certificate(certificate, "".join(trust.anchors), trust_enrolment=trust.trusts_secret)
+    return NodeIdentity.open(directory, name)
+
+
+class Rebuild:
+    """The state of the rebuilt cluster. `saved` must have been opened with its recovery key, and is used up.
+
+    Methods raise Conflict if the state refuses a change.
+    """
+
+    def __init__(self, saved: Saved) -> None:
+        self._origin, self._now_ms = saved.origin, int(time.time() * 1000)
+        self.tables = tables = saved.tables
+        self.lost = lost_servers(tables)
+        age_ms = max(0, self._now_ms - saved.origin.saved_at_ms)
+        loaded = Loader(tables)
+        # Clients have seen indexes that the snapshot lacks. Every response must be newer than those.
+        loaded.index = max(
+            saved.origin.at_index + LOST_WRITES_MAX + age_ms * WRITES_PER_MS_MAX,
+            (self._now_ms - _EPOCH_MS) * WRITES_PER_MS_MAX,
+        )
+        tables.replaced.put("", loaded.index)
+        self._store = Store()
+        self._store.adopt(loaded)
+        for server in self.lost:
+            self._apply(SetVoter(server.name, voter=False))
+            self._apply(RevokeKey(server.name, server.key_hash))
+            self._apply(ForgetNode(server.name))
+            self._apply(Deregister(node=server.name))
+
+    def check_name(self, name: str) -> None:
+        """Raises Conflict if a client has the name that the server is to get."""
+        if any(
+            row.name.lower() == name.lower() for row in self.tables.members_like(name, "", "") if row.status != "left"
+        ):
+            raise Conflict(f"the cluster has a client named {name}: give the server another node name")
+
+    def add_management_token(self, secret: str) -> None:
+        """Make `secret` that of a management token, unless it already is."""
+        known = self.tables.tokens.get(self.tables.accessors.get(self._hash(secret), ""))
+        if known is None:
+            self._add_token(secret, {"description": "Management token from a rebuild", "policies": (MANAGEMENT,)})
+        elif MANAGEMENT not in known.policies:
+            raise Conflict(f"the given token ({known.accessor}) exists in the snapshot, but is not a management token")
+
+    def add_agent_token(self, name: str) -> str:
+        """Return the secret of a new token for the server's agent, with the permissions that its last one had."""
+        own = ("node", name.lower(), (self._origin.datacenter,))
+        token: dict[str, Any] = {"identities": (own, ("builtin/dns", "", ()))}
+        previous = [
+            row for row in self.tables.tokens.rows.values() if row.description.split(",")[0] == f"agent of {name}"
+        ]
+        if last := max(previous, key=lambda row: row.created_ms, default=None):
+            token["identities"] = tuple(dict.fromkeys((*last.identities, *token["identities"])))
+            token["policies"] = tuple(one for one in last.policies if one in self.tables.policies.rows)
+            token["roles"] = tuple(one for one in last.roles if one in self.tables.roles.rows)
+        secret = str(uuid.uuid4())
+        self._add_token(secret, {"description": f"agent of {name}, from a rebuild", **token})
+        return secret
+
+    def add_join_token(self, uses: int) -> bytes:
+        """Return the secret of a join token for that many servers; see `join_token`."""
+        secret = secrets.token_bytes(SECRET_BYTES)
+        certificate, _ = join_authority(secret)
+        token = {"ca_pem": pem(certificate), "expires_ms": self._now_ms + JOIN_TTL_MS, "role": "server", "uses": uses}
+        self._apply(SetJoinToken(certificate.subject.rfc4514_string().removeprefix(f"CN={JOIN_NAME}"), token))
+        return secret
+
+    def join_token(self, secret: bytes, server: bootstrap_file.ServerInfo) -> str:
+        servers = ((host_port(server.address, server.rpc_port), server.key_hash),)
+        return str(JoinToken(secret, trust_of(self.tables).ca_pem, servers))
+
+    def write(
+        self, directory: Path, name: str, *, node_id: str, address: str, rpc_port: int, files: dict[str, bytes]
+    ) -> bootstrap_file.ServerInfo:
+        """Fill the empty data directory, `files` included. If that fails, it is empty again. Raises OSError, too."""
+        check_empty(directory)
+        with DataDirectory.lock(directory, "agent.lock"):
+            try:
+                identity = certified_identity(self.tables, directory, name, node_id, address)
+                datacenter = self._origin.datacenter
+                server = bootstrap_file.ServerInfo(
+                    identity.node_id, name, address, rpc_port, identity.key_hash, datacenter
+                )
+                self._apply(BindNode(name, server.key_hash, "server", address, server.node_id, rpc_port=rpc_port))
+                self._apply(SetVoter(name, voter=True))
+                self._seal_secrets(directory)
+                cluster = bootstrap_file.Membership(self._origin.cluster_id, datacenter, (server,))
+                self._write_raft_snapshot(directory / "server", cluster)
+                for file, content in files.items():
+                    write_durably(directory / file, content)
+                # A server refuses to start on a Raft snapshot without this file, so a crash leaves nothing half done.
+                stored = bootstrap_file.dump(bootstrap_file.Stored(committed=cluster))
+                write_durably(directory / "server" / bootstrap_file.FILE_NAME, stored)
+                write_durably(directory / MARKER, f"{self._origin.id}\n".encode())
+                sync(directory.parent)
+            except BaseException:
+                for entry in directory.iterdir():
+                    if entry.name != "lost+found":
+                        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+                raise
+        return server
+
+    def _hash(self, secret: str) -> str:
+        return secret_hash(self.tables.acl.rows[""].key, secret)
+
+    def _add_token(self, secret: str, token: dict[str, Any]) -> None:
+        accessor, sealed = str(uuid.uuid4()), ""
+        if (key := next(iter(self.tables.token_keys.rows.values()), None)) is not None:
+            sealed = f"{key.id}:{seal(Secret(key.sealed.encode()), accessor, secret)}"  # the key is still in the clear
+        self._apply(SetToken(accessor, {**token, "hash": self._hash(secret)}, sealed=sealed))
+
+    def _apply(self, command: Any) -> None:
+        entry = (FORMAT, self._origin.cluster_id, ("", 0, 0), self._now_ms, "rebuild", "", *encode_value(command))
+        results: list[Any] = []
+        while not results:  # a large change is applied in parts
+            results, _, _ = self._store.apply_all([pack_entry(entry)])
+        if results[0][0] != "ok":
+            raise Conflict(f"the snapshot's state refuses {command.kind}: {results[0][2]}")
+
+    def _seal_secrets(self, directory: Path) -> None:
+        """Raft's files hold the mesh CA's secrets and the token keys only in sealed form."""
+        sealer, tables = first_sealer(directory), self.tables
+        for name, secret in list(tables.secrets.of_users().items()):
+            tables.secrets.put(name, sealer(name, secret))
+        for row in list(tables.token_keys.rows.values()):
+            tables.token_keys.put(row.id, row._replace(sealed=sealer(TOKEN_KEY + row.id, row.sealed)))
+
+    def _write_raft_snapshot(self, directory: Path, cluster: bootstrap_file.Membership) -> None:
+        directory.mkdir(mode=0o700)
+        disk, errors = DirectoryDisk(directory / "raft", inline=True), list[Exception | None]()
+        try:
+            writer = SnapshotWriter(
+                disk,
+                cluster_id=cluster.cluster_id,
+                node_id=cluster.members[0].node_id,
+                index=self._store.index,
+                term=self._origin.term + LOST_TERMS_MAX,
+                members=cluster.as_members(),
+                members_index=self._store.index,
+            )
+            for chunk in filter(None, self._store.capture()):
+                writer.add(chunk)
+            writer.finish(lambda _, error: errors.append(error))
+        finally:
+            disk.close()
+        if errors != [None]:
+            raise Internal(f"cannot write to {disk.path}: {errors[0]}")

@@ -1,0 +1,79 @@
+"""The recovery data of a snapshot: what a rebuild needs besides the users' data, encrypted to the recovery key.
+
+It holds the cluster's identity and nodes, both CAs with their private keys, and the keys of sealed token secrets. It
+also holds the SHA-256 of all that precedes it in the dump, so the key authenticates the whole snapshot.
+
+    in the dump, just before its end:   ["recovery", [[key id, piece of the ciphertext]…]]…
+    the plaintext, in msgpack:          [SHA-256, [chunk of `state/snapshot.py`…]]
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import msgpack
+
+from rostra.server.state.recovery_key import RecoveryKeyRow
+from rostra.server.state.snapshot import CHUNK_BYTES, Dump, Loader
+from rostra.server.state.tables import Tables
+from rostra.wire.errors import BadRequest
+from rostra.wire.turns import turns
+
+if TYPE_CHECKING:
+    from rostra.runtime.recovery_key import RecoveryKey
+
+#: The name of its chunks in a dump.
+RECOVERY = "recovery"
+#: Join tokens name the keys of the lost servers. A rebuild sets its own floor of indexes.
+_LEFT_OUT = ("join_tokens", "replaced")
+
+
+@dataclass(slots=True)
+class RecoveryData:
+    """As read from a dump. `offset` is the number of bytes that precede it there."""
+
+    key_id: str
+    offset: int
+    pieces: list[bytes] = field(default_factory=list)
+
+    def open(self, key: RecoveryKey, dump: Iterable[bytes]) -> Tables:
+        """Return its tables. Raises BadRequest unless `dump` is the one that was saved with it."""
+        plain = key.decrypt(b"".join(self.pieces))
+        found, left = hashlib.sha256(), self.offset
+        for piece in dump:
+            found.update(piece[:left])
+            left = max(0, left - len(piece))
+        loader = Loader(Tables())
+        try:
+            digest, chunks = msgpack.unpackb(plain)
+            for chunk in chunks:
+                loader.feed(chunk)
+            loader.finish()
+        except (ValueError, TypeError, LookupError) as e:
+            raise BadRequest(f"the snapshot's recovery data cannot be read: {e}") from None
+        if digest != found.digest():
+            raise BadRequest("the snapshot was modified after it was saved: its data does not match its recovery data")
+        return loader.tables
+
+
+async def with_recovery_data(dump: Dump, private: Mapping[str, list[Any]]) -> Dump:
+    """Return `dump` with `private`, which is rows by table and includes the recovery key's row, encrypted."""
+    from rostra.runtime.recovery_key import encrypt
+
+    key = RecoveryKeyRow(*private["recovery-key"][0])
+    digest, last = hashlib.sha256(), b""
+    for chunk in dump.chunks():
+        digest.update(last)  # all but the end, which the recovery data precedes
+        last = chunk
+        await turns().turn()
+    chunks = []
+    for chunk in Dump(dump.index, 0, {name: rows for name, rows in private.items() if name not in _LEFT_OUT}).chunks():
+        chunks.append(chunk)
+        await turns().turn()
+    data = await asyncio.to_thread(lambda: encrypt(key.public_key, msgpack.packb((digest.digest(), chunks))))
+    rows = [(key.id, data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES)]
+    return Dump(dump.index, dump.history, {**dump.rows, RECOVERY: rows})

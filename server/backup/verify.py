@@ -1,0 +1,152 @@
+"""Saved snapshots in the hands of `rostra snapshot`: each is restored into an empty store as a trial, in this process.
+
+A file gets its name once it is whole, on the disk, and could be restored from. Two states are compared as a restore
+would leave them. Servers have no part in any of this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any
+
+from rostra.runtime.files import placing
+from rostra.runtime.wall import show_time
+from rostra.server.backup.dump import DumpReader, load_dump
+from rostra.server.backup.recovery_data import RecoveryData
+from rostra.server.state.resource import Table
+from rostra.server.state.restore import take_over
+from rostra.server.state.tables import Tables
+from rostra.wire.archive import FORMAT, Archive, Origin
+from rostra.wire.errors import BadRequest
+
+if TYPE_CHECKING:
+    from rostra.runtime.recovery_key import RecoveryKey
+
+_INDEXES = frozenset(("create_index", "modify_index"))
+#: So many names of what a restore would change are shown, of each kind.
+NAMES_MAX = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """A snapshot that could be restored from."""
+
+    origin: Origin
+    bytes: int  # of the file
+    tables: Tables
+    recovery: RecoveryData | None = None  # if the cluster had a recovery key
+
+    @property
+    def rows(self) -> str:
+        """`12 kv, 3 nodes`."""
+        return ", ".join(f"{len(t.rows)} {t.name}" for t in _shown(self.tables) if t.rows) or "no rows"
+
+    def describe(self) -> list[tuple[str, str]]:
+        """What Consul shows of a snapshot, by its names, and then what else there is to know."""
+        origin = self.origin
+        return [
+            ("ID", origin.id),
+            ("Size", str(origin.size)),
+            ("Index", str(origin.at_index)),
+            ("Term", str(origin.term)),
+            ("Version", str(FORMAT)),
+            ("Saved", f"{show_time(origin.saved_at_ms / 1000)} by Rostra {origin.version}"),
+            ("Cluster", f"{origin.cluster_id} ({origin.datacenter})"),
+            ("Rows", self.rows),
+            ("Recovery key", self.recovery.key_id if self.recovery else "none"),
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """What a restore does to one kind of rows, by their names."""
+
+    kind: str
+    added: list[str]
+    removed: list[str]
+    changed: list[str]
+
+    def describe(self) -> Iterator[str]:
+        """Nothing where nothing changes."""
+        kinds = (("added", "+", self.added), ("removed", "-", self.removed), ("changed", "~", self.changed))
+        if counts := [f"{len(names)} {what}" for what, _, names in kinds if names]:
+            yield f"{self.kind}: {', '.join(counts)}"
+        for _, sign, names in kinds:
+            for name in sorted(names)[:NAMES_MAX]:
+                yield f"  {sign} {name if name.isprintable() else ascii(name)}"
+            if len(names) > NAMES_MAX:
+                yield f"  {sign} and {len(names) - NAMES_MAX} more"
+
+
+def look(file: IO[bytes], keep: Collection[str] = ()) -> Saved:
+    """Restore it into an empty store, without the parts to `keep`. Raises BadRequest, TooLarge."""
+    archive = Archive(file)
+    reader = DumpReader(archive.origin.level, keep)
+    tables = load_dump(archive.state(), reader)
+    return Saved(archive.origin, file.seek(0, 2), tables, reader.recovery)
+
+
+def open_with_key(file: IO[bytes], key: RecoveryKey) -> Saved:
+    """As `look`, with the recovery data in its tables: private keys are in the clear. Raises BadRequest, TooLarge."""
+    saved = look(file)
+    cluster_id, data = saved.origin.cluster_id, saved.recovery
+    if data is None:
+        raise BadRequest(
+            f"the snapshot of cluster {cluster_id} was saved before that cluster had a recovery key; key {key.id}"
+            f" belongs to cluster {key.cluster_id}. Use a later snapshot, or see docs/operate/disaster-recovery.md"
+        )
+    if data.key_id != key.id:
+        advice = "the key that the cluster had at that time" if key.cluster_id == cluster_id else "a matching pair"
+        raise BadRequest(
+            f"wrong recovery key: the snapshot belongs to cluster {cluster_id} and needs key {data.key_id}, but key"
+            f" {key.id} belongs to cluster {key.cluster_id}. Use {advice}"
+        )
+    private = data.open(key, Archive(file).state())
+    cluster = private.cluster.get("")
+    if cluster is None or (cluster.cluster_id, cluster.datacenter) != (cluster_id, saved.origin.datacenter):
+        raise BadRequest("the snapshot was modified after it was saved: its header names another cluster")
+    for table, recovered in zip(saved.tables.all, private.all):
+        if table.stays or table.part == "ca" or table.name in ("token-keys", "token-secrets"):
+            table.take_over(recovered, wholly=True)
+    return saved
+
+
+def save(path: Path, pieces: Iterable[bytes]) -> Saved:
+    """Write them to `path`; where anything fails, it is as it was. Raises OSError, BadRequest, TooLarge."""
+    with placing(path) as file:
+        for piece in pieces:
+            file.write(piece)
+        return look(file)
+
+
+def changes(present: Tables, saved: Tables) -> list[Change]:
+    """What a restore of `saved` would change. Both are of no use afterwards."""
+    before = {table.name: dict(table.rows) for table in _shown(present)}
+    take_over(saved, present)
+    return [_compared(table, before[table.name]) for table in _shown(saved)]
+
+
+def _shown(tables: Tables) -> Iterator[Table[Any, Any]]:
+    """Those with things that have a name; the others are for the servers to remember."""
+    return (table for table in tables.all if table.make is not None and table.stays is not True)
+
+
+def _compared(table: Table[Any, Any], before: dict[Any, Any]) -> Change:
+    rows = table.rows
+    return Change(
+        table.name,
+        [_name(table, key) for key in rows if key not in before],
+        [_name(table, key) for key in before if key not in rows],
+        [_name(table, key) for key, row in rows.items() if key in before and _differs(row, before[key])],
+    )
+
+
+def _differs(row: Any, other: Any) -> bool:
+    """In more than its indexes."""
+    return row != other and any(a != b for name, a, b in zip(row._fields, row, other) if name not in _INDEXES)
+
+
+def _name(table: Table[Any, Any], key: Any) -> str:
+    return "/".join(key) if isinstance(key, tuple) else str(key) or table.name

@@ -1,0 +1,92 @@
+"""Exchanges the cluster CA while the cluster works, and says for whom that waits.
+
+An operator begins it at any server. The leader takes each next step when all nodes are ready for it, see
+`state/cluster_ca.py`. `table` is as that of `Acts`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from rostra.runtime.log import get
+from rostra.server.ca.issue import create_cluster_ca
+from rostra.server.leader.duties import in_slices
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act, operator_read, operator_write
+from rostra.server.state.cluster_ca import (
+    BeginClusterCa,
+    ClusterCaRow,
+    GoOnWithClusterCa,
+    TrustSecret,
+    awaited,
+    hash_of,
+    trust_of,
+)
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest
+
+log = get("cluster-ca")
+
+#: Nodes that one answer names.
+SHOWN_MAX = 256
+
+
+class ClusterCa:
+    def __init__(self, node: ServerNode) -> None:
+        self._node = node
+        self.table: dict[str, Act] = {
+            "cluster-ca.status": Act(self.status, operator_read),
+            "cluster-ca.rotate": Act(self.rotate, operator_write),
+            "cluster-ca.trust-secret": Act(self.trust_secret, operator_write),
+        }
+
+    async def care(self) -> None:
+        """The leader does this from time to time. Raises as a write does."""
+        tables = self._node.store.tables
+        row = tables.cluster_ca.get("")
+        if row is None or not (row.next_pem or row.former_pem):
+            return
+        async for some in in_slices(list(tables.members.rows.values())):
+            if awaited(tables, some):
+                return
+        is_used = bool(row.former_pem)
+        await self._node.own_write(GoOnWithClusterCa(is_used), hold_s=2)
+        done = (
+            "the previous cluster CA is no longer trusted" if is_used else "the new cluster CA issues the certificates"
+        )
+        log.info(done, ca=hash_of(trust_of(tables).ca_pem))
+
+    async def status(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> {ca, step, since_ms, trusts_secret, awaited: [[node, status, version, role]], more: not shown}.
+
+        `ca`: the hash of the one in use. `step`: "" while nothing is changed, then "known" and "used".
+        """
+        await self._node.barrier("default")
+        tables = self._node.store.tables
+        row, members = tables.cluster_ca.get("") or ClusterCaRow(), list(tables.members.rows.values())
+        waits_for = [one async for some in in_slices(members) for one in awaited(tables, some)]
+        return {
+            "ca": hash_of(trust_of(tables).ca_pem),
+            "step": "known" if row.next_pem else "used" if row.former_pem else "",
+            "since_ms": row.since_ms,
+            "trusts_secret": row.trusts_secret,
+            "awaited": [[one.name, one.status, one.version, one.role] for one in waits_for[:SHOWN_MAX]],
+            "more": max(0, len(waits_for) - SHOWN_MAX),
+        }
+
+    async def rotate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> (): another CA is made known. Raises Conflict where that goes on already."""
+        cert_pem, key_pem = await asyncio.to_thread(create_cluster_ca, self._node.wall_ms())
+        await self._node.own_write(BeginClusterCa(cert_pem, key_pem))
+        log.info("cluster CA rotation started", to=hash_of(cert_pem))
+        return ()
+
+    async def trust_secret(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{trusts: bool} -> (): whether `encrypt` lets nodes in. Raises Conflict where some still need it."""
+        if type(args["trusts"]) is not bool:
+            raise BadRequest("trusts must be true or false")
+        await self._node.own_write(TrustSecret(args["trusts"]))
+        log.info("enrolment with `encrypt` is enabled" if args["trusts"] else "enrolment with `encrypt` is disabled")
+        return ()

@@ -1,0 +1,108 @@
+"""What the first leader of a cluster makes: its CA, who its servers are, the mesh's first root and first entries."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from typing import Any
+
+from rostra.mesh.entries import key_of, title
+from rostra.runtime import log as logging
+from rostra.server.ca.issue import create_cluster_ca, create_root
+from rostra.server.ca.mesh_ca import MeshCa
+from rostra.server.ca.settings import read_config, settings_of
+from rostra.server.members.roster import Roster
+from rostra.server.node.server_node import ServerNode
+from rostra.server.raft.configuration import Members
+from rostra.server.state.authority import SetAuthority
+from rostra.server.state.ca import SetRoot
+from rostra.server.state.cluster import Bootstrap
+from rostra.server.state.config_entry import ChangeEntries, checked, entry_row
+from rostra.server.state.operator import SetAutopilot
+from rostra.wire.errors import NoLeader, RostraError, Timeout
+
+log = logging.get("server")
+
+MEETING_S = 5.0
+
+
+async def found(
+    node: ServerNode,
+    roster: Roster,
+    members: Members,
+    mesh_ca: MeshCa,
+    entries: str,
+    autopilot: dict[str, Any] | None = None,
+) -> None:
+    """Write whatever of it is missing. Raises as a write does.
+
+    `entries`: a list in JSON, or "". `autopilot`: fields of `SetAutopilot`.
+    """
+    if not node.store.cluster_id:
+        await _found_cluster(node, members)
+    if autopilot and not node.tables.autopilot.rows:
+        await node.own_write(SetAutopilot(**autopilot, cas=0), hold_s=5)
+    await roster.keep_rows()
+    if not node.tables.roots.rows:
+        await _found_mesh(node, mesh_ca)
+    if entries:
+        await _write_missing(node, entries)
+
+
+async def _found_mesh(node: ServerNode, mesh_ca: MeshCa) -> None:
+    # Sealing needs a level, and that needs a word from every server. They have only just elected this one.
+    deadline = node.clock() + MEETING_S
+    while not all(server.level for server in node.level.announced()) and node.clock() < deadline:
+        await asyncio.sleep(0.02)
+    await node.level.raise_it()
+    trust_domain, is_sealed = mesh_ca.first_trust_domain(), node.level.in_force >= SetAuthority.since
+    if mesh_ca.first_config and not (is_sealed and _is_built_in(mesh_ca.first_config)):
+        return  # `MeshCa.keep` makes that one: a provider that is away must hold up no duty of the leader
+    if is_sealed:
+        await mesh_ca.found(trust_domain)
+    else:
+        fields, key_pem = await asyncio.to_thread(create_root, trust_domain, node.wall_ms(), 1)
+        await node.own_write(SetRoot(root=fields, private_key_pem=key_pem, expected_active=""), hold_s=5)
+        log.warn(
+            "the mesh CA's first root is not sealed: a server is outdated or unreachable",
+            later="rostra connect ca rotate",
+        )
+
+
+def _is_built_in(config: str) -> bool:
+    """Whether the first root needs nothing that could be away or wrong: no provider, and no key of the operator's."""
+    stored, handed = read_config(json.loads(config))
+    return settings_of(stored).provider == "consul" and not handed
+
+
+async def _write_missing(node: ServerNode, entries: str) -> None:
+    """All in one transaction, so their order does not matter. A refusal holds up no other duty."""
+    try:
+        await node.level.raise_it()
+        wanted = await asyncio.to_thread(lambda: [*map(checked, json.loads(entries))])
+        if missing := tuple(entry for entry in wanted if entry_row(node.tables, key_of(entry)) is None):
+            cas = dict.fromkeys(map(title, missing), 0)
+            if not await node.own_write(ChangeEntries(missing, cas=cas), hold_s=5):
+                raise Timeout("an entry was written concurrently")
+            log.info("wrote the missing entries of config_entries.bootstrap", entries=len(missing))
+    except (NoLeader, Timeout):
+        raise
+    except RostraError as error:
+        log.err("config_entries.bootstrap was refused", error=error.message, instead="rostra config apply")
+
+
+async def _found_cluster(node: ServerNode, members: Members) -> None:
+    certificate, key = await asyncio.to_thread(create_cluster_ca, int(time.time() * 1000))
+    await node.own_write(
+        Bootstrap(
+            cluster_id=node.cluster_id,
+            members=tuple((m.id, m.name, m.host, m.key_hash) for m in members),
+            datacenter=node.datacenter,
+            cluster_ca_cert_pem=certificate,
+            cluster_ca_key_pem=key,
+            at_ms=int(time.time() * 1000),
+        ),
+        hold_s=5,
+    )
+    log.info("cluster bootstrapped", cluster=node.cluster_id, servers=len(members))

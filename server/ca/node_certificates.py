@@ -1,0 +1,133 @@
+"""Issue node certificates from the cluster CA, and record which trust anchors each node holds.
+
+A certificate is issued for the key that TLS has proved and for the name bound to that key, never for what the
+request claims.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any
+
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act, by_its_key
+from rostra.server.state.cluster import CLUSTER_CA_KEY, NodeReports
+from rostra.server.state.cluster_ca import trust_of
+from rostra.server.state.rows import MemberRow
+from rostra.wire.address import is_address
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
+
+#: Signing costs about 1 ms; more than this many waiting means that somebody asks in a loop.
+SIGNING_MAX = 256
+#: A node that asks again for a certificate within this time gets the same one.
+CERTIFICATE_AGAIN_S = 60.0
+CERTIFICATES_KEPT = 4096
+ANCHORS_MAX = 8
+
+
+def bound_member(node: ServerNode, peer: Peer) -> MemberRow:
+    """Return the member whose key the peer has proved. Raises Denied."""
+    if peer.local or not peer.public_key:
+        raise Denied("only for nodes that present a certificate: a server's agent uses its server's certificate")
+    member = node.store.tables.members.get(peer.name)
+    if member is None or member.key_hash != peer.key_hash or member.node_id != peer.node_id:
+        raise Denied(f"node {peer.name} is not bound to the key and node id that it presents; it must enrol again")
+    return member
+
+
+class NodeCertificates:
+    """`table` maps each RPC method's name to its handler and permission."""
+
+    def __init__(self, node: ServerNode) -> None:
+        self._node = node
+        self._signing = 0
+        #: Recently issued certificates: their subject and trust -> (time of issue, response).
+        self._certificates: OrderedDict[tuple[Any, ...], tuple[float, dict[str, Any]]] = OrderedDict()
+        self.table = {
+            "node.certificate": Act(self.node_certificate, by_its_key),
+            "node.report": Act(self.node_report, by_its_key),
+        }
+
+    async def node_certificate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """-> {cert_pem, anchors_pem, trusts_secret}: the cluster CA's certificate for the peer's own key, name and
+        role, and whom it has to trust."""
+        await self._node.barrier("default")
+        member = bound_member(self._node, peer)
+        proved = peer.address if peer.address == member.address else ""  # what it says of itself is no proof
+        return await self.certificate_for(member, peer.public_key, proved)
+
+    async def certificate_for(self, member: MemberRow, public_key: bytes, address: str) -> dict[str, Any]:
+        """A certificate for a member, its key and address, all proved. Raises NoLeader where there is no CA yet."""
+        from rostra.server.ca.issue import sign_node
+
+        store = self._node.store
+        cluster, key_pem = store.tables.cluster.get(""), store.secret(CLUSTER_CA_KEY)
+        if cluster is None or not cluster.ca_cert_pem or not key_pem:
+            raise NoLeader("the cluster CA is not ready yet: the first leader creates it")
+        address = address if is_address(address) else ""
+        trust = trust_of(store.tables)
+        wanted = (member.key_hash, member.name, member.node_id, member.role, address, trust)
+        made = self._certificates.get(wanted)
+        # By the wall clock, as the certificate's own times are: one from before the clock was set is not given again.
+        if made is not None and 0 <= time.time() - made[0] < CERTIFICATE_AGAIN_S:
+            return made[1]
+        certificate = await self._sign(
+            sign_node,
+            cluster.ca_cert_pem,
+            key_pem,
+            public_key,
+            node_id=member.node_id,
+            name=member.name,
+            role=member.role,
+            now_ms=int(time.time() * 1000),
+            serial=secrets.randbits(120) | 1,
+            address=address,
+        )
+        answer = {
+            "cert_pem": certificate,
+            "anchors_pem": "".join(trust.anchors),
+            "trusts_secret": trust.trusts_secret,
+        }
+        self._certificates[wanted] = (time.time(), answer)
+        kept, too_old = self._certificates, time.time() - CERTIFICATE_AGAIN_S
+        kept.move_to_end(wanted)
+        while kept and (len(kept) > CERTIFICATES_KEPT or next(iter(kept.values()))[0] < too_old):
+            kept.popitem(last=False)
+        return answer
+
+    async def node_report(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{anchors: [hex SHA-256], issuer?: hex SHA-256}: the trust anchors that the peer holds, and the CA of the
+        certificate that it shows. Logged when that is news."""
+        anchors, issuer = args["anchors"], args.get("issuer", "")
+        if type(anchors) is not tuple or len(anchors) > ANCHORS_MAX:
+            raise BadRequest(f"anchors are a list of at most {ANCHORS_MAX}")
+        for anchor in (*anchors, *([issuer] if issuer else ())):
+            if type(anchor) is not str or len(anchor) != 64 or not set(anchor) <= set("0123456789abcdef"):
+                raise BadRequest("an anchor is named by its SHA-256 in hexadecimal")
+        await self._node.barrier("default")
+        return await self.report(bound_member(self._node, peer), anchors, issuer)
+
+    async def report(self, member: MemberRow, anchors: tuple[str, ...], issuer: str) -> bool:
+        """True when it was news."""
+        issuers = (issuer,) if issuer and self._node.level.in_force >= 3 else ()
+        if member.anchors == anchors and (not issuers or member.issuer == issuer):
+            return False
+        reports = NodeReports(reports=((member.name, member.version, anchors),), issuers=issuers)
+        await self._node.own_write(reports, hold_s=5)
+        return True
+
+    async def _sign(self, sign: Callable[..., Any], *args: Any, **fields: Any) -> Any:
+        """A signature, made beside the loop."""
+        if self._signing >= SIGNING_MAX:
+            raise RostraError("too many certificate requests at once; try again")
+        self._signing += 1
+        try:
+            return await asyncio.to_thread(sign, *args, **fields)
+        finally:
+            self._signing -= 1

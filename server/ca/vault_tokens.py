@@ -1,0 +1,52 @@
+"""Keeps the tokens for Vault alive. An intermediate is asked for only every few months, and few tokens last so long.
+
+The leader renews each at half of its time: that of the active root, and those that a rotation or a rollback would use.
+With an `AuthMethod` there is nothing to renew, because servers log in for each use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from rostra.runtime.log import RateLimited, get
+from rostra.server.ca.providers import beside
+from rostra.server.ca.seal_keys import SealKeys
+from rostra.server.ca.vault import Vault
+from rostra.server.node.server_node import ServerNode
+from rostra.server.state.authority import PROVIDER_TOKEN, authority_of
+from rostra.wire.errors import RostraError
+
+log = get("mesh-ca")
+
+LOOK_S, AFTER_FAILURE_S, BETWEEN_S_MAX = 1.0, 15.0, 3600.0
+_MEND = "set a new token with `rostra connect ca set-config`"
+
+
+async def keep_tokens(node: ServerNode, keys: SealKeys, token_dirs: Sequence[str] = ()) -> None:
+    """For as long as the server runs."""
+    due: dict[str, float] = {}  # by the sealed token: one that is set anew is due at once
+    alarms = RateLimited(log, BETWEEN_S_MAX)
+    while True:
+        await asyncio.sleep(LOOK_S)
+        if not node.is_leader or not node.tables.roots.rows:
+            continue
+        ca = authority_of(node.tables)
+        configs = {ca.active.id: ca.config, ca.rotation.next_id: ca.rotation.config}
+        configs |= {former.id: former.config for former in ca.formers.values()}
+        due = {sealed: due.get(sealed, 0.0) for name, sealed in ca.secrets.items() if name.startswith(PROVIDER_TOKEN)}
+        for root_id, config in configs.items():
+            sealed = ca.secrets.get(PROVIDER_TOKEN + root_id)
+            if sealed is None or node.clock() < due[sealed] or config.get("Provider") != "vault":
+                continue
+            if "AuthMethod" in config["Config"]:
+                continue
+            due[sealed] = node.clock() + AFTER_FAILURE_S
+            try:
+                for token in (await keys.opened([(PROVIDER_TOKEN + root_id, sealed)])).values():
+                    left_s, is_renewed = await beside(Vault(config["Config"], token, token_dirs).renew)
+                    due[sealed] = node.clock() + min(left_s / 2, BETWEEN_S_MAX)
+                    if not is_renewed:
+                        alarms.warn("the Vault token cannot be extended and will expire", ends_in_s=left_s, then=_MEND)
+            except RostraError as error:
+                alarms.warn("cannot renew the Vault token; retrying", error=error.message, if_it_has_ended=_MEND)

@@ -1,0 +1,65 @@
+"""The guard's clock: the leader logs which losses are older than the window (`state/health_guard.py`).
+
+Every server notes when it first saw each index, so a new leader holds nothing longer than the former one would have.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from contextlib import suppress
+
+from rostra.runtime.log import RateLimited, get
+from rostra.server.node.server_node import ServerNode
+from rostra.server.state.health_guard import AgeLosses
+from rostra.server.state.health_guard_decision import DEFAULTS
+from rostra.server.state.store import Store
+from rostra.wire.errors import RostraError
+
+log = get("guard")
+
+#: A loss is seen up to one look late, and ended up to one look late.
+LOOK_EVERY_S = 0.25
+TELL_EVERY_S = 10.0
+
+
+class Ages:
+    """Which losses are older than the window, by the clock of this server. Late perhaps, early never."""
+
+    def __init__(self) -> None:
+        self._seen: deque[tuple[float, int]] = deque()  # (when, the newest loss then), oldest first
+        self._newest = self._over = 0
+
+    def due(self, store: Store, now: float) -> AgeLosses | None:
+        """Has a look at the state. The command that ends what is over, if anything is."""
+        losses, seen = store.tables.losses_by_age, self._seen
+        if losses and losses[-1][0] > self._newest:
+            self._newest = losses[-1][0]
+            seen.append((now, self._newest))
+        window_s = store.tables.guard.get("", DEFAULTS).window_ms / 1000
+        while seen and now - seen[0][0] >= window_s:
+            self._over = seen.popleft()[1]
+        if not losses:
+            return None
+        oldest = losses[0][0]
+        if oldest < store.tables.replaced.rows.get("", 0):  # of a restored state, and so of another time
+            return AgeLosses(store.tables.replaced.rows[""] - 1)
+        return AgeLosses(self._over) if oldest <= self._over else None
+
+
+async def keep_guard(node: ServerNode) -> None:
+    ages, told = Ages(), RateLimited(log, TELL_EVERY_S)
+    while True:
+        await asyncio.sleep(LOOK_EVERY_S)
+        due, tables = ages.due(node.store, node.clock()), node.tables
+        if not node.is_leader:
+            continue
+        if tables.held:
+            told.warn(
+                "too many instances of a service failed at once: the health guard keeps some in results",
+                instances=len(tables.held),
+                hint="rostra operator guard status",
+            )
+        if due is not None:
+            with suppress(RostraError):  # the next look, or the next leader, finds the same
+                await node.own_write(due, hold_s=2)

@@ -1,0 +1,148 @@
+"""Carries a round of probes out: the leader's own, and those of other agents, which may reach what it does not.
+
+Some agents keep a stream open at their server, and are its *witnesses*. Only the leader gives orders, about members,
+by way of the servers. A witness brings back the suspect's signature or nothing (`runtime/proof.py`). So it can neither
+vouch for a dead node nor accuse a living one, and nobody learns what else listens at an address. `failure_detector.py`
+decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from rostra.runtime.proof import NONCE_BYTES, PROBE_S, PROOF_BYTES_MAX, is_proof
+from rostra.server.leader.failure_detector import Rota, Round
+from rostra.server.node.server_node import ServerNode
+from rostra.server.node.server_pool import answers
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act, by_its_key
+from rostra.server.state.rows import MemberRow
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, RostraError
+from rostra.wire.frames import pack
+from rostra.wire.rpc import ServedBytes
+
+
+class Probing:
+    """`table` is as that of `Acts`. `is_heard`: whether an agent lives; a cut network ends no stream."""
+
+    def __init__(
+        self, node: ServerNode, context: Callable[[], ssl.SSLContext], is_heard: Callable[[Peer], bool]
+    ) -> None:
+        self._node, self._context, self._is_heard = node, context, is_heard
+        self._rota = Rota()
+        self._witnesses: dict[str, tuple[Peer, ServedBytes]] = {}
+        self._awaited: dict[tuple[str, bytes], asyncio.Future[bytes]] = {}  # by witness and nonce
+        self.table: dict[str, Act] = {
+            "probe.orders": Act(self.orders, by_its_key, streams=True),
+            "probe.proof": Act(self.proof, by_its_key),
+            "probe.ask": Act(self.ask, by_its_key),
+        }
+
+    async def answers(self, member: MemberRow, timeout_s: float = 1.0) -> bool:
+        """Whether it answers this server."""
+        return await answers(member, self._context(), timeout_s)
+
+    async def carry_out(self, round_: Round, alive: Callable[[], None], host_is_up: Callable[[], None]) -> None:
+        """`alive` is called once, as soon as the suspect has answered somebody. `host_is_up`: its port is open."""
+        member, has_answered = round_.member, False
+        self._node.counts["probe_rounds"] += 1
+
+        def answered() -> None:
+            nonlocal has_answered
+            if not has_answered:
+                has_answered = True
+                self._node.counts["probe_rounds_answered"] += 1
+                alive()
+
+        async def own() -> None:
+            if await self.answers(member, PROBE_S):
+                answered()
+
+        async def through(server_id: str) -> None:
+            nonce = secrets.token_bytes(NONCE_BYTES)
+            with suppress(RostraError, TimeoutError):
+                async with asyncio.timeout(PROBE_S):
+                    proof = await self._through(server_id, member, nonce)
+                if not has_answered and is_proof(proof, member.name, member.key_hash, nonce):
+                    answered()
+
+        async def knock() -> None:
+            if round_.is_late and await _is_open(member):
+                host_is_up()
+
+        await asyncio.gather(own(), knock(), *map(through, round_.through))
+
+    async def _through(self, server_id: str, member: MemberRow, nonce: bytes) -> Any:
+        if server_id == self._node.node_id:
+            return await self._order(member, nonce)
+        server = self._node.peer(server_id)
+        return server and await server.call("act", "probe.ask", {"name": member.name, "nonce": nonce})
+
+    async def ask(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{name, nonce} -> what a witness of this server has brought back from that member, b"" for nothing."""
+        if peer.role != "server":
+            raise Denied("only servers may request a probe")
+        member, nonce = self._node.store.tables.members.get(args["name"]), args["nonce"]
+        if type(nonce) is not bytes or len(nonce) != NONCE_BYTES:
+            raise BadRequest(f"a nonce has {NONCE_BYTES} bytes")
+        return b"" if member is None else await self._order(member, nonce)
+
+    async def _order(self, member: MemberRow, nonce: bytes) -> bytes:
+        def is_fit(name: str) -> bool:
+            peer, stream = self._witnesses[name]
+            return name != member.name and stream.credit > 0 and self._is_heard(peer)
+
+        witness = self._rota.pick(is_fit, self._node.clock())
+        if not witness:
+            return b""
+        awaited: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._awaited[witness, nonce] = awaited
+        try:
+            async with asyncio.timeout(PROBE_S):
+                await self._witnesses[witness][1].send_bytes(
+                    pack((member.address, member.serf_port, member.key_hash, nonce))
+                )
+                return await awaited
+        except TimeoutError:
+            return b""
+        finally:
+            self._awaited.pop((witness, nonce), None)
+
+    async def orders(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+        """Each chunk is [address, port, hash of the key, nonce]. It ends at once where this server has enough."""
+        if not self._rota.add(peer.name):
+            return ()
+        own = self._witnesses[peer.name] = peer, stream
+        try:
+            await asyncio.Event().wait()
+        finally:
+            if self._witnesses.get(peer.name) is own:
+                del self._witnesses[peer.name]
+                self._rota.remove(peer.name)
+
+    async def proof(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{nonce, proof}: a witness was answered. What nobody has ordered of it is dropped."""
+        proof = args["proof"]
+        if type(proof) is not bytes or len(proof) > PROOF_BYTES_MAX:
+            raise BadRequest(f"a proof has {PROOF_BYTES_MAX} bytes at most")
+        if (awaited := self._awaited.get((peer.name, args["nonce"]))) and not awaited.done():
+            awaited.set_result(proof)
+        return ()
+
+
+async def _is_open(member: MemberRow) -> bool:
+    """The kernel takes a connection for an agent that stands still. It refuses one for an agent that has died."""
+    try:
+        async with asyncio.timeout(PROBE_S):
+            loop = asyncio.get_running_loop()
+            transport, _ = await loop.create_connection(asyncio.Protocol, member.address, member.serf_port)
+    except (OSError, TimeoutError, ValueError, OverflowError):  # the last two: no address at all
+        return False
+    transport.abort()
+    return True

@@ -1,0 +1,339 @@
+"""Which node a name belongs to: every agent's hello passes here before anything else is answered.
+
+A name is bound in the log to the first key that shows it. The log decides; `enrolment_problem` tells beforehand why it
+would refuse, so that a node which comes again and again writes nothing. A name goes to another key only when the node
+that has it is gone. That is so when it counts as failed, no server has a connection of it, and it does not answer.
+A join token for that very name waits for none of that, unless the node shows that it lives (`make_way`).
+Every holder of `encrypt` may enrol, so new names have a rate (`Pace`), and unused ones a bound. Called by the endpoint
+and by `roster.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import math
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+from rostra.runtime.log import get
+from rostra.runtime.wall import show_time
+from rostra.server.leader.duties import UNUSED_S, is_unused, serf_health
+from rostra.server.leader.failure_detector import SILENT_S
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import About, Peer, about_node
+from rostra.server.settings import CoreSettings
+from rostra.server.state.catalog import SERF_HEALTH, Register
+from rostra.server.state.cluster import BindNode, SetMemberStatus
+from rostra.server.state.rows import MemberRow
+from rostra.server.state.tables import Tables
+from rostra.wire.errors import BadRequest, Conflict, RostraError
+
+log = get("enrolment")
+
+#: A refused node comes again and again; it is answered from memory for this long.
+REFUSED_S = 1.0
+REFUSED_MAX = 1024
+#: New names from one address that one server takes at once, and then each second. A data centre may come from a single
+#: address (NAT) and be rolled out in one go.
+BURST, EACH_SECOND = 256, 1.0
+SOURCES_MAX = 4096
+#: Names whose nodes have enrolled and never come back, in the whole cluster. Counted once in a while only.
+UNUSED_MAX, COUNT_EVERY_S = 1024, 1.0
+#: Former holders of names that are remembered, to be told why.
+TAKEN_MAX = 1024
+#: The other servers get this long to say whether a node is connected to them.
+ASK_S = 1.0
+
+
+class Pace:
+    """How many new names each source address may enrol: BURST at once, then so many each second. Pure."""
+
+    def __init__(self) -> None:
+        self._left: dict[str, tuple[float, float]] = {}  # source -> (names left, when that was)
+
+    def takes(self, address: str, now: float) -> bool:
+        source = _source(address)
+        left, at = self._left.pop(source, (float(BURST), now))
+        left = min(float(BURST), left + (now - at) * EACH_SECOND)
+        if len(self._left) >= SOURCES_MAX:  # the one that has been quiet for longest
+            del self._left[next(iter(self._left))]
+        self._left[source] = (left - 1 if left >= 1 else left, now)
+        return left >= 1
+
+
+class Enrolment:
+    """Binds names to keys. `server_id`: key hash → id in the list of servers, or None; `holds(name, key)`: whether a
+    node is connected here; `others()`: (name, client) of the servers that can be asked; `probe`: does a node answer?"""
+
+    def __init__(
+        self,
+        node: ServerNode,
+        settings: CoreSettings,
+        *,
+        server_id: Callable[[str], str | None],
+        holds: Callable[..., bool],
+        others: Callable[[], Iterable[tuple[str, Any]]],
+        probe: Callable[[MemberRow], Awaitable[bool]],
+        on_enrolled: Callable[[], None],
+        now: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._node, self._settings, self._now = node, settings, now
+        self._server_id, self._on_enrolled = server_id, on_enrolled
+        self._holds, self._others, self._probe = holds, others, probe
+        self._pace = Pace()
+        self._unused, self._counted_at = 0, float("-inf")
+        # (name, former key) -> (key, when in ms): to whom it went
+        self._taken: dict[tuple[str, str], tuple[str, int]] = {}
+        # (name, key) -> (until, why): not the exception, whose frames would keep the connection, and the one before it
+        self._refused: dict[tuple[str, str], tuple[float, str]] = {}
+
+    async def enrol(self, peer: Peer, *, gone: str = "") -> None:
+        """Bind a node's name to its key the first time it is seen; refuse another key. Raises Conflict, NoLeader.
+
+        `gone`: what `make_way` has said.
+        """
+        s, about = self._settings, self._about(peer)
+        if peer.local:
+            if peer.name != s.node_name:
+                raise Conflict(f"the server of this host is called {s.node_name}, not {peer.name}")
+            return
+        refused = self._refused.get((peer.name, peer.key_hash))
+        if refused is not None and self._now() < refused[0]:
+            raise Conflict(refused[1])
+        role = "client" if self._server_id(peer.key_hash) is None else "server"
+        known = self._node.store.tables.members.get(peer.name)
+        if known is not None and known.key_hash == peer.key_hash and known.status == "alive":
+            seen = (known.node_id, known.role, known.address, known.serf_port, known.version)
+            if seen == (peer.node_id, role, about.address, about.serf_port, about.version):
+                return
+        await self._node.barrier("default")
+        try:
+            known = self._node.store.tables.members.get(peer.name)
+            if problem := enrolment_problem(self._node.store.tables, peer.name, peer.node_id, peer.key_hash):
+                raise Conflict(self._why_taken(peer, known) or problem)
+            if known is None or known.key_hash != peer.key_hash:
+                await self._check_new(peer, None if known is None or known.key_hash == gone else known)
+            await self._node.own_write(
+                BindNode(
+                    name=peer.name,
+                    key_hash=peer.key_hash,
+                    role=role,
+                    address=about.address,
+                    node_id=peer.node_id,
+                    serf_port=about.serf_port,
+                    version=about.version,
+                ),
+                hold_s=5.0,
+            )
+        except Conflict as e:
+            if len(self._refused) >= REFUSED_MAX:
+                self._refused.clear()
+            self._refused[peer.name, peer.key_hash] = (self._now() + REFUSED_S, e.message)
+            raise
+        if known is not None and known.key_hash != peer.key_hash:
+            log.warn(
+                "node name reassigned to another key",
+                node=peer.name,
+                key_before=known.key_hash,
+                key_now=peer.key_hash,
+                was=known.status,
+                address=about.address,
+                peer=peer.address,
+            )
+        self._on_enrolled()
+
+    async def make_way(self, peer: Peer) -> str:
+        """An operator has invited a host under this name. The node that has it fails now, with its sessions, unless it
+        answers or was just heard. The hash of its key; "" where nobody makes way. Raises Conflict, NoLeader."""
+        node = self._node
+        self._about(peer)
+        await node.barrier("default")
+        if (known := self._in_the_way(peer)) is None:
+            return ""
+        if problem := await self._why_it_stays(known, peer):
+            raise Conflict(problem)
+        if known.status != "left":  # of one that has just failed, the catalog may not know yet
+            is_its = await node.own_write(SetMemberStatus(known.name, "failed", known.key_hash), hold_s=5.0)
+            listed = node.store.tables.nodes.get(node.store.tables.node_name(known.name))
+            if is_its and listed is not None and listed.id == known.node_id:
+                failed = Register(node=listed.name, skip_node_update=True, checks=(serf_health(False),))
+                await node.own_write(failed, hold_s=5.0)
+            await node.barrier("default")
+        return known.key_hash
+
+    def _in_the_way(self, peer: Peer) -> MemberRow | None:
+        known = self._node.store.tables.members.get(peer.name)
+        return None if known is None or known.key_hash == peer.key_hash or known.voter else known
+
+    async def _why_it_stays(self, known: MemberRow, peer: Peer) -> str:
+        """No node fails for one that is refused anyway."""
+        if where := await self._holder(known, SILENT_S):  # a host without power closes no connection
+            return _in_use(known, where)
+        return _clash(self._node.store.tables, peer.name, peer.node_id, peer.key_hash)
+
+    async def refusal(self, peer: Peer, *, is_invited: bool = False) -> str:
+        """Why that node would not be let in now, or "", as far as this server knows. Raises BadRequest.
+
+        `is_invited`: it has a join token for this very name.
+        """
+        self._about(peer)
+        if is_invited and (former := self._in_the_way(peer)) is not None:
+            return await self._why_it_stays(former, peer)
+        tables = self._node.store.tables
+        known = tables.members.get(peer.name)
+        if known is not None and known.key_hash == peer.key_hash and known.status == "alive":
+            return ""
+        problem = enrolment_problem(tables, peer.name, peer.node_id, peer.key_hash)
+        return problem and (self._why_taken(peer, known) or problem)
+
+    def _about(self, peer: Peer) -> About:
+        own = self._settings.datacenter
+        about = about_node(peer.about, own, peer.address)
+        if about.datacenter != own:
+            raise BadRequest(
+                f"node {peer.name} is in datacenter {about.datacenter!r}, this server in {own!r}:"
+                " -datacenter has to be the same"
+            )
+        return about
+
+    # -- a name for a key that does not have it yet ----------------------------------------------------------------
+
+    async def _check_new(self, peer: Peer, known: MemberRow | None) -> None:
+        """Raises Conflict: it is not free, or too many are enrolled."""
+        now = self._now()
+        if now - self._counted_at > COUNT_EVERY_S:
+            self._unused = sum(map(is_unused, self._node.store.tables.members.rows.values()))
+            self._counted_at = now
+        if self._unused >= UNUSED_MAX:
+            raise Conflict(
+                f"{self._unused} node names are enrolled but unused (limit {UNUSED_MAX}): each is removed"
+                f" {UNUSED_S:.0f} s after its node has failed, or at once with `rostra force-leave -prune NAME`; this"
+                " node tries again by itself"
+            )
+        if not self._pace.takes(peer.address, now):
+            raise Conflict(
+                f"{BURST} new node names have come from {peer.address} in a short time, and server {self._node.name}"
+                f" accepts at most {EACH_SECOND:.0f} per second from one address: this node tries again by itself"
+            )
+        if known is not None and (where := await self._holder(known)):
+            raise Conflict(_in_use(known, where))
+        self._unused += 1
+
+    async def _holder(self, member: MemberRow, within_s: float = math.inf) -> str:
+        """Where the node is that has this name, or "". It may count as failed and live: its agent may have stood still,
+        or the server that hears it cannot tell the leader. A connection counts that was used `within_s`."""
+        if self._holds(member.name, member.key_hash, within_s):
+            return f"has a connection to server {self._node.name}"
+
+        async def ask(name: str, client: Any) -> str:
+            try:
+                async with asyncio.timeout(ASK_S):
+                    args: dict[str, Any] = {"name": member.name, "key_hash": member.key_hash}
+                    args |= {"within_s": within_s} if within_s < math.inf else {}
+                    held = await client.call("act", "session.held", args)
+            except (TimeoutError, RostraError):  # it is lost with its sessions, or of a version that cannot say
+                return ""
+            return f"has a connection to server {name}" if held is True else ""
+
+        async def probe() -> str:
+            return f"responds at {member.address}" if await self._probe(member) else ""
+
+        answers = await asyncio.gather(probe(), *(ask(name, client) for name, client in self._others()))
+        return next(filter(None, answers), "")
+
+    # -- the one that has lost its name ----------------------------------------------------------------------------
+
+    def bound(self, name: str, key_hash: str, key_before: str, at_ms: int) -> None:
+        """The log has bound a name to a key; `key_before`: "" where nobody had it."""
+        self._taken.pop((name, key_hash), None)
+        if key_before:
+            if len(self._taken) >= TAKEN_MAX:
+                del self._taken[next(iter(self._taken))]
+            self._taken[name, key_before] = (key_hash, at_ms)
+
+    def _why_taken(self, peer: Peer, known: MemberRow | None) -> str:
+        key_hash, at_ms = self._taken.get((peer.name, peer.key_hash), ("", 0))
+        if known is None or known.key_hash != key_hash:
+            return ""
+        at = show_time(at_ms / 1000)
+        return (
+            f"{_of(peer.name)} went to another node key ({key_hash[:16]}… at {known.address}) at {at}, while this node"
+            f" ({peer.key_hash[:16]}…) was not alive: if that one is not yours, somebody else knows `encrypt`; stop it,"
+            f" run `rostra force-leave {peer.name}`, and this node is admitted again"
+        )
+
+
+def enrolment_problem(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
+    """Why a node may not have its name and node id at present, or "". The log decides; this spares it the refusals."""
+    known = tables.members.get(name)
+    if known is not None and known.key_hash != key_hash and (known.voter or known.status == "alive"):
+        gone = (
+            f"if that server is gone for good, run `rostra operator raft remove-peer -id={known.node_id}` first;"
+            " else restore its node key"
+            if known.voter
+            else (
+                "if this node replaces it, retry after that (a client retries automatically);"
+                " otherwise choose another node name"
+            )
+        )
+        state = "is a server" if known.voter else "is considered alive until it has been unreachable for a few seconds"
+        return f"{_of(name)} belongs to another node key ({known.address}), and that node {state}: {gone}"
+    return _clash(tables, name, node_id, key_hash) or _listed_problem(tables, name, node_id)
+
+
+def _clash(tables: Tables, name: str, node_id: str, key_hash: str) -> str:
+    """What a living node of another name has in common with this one, or ""."""
+    for other in tables.members_like(name, key_hash, node_id):
+        if other.name == name or not (other.voter or other.status == "alive"):
+            continue
+        if other.name.lower() == name.lower():
+            return f"{_of(name)} differs only by case from that of node {other.name} ({other.address})"
+        if other.key_hash == key_hash:
+            return (
+                f"{_of(name)} presents the key of node {other.name} ({other.address}), which is alive: if this data"
+                " directory is a copy, remove node-id and tls/ in it; if the node was renamed, wait until its old name"
+                " has failed"
+            )
+        if other.node_id == node_id:
+            return (
+                f"{_of(name)} has the node id {node_id} of node {other.name} ({other.address}), which is"
+                " alive: remove the file node-id in one's data directory, or give it another -node-id"
+            )
+    return ""
+
+
+def _listed_problem(tables: Tables, name: str, node_id: str) -> str:
+    listed = tables.nodes.get(tables.node_name(name))
+    if listed is not None and listed.id and listed.id != node_id:
+        # The leader could not register it under this id, see `catalog.Register`.
+        check = tables.checks.get((listed.name, SERF_HEALTH))
+        if check is not None and check.status == "passing":
+            return (
+                f"{_of(name)} is listed in the catalog with node id {listed.id} ({listed.address}) and passing:"
+                " wait until that one has failed, or deregister it"
+            )
+    return ""
+
+
+def _in_use(known: MemberRow, where: str) -> str:
+    return (
+        f"{_of(known.name)} belongs to another node key ({known.address}), and that node {where}: choose another node"
+        " name, or stop that node's agent first"
+    )
+
+
+def _source(address: str) -> str:
+    """Whose address that is: of IPv6, a host has a whole /64."""
+    try:
+        ip = ipaddress.ip_address(address.partition("%")[0])
+    except ValueError:
+        return address
+    if ip.version == 6 and ip.ipv4_mapped is None:
+        return str(ipaddress.ip_network((ip, 64), strict=False))
+    return address
+
+
+def _of(name: str) -> str:
+    return f"node name {name!r}"

@@ -1,0 +1,177 @@
+"""What servers do about ACLs by themselves, and what agents ask of them.
+
+The leader begins them, makes the token of the configuration and removes those whose time is over. `table` is as that of
+`Acts`: an agent asks what a token may do, for what it answers on its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import uuid
+from pathlib import Path
+from typing import Any
+
+from rostra.acl.authorizer import Authorizer
+from rostra.acl.rights import Rights
+from rostra.acl.rules import RESOURCES
+from rostra.runtime.inputs import read_text
+from rostra.runtime.log import get
+from rostra.server.methods.token_secrets import TokenSecrets
+from rostra.server.node.authorizers import TokenRights, granted, secret_hash
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act
+from rostra.server.state.acl import MANAGEMENT, BeginAcls, BootstrapAcls, DeleteTokens, RoleRow, SetToken, TokenRow
+from rostra.server.state.tables import Tables
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, NotFound
+
+log = get("acl")
+
+RESET_FILE = "acl-bootstrap-reset"
+#: Tokens that are removed in one round of the leader's duties.
+ENDED_AT_ONCE = 64
+#: Tokens that are looked at in one turn of the loop, and shown in one answer.
+ROWS_AT_ONCE, SHOWN_MAX = 16, 1000
+
+
+def reset_index(directory: Path) -> int:
+    """What an operator has written into the file, which allows one more bootstrap; 0 without it."""
+    try:
+        return int(read_text(str(directory / RESET_FILE), 1024))
+    except ValueError:
+        return 0
+
+
+def _anybody(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """About the token that is shown."""
+    return True
+
+
+def _who_reads_acls(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    return can.acl_read()
+
+
+def _of_that_token(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """Everybody may know what its own token may do."""
+    return not args.get("accessor") or can.acl_read()
+
+
+class Acls:
+    """`management` is the secret of a token that may do everything, from the configuration; "": none is made."""
+
+    def __init__(
+        self, node: ServerNode, rights: TokenRights, token_secrets: TokenSecrets, management: str = ""
+    ) -> None:
+        self._node, self._rights, self._management = node, rights, management
+        self._token_secrets = token_secrets
+        self.table: dict[str, Act] = {
+            "acl.rights": Act(self.own_rights, _anybody),
+            "acl.token": Act(self.own_token, _anybody),
+            "acl.explain": Act(self.explain, _of_that_token),
+            "acl.who-can": Act(self.who_can, _who_reads_acls),
+        }
+
+    async def care(self) -> None:
+        """The leader does this from time to time. Raises as a write does."""
+        node, tables = self._node, self._node.store.tables
+        if node.level.in_force < BeginAcls.since:
+            return
+        state = tables.acl.get("")
+        if state is None:
+            await node.own_write(BeginAcls(secrets.token_hex(32)), hold_s=2)
+            log.info("ACL system initialized", next="rostra acl bootstrap" if not self._management else "")
+            state = tables.acl.rows[""]
+        if self._management and secret_hash(state.key, self._management) not in tables.accessors:
+            await self._token_secrets.settle()  # the key comes first, so that this secret is sealed, too
+            accessor = str(uuid.uuid4())
+            token = {"description": "Initial Management Token", "policies": (MANAGEMENT,)}
+            is_first = not state.bootstrapped  # then nobody else makes one
+            command = (
+                BootstrapAcls(accessor, self._management)
+                if is_first
+                else SetToken(accessor, token, secret=self._management)
+            )
+            await node.own_write(command, hold_s=2)
+        now_ms = node.wall_ms()
+        ended = tuple(accessor for ends_ms, accessor in tables.ends.islice(0, ENDED_AT_ONCE) if ends_ms <= now_ms)
+        if ended:
+            await node.own_write(DeleteTokens(ended), hold_s=2)
+
+    # -- what agents ask ------------------------------------------------------------------------------------------
+
+    async def own_rights(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> {who, grants, default_allow, lists_keys}: what the caller's token may do. Raises Denied."""
+        caller = caller or Caller()
+        rights = self._rights(caller)
+        assert isinstance(rights, Rights)
+        return {
+            "who": self._rights.who(caller),
+            "grants": [tuple(grant) for grant in rights.grants],
+            "default_allow": rights.default_allow,
+            "lists_keys": rights.lists_keys,
+        }
+
+    async def own_token(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> {token: its row without the hash, names: of its policies and roles, by id}. Raises Denied."""
+        row, tables = self._rights.token(caller or Caller()), self._node.store.tables
+        found = [tables.policies.get(i) for i in row.policies] + [tables.roles.get(i) for i in row.roles]
+        return {"token": tuple(row._replace(hash="")), "names": {one.id: one.name for one in found if one is not None}}
+
+    async def explain(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{accessor, resource, name, verb} -> {accessor, allowed, rules: [{rule, source, decides}]}.
+
+        Of the caller's own token where no accessor is given. Raises Denied, NotFound.
+        """
+        tables = self._node.store.tables
+        resource, name, verb = _question(args)
+        accessor = str(args.get("accessor", ""))
+        row = tables.tokens.get(accessor) if accessor else self._rights.token(caller or Caller())
+        if row is None:
+            raise NotFound(f"no token has the AccessorID {accessor[:64]!r}")
+        rights, found = self._rights.rights(tables, row), list(granted(tables, row, self._node.datacenter))
+        winner = rights.decides(resource, name)
+        return {
+            "accessor": row.accessor,
+            "allowed": rights.may(verb, resource, name),
+            "rules": [
+                {"rule": grant.rule, "source": source, "decides": grant == winner}
+                for grant, source in found
+                if grant == winner or rights.matches(grant, resource, name)
+            ],
+        }
+
+    async def who_can(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{resource, name, verb} -> {tokens, roles: [[ID, name or description, what allows it]], more: how many are not
+        shown}. A token without a rule that decides has it from the default policy.
+        """
+        resource, name, verb = _question(args)
+        tables = self._node.store.tables
+        found: dict[str, list[list[str]]] = {"tokens": [], "roles": []}
+        more = 0
+        rows: list[TokenRow | RoleRow] = [*tables.tokens.rows.values(), *tables.roles.rows.values()]
+        for at, row in enumerate(rows):
+            if at % ROWS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+            rights = self._rights.rights(tables, row)
+            if not rights.may(verb, resource, name):
+                continue
+            kind = "tokens" if isinstance(row, TokenRow) else "roles"
+            if len(found[kind]) >= SHOWN_MAX:
+                more += 1
+                continue
+            winner = rights.decides(resource, name)
+            rules = granted(tables, row, self._node.datacenter) if winner is not None else ()
+            source = next((source for grant, source in rules if grant == winner), "the default policy")
+            shown = (row.accessor, row.description) if isinstance(row, TokenRow) else (row.id, row.name)
+            found[kind].append([*shown, source])
+        return {**found, "more": more}
+
+
+def _question(args: dict[str, Any]) -> tuple[str, str, str]:
+    """(resource, name, verb). Raises BadRequest."""
+    resource, name, verb = (str(args.get(word, "")) for word in ("resource", "name", "verb"))
+    if resource not in RESOURCES or verb not in ("read", "list", "write"):
+        raise BadRequest(f"{resource}:{verb}: the resources are {', '.join(RESOURCES)}; read, list or write")
+    return resource, name, verb

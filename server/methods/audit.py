@@ -1,0 +1,90 @@
+"""What agents ask a server about its trail, and the sealing of it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from rostra.acl.authorizer import Authorizer
+from rostra.runtime.log import get
+from rostra.server.audit.read import signer
+from rostra.server.audit.trail import Trail
+from rostra.server.node.server_node import ServerNode
+from rostra.server.raft.disk import delete
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act
+from rostra.server.state.tables import Tables
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Conflict, Internal
+from rostra.wire.rpc import ServedBytes
+
+log = get("audit")
+
+SEAL_EVERY_S = 60.0
+#: Each reads files, in a process of its own.
+READERS_MAX = 2
+_PIECE_BYTES = 64 << 10
+_ASKED = ("limit", "actor", "kind", "name", "verify")
+
+
+def _who_reads_all(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """It names everything that was ever written, and everybody."""
+    return can.operator_read() and can.acl_read()
+
+
+class Audit:
+    """`directory`: the data directory; None in development mode, which keeps nothing. `retire` takes what the log
+    removes."""
+
+    def __init__(self, node: ServerNode, directory: Path | None) -> None:
+        self._node, self._directory = node, directory
+        self._trail = None
+        self.retire: Callable[[Path], None] = delete
+        if directory is not None:
+            self._trail = Trail(directory / "server" / "audit", lambda data: signer(directory)(data), time.time)
+            self.retire = self._trail.retire
+        self._readers = asyncio.Semaphore(READERS_MAX)
+        self.table = {"audit.read": Act(self.read, _who_reads_all, streams=True)}
+
+    async def keep(self) -> None:
+        """Ends only by cancellation."""
+        while True:
+            await asyncio.sleep(SEAL_EVERY_S)
+            if self._trail is None:
+                continue
+            try:
+                await asyncio.to_thread(self._trail.seal)
+            except (OSError, ValueError, KeyError) as e:
+                log.err("cannot seal the audit log; retrying", reason=str(e))
+
+    async def read(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+        """{limit?, actor?, kind?, name?, verify?} -> lines of `audit/read.py`. Raises Conflict, Internal."""
+        if self._directory is None:
+            raise Conflict("a development server keeps no audit log")
+        raft = self._node.raft
+        query: dict[str, Any] = {name: args[name] for name in _ASKED if name in args}
+        query |= {"directory": str(self._directory), "committed": raft.commit_index if raft is not None else 0}
+        async with self._readers:
+            reader = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-P", "-m", "rostra.server.audit.read"), stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            )
+            assert reader.stdin is not None
+            assert reader.stdout is not None
+            try:
+                reader.stdin.write(json.dumps(query).encode())
+                reader.stdin.close()
+                while piece := await reader.stdout.read(_PIECE_BYTES):
+                    await stream.send_bytes(piece)
+                if await reader.wait():
+                    raise Internal("cannot read the audit log: see this server's process log for the reason")
+            finally:
+                if reader.returncode is None:
+                    reader.kill()
+                    await reader.wait()
+        return ()

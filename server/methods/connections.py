@@ -1,0 +1,149 @@
+"""Open connections of the mesh on all hosts: listed, or ended, for an operator. Nothing of it enters the log.
+
+Each agent with a sidecar keeps a stream open, on which its server passes orders. The server that is asked gives an
+order to its own agents and to the other servers, which give it to theirs. An order names the services that the caller
+may read or write on that host, so no token travels to another host.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from rostra.acl.authorizer import DENIED, Authorizer
+from rostra.runtime.log import get
+from rostra.server.node.forwarding import on_behalf_of
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.fanout import SERVER_S, Hosts
+from rostra.server.rpc.method import Act, by_its_key
+from rostra.server.state.tables import Tables
+from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
+from rostra.wire.rpc import RpcClient
+from rostra.wire.turns import turns
+
+log = get("connections")
+
+#: So long a server waits for one host.
+HOST_S = 5.0
+#: So many lists, and as many orders to end, are under way at a server; so many hosts answer one at once.
+AT_ONCE_MAX, HOSTS_AT_ONCE = 8, 64
+#: Of the rows of one server's hosts.
+_ROWS_BYTES_MAX = 1 << 20
+#: In place of the name of a node that the caller may not read.
+_HIDDEN = "…"
+#: By host: what its agent says of all its proxies, and its rows. Both are packed, and only the agent that asks reads
+#: them. The rows are None where there was no room.
+_Told = dict[str, tuple[bytes, bytes | None]]
+
+
+def _row_by_row(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    return True
+
+
+class Connections:
+    """`table` is as that of `Acts`, `is_heard` as that of `Hosts`."""
+
+    def __init__(
+        self,
+        node: ServerNode,
+        servers: Callable[[], Sequence[tuple[str, RpcClient]]],
+        is_heard: Callable[[Peer], bool],
+    ) -> None:
+        self._node, self._servers = node, servers
+        self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
+        self._under_way = Counter[bool]()  # by whether they end connections: who only looks keeps nobody from that
+        self.table: dict[str, Act] = {
+            "connections.orders": Act(self._hosts.hold, by_its_key, streams=True),
+            "connections.answer": Act(self.answer, by_its_key),
+            "connections.gather": Act(self.gather, _row_by_row),
+        }
+
+    async def answer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{id, about, rows}"""
+        told = args["about"], args["rows"]
+        if any(type(part) is not bytes or len(part) > most for part, most in zip(told, CONNECTIONS_BYTES_MAX)):
+            raise BadRequest("a response about connections is empty or too large")
+        self._hosts.answered(peer, args["id"], told)
+        return ()
+
+    async def gather(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{source, destination, node, ends} -> {hosts: [[node, about, rows]], hides}. A silent host has no `about`.
+
+        Another server gets {node: [about, rows]} of the agents that are connected here.
+        """
+        source, destination, only, ends = (args[name] for name in ("source", "destination", "node", "ends"))
+        if type(ends) is not bool or any(type(one) is not str or len(one) > 255 for one in (source, destination, only)):
+            raise BadRequest("source, destination and node are names of at most 255 characters")
+        if self._under_way[ends] >= AT_ONCE_MAX:
+            raise Timeout("the server is handling too many queries about connections; try again")
+        can, told = self._node.can(caller), _Told()
+        self._under_way[ends] += 1
+        try:
+            services, hides = await self._services_by_host(can, only, ends)
+            if peer.role == "server":
+                await self._ask_hosts(services, (source, destination, ends), told)
+                return told
+            if only and not services and not hides:
+                raise NotFound(f"no node {only!r} has a sidecar; `rostra members` lists the nodes")
+            if ends and hides and not services:
+                raise Denied(f"{DENIED}: this needs service:write on a service that has a proxy")
+            if services:
+                if ends:
+                    log.info(
+                        "closing mesh connections on request",
+                        source=source,
+                        to=destination,
+                        node=only,
+                        asked_at=peer.name,
+                    )
+                asked = {"source": source, "destination": destination, "node": only, "ends": ends}
+                others = [self._ask_server(client, asked, caller, told) for _, client in self._servers()]
+                await asyncio.gather(self._ask_hosts(services, (source, destination, ends), told), *others)
+        finally:
+            self._under_way[ends] -= 1
+        hosts = []
+        for n, name in enumerate(services):
+            if not n % 256:
+                await turns().turn()
+            hosts.append((name if can.node_read(name) else _HIDDEN, *told.get(name, (None, None))))
+        return {"hosts": hosts, "hides": hides}
+
+    async def _services_by_host(self, can: Authorizer, only: str, ends: bool) -> tuple[dict[str, set[str]], bool]:
+        """The services with a sidecar that the caller may ask about, and whether there are others."""
+        if only and not can.node_read(only):
+            raise Denied(f"{DENIED}: this needs node:read on {only}")
+        tables, found, hides = self._node.tables, dict[str, set[str]](), False
+        only = tables.node_name(only)
+        may = can.service_write if ends else can.service_read
+        for name in list(tables.meshed_for):
+            await turns().turn()
+            for row in (tables.services.rows[key] for key in tables.meshed_for.get(name, ())):
+                if row.kind == "connect-proxy" and only in ("", row.node) and row.node in tables.members.rows:
+                    if may(service := (row.proxy or {}).get("destination_service_name", "")):
+                        found.setdefault(row.node, set()).add(service)
+                    else:
+                        hides = True
+        return found, hides
+
+    async def _ask_server(self, client: RpcClient, args: dict[str, Any], caller: Caller | None, told: _Told) -> None:
+        with suppress(RostraError, TimeoutError):  # its hosts are silent then
+            async with asyncio.timeout(SERVER_S):
+                told |= await client.call("act", "connections.gather", args, *on_behalf_of(caller, client))
+
+    async def _ask_hosts(self, services: dict[str, set[str]], order: tuple[str, str, bool], told: _Told) -> None:
+        """Each gets [id, source, destination, ends, [service]]."""
+        room = _ROWS_BYTES_MAX
+
+        async def ask(name: str) -> None:
+            nonlocal room
+            about, rows = await self._hosts.ask(name, *order, tuple(services[name]))
+            room -= len(rows)
+            told[name] = about, rows if room >= 0 else None
+
+        await self._hosts.each(services, ask)

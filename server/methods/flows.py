@@ -1,0 +1,179 @@
+"""Flows of all hosts, merged on request. Nothing of them is kept here, and nothing enters the log.
+
+Each agent that has a ledger keeps a stream open, on which its server passes questions. The server that is asked puts a
+question to its own agents and to the other servers, which ask theirs. Each leaves out what the caller may not see.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from typing import Any
+
+from rostra.acl.authorizer import Authorizer
+from rostra.mesh.flows import FIRST, FLOWS_MAX, LAST, Question, Tallies, joined, may_see, read_row, sees_all
+from rostra.server.node.forwarding import on_behalf_of
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.fanout import SERVER_S, Hosts
+from rostra.server.rpc.method import Act, by_its_key
+from rostra.server.state.tables import Tables
+from rostra.wire.blocks import ROWS_MAX, blocks_of, rows_in
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, RostraError, Timeout
+from rostra.wire.rpc import RpcClient
+from rostra.wire.turns import turns
+
+#: So long a server waits for one host.
+HOST_S = 7.0
+#: Each question costs every host some work. So many are under way, so many wait, and so many hosts answer at once.
+AT_ONCE_MAX, WAITING_MAX, HOSTS_AT_ONCE = 4, 64, 32
+#: A clock that is off by less counts as right.
+SKEW_MS = 2000
+_ANSWER_BYTES_MAX = 4 << 20
+_TEXT_BYTES_MAX = 16 << 20
+
+
+def _row_by_row(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    return True
+
+
+@dataclass
+class _Merged:
+    """`hosts`: those that have answered, each with the milliseconds by which its clock is ahead."""
+
+    question: Question
+    can: Authorizer
+    tallies: Tallies = field(default_factory=dict)
+    hosts: dict[str, int] = field(default_factory=dict)
+    is_partial: bool = False
+    _text_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        self._may_see = lru_cache(4096)(partial(may_see, self.can))
+
+    async def take(self, told: dict[str, Any], host: str = "", skew_ms: int = 0) -> None:
+        """Of that host, else of a server. Raises ValueError, TypeError and KeyError."""
+        tallies, question = self.tallies, self.question
+        node = host if "node" in question.by and self.can.node_read(host) else ""
+        unit_ms = 1 if question.is_live else question.span_s * 1000
+        self.is_partial |= told["is_partial"] is True
+        for block in told["blocks"][: FLOWS_MAX // ROWS_MAX + 1]:
+            await turns().turn()
+            for flow, tally in map(read_row, rows_in(block)):
+                if not self._may_see(flow.source, flow.destination):
+                    continue
+                if host and (skew_ms or flow.node != node):
+                    tally[FIRST], tally[LAST] = max(0, tally[FIRST] - skew_ms), max(0, tally[LAST] - skew_ms)
+                    moved_ms = flow.time_ms and max(0, flow.time_ms - round(skew_ms / unit_ms) * unit_ms)
+                    flow = flow._replace(node=node, time_ms=moved_ms)
+                if known := tallies.get(flow):
+                    tally = joined(tally, known)
+                else:
+                    self._text_bytes += flow.text_bytes
+                if not known and (len(tallies) >= FLOWS_MAX or self._text_bytes > _TEXT_BYTES_MAX):
+                    self.is_partial = True
+                else:
+                    tallies[flow] = tally
+
+    async def packed(self) -> dict[str, Any]:
+        """It empties itself, a little in each step."""
+        blocks, room = [], _ANSWER_BYTES_MAX
+        for block in blocks_of(self.tallies.popitem() for _ in range(len(self.tallies))):
+            room -= len(block)
+            blocks += [block] * (room >= 0)
+            await turns().turn()
+        return {"blocks": blocks, "is_partial": self.is_partial or room < 0}
+
+
+class Flows:
+    """`table` is as that of `Acts`, `is_heard` as that of `Hosts`."""
+
+    def __init__(
+        self,
+        node: ServerNode,
+        servers: Callable[[], Sequence[tuple[str, RpcClient]]],
+        is_heard: Callable[[Peer], bool],
+    ) -> None:
+        self._node, self._servers = node, servers
+        self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
+        self._room, self._waiting = asyncio.Semaphore(AT_ONCE_MAX), 0
+        self.table: dict[str, Act] = {
+            "flows.questions": Act(self._hosts.hold, by_its_key, streams=True),
+            "flows.answer": Act(self.answer, by_its_key),
+            "flows.gather": Act(self.gather, _row_by_row),
+        }
+
+    async def answer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{id, now_ms, blocks, is_partial}"""
+        if type(args["now_ms"]) is not int or args["now_ms"] >> 46:
+            raise BadRequest("now_ms is not a valid time")
+        self._hosts.answered(peer, args["id"], args)
+        return ()
+
+    async def gather(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{question} -> {blocks, is_partial, hosts: {node: skew in ms}, hides, answered, silent: [node], now_ms}
+
+        Another server gets only the first three, of the agents that are connected here.
+        """
+        merged = _Merged(Question.read(args["question"]), can := self._node.can(caller))
+        if peer.role == "server":
+            await self._ask_hosts(merged)
+            return await merged.packed() | {"hosts": merged.hosts}
+        async with self._turn():
+            expected, sees_any = await self._hosts_of_the_mesh(can, merged.question)
+            if sees_any:  # else anybody could make all hosts read their files
+                others = [self._ask_server(client, merged, caller) for _, client in self._servers()]
+                await asyncio.gather(self._ask_hosts(merged), *others)
+            silent = expected - merged.hosts.keys()
+            named = [*filter(can.node_read, sorted(silent)[:256])]
+            hides = not sees_any or not sees_all(can, merged.question) or len(named) < min(len(silent), 256)
+            skews = {node: skew_ms for node, skew_ms in merged.hosts.items() if skew_ms and can.node_read(node)}
+            about = {"hosts": skews, "answered": len(merged.hosts), "silent": named, "now_ms": self._node.wall_ms()}
+            return await merged.packed() | about | {"hides": hides}
+
+    @asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        if self._waiting >= WAITING_MAX:
+            raise Timeout("the server is handling too many flow queries; try again")
+        self._waiting += 1
+        try:
+            async with self._room:
+                yield
+        finally:
+            self._waiting -= 1
+
+    async def _hosts_of_the_mesh(self, can: Authorizer, question: Question) -> tuple[set[str], bool]:
+        """The nodes with proxies of services that the caller may read, and whether it may read any."""
+        tables, found, sees_any = self._node.store.tables, set[str](), can.service_read("")
+        # Only the hosts of a destination know what was decided about it.
+        only = question.destination.lower() if question.only_denied or "decision" in question.by else ""
+        for name in [only] if only in tables.meshed_for else list(tables.meshed_for):
+            await turns().turn()
+            rows = [tables.services.rows[key] for key in tables.meshed_for.get(name, ())]
+            if rows and can.service_read((rows[0].proxy or {}).get("destination_service_name", rows[0].name)):
+                found |= {row.node for row in rows if row.kind and row.node in tables.members.rows}
+                sees_any = True
+        return found, sees_any
+
+    async def _ask_server(self, client: RpcClient, merged: _Merged, caller: Caller | None) -> None:
+        with suppress(RostraError, TimeoutError, ValueError):  # its hosts are silent then
+            async with asyncio.timeout(SERVER_S):
+                args = {"question": merged.question}
+                told = await client.call("act", "flows.gather", args, *on_behalf_of(caller, client))
+            await merged.take(told)
+            merged.hosts |= told["hosts"]
+
+    async def _ask_hosts(self, merged: _Merged) -> None:
+        await self._hosts.each(self._hosts.streams, partial(self._ask_host, merged))
+
+    async def _ask_host(self, merged: _Merged, name: str) -> None:
+        asked_ms = self._node.wall_ms()
+        told = await self._hosts.ask(name, merged.question)
+        skew_ms = told["now_ms"] - min(max(told["now_ms"], asked_ms), self._node.wall_ms())
+        skew_ms = round(skew_ms, -3) if abs(skew_ms) >= SKEW_MS else 0
+        await merged.take(told, name, skew_ms)
+        merged.hosts[name] = skew_ms

@@ -1,0 +1,309 @@
+"""The client of identity providers: discovery, signing keys, verification of JWTs, and OIDC's code exchange.
+
+It follows OpenID Connect Core 1.0 and Discovery 1.0. Everything here blocks, so `server/methods/login.py` calls it in
+threads. A `deadline` is a value of `time.monotonic()`; all requests of one login share it.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+from urllib.parse import quote_plus, urlencode
+
+from rostra.acl.auth_method import BadMethod, NotBelieved, Settings, check_claims
+from rostra.runtime.log import RateLimited, get
+from rostra.server.http_client import Unreachable, fetch
+
+#: The time that a provider has for one login. An agent waits 10 s for the result.
+PROVIDER_S = 8.0
+#: Keys and the discovery document are cached for KEYS_FRESH_S. While they cannot be fetched, the last copy is used
+#: until it is KEYS_STALE_S old.
+KEYS_FRESH_S, KEYS_STALE_S = 300.0, 24 * 3600.0
+#: A signature that no cached key verifies causes a fetch at once. Anybody can send one, so the rate is limited.
+REFETCH_BURST, REFETCH_EVERY_S = 5, 2.0
+#: After a failed fetch, the URL is not requested for REST_S, or for STALE_REST_S if there is a copy to use meanwhile.
+REST_S, STALE_REST_S = 2.0, 10.0
+_CACHED_MAX = 256
+_BASIC, _POST = "client_secret_basic", "client_secret_post"
+_SIGNATURE_ONLY = {f"verify_{what}": False for what in ("aud", "exp", "iat", "iss", "jti", "nbf", "sub")}
+
+
+class ErrorResponse(Unreachable):
+    """The provider responded, but with an error."""
+
+
+class User(NamedTuple):
+    """The claims about a user who logged in. `userinfo_error` says why those of the userinfo endpoint are missing."""
+
+    claims: dict[str, Any]
+    userinfo_error: str = ""
+
+
+@dataclass(slots=True)
+class _Cached:
+    """The last good copy of a document, and when its URL may be requested again."""
+
+    document: dict[str, Any] | None = None
+    fetched_at: float = -math.inf
+    error: str = ""
+    rests_until: float = -math.inf
+    refetches_due: float = -math.inf
+
+    def take_refetch(self, now: float) -> bool:
+        """Count a refetch against the rate limit. Return False if there is none left."""
+        due = max(self.refetches_due, now) + REFETCH_EVERY_S
+        if due - now > REFETCH_BURST * REFETCH_EVERY_S:
+            return False
+        self.refetches_due = due
+        return True
+
+
+class Providers:
+    """All identity providers of a server, with what is cached of them. Several threads may use it at once."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._cache: dict[tuple[str, str, str], _Cached] = {}
+        #: By token endpoint and client ID: the client authentication that last succeeded.
+        self._accepted: dict[tuple[str, str], str] = {}
+        self._log = RateLimited(get("acl"), 60.0, now=clock)
+
+    def check(self, settings: Settings, deadline: float) -> None:
+        """Check that an auth method has a usable key. Raises Unreachable, BadMethod."""
+        if not self._keys(settings, "", deadline) and not self._keys(settings, "", deadline, refetch=True):
+            raise Unreachable("the provider's key set has no usable keys")
+
+    def discovery(self, settings: Settings, deadline: float) -> dict[str, Any]:
+        """Return the provider's discovery document. Raises Unreachable."""
+        issuer = settings.discovery_url.rstrip("/")
+        found = self._document(f"{issuer}/.well-known/openid-configuration", settings.discovery_ca, "issuer", deadline)
+        if str(found["issuer"]).rstrip("/") != issuer:
+            raise Unreachable(f"{issuer}: it calls itself {str(found['issuer'])[:200]!r}")
+        return found
+
+    def verify(self, settings: Settings, token: str, now_s: float, deadline: float) -> dict[str, Any]:
+        """Return the claims of a JWT that is valid at `now_s`. Raises NotBelieved, Unreachable, BadMethod."""
+        claims = self._signed_claims(settings, token, deadline)
+        check_claims(settings, claims, now_s)
+        # Issuers may share their keys, so the signature does not tell which of them issued the token.
+        if settings.discovery_url and claims.get("iss") != self.discovery(settings, deadline)["issuer"]:
+            raise NotBelieved("error validating claims: validation failed, invalid issuer claim (iss)")
+        return claims
+
+    def exchange(
+        self, settings: Settings, grant: Mapping[str, str], nonce: str, wall: Callable[[], float], deadline: float
+    ) -> User:
+        """Exchange an authorization code for the user's claims. Raises NotBelieved, Unreachable, BadMethod.
+
+        As in Consul, a failure of the userinfo endpoint does not fail the login. The caller must log it.
+        """
+        provider = self.discovery(settings, deadline)
+        tokens = self._request_tokens(settings, provider, grant, deadline)
+        if not settings.audiences:
+            settings = replace(settings, audiences=(settings.client_id,))
+        claims = self.verify(settings, str(tokens.get("id_token") or ""), wall(), deadline)
+        if claims.get("nonce") != nonce:
+            raise NotBelieved("error validating claims: the token belongs to another login")
+        if not provider.get("userinfo_endpoint"):
+            return User(claims)
+        try:
+            more = self._userinfo(settings, provider, str(tokens.get("access_token") or ""), deadline)
+        except (Unreachable, NotBelieved) as e:
+            return User(claims, str(e))
+        if not more.get("sub") or more["sub"] != claims.get("sub"):  # Core 5.3.2: these claims must not be used
+            return User(claims, "the userinfo response does not have the ID token's subject (sub)")
+        return User({**more, **claims})
+
+    # -- the token and userinfo endpoints -------------------------------------------------------------------------
+
+    def _request_tokens(
+        self, settings: Settings, provider: Mapping[str, Any], grant: Mapping[str, str], deadline: float
+    ) -> dict[str, Any]:
+        """Authenticate with HTTP Basic, the default (Core 9), and with the form if the provider refuses that.
+
+        Discovery lists what the provider supports, not what this client is registered for, so it only sets the order.
+        """
+        url = str(provider.get("token_endpoint", ""))
+        supported = provider.get("token_endpoint_auth_methods_supported")
+        prefers_post = isinstance(supported, list) and _BASIC not in supported and _POST in supported
+        first = self._accepted.get((url, settings.client_id), _POST if prefers_post else _BASIC)
+        methods = (first, _POST if first == _BASIC else _BASIC) if settings.client_secret else ("none",)
+        # RFC 6749, 2.3.1: both parts are form-encoded before base64.
+        basic = base64.b64encode(f"{quote_plus(settings.client_id)}:{quote_plus(settings.client_secret)}".encode())
+        secrets = settings.client_secret, quote_plus(settings.client_secret), basic.decode()
+        errors = []
+        for method in methods:
+            form, headers = dict(grant), {"Content-Type": "application/x-www-form-urlencoded"}
+            if method == _BASIC:
+                headers["Authorization"] = f"Basic {basic.decode()}"
+            else:
+                form["client_id"] = settings.client_id
+            if method == _POST:
+                form["client_secret"] = settings.client_secret
+            try:
+                body = _request(url, settings.discovery_ca, deadline, headers, urlencode(form), secrets)
+                tokens = _json_object(url, body)
+                if error := _oauth_error(body, secrets):  # some providers send it with status 200
+                    raise ErrorResponse(f"{url[:200]}: {error}")
+            except ErrorResponse as e:
+                errors.append(f"{e} (client authentication: {method})")
+                continue
+            if settings.client_secret:
+                if len(self._accepted) >= _CACHED_MAX:
+                    self._accepted.clear()
+                self._accepted[url, settings.client_id] = method
+            return tokens
+        raise ErrorResponse("; ".join(errors))
+
+    def _userinfo(
+        self, settings: Settings, provider: Mapping[str, Any], access_token: str, deadline: float
+    ) -> dict[str, Any]:
+        """Return the claims of the userinfo endpoint, which sends JSON or a signed JWT (Core 5.3.2)."""
+        if not (access_token and access_token.isascii() and access_token.isprintable()):
+            raise Unreachable("the token response has no usable access_token")
+        url = str(provider["userinfo_endpoint"])
+        headers = {"Authorization": f"Bearer {access_token}", "Accept": "application/json, application/jwt"}
+        body = _request(url, settings.discovery_ca, deadline, headers, secrets=(access_token,)).strip()
+        if body.startswith(b"{") or body.count(b".") != 2:
+            return _json_object(url, body)
+        claims = self._signed_claims(settings, body.decode(errors="replace"), deadline)
+        audience = claims.get("aud", settings.client_id)
+        is_for_us = settings.client_id in (audience if isinstance(audience, list) else [audience])
+        if not is_for_us or claims.get("iss", provider["issuer"]) != provider["issuer"]:
+            raise NotBelieved("the signed userinfo response is of another issuer (iss) or client (aud)")
+        return claims
+
+    # -- keys -----------------------------------------------------------------------------------------------------
+
+    def _signed_claims(self, settings: Settings, token: str, deadline: float) -> dict[str, Any]:
+        """Verify a JWT's signature, and nothing else."""
+        import jwt
+
+        if not token:
+            raise NotBelieved("missing jwt")
+        try:
+            key_id = str(jwt.get_unverified_header(token).get("kid", ""))
+        except jwt.PyJWTError as e:
+            raise NotBelieved(f"error parsing token: {e}") from None
+        algorithms = list(settings.algorithms or ("RS256",))
+        for refetch in (False,) if settings.keys else (False, True):
+            for key in self._keys(settings, key_id, deadline, refetch=refetch):
+                with suppress(jwt.PyJWTError, TypeError, ValueError):
+                    return dict(jwt.decode(token, key, algorithms, _SIGNATURE_ONLY))  # type: ignore[arg-type]
+        raise NotBelieved("no known key successfully validated the token signature")
+
+    def _keys(self, settings: Settings, key_id: str, deadline: float, *, refetch: bool = False) -> list[Any]:
+        """Return the keys with this ID, or all keys if none has it."""
+        import jwt
+
+        if settings.keys:
+            return [_static_key(at, pem) for at, pem in enumerate(settings.keys)]
+        url, ca_pem = settings.jwks_url, settings.jwks_ca
+        if settings.discovery_url:
+            url, ca_pem = str(self.discovery(settings, deadline).get("jwks_uri", "")), settings.discovery_ca
+        listed, known = self._document(url, ca_pem, "keys", deadline, refetch=refetch)["keys"], []
+        for entry in listed if isinstance(listed, list) else ():
+            with suppress(jwt.PyJWTError, AttributeError, LookupError, TypeError, ValueError):  # RFC 7517, 5: skip it
+                known.append(jwt.PyJWK(entry))
+        return [key.key for key in known if key.key_id == key_id] or [key.key for key in known]
+
+    def _document(
+        self, url: str, ca_pem: str, required: str, deadline: float, *, refetch: bool = False
+    ) -> dict[str, Any]:
+        """Return the JSON object at `url`, which has the member `required`, from the cache if possible.
+
+        With `refetch` the cached copy was of no use, so an outage is raised instead of bridged.
+        """
+        now, key = self._clock(), (url, ca_pem, required)
+        with self._lock:
+            if key not in self._cache and len(self._cache) >= _CACHED_MAX:
+                del self._cache[next(iter(self._cache))]
+            cached = self._cache.setdefault(key, _Cached())
+            age_s = now - cached.fetched_at
+            copy = cached.document if age_s < KEYS_STALE_S else None
+            is_resting = now < cached.rests_until
+            if copy and age_s < KEYS_FRESH_S and not (refetch and (is_resting or cached.take_refetch(now))):
+                return copy
+        fallback = None if refetch else copy
+        if not is_resting:
+            try:  # with a copy to fall back on, a provider that hangs gets only half of the login's time
+                until = (time.monotonic() + deadline) / 2 if fallback else deadline
+                document = _json_object(url, _request(url, ca_pem, until))
+                if required not in document:
+                    raise Unreachable(f'{url[:200]}: the response has no "{required}"')
+            except Unreachable as e:
+                cached.error, cached.rests_until = str(e), self._clock() + (STALE_REST_S if fallback else REST_S)
+            else:
+                cached.document, cached.fetched_at = document, now
+                return document
+        if fallback is None:
+            raise Unreachable(cached.error)
+        with self._lock:
+            event = "cannot reach an identity provider; using its cached keys and settings"
+            self._log.warn(event, key=url, reason=cached.error, expires_in_s=round(KEYS_STALE_S - age_s))
+        return fallback
+
+
+def _static_key(at: int, pem: str) -> Any:
+    from cryptography.hazmat.primitives.serialization import load_pem_public_key
+    from cryptography.x509 import load_pem_x509_certificate
+
+    try:
+        data = pem.encode()
+        return load_pem_x509_certificate(data).public_key() if "BEGIN CERTIFICATE" in pem else load_pem_public_key(data)
+    except ValueError:
+        what = "data does not contain any valid RSA, ECDSA, or ED25519 public keys"
+        raise BadMethod(f"error parsing public key JWTValidationPubKeys[{at}]: {what}") from None
+
+
+def _request(
+    url: str,
+    ca_pem: str,
+    deadline: float,
+    headers: Mapping[str, str] | None = None,
+    posted: str | None = None,
+    secrets: tuple[str, ...] = (),
+) -> bytes:
+    """Return the body of a 200 response. Raises Unreachable, whose message shows none of `secrets`."""
+    left_s = deadline - time.monotonic()
+    if left_s <= 0:
+        raise Unreachable(f"{url[:200]}: not requested, because the login's {PROVIDER_S:g} s are used up")
+    status, body = fetch(url, ca_pem, {"Accept": "application/json", **(headers or {})}, posted, left_s)
+    if 300 <= status <= 399:
+        raise Unreachable(f"{url[:200]}: status {status}; redirects are not followed, so configure the final URL")
+    if status != 200:
+        raise ErrorResponse(f"{url[:200]}: status {status}, {_oauth_error(body, secrets) or f'{len(body)} bytes'}")
+    return body
+
+
+def _json_object(url: str, body: bytes) -> dict[str, Any]:
+    with suppress(ValueError, RecursionError):
+        if isinstance(found := json.loads(body), dict):
+            return found
+    raise Unreachable(f"{url[:200]}: the response is not a JSON object")
+
+
+def _oauth_error(body: bytes, secrets: tuple[str, ...]) -> str:
+    """Describe an OAuth error response (RFC 6749, 5.2), or return "".
+
+    No other body is shown: the URL may name anything that a server can reach, and anybody may attempt a login.
+    """
+    try:
+        found = _json_object("", body)
+    except Unreachable:
+        return ""
+    error, description = found.get("error"), found.get("error_description")
+    if not error or not isinstance(error, str):
+        return ""
+    text = f"{error}: {description}" if description and isinstance(description, str) else error
+    for secret in filter(None, secrets):
+        text = text.replace(secret, "***")
+    return f"error {text[:300]!r}"

@@ -1,0 +1,186 @@
+"""New nodes that come with a join token: what they are told, and what operators are told of them.
+
+`Joining.table` is as that of `Acts`. The endpoint lets a node that shows a join token ask for `JOIN_ACT` alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+import uuid
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from rostra.acl.authorizer import Authorizer
+from rostra.acl.templates import NAME
+from rostra.runtime.enrolment_ca import JOIN_NAME, join_authority, pem
+from rostra.runtime.join_token import SECRET_BYTES, SERVERS_MAX, JoinToken
+from rostra.runtime.log import RateLimited, get
+from rostra.server.ca.node_certificates import NodeCertificates
+from rostra.server.members.enrolment import Enrolment, Pace, enrolment_problem
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.endpoint import JOIN_ACT
+from rostra.server.rpc.method import Act
+from rostra.server.state.acl import DeleteTokens, SetToken
+from rostra.server.state.join_token import SetJoinToken, UseJoinToken, in_use, of_agent, refusal
+from rostra.server.state.tables import Tables
+from rostra.wire.address import host_port
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
+
+log = get("joining")
+
+#: Attempts that each server remembers, for `rostra join why`; and how long the others may take to tell theirs.
+ATTEMPTS_MAX, ASK_S = 256, 2.0
+TOO_MANY = "too many nodes have come from {} in a short time: try again in a moment"
+
+
+def _of_operators(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """It lets nodes in, and each gets a token of its own."""
+    return can.operator_write() and can.acl_write()
+
+
+def _operator_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    return can.operator_read()
+
+
+def _by_its_certificate(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """The join token decides."""
+    return True
+
+
+class Joining:
+    """`servers()`: as the act `servers` lists them. `others()`: (name, client) of the other servers."""
+
+    def __init__(
+        self,
+        node: ServerNode,
+        enrolment: Enrolment,
+        certificates: NodeCertificates,
+        *,
+        servers: Callable[[], list[dict[str, Any]]],
+        others: Callable[[], Iterable[tuple[str, Any]]],
+        has_acls: bool,
+    ) -> None:
+        self._node, self._enrolment, self._certificates = node, enrolment, certificates
+        self._servers, self._others, self._has_acls = servers, others, has_acls
+        self._pace, self._refusals = Pace(), RateLimited(log, 10.0)
+        self._attempts: deque[dict[str, Any]] = deque(maxlen=ATTEMPTS_MAX)
+        self.table: dict[str, Act] = {
+            JOIN_ACT: Act(self.join, _by_its_certificate),
+            "join-token.create": Act(self.create, _of_operators),
+            "join.attempts": Act(self.attempts, _operator_read),
+        }
+
+    async def create(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{ttl_ms, role?, node?, uses?} -> {id, token, expires_ms}. The token is told this once. Raises BadRequest."""
+        if args.get("role") == "server" and not (peer.local or peer.role == "server"):
+            # A server gets every secret of the cluster. A node that may only enrol must not make a server of itself.
+            raise Denied("a join token for servers is made on the host of a server: run the command there")
+        store = self._node.store
+        cluster = store.tables.cluster.get("")
+        if cluster is None or not cluster.ca_cert_pem:
+            raise NoLeader("the cluster CA is not ready yet: the first leader creates it")
+        secret = secrets.token_bytes(SECRET_BYTES)
+        certificate, _ = await asyncio.to_thread(join_authority, secret)
+        token_id = certificate.subject.rfc4514_string().removeprefix(f"CN={JOIN_NAME}")
+        expires_ms = self._node.wall_ms() + int(args["ttl_ms"])
+        given = {name: args[name] for name in ("role", "node", "uses") if args.get(name)}
+        token = {"ca_pem": pem(certificate), "expires_ms": expires_ms, **given}
+        await self._node.own_write(SetJoinToken(token_id, token))
+        servers = [(host_port(one["host"], one["port"]), one["key_hash"]) for one in self._servers()][:SERVERS_MAX]
+        text = str(JoinToken(secret, cluster.ca_cert_pem, tuple(servers)))
+        return {"id": token_id, "token": text, "expires_ms": expires_ms}
+
+    async def join(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> {cert_pem, anchors_pem, servers, token, role, datacenter}. `token`: the secret of the agent's own one.
+
+        A key that asks again gets the same, but for the token, which is another one then. Raises Denied, Conflict.
+        """
+        if not peer.join_token:
+            raise Denied("Permission denied: only a node that shows a join token asks for this")
+        tables = self._node.store.tables
+        try:
+            if not self._pace.takes(peer.address, time.monotonic()):
+                raise Conflict(TOO_MANY.format(peer.address))
+            # What is sure to be refused writes nothing; and a name that is taken does not use the token up.
+            known = in_use(tables, peer.join_token, peer.key_hash, self._node.wall_ms())
+            if problem := refusal(known, peer.name, peer.key_hash, self._node.wall_ms()):
+                raise Denied(problem)
+            gone = await self._enrolment.make_way(peer) if known is not None and known.node == peer.name else ""
+            if problem := enrolment_problem(tables, peer.name, peer.node_id, peer.key_hash):
+                raise Conflict(problem)
+            used = await self._node.own_write(UseJoinToken(peer.join_token, peer.name, peer.key_hash))
+            await self._enrolment.enrol(peer, gone=gone)
+            certificate = await self._certificates.node_certificate(peer, {}, caller)
+            token, why_none = await self._token_of(peer)
+        except RostraError as e:
+            self._note(peer, e.message)
+            self._refusals.warn(
+                "a node was not let in", key=peer.name, node=peer.name, peer=peer.address, reason=e.message
+            )
+            raise
+        role = str(used[3])
+        self._note(peer, f"let in as {role}{f'; {why_none}' if why_none else ''}")
+        log.info("a node has joined", node=peer.name, peer=peer.address, by=peer.join_token, role=role)
+        answer = {"servers": self._servers(), "token": token, "role": role, "datacenter": self._node.datacenter}
+        return {**certificate, **answer}
+
+    async def refusal(self, peer: Peer) -> str:
+        """Why that node would not be let in now, or "". Nothing is written, and no token used up. Raises BadRequest."""
+        if not peer.join_token:
+            return await self._enrolment.refusal(peer)
+        if not self._pace.takes(peer.address, time.monotonic()):
+            return TOO_MANY.format(peer.address)
+        now_ms = self._node.wall_ms()
+        known = in_use(self._node.store.tables, peer.join_token, peer.key_hash, now_ms)
+        is_invited = known is not None and known.node == peer.name
+        problem = refusal(known, peer.name, peer.key_hash, now_ms)
+        problem = problem or await self._enrolment.refusal(peer, is_invited=is_invited)
+        self._note(peer, f"asked whether it would be let in: {problem or 'yes'}")
+        return problem
+
+    async def _token_of(self, peer: Peer) -> tuple[str, str]:
+        """(the secret of a token with the rights of that node's agent, why there is none)."""
+        if not self._has_acls:
+            return "", ""
+        name = peer.name.lower()  # rules for nodes do not tell case apart
+        if not NAME.fullmatch(name):
+            return "", "no agent token: an identity has a name of letters, digits, - and _"
+        description = of_agent(peer.name, peer.join_token)
+        made = [row for row in self._node.store.tables.tokens.rows.values() if row.description == description]
+        lost = sorted(made, key=lambda row: row.created_ms)[:-1]  # the last answer may still be on its way
+        if lost:
+            await self._node.own_write(DeleteTokens(tuple(row.accessor for row in lost)))
+        secret = str(uuid.uuid4())
+        own = ("node", name, (self._node.datacenter,))
+        token = {"description": description, "identities": (own, ("builtin/dns", "", ()))}  # it answers to DNS with it
+        await self._node.own_write(SetToken(str(uuid.uuid4()), token, secret=secret))
+        return secret, ""
+
+    def _note(self, peer: Peer, outcome: str) -> None:
+        attempt = {"node": peer.name, "address": peer.address, "token": peer.join_token, "outcome": outcome}
+        self._attempts.append({**attempt, "at_ms": int(time.time() * 1000), "server": self._node.name})
+
+    async def attempts(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{node} -> what became of its attempts to join by a token, at all servers that can be asked, latest last."""
+        name = args["node"]
+        if not isinstance(name, str):
+            raise BadRequest("node is a name")
+        found = [one for one in self._attempts if one["node"].lower() == name.lower()]
+        if peer.role == "server":
+            return found
+
+        async def ask(client: Any) -> list[dict[str, Any]]:
+            try:
+                async with asyncio.timeout(ASK_S):
+                    return list(await client.call("act", "join.attempts", {"node": name}))
+            except (TimeoutError, RostraError):
+                return []
+
+        for more in await asyncio.gather(*(ask(client) for _, client in self._others())):
+            found += more
+        return sorted(found, key=lambda one: int(one["at_ms"]))

@@ -1,0 +1,391 @@
+"""Logins: a token of this cluster for what an identity provider has signed.
+
+`Logins.table` is as that of `Acts`. `server/methods/identity_provider.py` talks to the providers, in threads.
+A login with a browser (OIDC) keeps nothing here between its two steps: what the second has to know comes back in
+`state`, sealed with a key that all servers have.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import hmac
+import json
+import re
+import secrets
+import time
+import uuid
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from urllib.parse import urlencode
+
+from rostra.acl.auth_method import (
+    BadMethod,
+    NotBelieved,
+    Settings,
+    attributes,
+    bind_variables,
+    bound_name,
+    is_name,
+    read_settings,
+)
+from rostra.acl.authorizer import Authorizer
+from rostra.runtime.filter import ByName, Fields, Kind, Paths, compiled
+from rostra.runtime.log import RateLimited, get
+from rostra.server.http_client import Unreachable
+from rostra.server.methods.identity_provider import PROVIDER_S, ErrorResponse, Providers, User
+from rostra.server.node.authorizers import TokenRights
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act
+from rostra.server.state.acl import ANONYMOUS, LINKS_MAX, DeleteTokens, Identity, SetToken, begun
+from rostra.server.state.auth_method import BindingRow, MethodRow, token_name
+from rostra.server.state.tables import Tables
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, RostraError
+from rostra.wire.rounds import Rounds
+
+log = get("acl")
+
+BEARER_CHARS_MAX, META_MAX = 16_384, 32
+#: Logins of one method that wait for a thread; nobody else uses these.
+WAITING_MAX, THREADS = 64, 8
+#: An agent gives up after 10 s.
+TURN_S = 6.0
+#: Logouts of so long are one entry of the log: each makes all agents forget what they know.
+TOGETHER_S = 0.5
+#: How long somebody has to log in with the browser.
+STATE_S = 600
+#: What selectors speak of.
+SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
+
+
+def _anybody(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """What is shown decides."""
+    return True
+
+
+def _who_writes_acls(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    return can.acl_write()
+
+
+class Logins:
+    """`wall()` gives seconds since 1970."""
+
+    def __init__(
+        self,
+        node: ServerNode,
+        rights: TokenRights,
+        spawn: Callable[..., asyncio.Task[Any]],
+        wall: Callable[[], float] = time.time,
+    ) -> None:
+        self._node, self._rights, self._wall = node, rights, wall
+        self._providers = Providers()
+        self._threads = ThreadPoolExecutor(THREADS, "login")
+        #: By method: how many wait, and their turns. No provider may take all threads.
+        self._waiting: dict[str, int] = {}
+        self._turns: dict[str, asyncio.Semaphore] = {}
+        self._refusals = RateLimited(log, 10.0)
+        self._leaving: set[str] = set()
+        self._left: Rounds[None] = Rounds(lambda _: self._leave(), spawn)
+        self.table: dict[str, Act] = {
+            "acl.check-method": Act(self.check_method, _who_writes_acls),
+            "acl.login": Act(self.login, _anybody),
+            "acl.logout": Act(self.logout, _anybody),
+            "acl.oidc-url": Act(self.oidc_url, _anybody),
+            "acl.oidc-callback": Act(self.oidc_callback, _anybody),
+        }
+
+    async def check_method(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{type, config} -> (): the keys can be had. Raises BadRequest."""
+        try:
+            settings = read_settings(str(args["type"]), dict(args["config"]))
+            await self._aside(self._providers.check, settings, time.monotonic() + PROVIDER_S)
+        except Unreachable as e:
+            name = "OIDCDiscoveryURL" if args["config"].get("OIDCDiscoveryURL") else "JWKSURL"
+            raise BadRequest(f"Invalid Auth Method: error checking {name}: {e}") from None
+        except BadMethod as e:
+            raise BadRequest(f"Invalid Auth Method: {e}") from None
+        return ()
+
+    async def login(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{method, bearer, meta?} -> {token, secret}. Raises Denied."""
+        method = self._method(args, "jwt")
+        bearer = _text(args, "bearer", BEARER_CHARS_MAX)
+        settings = read_settings(method.type, method.config or {})
+        claims = await self._claims(method, self._providers.verify, settings, bearer, self._wall())
+        return await self._token(method, settings, claims, args.get("meta") or {})
+
+    async def logout(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> (): the caller's token is gone. Raises Denied for one that no login has made."""
+        row = self._rights.token(caller or Caller())
+        if row.accessor == ANONYMOUS:
+            raise Denied("ACL not found")
+        if not row.method:
+            raise Denied("Permission denied: only a token created by a login can log out")
+        self._leaving.add(row.accessor)
+        await self._left.join()
+        return ()
+
+    async def _leave(self) -> None:
+        await asyncio.sleep(TOGETHER_S)
+        leaving = tuple(self._leaving)
+        if leaving:
+            await self._node.own_write(DeleteTokens(leaving))
+            self._leaving.difference_update(leaving)
+
+    # -- over a browser (OpenID Connect Core 1.0, 3.1, with RFC 7636) -----------------------------------------------
+
+    async def oidc_url(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{method, redirect, nonce, meta?} -> the address that the browser goes to. Raises Denied, BadRequest."""
+        method = self._method(args, "oidc")
+        settings = read_settings(method.type, method.config or {})
+        redirect, meta = _text(args, "redirect", 2048), args.get("meta") or {}
+        if not _text(args, "nonce", 1024):
+            raise BadRequest("missing ClientNonce: without it, anyone who sees the response could complete the login")
+        if not _is_allowed(redirect, settings.redirects):
+            raise BadRequest(f"unauthorized redirect_uri: {redirect[:200]}: it is not in AllowedRedirectURIs")
+        provider = await self._claims(method, self._providers.discovery, settings)
+        verifier, nonce = secrets.token_urlsafe(48), secrets.token_urlsafe(24)
+        kept = [method.name, redirect, verifier, nonce, _digest(_text(args, "nonce", 1024)), _checked(meta)]
+        asked = {
+            "response_type": "code",
+            "client_id": settings.client_id,
+            "redirect_uri": redirect,
+            "scope": " ".join(dict.fromkeys(("openid", *settings.scopes))),
+            "state": self._seal().encrypt(json.dumps(kept).encode()).decode(),
+            "nonce": nonce,
+        }
+        if settings.acr_values:
+            asked["acr_values"] = " ".join(settings.acr_values)
+        if settings.uses_pkce:
+            challenge = hashlib.sha256(verifier.encode()).digest()
+            asked["code_challenge"] = base64.urlsafe_b64encode(challenge).decode().rstrip("=")
+            asked["code_challenge_method"] = "S256"
+        at = str(provider.get("authorization_endpoint", ""))
+        return f"{at}{'&' if '?' in at else '?'}{urlencode(asked)}"
+
+    async def oidc_callback(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{method, state, code, nonce} -> as `login`. Raises Denied."""
+        from cryptography.fernet import InvalidToken
+
+        try:
+            state = _text(args, "state", 8192).encode()
+            name, redirect, verifier, nonce, of_client, meta = json.loads(self._seal().decrypt(state, STATE_S))
+        except (InvalidToken, ValueError):
+            raise Denied(f"Permission denied: the login is older than {STATE_S} s, or was not started here") from None
+        method = self._method(args, "oidc")
+        if method.name != name or not hmac.compare_digest(of_client, _digest(_text(args, "nonce", 1024))):
+            raise Denied("Permission denied: the login was started by another client, or with another auth method")
+        settings = read_settings(method.type, method.config or {})
+        form = {
+            "grant_type": "authorization_code",
+            "code": _text(args, "code", 8192),
+            "redirect_uri": redirect,
+        }
+        if settings.uses_pkce:
+            form["code_verifier"] = verifier
+        user: User = await self._claims(method, self._providers.exchange, settings, form, nonce, self._wall)
+        return await self._token(method, settings, user.claims, meta, user.userinfo_error)
+
+    def _seal(self) -> Any:
+        from cryptography.fernet import Fernet
+
+        key = bytes.fromhex(begun(self._node.store.tables).key)
+        return Fernet(base64.urlsafe_b64encode(hmac.digest(key, b"state of a login", "sha256")))
+
+    # -- what both have -------------------------------------------------------------------------------------------
+
+    def _method(self, args: dict[str, Any], type_: str) -> MethodRow:
+        found = self._node.store.tables.methods.get(_text(args, "method", 128))
+        if found is None:
+            raise Denied("ACL not found: there is no such auth method")
+        if found.type != type_:
+            raise BadRequest(f"auth method {found.name} is of type {found.type}, not {type_}")
+        return found
+
+    async def _claims(self, method: MethodRow, ask: Callable[..., Any], *args: Any) -> Any:
+        """Call `ask(*args, deadline)` in a thread. A provider that does not respond delays only its own method."""
+        deadline = time.monotonic() + PROVIDER_S
+        turns = self._turns.setdefault(method.name, asyncio.Semaphore(THREADS // 2))
+        if self._waiting.get(method.name, 0) >= WAITING_MAX:
+            raise Denied(f"too many logins by {method.name} at once: try again in a moment")
+        self._waiting[method.name] = self._waiting.get(method.name, 0) + 1
+        try:
+            async with asyncio.timeout(TURN_S):
+                await turns.acquire()
+            try:
+                return await self._aside(ask, *args, deadline)
+            finally:
+                turns.release()
+        except TimeoutError:
+            raise Denied(
+                f"too many logins are waiting for the identity provider of {method.name}: try again later"
+            ) from None
+        except (NotBelieved, BadMethod) as e:
+            self._refusals.warn("a login was refused", key=method.name, method=method.name, reason=str(e))
+            raise Denied(str(e)) from None
+        except ErrorResponse as e:
+            self._refusals.warn(
+                "an identity provider sent an error", key=method.name, method=method.name, reason=str(e)
+            )
+            raise Denied(f"the identity provider of {method.name} sent an error: {e}") from None
+        except Unreachable as e:
+            self._refusals.warn("cannot reach an identity provider", key=method.name, method=method.name, reason=str(e))
+            raise Denied(f"the identity provider of {method.name} cannot be reached: {e}") from None
+        finally:
+            self._waiting[method.name] -= 1
+
+    async def _aside(self, ask: Callable[..., Any], *args: Any) -> Any:
+        return await asyncio.get_running_loop().run_in_executor(self._threads, ask, *args)
+
+    async def _token(
+        self, method: MethodRow, settings: Settings, claims: dict[str, Any], meta: Any, userinfo_error: str = ""
+    ) -> Any:
+        try:
+            mapped = attributes(settings, claims)
+        except NotBelieved as e:
+            raise Denied(str(e)) from None
+        withheld, reason = _withheld(settings, claims, mapped, userinfo_error)
+        missing = ",".join(withheld.values())
+        if reason:  # not rate-limited: only a user whom the provider has authenticated can cause it
+            about = {"method": method.name, "subject": str(claims.get("sub", ""))[:200], "missing": missing}
+            log.warn("login with incomplete claims; binding rules that need them are skipped", **about, reason=reason)
+        links = self._links(method, settings, mapped, frozenset(withheld))
+        if not any(links.values()):
+            why = f" (claims that did not arrive: {missing}; {reason})" if missing else ""
+            raise Denied(f"Permission denied: no binding rule of {method.name} matches the token's claims{why}")
+        said = f": {json.dumps(_checked(meta), separators=(',', ':'))}" if meta else ""
+        token = {
+            "description": f"token created via login{said}",
+            "is_local": method.locality != "global",
+            "method": method.name,
+            **links,
+        }
+        if name := token_name(method, bind_variables(settings, mapped["value"])):
+            token["name"] = name
+        secret = str(uuid.uuid4())
+        made = await self._node.own_write(SetToken(str(uuid.uuid4()), token, secret=secret, ttl_ms=method.max_ttl_ms))
+        log.info("login", method=method.name, accessor=made[0])
+        return {"token": made, "secret": secret}
+
+    def _links(
+        self, method: MethodRow, settings: Settings, said: dict[str, dict[str, Any]], unknown: Paths
+    ) -> dict[str, Any]:
+        """What all binding rules that fit give together. A role or policy that is not there gives nothing."""
+        tables = self._node.store.tables
+        variables = bind_variables(settings, said["value"])
+        known = {name: value for name, value in variables.items() if ("value", name) not in unknown}
+        policies: dict[str, None] = {}
+        roles: dict[str, None] = {}
+        identities: dict[Identity, None] = {}
+        for binding_id in tables.bindings_of_method.get(method.name, ()):
+            row = tables.bindings.rows[binding_id]
+            if not _fits(row, said, unknown) or (unknown and not _can_be_named(row, known)):
+                continue
+            name = _bound(row, row.bind_name, variables)
+            if row.bind_type == "policy" and name in tables.policy_ids:
+                policies[tables.policy_ids[name]] = None
+            elif row.bind_type == "role" and name in tables.role_ids:
+                roles[tables.role_ids[name]] = None
+            elif row.bind_type == "service":
+                identities["service", name, ()] = None
+            elif row.bind_type == "node":
+                identities["node", name, (self._node.datacenter,)] = None
+            elif row.bind_type == "templated-policy":
+                of = (row.variables or {}).get("Name", "")
+                identities[name, bound_name(of, variables).lower(), ()] = None
+        if len(policies) + len(roles) + len(identities) > LINKS_MAX:
+            raise Denied(f"the binding rules of {method.name} give more than {LINKS_MAX} links")
+        return {"policies": tuple(policies), "roles": tuple(roles), "identities": tuple(identities)}
+
+
+def _withheld(
+    settings: Settings, claims: dict[str, Any], mapped: dict[str, Any], userinfo_error: str
+) -> tuple[dict[tuple[str, ...], str], str]:
+    """Return the mapped claims that the user may have but that did not arrive, by their selectors, and the reason.
+
+    They must not be treated as absent: `"contractors" not in list.groups` would then match a contractor.
+    """
+    missing: dict[tuple[str, ...], str] = {
+        (kind, name): claim
+        for kind, mappings in (("value", settings.claims), ("list", settings.lists))
+        for claim, name in mappings.items()
+        if name not in mapped[kind]
+    }
+    if userinfo_error:
+        return missing, f"userinfo failed: {userinfo_error}"
+    referenced = claims.get("_claim_names")  # OpenID Connect Core 5.6.2, as for a user with very many groups
+    if isinstance(referenced, dict):
+        withheld = {path: claim for path, claim in missing.items() if _top_level_name(claim) in referenced}
+        if withheld:
+            return withheld, "the provider sent aggregated or distributed claims (_claim_names), which are not resolved"
+    return {}, ""
+
+
+def _top_level_name(claim: str) -> str:
+    """Return a claim's name, or the first name of a JSON pointer."""
+    return claim.split("/")[1].replace("~1", "/").replace("~0", "~") if claim.startswith("/") else claim
+
+
+def _fits(row: BindingRow, said: dict[str, dict[str, Any]], unknown: Paths) -> bool:
+    """A selector that cannot be evaluated, or whose result depends on an `unknown` claim, matches nobody."""
+    try:
+        return not row.selector or compiled(row.selector, SELECTED, unknown)(said)
+    except RostraError:
+        return False
+
+
+def _can_be_named(row: BindingRow, variables: dict[str, str]) -> bool:
+    """Tell whether the rule's bind name and variables use only these `variables`."""
+    try:
+        for text in (row.bind_name, *(row.variables or {}).values()):
+            bound_name(text, variables)
+    except BadMethod:
+        return False
+    return True
+
+
+def _bound(row: BindingRow, text: str, values: dict[str, str]) -> str:
+    try:
+        name = bound_name(text, values)
+    except BadMethod as e:
+        raise Denied(f"cannot compute the bind name of binding rule {row.id}: {e}") from None
+    if row.bind_type in ("service", "node"):
+        name = name.lower()
+    if not is_name(row.bind_type, name):
+        raise Denied(f'computed "{row.bind_type}" bind name for bind target is invalid: "{name[:64]}"')
+    return name
+
+
+def _is_allowed(redirect: str, allowed: tuple[str, ...]) -> bool:
+    """Of this host any port is as good as the one that is named (RFC 8252, 7.3)."""
+    if redirect in allowed:
+        return True
+
+    def without_port(uri: str) -> str:
+        return re.sub(r"^(http://(?:127\.0\.0\.1|\[::1\]|localhost))(?::\d{1,5})?(?=/|$)", r"\1", uri)
+
+    bare = without_port(redirect)
+    return bare != redirect and bare in map(without_port, allowed)
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def _checked(meta: Any) -> dict[str, str]:
+    if not isinstance(meta, dict) or len(meta) > META_MAX:
+        raise BadRequest(f"Meta must be a map of at most {META_MAX} strings")
+    if not all(isinstance(one, str) and len(one) <= 256 for pair in meta.items() for one in pair):
+        raise BadRequest("Meta must be a map of strings with at most 256 characters")
+    return meta
+
+
+def _text(args: dict[str, Any], name: str, chars_max: int) -> str:
+    value = args.get(name, "")
+    if not isinstance(value, str) or len(value) > chars_max:
+        raise BadRequest(f"{name} must be a string of at most {chars_max} characters")
+    return value

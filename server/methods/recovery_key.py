@@ -1,0 +1,56 @@
+"""The RPC methods that show and set the cluster's recovery key. `RecoveryKeys.table` is like that of `Acts`.
+
+The private key never reaches a server: the CLI generates it, and sends the public half.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rostra.acl.authorizer import Authorizer
+from rostra.runtime.log import get
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act
+from rostra.server.state.recovery_key import SetRecoveryKey
+from rostra.server.state.tables import Tables
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Denied
+
+log = get("server")
+
+
+def _may_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    return can.operator_read()
+
+
+def _may_set(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """With a snapshot, the key reveals every secret of the cluster."""
+    return can.operator_write() and can.acl_write()
+
+
+class RecoveryKeys:
+    def __init__(self, node: ServerNode) -> None:
+        self._node = node
+        self.table = {"recovery-key.status": Act(self.status, _may_read), "recovery-key.set": Act(self.set, _may_set)}
+
+    async def status(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> {cluster_id, id, created_ms}. `id` is "" if the cluster has no recovery key."""
+        node = self._node
+        await node.barrier("default")
+        row = node.tables.recovery_key.get("")
+        key_id, created_ms = (row.id, row.created_ms) if row is not None else ("", 0)
+        return {"cluster_id": node.store.cluster_id, "id": key_id, "created_ms": created_ms}
+
+    async def set(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{public_key, replaces} -> as `status`. Raises Denied, BadRequest, Conflict."""
+        from rostra.runtime.recovery_key import encrypt, key_id
+
+        if not peer.local:
+            # As for a server's join token: without ACLs, any client could otherwise obtain the keys of both CAs.
+            raise Denied("a recovery key can only be created on a server's host: run the command there")
+        public_key = args["public_key"]
+        encrypt(public_key, b"")  # an unusable key would make every snapshot fail
+        await self._node.own_write(SetRecoveryKey(key_id(public_key), public_key, str(args["replaces"])[:64]))
+        log.warn("recovery key set; only later snapshots can be opened with it", id=key_id(public_key))
+        return await self.status(peer, args, caller)

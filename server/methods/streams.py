@@ -1,0 +1,176 @@
+"""What agents get from a server, or send it, as streams of bytes: its log, a snapshot of the state, one to restore.
+
+Each takes (peer, arguments, caller, stream) and answers a msgpack value at the end, as acts do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import uuid
+from collections.abc import Sequence
+from contextlib import nullcontext, suppress
+from typing import Any
+
+from rostra import __version__
+from rostra.acl.authorizer import Authorizer
+from rostra.mesh.kinds.telemetry import OF_ALL
+from rostra.runtime.log import get
+from rostra.runtime.log_lines import LogLines, follow_log
+from rostra.runtime.secret import Secret
+from rostra.server.backup.dump import CA_TABLES, LOST_WRITES_MAX, DumpReader, sealed
+from rostra.server.backup.recovery_data import with_recovery_data
+from rostra.server.ca.seal_keys import SealKeys
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act
+from rostra.server.state.acl import TOKEN_KEY
+from rostra.server.state.authority import SetAuthority, signing_key_name
+from rostra.server.state.config_entry import find_entry
+from rostra.server.state.restore import DropStagedState, ReplaceState, StageState
+from rostra.server.state.rows import RootRow
+from rostra.server.state.snapshot import Dump
+from rostra.server.state.tables import Tables
+from rostra.wire.archive import STATE_BYTES_MAX
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, RostraError, TooLarge
+from rostra.wire.frames import pack
+from rostra.wire.rpc import ServedBytes
+from rostra.wire.turns import turns
+
+log = get("server")
+
+#: Nothing is applied while the tables are copied: whoever saves in a loop waits for so many times as long in between.
+COPIES_APART = 20
+
+
+def _acl_write(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """The state has all tokens: whoever puts another in its place may do everything."""
+    return can.acl_write()
+
+
+def _is_exported(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """Whoever wrote the entry has allowed it, so the agent needs no token."""
+    entry = find_entry(tables, OF_ALL) or {}
+    return can.mesh_write() or bool(entry.get("Logs" if args.get("level") else "Tracing", {}).get("Enabled"))
+
+
+class Streams:
+    """`table` is as that of `Acts`."""
+
+    def __init__(self, node: ServerNode, keys: SealKeys, secrets: Sequence[Secret]) -> None:
+        """`secrets`: the cluster's, under which private keys go into snapshots."""
+        self._node, self._keys, self._secrets = node, keys, secrets
+        self._may_copy = asyncio.Semaphore()
+        self.table: dict[str, Act] = {
+            "server.log": Act(self.follow_log, self._agent_read, streams=True),
+            "server.telemetry": Act(self.follow_telemetry, _is_exported, streams=True),
+            # Whoever reads all reads every key, and whoever replaces all writes them.
+            "snapshot.save": Act(self.save, _acl_write, streams=True),
+            "snapshot.restore": Act(self.restore, _acl_write, streams=True),
+        }
+
+    def _agent_read(self, can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+        return can.agent_read(self._node.name)
+
+    async def follow_log(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+        """{level, as_json}: this process's lines, until the agent has enough of them."""
+        if not peer.local:
+            raise Denied("only the agent on a server's host may read its process log")
+        with follow_log(str(args["level"]), as_json=args["as_json"] is True) as lines:
+            while True:
+                await stream.send_bytes(await lines.take())
+
+    async def follow_telemetry(
+        self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes
+    ) -> Any:
+        """{level}: the lines of `node/spans.py`, and with a level those of the log, as JSON."""
+        if not peer.local:
+            raise Denied("only the agent on a server's host may read its telemetry")
+        with follow_log(str(args["level"]), as_json=True) if args["level"] else nullcontext(LogLines()) as lines:
+            self._node.spans.listeners.append(lines.add)
+            try:
+                while True:
+                    await stream.send_bytes(await lines.take())
+            finally:
+                self._node.spans.listeners.remove(lines.add)
+
+    async def save(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+        """{mode} -> a map about the state, and then all that users have in it, at one index."""
+        node = self._node
+        await node.barrier(str(args["mode"]))
+        await self._may_copy.acquire()
+        began = time.monotonic()
+        try:
+            dump = await node.dump()
+        finally:
+            apart_s = COPIES_APART * (time.monotonic() - began)
+            asyncio.get_running_loop().call_later(apart_s, self._may_copy.release)
+        dump = await self._to_leave(dump)
+        size = 0  # an archive says it first, and to pack rows twice costs less than to keep their bytes
+        for chunk in dump.chunks():
+            size += len(chunk)
+            await turns().turn()
+        known_leader, contact_ms = node.contact()
+        about = {
+            "at_index": dump.index,
+            "term": node.raft.term if node.raft is not None else 0,
+            "size": size,
+            "level": node.level.in_force,
+            "version": __version__,
+            "datacenter": node.datacenter,
+            "cluster_id": node.store.cluster_id,
+            "known_leader": known_leader,
+            "contact_ms": contact_ms,
+        }
+        await stream.send_bytes(pack(about))
+        for chunk in dump.chunks():
+            await stream.send_bytes(chunk)
+            await turns().turn()
+
+    async def _to_leave(self, dump: Dump) -> Dump:
+        """Secrets that cannot be opened stay behind. Where the active root's is one of them, the whole CA does."""
+        opened = await self._keys.opened(dump.rows["secrets"]) if self._secrets or dump.own_rows else {}
+        is_whole = all(signing_key_name(RootRow(*row)) in opened for row in dump.rows["roots"] if RootRow(*row).active)
+        keys = await self._keys.opened((TOKEN_KEY + key_id, key) for key_id, key in dump.rows["token-keys"])
+        token_keys = [(name.removeprefix(TOKEN_KEY), key) for name, key in keys.items()]
+        rows = {**dump.rows, "secrets": list(opened.items()), "token-keys": token_keys}
+        public = sealed(Dump(dump.index, dump.history, rows), self._secrets, with_ca=is_whole)
+        if not dump.own_rows:
+            return public
+        names = [*(CA_TABLES if is_whole else ()), *(("token-keys", "token-secrets") if token_keys else ())]
+        private = {name: rows[name] for name in names}
+        for name, own in dump.own_rows.items():
+            private[name] = private.get(name, []) + own
+        return await with_recovery_data(public, private)
+
+    async def restore(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+        """{level, cluster_id, keep} and what `save` gave behind its map -> the index at which it is the state.
+
+        Until the last entry nothing is replaced.
+        """
+        node, upload, chunks, size = self._node, str(uuid.uuid4()), 0, 0
+        if args["level"] > node.level.in_force:
+            raise node.level.too_early("this snapshot", args["level"])
+        reader = DumpReader(node.level.in_force, args["keep"], self._secrets)
+        if self._secrets and not {"ca", "acl"} <= set(args["keep"]) and node.level.in_force >= SetAuthority.since:
+            reader.for_the_log = await self._keys.sealer()
+        try:
+            while (data := await stream.take_bytes()) is not None:
+                size += len(data)
+                if size > STATE_BYTES_MAX:
+                    raise TooLarge(f"a state of more than {STATE_BYTES_MAX >> 20} MiB")
+                for chunk in reader.feed(data):
+                    chunks += 1
+                    if not await node.own_write(StageState(upload, chunks - 1, chunk)):
+                        raise BadRequest("the state cannot be read: nothing was replaced")
+            reader.finish()
+            if reader.has_lost_token_key:
+                log.warn("the snapshot's token secrets open only with its cluster's `encrypt`; they cannot be shown")
+            is_ours = args["cluster_id"] == node.store.cluster_id
+            return await node.own_write(ReplaceState(upload, chunks, 0 if is_ours else reader.index + LOST_WRITES_MAX))
+        except BaseException:
+            if chunks:
+                with suppress(RostraError):  # the leader does it later
+                    await node.own_write(DropStagedState(upload), hold_s=2)
+            raise

@@ -1,0 +1,164 @@
+"""Keeps the secrets of ACL tokens readable, for `acl.token_secrets = "sealed"`.
+
+A *token key* encrypts the secrets. It is in the state, sealed like the mesh CA's keys, so the Raft log alone opens
+nothing. Tokens are always recognised by their hashes: a lost key only means that secrets cannot be shown.
+
+The cluster seals secrets while it has a token key, whichever server leads. The leader creates the key if its own
+setting is "sealed" and no server that it reaches says otherwise. It erases keys and secrets only when every server says
+"hashed". So while servers disagree, nothing changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from contextlib import suppress
+from typing import Any
+
+from rostra.acl.authorizer import Authorizer
+from rostra.runtime.log import RateLimited, get
+from rostra.runtime.secret import Secret
+from rostra.server.ca.seal_keys import SealKeys
+from rostra.server.ca.sealing import seal, unseal
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act
+from rostra.server.state.acl import SECRETS_AT_ONCE_MAX, TOKEN_KEY, AddTokenKey, EraseTokenSecrets, TokenKeyRow
+from rostra.server.state.tables import Tables
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, NoLeader, RostraError
+
+log = get("acl")
+
+LOOK_S = 1.0
+WARN_AGAIN_S = 3600.0
+#: So many secrets are decrypted in one turn of the loop.
+SECRETS_PER_TURN = 50
+
+
+def _acl_write(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    return can.acl_write()
+
+
+def _acl_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    return can.acl_read()
+
+
+class TokenSecrets:
+    """`wants_sealed` is this server's setting. `table` is as that of `Acts`."""
+
+    def __init__(self, node: ServerNode, keys: SealKeys, wants_sealed: bool) -> None:
+        self._node, self._keys, self._wants_sealed = node, keys, wants_sealed
+        self._opened: dict[TokenKeyRow, Secret] = {}
+        self._is_outvoted = False  # when last asked, another server's setting was "hashed"
+        self._settling = asyncio.Lock()
+        self._warnings = RateLimited(log, WARN_AGAIN_S)
+        self.table = {
+            "acl.secrets": Act(self._reveal, _acl_write),
+            "acl.seals-secrets": Act(self._setting, _acl_read),
+        }
+
+    def seal(self, accessor: str, secret: str) -> str:
+        """Return what the leader logs of a token's secret besides its hash: "" if the cluster does not seal secrets.
+
+        Raises NoLeader, which makes the write wait, while the key is about to be created or opened.
+        """
+        rows = self._node.tables.token_keys.rows
+        if not rows and (self._is_outvoted or not self._may_create_key()):
+            return ""
+        for row in rows.values():
+            if row in self._opened:
+                return f"{row.id}:{seal(self._opened[row], accessor, secret)}"
+        raise NoLeader("the leader does not have the key that seals token secrets yet; if that lasts, see its log")
+
+    async def keep(self) -> None:
+        """Run for as long as the server does."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            await self.settle()
+
+    async def settle(self) -> None:
+        """Open the token keys, which copies them to this server. The leader also applies the setting."""
+        try:
+            await self._settle()
+        except RostraError as error:
+            self._warnings.warn("cannot apply acl.token_secrets; retrying", error=error.message)
+
+    async def _settle(self) -> None:
+        async with self._settling:
+            await self._open_keys()
+            node, tables = self._node, self._node.tables
+            if not node.is_leader or not tables.acl.rows:
+                return
+            has_sealed = bool(tables.token_keys.rows or tables.token_secrets.rows)
+            if has_sealed and not self._wants_sealed and await self._others_agree(needs_all=True):
+                await node.own_write(EraseTokenSecrets(), hold_s=2)
+                log.info('acl.token_secrets is "hashed" on all servers: erased the sealed secrets')
+            elif not self._opened and (tables.token_keys.rows or self._wants_sealed):
+                await self._create_key()
+
+    def _may_create_key(self) -> bool:
+        return self._wants_sealed and self._node.level.in_force >= AddTokenKey.since
+
+    async def _create_key(self) -> None:
+        node = self._node
+        await node.barrier("default")  # the previous leader may have created one
+        await self._open_keys()
+        if self._opened:
+            return
+        if node.tables.token_keys.rows:
+            log.warn("no server that can be reached has the key of the sealed token secrets; they cannot be shown")
+        elif not self._may_create_key():
+            raise node.level.too_early('acl.token_secrets = "sealed"', AddTokenKey.since)
+        else:
+            self._is_outvoted = not await self._others_agree(needs_all=False)
+            if self._is_outvoted:
+                return
+        key_id = secrets.token_hex(4)
+        sealed = (await self._keys.sealer())(TOKEN_KEY + key_id, secrets.token_hex(32))
+        await node.own_write(AddTokenKey(key_id, sealed), hold_s=2)
+        await self._open_keys()
+        log.info("the secrets of new tokens are sealed, and shown to acl:write")
+
+    async def _others_agree(self, *, needs_all: bool) -> bool:
+        """Whether the other servers have this one's setting. `needs_all`: one that does not respond counts as no."""
+        members = self._node.raft.members if self._node.raft else ()
+        said = await self._keys.ask_others("acl.seals-secrets", {})
+        others = [one for one in members if one.id != self._node.node_id and (needs_all or one.id in said)]
+        if names := [one.name for one in others if said.get(one.id) != self._wants_sealed]:
+            self._warnings.warn(
+                "servers have another acl.token_secrets than the leader, or do not respond; set the same on all",
+                servers=" ".join(names),
+                in_effect="hashed" if self._wants_sealed else "sealed",
+            )
+        return not names
+
+    async def _open_keys(self) -> None:
+        rows = list(self._node.tables.token_keys.rows.values())
+        found = await self._keys.opened((TOKEN_KEY + row.id, row.sealed) for row in rows if row not in self._opened)
+        self._opened = {row: self._opened[row] for row in rows if row in self._opened} | {
+            row: Secret(key.encode()) for row in rows if (key := found.get(TOKEN_KEY + row.id))
+        }
+
+    async def _setting(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> whether this server's setting is "sealed"."""
+        return self._wants_sealed
+
+    async def _reveal(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{accessors} -> {accessor: secret} of those that can be shown; None if the cluster does not seal secrets."""
+        accessors, node = args["accessors"], self._node
+        if len(accessors) > SECRETS_AT_ONCE_MAX:
+            raise BadRequest(f"at most {SECRETS_AT_ONCE_MAX} secrets can be read at once")
+        await node.barrier("default")  # a follower may not have a new token yet
+        if not node.tables.token_keys.rows:
+            return None
+        await self._open_keys()
+        keys, found = {row.id: key for row, key in self._opened.items()}, {}
+        for at, accessor in enumerate(accessors, 1):
+            if at % SECRETS_PER_TURN == 0:
+                await asyncio.sleep(0)
+            if (row := node.tables.token_secrets.get(accessor)) is not None:
+                key_id, _, sealed = row.sealed.partition(":")
+                with suppress(KeyError, BadRequest):  # its key is lost
+                    found[accessor] = unseal([keys[key_id]], accessor, sealed)
+        return found

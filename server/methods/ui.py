@@ -1,0 +1,161 @@
+"""What the page asks of servers: all services in short, the last changes, their disks, a node's certificate."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import ssl
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from rostra.acl.authorizer import Authorizer
+from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.tls import peer_key_hash
+from rostra.server.node.server_node import ServerNode
+from rostra.server.rpc.arguments import Peer
+from rostra.server.rpc.method import Act, operator_read
+from rostra.server.state.catalog import mesh_destination
+from rostra.server.state.tables import Tables
+from rostra.wire.caller import Caller
+from rostra.wire.connection import FrameConnection
+from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
+from rostra.wire.frames import pack
+from rostra.wire.rpc import RpcClient, ServedBytes
+from rostra.wire.turns import turns
+
+HOUR_MS = 3_600_000
+CHANGES_MAX = 200
+ASK_S, DIALS_MAX = 2.0, 4
+_AT_ONCE, _NAME_CHARS_MAX = 250, 256
+TAGS_MAX = 32
+
+
+@dataclass(slots=True)
+class _Service:
+    health: int = 0  # passing, warning, critical
+    instances: int = 0
+    passing: int = 0
+    mesh: str = ""
+    tags: tuple[str, ...] = ()
+
+
+def _row_by_row(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
+    """The answer leaves out what the caller may not see."""
+    return True
+
+
+class Glance:
+    def __init__(
+        self,
+        node: ServerNode,
+        directory: Path,
+        others: Callable[[], list[tuple[str, RpcClient]]],
+        identity: NodeIdentity,
+    ) -> None:
+        self._node, self._directory, self._others = node, directory, others
+        self._identity, self._dialling = identity, asyncio.Semaphore(DIALS_MAX)
+        self.table = {
+            "glance.certificate": Act(self.certificate, operator_read),
+            "glance.changes": Act(self.changes, _row_by_row),
+            "glance.services": Act(self.services, _row_by_row, streams=True),
+            "glance.disks": Act(self.disks, operator_read),
+        }
+
+    async def services(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+        """{totals?} -> packed lists of (name, health, instances, passing, mesh, tags); or one of four sums."""
+        totals = [0, 0, 0, 0]
+        found = await self._summaries(self._node.can(caller), has_tags=not args.get("totals"))
+        async for names in self._in_slices(found):
+            some = [found[name] for name in names]
+            if args.get("totals"):
+                totals = [*map(sum, zip(totals, *[(1, s.health > 0, s.instances, s.passing) for s in some]))]
+            else:
+                rows = [(name, s.health, s.instances, s.passing, s.mesh, s.tags) for name, s in zip(names, some)]
+                await stream.send_bytes(pack(rows))
+        if args.get("totals"):
+            await stream.send_bytes(pack(totals))
+        return ()
+
+    async def _summaries(self, can: Authorizer, *, has_tags: bool) -> dict[str, _Service]:
+        """A sidecar is no service of its own: it counts for the health of the one that it stands for."""
+        await self._node.watches.until_whole()
+        tables, sees_node, sees_service = self._node.tables, cache(can.node_read), cache(can.service_read)
+        instances = list(tables.services.rows.values())
+        ailing: dict[str, dict[str, int]] = {}  # by node, then by instance; "" is the node itself
+        async for keys in self._in_slices(tables.ailing):
+            for check in (tables.checks.rows[key] for key in keys if key in tables.ailing):
+                known = ailing.setdefault(check.node, {})
+                known[check.service_id] = max(known.get(check.service_id, 0), 1 if check.status == "warning" else 2)
+        found: dict[str, _Service] = {}
+        async for rows in self._in_slices(instances):
+            for row in rows:
+                if not (sees_node(row.node) and sees_service(row.name)):
+                    continue
+                is_sidecar, on_node = row.kind == "connect-proxy", ailing.get(row.node)
+                name = mesh_destination(row) if is_sidecar else row.name
+                one = found.get(name) or found.setdefault(name, _Service())
+                if health := on_node and max(on_node.get("", 0), on_node.get(row.id, 0)):
+                    one.health = max(one.health, health)
+                if row.kind or row.native:
+                    one.mesh = "sidecar" if is_sidecar else row.kind or "native"
+                if not is_sidecar:
+                    one.instances += 1
+                    one.passing += not health
+                    if has_tags and row.tags != one.tags:
+                        one.tags = tuple(sorted({*one.tags, *row.tags[:TAGS_MAX]}))[:TAGS_MAX]
+        return found
+
+    async def _in_slices(self, given: Iterable[Any]) -> AsyncIterator[list[Any]]:
+        items = list(given)
+        for at in range(0, len(items), _AT_ONCE):
+            await turns().turn()
+            yield items[at : at + _AT_ONCE]
+
+    async def changes(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{} -> [Change] of the last hour that the caller may see, the newest first."""
+        can, since_ms = self._node.can(caller), self._node.wall_ms() - HOUR_MS
+        found: list[tuple[Any, ...]] = []
+        async for some in self._in_slices(reversed(self._node.store.recent)):
+            for change in some:
+                if len(found) < CHANGES_MAX and change.at_ms >= since_ms and change.is_visible(can):
+                    found.append((change.at_ms, *(text[:_NAME_CHARS_MAX] for text in change[1:])))
+        return found
+
+    async def disks(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{own?} -> {server id: (bytes, free bytes)} of those that answer in time."""
+        found = {}
+
+        async def ask(other: RpcClient) -> None:
+            with suppress(RostraError, TimeoutError):
+                async with asyncio.timeout(ASK_S):
+                    found.update(await other.call("act", "glance.disks", {"own": True}))
+
+        with suppress(OSError):
+            usage = await asyncio.to_thread(shutil.disk_usage, self._directory)
+            found[self._node.node_id] = usage.total, usage.free
+        if not args.get("own"):
+            await asyncio.gather(*(ask(other) for _, other in self._others()))
+        return found
+
+    async def certificate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
+        """{node} -> when the certificate ends that it shows now, in ms. The log does not know: this server calls it."""
+        if not isinstance(name := args.get("node"), str):
+            raise BadRequest("the name of a node is missing")
+        member = self._node.tables.members.get(name)
+        if member is None or not self._node.can(caller).node_read(member.name):
+            raise NotFound("no agent has this name")
+        connection = FrameConnection()
+        try:
+            async with asyncio.timeout(2 * ASK_S), self._dialling:
+                shown = await connection.dial(member.address, member.serf_port, self._identity.client_context())
+            if peer_key_hash(shown) != member.key_hash:
+                raise Conflict(f"a node other than {member.name} responds at its address")
+            return 1000 * ssl.cert_time_to_seconds(str((shown.getpeercert() or {}).get("notAfter")))
+        except (OSError, ValueError):
+            raise Conflict(f"{member.name} presents no valid certificate at port {member.serf_port}") from None
+        finally:
+            connection.abort("its certificate was seen")

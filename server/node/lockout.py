@@ -1,0 +1,80 @@
+"""Refuses ACL writes that would lock the operators out of ACL management.
+
+The leader calls `check_lockout` before it appends a client's command to the Raft log. The check is not part of `apply`,
+so replay does not depend on it. It sees the applied state only, not writes that are still being committed.
+"""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from itertools import chain
+from types import SimpleNamespace
+from typing import Any, cast
+
+from rostra.server.node.authorizers import granted
+from rostra.server.state.acl import (
+    MANAGEMENT,
+    DeletePolicy,
+    DeleteRole,
+    DeleteToken,
+    PolicyRow,
+    RoleRow,
+    SetPolicy,
+    SetRole,
+    SetToken,
+    TokenRow,
+)
+from rostra.server.state.auth_method import DeleteMethod
+from rostra.server.state.tables import Tables
+from rostra.wire.codec import decode_row
+from rostra.wire.errors import BadRequest
+
+#: The kinds of commands that can take `acl:write` away from a token.
+CAN_LOCK_OUT = frozenset(
+    command.kind for command in (SetToken, DeleteToken, SetRole, DeleteRole, SetPolicy, DeletePolicy, DeleteMethod)
+)
+
+
+def check_lockout(command: Any, accessor: str, tables: Tables, datacenter: str, now_ms: int) -> None:
+    """Raise BadRequest if the command deletes the caller's token, or leaves no unexpired token with `acl:write`.
+
+    `accessor` is the caller's. Other tokens are examined only if the command takes the permission from the caller.
+    """
+    own = tables.tokens.get(accessor)
+    if own is None:
+        return
+    if isinstance(command, DeleteToken) and command.accessor == accessor and own.hash:
+        raise BadRequest("Deletion of the request's authorization token is not permitted")
+    after = _tables_after(command, tables)
+    deleted_method = command.name if isinstance(command, DeleteMethod) else None
+    for candidate in chain((accessor,), tables.tokens.rows):
+        token = after.tokens.get(candidate)
+        if token is None or 0 < token.expires_ms <= now_ms or (token.method and token.method == deleted_method):
+            continue
+        levels = {one.grant.level for one in granted(after, token, datacenter) if one.grant.resource == "acl"}
+        if "write" in levels and "deny" not in levels:
+            return
+    raise BadRequest(
+        "This change would leave no token with acl:write, so nobody could manage ACLs. Nothing was changed."
+        " Create another management token first: rostra acl token create -policy-name=global-management"
+    )
+
+
+def _tables_after(command: Any, tables: Tables) -> Tables:
+    """Return a stand-in for the tokens, roles and policies as the command would leave them. It supports only `get`."""
+    changed: dict[str, dict[str, Any]] = {"tokens": {}, "roles": {}, "policies": {}}
+    # `apply` refuses changes to global-management itself. A DeleteToken that gets here spares the caller's token.
+    match command:
+        case SetToken(exists=True) if (old := tables.tokens.get(command.accessor)) is not None:
+            row = decode_row(TokenRow, command.token, "token", accessor=command.accessor)
+            changed["tokens"][command.accessor] = row._replace(expires_ms=old.expires_ms)
+        case SetRole(exists=True):
+            changed["roles"][command.id] = decode_row(RoleRow, command.role, "role", id=command.id)
+        case SetPolicy(exists=True) if command.id != MANAGEMENT:
+            changed["policies"][command.id] = decode_row(PolicyRow, command.policy, "policy", id=command.id)
+        case DeleteRole():
+            changed["roles"][command.id] = None
+        case DeletePolicy() if command.id != MANAGEMENT:
+            changed["policies"][command.id] = None
+    views = {name: ChainMap(rows, getattr(tables, name).rows) for name, rows in changed.items()}
+    return cast("Tables", SimpleNamespace(**views))

@@ -1,0 +1,226 @@
+"""Connections from this server to the others: one for Raft (dialled by the higher id), one for questions.
+
+Every connection is mTLS and the other end must show the key that the replicated member list names. A peer that is down
+is tried again with a short back-off. A peer that does not answer a ping in time is dropped, because a cut network
+closes no connection by itself. This server tries the address at which another was last heard, and those that others
+name, before the address in the list. The other may have moved, and its key says who it is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from rostra.runtime.log import get
+from rostra.runtime.tls import explain, peer_key_hash
+from rostra.server.raft.configuration import Member
+from rostra.server.state.rows import MemberRow
+from rostra.wire.connection import FrameConnection
+from rostra.wire.errors import Denied, NoLeader, RostraError
+from rostra.wire.frames import PEER_FRAME_BYTES_MAX, pack, unpack
+from rostra.wire.level import level_in, version_in
+from rostra.wire.rpc import RpcClient, check_hello, hello
+
+log = get("peers")
+
+#: An answer may take so long, and twice as long after each that did not come in time: on a busy machine all servers
+#: would else begin their handshakes again and again.
+DIAL_S, DIAL_MOST_S = 2.0, 8.0
+#: Each refusal has cost both servers a handshake, and one that was removed is refused for good.
+RETRY_S, REFUSED_MOST_S = 0.2, 2.0
+PING_EVERY_S = 0.5
+PING_TIMEOUT_S = 1.5
+
+
+async def dial(
+    host: str, port: int, context: ssl.SSLContext, greeting: bytes, *, key_hash: str | None, timeout_s: float = DIAL_S
+) -> tuple[FrameConnection, dict[str, Any], str]:
+    """An open connection after both hellos, the peer's hello and its key hash. Raises as `ask` does, and BadRequest."""
+    connection, answer, shown = await ask(host, port, context, greeting, key_hash=key_hash, timeout_s=timeout_s)
+    try:
+        return connection, check_hello(answer), shown
+    except RostraError:
+        connection.abort("refused")
+        raise
+
+
+async def ask(
+    host: str, port: int, context: ssl.SSLContext, first_frame: bytes, *, key_hash: str | None, timeout_s: float
+) -> tuple[FrameConnection, bytes, str]:
+    """Dial, send one frame, wait for one: the connection, the answer, and the hash of the peer's key.
+
+    `key_hash` None accepts any key that the trust anchors vouch for. Raises Denied for another key, NoLeader where
+    nobody answers.
+    """
+    connection = FrameConnection()
+    first = connection.first_frame()
+    try:
+        async with asyncio.timeout(timeout_s):
+            shown = peer_key_hash(await connection.dial(host, port, context))
+            if key_hash is not None and shown != key_hash:
+                raise Denied(f"{host}:{port} presented a key that differs from the one in the member list")
+            connection.send(first_frame)
+            return connection, await first, shown
+    except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:  # the last two: no address at all
+        connection.abort("dial failed")
+        raise NoLeader(f"cannot reach {host}:{port}: {explain(e)}") from None
+    except BaseException:
+        connection.abort("refused")
+        raise
+
+
+async def answers(member: MemberRow, context: ssl.SSLContext, timeout_s: float) -> bool:
+    """Does the agent on `member` still answer on its join port, under the same name, id and key?"""
+    try:
+        connection, answer, _ = await ask(
+            member.address,
+            member.serf_port,
+            context,
+            pack({"kind": "ping"}),
+            key_hash=member.key_hash,
+            timeout_s=timeout_s,
+        )
+    except RostraError:
+        return False
+    connection.close()
+    try:
+        said = unpack(answer)["self"]
+        return (said["name"], said["node_id"]) == (member.name, member.node_id)
+    except (ValueError, TypeError, KeyError):
+        return False
+
+
+class Peers:
+    """The clients to all other servers."""
+
+    def __init__(
+        self,
+        *,
+        me: str,
+        context: Callable[[], ssl.SSLContext],
+        about: Callable[[], dict[str, Any]],
+        spawn: Callable[..., asyncio.Task[Any]],
+        refusal: Callable[[str, str, int], str] = lambda name, version, level: "",
+    ) -> None:
+        """`refusal(name, version, level)`: why a server that announces this is not spoken to, or ""."""
+        self._refusal = refusal
+        self._me, self._context, self._about, self._spawn = me, context, about, spawn
+        self._members: dict[str, Member] = {}
+        self._tasks: dict[str, asyncio.Task[Any]] = {}
+        self._clients: dict[str, RpcClient] = {}
+        self._patience: dict[str, float] = {}  # seconds, where it is not DIAL_S
+        self._hints: dict[str, tuple[str, int]] = {}  # where a server itself was reached or heard from
+        self._hearsay: dict[str, tuple[str, int]] = {}  # where another one says that it is
+
+    def follow(self, members: Iterable[Member]) -> None:
+        """Keep a client to each of `members` but ourselves, and to nobody else. The newest list counts."""
+        self._members = {m.id: m for m in members if m.id != self._me}
+        for server_id in [i for i in self._tasks if i not in self._members]:
+            self._tasks.pop(server_id).cancel()
+            self._patience.pop(server_id, None)
+            self._hints.pop(server_id, None)
+            self._hearsay.pop(server_id, None)
+        for server_id, member in self._members.items():
+            for known in (self._hints, self._hearsay):
+                if known.get(server_id) == (member.host, member.port):
+                    del known[server_id]
+            if server_id not in self._tasks:
+                self._tasks[server_id] = self._spawn(self._keep(server_id))
+
+    def client(self, server_id: str) -> RpcClient | None:
+        return self._clients.get(server_id)
+
+    def clients(self) -> list[tuple[str, RpcClient]]:
+        """(name, client) of those that can be asked now."""
+        return [(self._members[i].name, c) for i, c in self._clients.items() if i in self._members and c.open]
+
+    def hint(self, server_id: str, host: str, port: int) -> None:
+        """That server, known by its key, was reached or heard from there."""
+        member = self._members.get(server_id)
+        if member is not None and (member.host, member.port) != (host, port):
+            self._hints[server_id] = (host, port)
+        else:
+            self._hints.pop(server_id, None)
+
+    def hear_say(self, server_id: str, host: str, port: int) -> None:
+        """Another server says that this one is there. It may be what that one's old list says: it replaces no hint."""
+        member = self._members.get(server_id)
+        if member is not None and (member.host, member.port) != (host, port):
+            self._hearsay[server_id] = (host, port)
+
+    def where(self, member: Member) -> tuple[str, int]:
+        """Where that server was last reached or heard from, to tell others."""
+        return self._hints.get(member.id, (member.host, member.port))
+
+    def has_server(self, host: str) -> bool:
+        """Whether another server is at that address. It proves nothing about who comes from there."""
+        return any(self.where(member)[0] == host for member in self._members.values())
+
+    async def dial_raft(self, member: Member) -> FrameConnection:
+        """For the Raft layer: a connection that has exchanged hellos. Raises RostraError."""
+        connection, _ = await self._dial(member, "raft")
+        return connection
+
+    async def _dial(self, member: Member, protocol: str) -> tuple[FrameConnection, dict[str, Any]]:
+        connection, answer, _ = await self._dial_where_it_may_be(member, hello(protocol, **self._about()))
+        if reason := self._refusal(member.name, version_in(answer), level_in(answer)):
+            connection.abort("refused")
+            raise Denied(reason)
+        connection.is_of_the_cluster()
+        return connection, answer
+
+    async def _dial_where_it_may_be(
+        self, member: Member, greeting: bytes
+    ) -> tuple[FrameConnection, dict[str, Any], str]:
+        for known in (self._hints, self._hearsay):
+            place = known.get(member.id)
+            if place is None:
+                continue
+            try:
+                return await dial(*place, self._context(), greeting, key_hash=member.key_hash, timeout_s=1.0)
+            except RostraError:
+                if known.get(member.id) == place:
+                    del known[member.id]
+        patience_s = self._patience.pop(member.id, DIAL_S)
+        began, context = time.monotonic(), self._context()
+        try:
+            return await dial(
+                member.host, member.port, context, greeting, key_hash=member.key_hash, timeout_s=patience_s
+            )
+        except NoLeader:
+            if time.monotonic() - began >= patience_s:
+                self._patience[member.id] = min(2 * patience_s, DIAL_MOST_S)
+            raise
+
+    async def _keep(self, server_id: str) -> None:
+        told, pause_s = "", RETRY_S
+        while (member := self._members.get(server_id)) is not None:
+            try:
+                await self._session(member)
+                told, pause_s = "", RETRY_S
+            except RostraError as e:
+                pause_s = min(1.3 * pause_s, REFUSED_MOST_S) if isinstance(e, Denied) else RETRY_S
+                if told != e.message:
+                    log.warn("server is unreachable; retrying", server=member.name, error=e.message)
+                    told = e.message
+            await asyncio.sleep(pause_s)
+
+    async def _session(self, member: Member) -> None:
+        connection, answer = await self._dial(member, "peer")
+        client = RpcClient(connection, answer, request_bytes_max=PEER_FRAME_BYTES_MAX)
+        connection.on_frame, connection.on_lost = client.on_frame, client.on_lost
+        self._clients[member.id] = client
+        try:
+            while client.open:
+                async with asyncio.timeout(PING_TIMEOUT_S):
+                    await client.call("act", "ping", {})
+                await asyncio.sleep(PING_EVERY_S)
+        except TimeoutError:
+            log.warn("server does not respond; closing the connection", server=member.name)
+        finally:
+            if self._clients.get(member.id) is client:
+                del self._clients[member.id]
+            connection.abort("done")

@@ -1,0 +1,64 @@
+"""What becomes of a server that has lost a part of its log: it is told so, which ends it, and not heard any more.
+
+The first word on each connection is of the former processes of the server that speaks; `peer_history.py` judges it.
+Whatever followers acknowledge to this server while it leads is remembered against such a loss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from rostra.runtime import log as logging
+from rostra.server.raft.messages import Message
+from rostra.server.raft.peer_history import Witness
+from rostra.server.raft.pysyncobj_adapter import Core, server
+from rostra.server.raft.replication import Replication
+from rostra.server.raft.transport import Links
+
+log = logging.get("raft")
+
+
+class Lives:
+    """`outlived(reason)`: a member says that this server has lost what it promised."""
+
+    def __init__(
+        self, core: Core, links: Links, replication: Replication, witness: Witness, outlived: Callable[[str], None]
+    ) -> None:
+        self._core, self._links, self._replication = core, links, replication
+        self._witness, self._outlived = witness, outlived
+        self.lost: set[str] = set()  # the others that have lost their log: they are not heard
+
+    def on_message(self, peer_id: str, message: Message) -> None:
+        """What the other one says of its life ("lived"), or of ours ("outlived")."""
+        member = self._links.links[peer_id].member
+        if message["type"] == "outlived":
+            if peer_id in self._replication.followers:  # a stranger's word is not enough to end a server
+                self._outlived(f"{member.name} says: {message['reason']}")
+            return
+        if self._core.is_leader():
+            self.note_acknowledged([peer_id])
+        problem = self._witness.problem(member.key_hash, message)
+        if problem:
+            log.err(
+                "a server lost acknowledged entries: ignoring it and telling it to stop",
+                server=member.name,
+                reason=problem,
+                hint=f"replace it: `rostra operator raft remove-peer -id={peer_id}`, and an empty data directory there",
+            )
+            self._links.post(peer_id, {"type": "outlived", "reason": problem})
+            self._links.flush()
+            self.lost.add(peer_id)
+            self._core.forget_match(server(peer_id))
+
+    def link_down(self, peer_id: str) -> None:
+        self.lost.discard(peer_id)
+        if self._core.is_leader():
+            self.note_acknowledged([peer_id])
+
+    def note_acknowledged(self, peer_ids: Iterable[str]) -> None:
+        """What followers have acknowledged to this leader and can never lose rightly, since it is committed."""
+        for peer_id in peer_ids:
+            link = self._links.links.get(peer_id)
+            if link is not None and peer_id in self._replication.followers:
+                index = min(self._core.match_index(link.node), self._core.commit_index())
+                self._witness.acknowledged(link.member.key_hash, index)

@@ -1,0 +1,57 @@
+"""The leader's changes of the members: when another one may begin, and who waits until one is committed.
+
+`configuration.py` says which step from one list to the next is allowed, `active_configuration.py` which list is in
+force.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from rostra.server.raft.active_configuration import Membership
+from rostra.server.raft.configuration import Members, check_change, encode_members, voters
+from rostra.server.raft.journal import Journal
+from rostra.server.raft.proposals import fail_all
+from rostra.server.raft.pysyncobj_adapter import Core
+from rostra.wire.errors import Conflict, NoLeader, Timeout
+
+
+class Changes:
+    """At most one is on its way."""
+
+    def __init__(self, core: Core, journal: Journal, membership: Membership, node_id: str) -> None:
+        self._core, self._journal, self._membership, self._node_id = core, journal, membership, node_id
+        self._waiting: dict[int, asyncio.Future[None]] = {}  # by index
+
+    def check(self, new: Members) -> None:
+        """Raises NoLeader, BadRequest or Conflict where the leader may not put `new` into the log now."""
+        core, membership = self._core, self._membership
+        check_change(membership.members, new)
+        if new == membership.members:
+            raise Conflict("the list of servers is unchanged")
+        # Raft §4.1 and the erratum to it: one change at a time, and none before an entry of this term is committed.
+        if not core.is_established() or self._journal.durable_index < (core.noop_index() or 0):
+            raise NoLeader("the leader has only just been elected")
+        if membership.index > core.commit_index():
+            raise Conflict("another change of the servers is in progress: try again when it is done")
+        if self._node_id not in voters(new):
+            raise Conflict("the leader cannot remove its own vote: transfer leadership first")
+
+    def write(self, new: Members, outcome: asyncio.Future[None]) -> None:
+        """`new` into the log, where it is in force at once."""
+        index = self._journal.last_index + 1
+        entry = (encode_members(new), index, self._core.term())
+        self._waiting[index] = outcome
+        self._journal.add(*entry)
+        self._membership.appended([entry])
+
+    def committed(self, index: int) -> None:
+        outcome = self._waiting.pop(index, None)
+        if outcome is not None and not outcome.done():
+            outcome.set_result(None)
+
+    def abandon(self, why: str) -> None:
+        """Leadership is over."""
+        waiting, self._waiting = self._waiting, {}
+        fail_all(waiting.values(), partial(Timeout, f"{why}: the servers may or may not have been changed"))

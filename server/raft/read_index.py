@@ -1,0 +1,56 @@
+"""ReadIndex: a read is answered when a majority has followed this leader since the read came.
+
+Reads that wait share the next round of heartbeats, and none joins a round that is on its way already. The answer is an
+index that covers all writes acknowledged before, and it is given when that index has been applied here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from rostra.server.raft.proposals import fail_all
+from rostra.server.raft.pysyncobj_adapter import Core
+from rostra.server.raft.replication import Replication
+from rostra.wire.errors import NoLeader
+
+
+class Reads:
+    """Those who wait for a round, on the leader."""
+
+    def __init__(self, core: Core, replication: Replication) -> None:
+        self._core, self._replication = core, replication
+        self.waiting: list[asyncio.Future[int]] = []  # for the next round
+        self.rounds: deque[tuple[int, int, list[asyncio.Future[int]]]] = deque()  # (round, index, waiters)
+        self.begun = 0
+
+    def add(self) -> asyncio.Future[int]:
+        waiter: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self.waiting.append(waiter)
+        return waiter
+
+    def begin_round(self) -> None:
+        waiters, self.waiting = self.waiting, []
+        index = max(self._core.commit_index(), self._core.noop_index() or 0)
+        self._core.send_heartbeat()
+        self.begun += 1
+        self.rounds.append((self._replication.round, index, waiters))
+
+    def settle(self) -> None:
+        """Answer the reads whose round a majority has answered."""
+        if not self.rounds:
+            return
+        answered, applied = self._replication.quorum_round(), self._core.applied_index()
+        while self.rounds and self.rounds[0][0] <= answered and self.rounds[0][1] <= applied:
+            _, index, waiters = self.rounds.popleft()
+            for waiter in waiters:
+                if not waiter.done():
+                    waiter.set_result(index)
+
+    def abandon(self) -> None:
+        """Leadership is over."""
+        fail_all(self.waiting, NoLeader)
+        for _, _, waiters in self.rounds:
+            fail_all(waiters, NoLeader)
+        self.waiting = []
+        self.rounds.clear()

@@ -1,0 +1,92 @@
+"""The agents that are connected to this server: by the name of their node and the key that TLS has proved.
+
+A name may go to another key, so it is the key that counts. It decides who is heard, who is connected, and whose session
+ends when its name is another's. Called by the endpoint; the leader's duties and enrolment ask it.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING
+
+from rostra.runtime.log import RateLimited, get
+from rostra.server.state.rows import MemberRow
+from rostra.wire.rpc import Served
+
+if TYPE_CHECKING:
+    from rostra.server.rpc.arguments import Peer
+
+log = get("rpc")
+
+#: Agents ping every 0.5 to 1 s. One that was not heard for this long is not reported as alive.
+FRESH_S = 1.5
+
+
+class Agents:
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        #: By node name and key ("" for the agent of this host); the newest wins.
+        self.sessions: dict[tuple[str, str], Served] = {}
+        self._of: dict[str, dict[Served, Peer]] = {}  # all connections of agents, by node name
+        self._ended = RateLimited(log, 10.0)
+
+    def took(self, peer: Peer, served: Served) -> None:
+        self.sessions[peer.name, peer.key_hash] = served
+        self._of.setdefault(peer.name, {})[served] = peer
+
+    def lost(self, peer: Peer, served: Served) -> None:
+        """A connection, perhaps an agent's, has ended."""
+        of_name = self._of.get(peer.name, {})
+        if of_name.pop(served, None) is not None and not of_name:
+            del self._of[peer.name]
+        if self.sessions.get((peer.name, peer.key_hash)) is served:
+            del self.sessions[peer.name, peer.key_hash]
+            for other, its_peer in of_name.items():  # it may have had another one, only to try its new certificate
+                if its_peer.key_hash == peer.key_hash:
+                    self.sessions[peer.name, peer.key_hash] = other
+
+    def heard(self) -> Iterator[tuple[str, str]]:
+        """The nodes whose agents have a session here and were heard just now, each with its key: a cut network closes
+        no connection."""
+        return (node for node, _ in self.ages())
+
+    def ages(self) -> Iterator[tuple[tuple[str, str], float]]:
+        """As `heard`, each with the seconds since then. The caller may take its time between two."""
+        for node in list(self.sessions):
+            served = self.sessions.get(node)
+            if served is not None and (age_s := self._now() - served.connection.heard_at) <= FRESH_S:
+                yield node, age_s
+
+    def is_heard(self, peer: Peer) -> bool:
+        served = self.sessions.get((peer.name, peer.key_hash))
+        return served is not None and self._now() - served.connection.heard_at <= 2 * FRESH_S
+
+    def holds(self, name: str, key_hash: str, within_s: float = math.inf) -> bool:
+        """Whether an agent of that name and key has a connection here that is not known to be lost, and on which it was
+        heard within that time."""
+        since, of_name = self._now() - within_s, self._of.get(name, {})
+        return any(peer.key_hash == key_hash and one.connection.heard_at >= since for one, peer in of_name.items())
+
+    def end_former(self, name: str, key_hash: str) -> None:
+        """That name belongs to this key: who has it under another one speaks for that node no longer. It comes back at
+        once, and is told why at its hello."""
+        for served, peer in list(self._of.get(name, {}).items()):
+            if peer.key_hash != key_hash and not peer.local:
+                self._ended.warn(
+                    "closed the connection of a node whose name now belongs to another key",
+                    key=name,
+                    node=name,
+                    peer=peer.address,
+                    its_key=peer.key_hash,
+                    key_now=key_hash,
+                )
+                served.connection.abort("the node's name belongs to another key")
+
+    def end_all_former(self, members: Mapping[str, MemberRow]) -> None:
+        """As `end_former`, of all names: the state has become another one."""
+        for name in list(self._of):
+            row = members.get(name)
+            if row is not None:
+                self.end_former(name, row.key_hash)

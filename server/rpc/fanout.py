@@ -1,0 +1,76 @@
+"""Questions of a server to the agents that are connected to it, for `methods/flows.py` and `methods/connections.py`.
+
+An agent keeps a stream open, on which its server passes questions, each with a number. It answers by an act that names
+the number. A host that is silent, or whose answer is none, is left out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import secrets
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+from rostra.server.rpc.arguments import Peer
+from rostra.wire.caller import Caller
+from rostra.wire.errors import RostraError
+from rostra.wire.frames import pack
+from rostra.wire.rpc import ServedBytes
+from rostra.wire.turns import turns
+
+#: So long a server waits for all of its hosts, and for another server that asks its own.
+HOSTS_S, SERVER_S = 20.0, 25.0
+
+
+class Hosts:
+    """`is_heard`: whether an agent lives; a cut network ends no stream. One has `host_s`, and `at_once` are asked."""
+
+    def __init__(self, is_heard: Callable[[Peer], bool], *, host_s: float, at_once: int) -> None:
+        self._is_heard, self._host_s, self._at_once = is_heard, host_s, at_once
+        self.streams: dict[str, tuple[Peer, ServedBytes]] = {}  # by node
+        self._awaited: dict[tuple[str, int], asyncio.Future[Any]] = {}
+        self._numbers = itertools.count(secrets.randbits(48))  # an answer may be for another server, or life
+
+    async def hold(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:
+        """The act of the stream. Each chunk is [number, *question], until the agent goes."""
+        own = self.streams[peer.name] = peer, stream
+        try:
+            await asyncio.get_running_loop().create_future()  # a third of the memory of an Event
+        finally:
+            if self.streams.get(peer.name) is own:
+                del self.streams[peer.name]
+
+    def answered(self, peer: Peer, number: int, answer: Any) -> None:
+        if (awaited := self._awaited.get((peer.name, number))) and not awaited.done():
+            awaited.set_result(answer)
+
+    async def each(self, names: Iterable[str], ask: Callable[[str], Awaitable[None]]) -> None:
+        """`ask(name)` for those of them that are here, a few at a time, for HOSTS_S at most."""
+        left = [name for name in names if name in self.streams]
+
+        async def work() -> None:
+            while left:
+                name = left.pop()
+                await turns().turn()
+                with suppress(RostraError, TimeoutError, ValueError, TypeError, KeyError):  # that host is silent
+                    await ask(name)
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(HOSTS_S):
+                await asyncio.gather(*(work() for _ in left[: self._at_once]))
+
+    async def ask(self, name: str, *question: Any) -> Any:
+        """What that host answers. Raises TimeoutError, RostraError."""
+        host = self.streams.get(name)
+        if host is None or host[1].cancelled or not self._is_heard(host[0]):
+            raise TimeoutError
+        key = name, next(self._numbers)
+        awaited = self._awaited[key] = asyncio.get_running_loop().create_future()
+        try:
+            async with asyncio.timeout(self._host_s):
+                await host[1].send_bytes(pack((key[1], *question)))
+                return await awaited
+        finally:
+            del self._awaited[key]

@@ -1,0 +1,46 @@
+"""Who is told of the outcome of a proposal: another server, or an agent on its connection."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rostra.server.node.forwarding import Write
+from rostra.wire.errors import NoLeader, RostraError
+from rostra.wire.rpc import Served
+
+
+class Proposed:
+    """Another server: it gets the result tuple itself, and unwraps it."""
+
+    __slots__ = ("_request_id", "_served")
+
+    def __init__(self, served: Served, request_id: int) -> None:
+        self._served, self._request_id = served, request_id
+
+    def done(self) -> bool:
+        return False
+
+    def set_result(self, result: Any) -> None:
+        self._served.reply(self._request_id, result)
+
+    def set_exception(self, error: Exception) -> None:
+        self._served.fail(self._request_id, error if isinstance(error, RostraError) else NoLeader())
+
+
+class AgentWrite(Write):
+    """An agent's, answered on its connection."""
+
+    __slots__ = ("_request_id", "_served")
+
+    def answer(self, served: Served, request_id: int) -> None:
+        self._served, self._request_id = served, request_id
+        self.submit()
+
+    def ended(self, result: Any) -> None:
+        if result[0] == "ok":
+            self._served.reply(self._request_id, result[1])
+        else:
+            self._served.refuse(self._request_id, result[1], result[2])
+
+    def failed(self, error: RostraError) -> None:
+        self._served.fail(self._request_id, error)

@@ -1,0 +1,239 @@
+"""The blast-radius guard: its settings, the losses of the last window, and the two ways in which a hold ends.
+
+`health_guard_decision.py` decides who is held. The leader ends what is older than the window
+(`server/leader/health_guard.py`), and an operator ends a hold before that. What is derived here lets a decision cost
+the same for 5 instances and for 5,000.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, ClassVar
+
+from sortedcontainers import SortedList
+
+from rostra.acl.authorizer import Authorizer
+from rostra.server.state.catalog import touch_instance
+from rostra.server.state.health_guard_decision import DEFAULTS, GUARD_SINCE, GuardRow, LossRow
+from rostra.server.state.resource import Pair, Resource, Table
+from rostra.server.state.rows import CheckRow, ServiceRow
+from rostra.server.state.transaction import OfServers, Tables, Tx, View
+from rostra.wire.errors import BadRequest
+
+WINDOW_MS_MIN, WINDOW_MS_MAX = 1000, 3_600_000
+AT_LEAST_MAX = 1_000_000
+#: So many losses end in one part of a command: about a millisecond.
+PART_LOSSES = 96
+SETTINGS_KEY = ("",)
+
+
+@dataclass(frozen=True, slots=True)
+class SetGuard:
+    """Change the settings that are given. Holds go on, until the new window is over."""
+
+    kind: ClassVar[str] = "guard.set"
+    since: ClassVar[int] = GUARD_SINCE
+    percent: int | None = None
+    at_least: int | None = None
+    window_ms: int | None = None
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.operator_write()
+
+    def problems(self) -> list[str]:
+        """Why it is refused, whatever is set now."""
+        found = []
+        if self.at_least is not None and self.at_least < 1:
+            found.append(
+                f"with at least {self.at_least}, the guard could never let a service's only instance out when it fails:"
+                " take 1 or more"
+            )
+        if self.at_least is not None and self.at_least > AT_LEAST_MAX:
+            found.append(f"at least {self.at_least} is more than {AT_LEAST_MAX}: 100 percent switch the guard off")
+        if self.percent is not None and not 0 <= self.percent <= 100:
+            found.append(f"{self.percent} percent are no share: take 0 to 100, of which 100 switches the guard off")
+        if self.window_ms is not None and not WINDOW_MS_MIN <= self.window_ms <= WINDOW_MS_MAX:
+            found.append("the window is how long failed instances may stay in answers: take 1s to 1h")
+        return found
+
+    def apply(self, tx: Tx) -> bool:
+        for problem in self.problems():
+            raise BadRequest(problem)
+        old = tx.tables.guard.get("", DEFAULTS)
+        given = (self.percent, self.at_least, self.window_ms)
+        values = tuple(was if value is None else value for value, was in zip(given, old))
+        if values != old[:3]:
+            tx.put(tx.tables.guard, "", GuardRow._make((*values, tx.index)))
+            tx.touch("table:guard", SETTINGS_KEY)
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class ReleaseGuard:
+    """The operator believes the checks: held instances go out, and the window begins anew.
+
+    `service`: those of this one and of its sidecars, which the mesh finds in its place. "": of all services.
+    """
+
+    kind: ClassVar[str] = "guard.release"
+    since: ClassVar[int] = GUARD_SINCE
+    service: str = ""
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.operator_write()
+
+    def apply(self, tx: Tx) -> int:
+        """How many were held."""
+        tables, name = tx.tables, self.service.lower()
+        if tx.left is None:
+            meant = {*tables.instances_of.get(name, ()), *tables.meshed_for.get(name, ())}
+            keys = sorted(tables.losses.rows.keys() & meant if name else tables.losses.rows)
+            tx.left = keys, len(tables.held.intersection(keys))
+        keys, held = tx.left
+        for key in keys[-PART_LOSSES:]:
+            loss = tx.delete(tables.losses, key)
+            if loss is not None and loss.is_held:
+                _show_truth(tx, key)
+        del keys[-PART_LOSSES:]
+        if not keys:
+            tx.left = None
+        return int(held)
+
+
+@dataclass(frozen=True, slots=True)
+class AgeLosses(OfServers):
+    """The window of the losses up to this index is over: held instances go out, and the others count no more."""
+
+    kind: ClassVar[str] = "guard.age"
+    since: ClassVar[int] = GUARD_SINCE
+    through: int
+
+    def apply(self, tx: Tx) -> None:
+        tables, through = tx.tables, min(self.through, tx.index - 1)
+        keys = [key for index, key in islice(tables.losses_by_age, PART_LOSSES) if index <= through]
+        for key in keys:
+            loss = tables.losses.rows[key]
+            if loss.is_held:
+                tx.put(tables.losses, key, loss._replace(is_held=False, modify_index=tx.index))
+                _show_truth(tx, key)
+            else:
+                tx.delete(tables.losses, key)
+        tx.left = True if len(keys) == PART_LOSSES else None
+
+
+def _show_truth(tx: Tx, key: Pair) -> None:
+    tx.touch("table:guard", key)
+    if (service := tx.tables.services.get(key)) is not None:
+        touch_instance(tx, service)
+
+
+@dataclass(frozen=True, slots=True)
+class GuardState:
+    """{("",): GuardRow, (node, service id): LossRow of each instance that is held}."""
+
+    kind: ClassVar[str] = "guard.state"
+
+    def allowed(self, can: Authorizer, tables: Tables) -> bool:
+        return can.operator_read()
+
+    def keys(self, view: View) -> list[tuple[str, ...]]:
+        view.reads("table:guard")
+        return [SETTINGS_KEY, *sorted(view.tables.held)]
+
+    def row(self, view: View, key: Any) -> GuardRow | LossRow | None:
+        tables = view.tables
+        if key == SETTINGS_KEY:
+            return tables.guard.get("", DEFAULTS)
+        return tables.losses.rows[key] if key in tables.held else None
+
+    def visible(self, can: Authorizer, key: Any, row: GuardRow | LossRow) -> bool:
+        return isinstance(row, GuardRow) or (can.service_read(row.service) and can.node_read(row.node))
+
+
+class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), queries=(GuardState,)):
+    """It follows the tables of the catalog and of health, so it is declared after them."""
+
+    checks: Table[Pair, CheckRow]
+    services: Table[Pair, ServiceRow]
+    services_on: dict[str, list[str]]
+
+    def declare(self) -> None:
+        self._ailments: Counter[Pair] = Counter()  # (node, service id or "") -> its checks that do not pass
+        self.down: dict[str, set[Pair]] = {}  # folded service name -> its instances with such a check
+        self.lost: Counter[tuple[str, bool]] = Counter()  # (folded service name, are held) -> its losses
+        self.held: set[Pair] = set()
+        self.losses_by_age: SortedList = SortedList()  # (index, key)
+        self.guard: Table[str, GuardRow] = Table("guard", GuardRow, key=lambda _: "", part="operator")
+        self.losses: Table[Pair, LossRow] = Table(
+            "losses", LossRow, self._loss_changed, key=lambda row: (row.node, row.service_id)
+        )
+        self.guard_trips: Table[str, int] = Table("guard-trips", stays=True)  # one row: how often a hold began
+        _follow(self.checks, self._count_ailments)
+        _follow(self.services, self._file_instance)
+
+    def checked_by(self, check: CheckRow) -> list[Pair]:
+        """The instances whose health has this check."""
+        if check.service_id:
+            return [key] if (key := (check.node, check.service_id)) in self.services.rows else []
+        return [(check.node, service_id) for service_id in self.services_on.get(check.node, ())]
+
+    def ailments_of(self, key: Pair) -> int:
+        """How many checks of an instance and of its node do not pass."""
+        return self._ailments.get(key, 0) + self._ailments.get((key[0], ""), 0)
+
+    def _count_ailments(self, key: Pair, old: CheckRow | None, new: CheckRow | None) -> None:
+        for check, step in ((new, 1), (old, -1)):
+            if check is not None and check.status != "passing":
+                left = _count(self._ailments, (check.node, check.service_id), step)
+                if not left or left == step:  # the last one has gone, or the first has come
+                    for each in self.checked_by(check):
+                        self._file(each, self.services.rows[each], is_down=self.ailments_of(each) > 0)
+
+    def _file_instance(self, key: Pair, old: ServiceRow | None, new: ServiceRow | None) -> None:
+        if self.ailments_of(key):
+            if old is not None:
+                self._file(key, old, is_down=False)
+            if new is not None:
+                self._file(key, new, is_down=True)
+
+    def _file(self, key: Pair, service: ServiceRow, *, is_down: bool) -> None:
+        name = service.name.lower()
+        if is_down:
+            self.down.setdefault(name, set()).add(key)
+        elif name in self.down:
+            self.down[name].discard(key)
+            if not self.down[name]:
+                del self.down[name]
+
+    def _loss_changed(self, key: Pair, old: LossRow | None, new: LossRow | None) -> None:
+        if old is not None:
+            _count(self.lost, (old.service, old.is_held), -1)
+            self.losses_by_age.remove((old.modify_index, key))
+            self.held.discard(key)
+        if new is not None:
+            _count(self.lost, (new.service, new.is_held), 1)
+            self.losses_by_age.add((new.modify_index, key))
+            if new.is_held:
+                self.held.add(key)
+
+
+def _count(counts: Counter[Any], name: Any, step: int) -> int:
+    left = counts[name] = counts[name] + step
+    if not left:
+        del counts[name]
+    return left
+
+
+def _follow(table: Table[Any, Any], changed: Callable[[Any, Any, Any], None]) -> None:
+    """`changed` hears of each change, after the table's own resource."""
+    first = table.changed
+    assert first is not None
+
+    def both(key: Any, old: Any, new: Any) -> None:
+        first(key, old, new)
+        changed(key, old, new)
+
+    table.changed = both

@@ -1,0 +1,128 @@
+"""The guard's decision: an instance has just failed a check; does it leave the answers, or is it held in them?
+
+`catalog.py` calls this at each change of a check or an instance, `health.py` asks what to show, and `health_guard.py`
+has the tables and ends losses. A loss is a row for one window. It knows its index and no time: the leader says which
+are old. Checks keep their true status, and sessions end by it. Only the rows of instances show a held one as it last
+passed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from hashlib import blake2b
+from typing import NamedTuple
+
+from rostra.server.state.event import EVENT_SIZE_MAX, EventRow, add_event, order_of
+from rostra.server.state.resource import Pair
+from rostra.server.state.rows import GUARDED, CheckRow, is_maintenance
+from rostra.server.state.transaction import Tx
+
+#: Below this level no loss is noted: a server of the first release would come to another state.
+GUARD_SINCE = 3
+EVENT_NAME = "rostra:guard"
+#: So many of the events that are kept are the guard's at most: a large outage must not push the users' out.
+EVENTS_MAX = 16
+
+
+class GuardRow(NamedTuple):
+    """In `window_ms` a service loses `percent` of its instances by health, and `at_least` where that is more."""
+
+    percent: int = 50
+    at_least: int = 3
+    window_ms: int = 10_000
+    modify_index: int = 0
+
+    def allows(self, instances: int) -> int:
+        return max(self.at_least, instances * self.percent // 100)
+
+
+class LossRow(NamedTuple):
+    """An instance that passed until `modify_index`. One that was held counts as lost from the end of its hold on."""
+
+    node: str
+    service_id: str
+    service: str  # folded
+    is_held: bool = False
+    modify_index: int = 0
+
+
+DEFAULTS = GuardRow()
+
+
+def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
+    """The table has `new` in the place of `old`, and the caller touches their instances."""
+    tables = tx.tables
+    if old is not None and new is not None and _has_failed(old, new):
+        if tables.level >= GUARD_SINCE:
+            _lose(tx, [key for key in tables.checked_by(new) if tables.ailments_of(key) == 1])
+    elif tables.losses.rows:
+        for check in filter(None, (old, new)):
+            fails = check is new and check.status != "passing"
+            is_meant, is_added = fails and is_maintenance(check.id), fails and old is None
+            for key in tables.checked_by(check):
+                if is_meant or (is_added and key in tables.held) or not tables.ailments_of(key):
+                    forget_loss(tx, key)
+
+
+def forget_loss(tx: Tx, key: Pair) -> None:
+    """The instance passes again, or somebody has taken it out on purpose."""
+    loss = tx.delete(tx.tables.losses, key)
+    if loss is not None and loss.is_held:
+        tx.touch("table:guard", key)
+
+
+def as_last_good(checks: tuple[CheckRow, ...]) -> tuple[CheckRow, ...]:
+    """The checks of a held instance. Many clients judge by `Status` themselves, so that has to say "passing"."""
+    return tuple(
+        check
+        if check.status == "passing"
+        else check._replace(status="passing", definition={**check.definition, GUARDED: check.status})
+        for check in checks
+    )
+
+
+def _has_failed(old: CheckRow, new: CheckRow) -> bool:
+    """A check that is registered as failing has not failed: that is no matter of health alone."""
+    return old.status == "passing" != new.status and old.service_id == new.service_id and not is_maintenance(new.id)
+
+
+def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
+    tables = tx.tables
+    settings = tables.guard.get("", DEFAULTS)
+    by_service: dict[str, list[Pair]] = {}
+    for key in keys:
+        forget_loss(tx, key)  # only a restored state has one of an instance that passed
+        by_service.setdefault(tables.services.rows[key].name.lower(), []).append(key)
+    tripped = []
+    for name, failed in by_service.items():
+        registered = len(tables.instances_of[name])
+        if settings.allows(registered) >= registered:
+            continue  # it may lose all, so the leader need not end any loss
+        out, held = tables.lost[name, False], tables.lost[name, True]
+        # The share is of those that served within the window: instances that are long dead make no room.
+        passing = registered - len(tables.down.get(name, ()))
+        allowed = settings.allows(passing + out + held + len(failed))
+        for number, key in enumerate(failed, out + 1):
+            tx.put(tables.losses, key, LossRow(*key, name, number > allowed, tx.index))
+            if number > allowed:
+                tx.touch("table:guard", key)
+        if not held and tables.lost[name, True]:
+            tripped.append(name)
+    if tripped:
+        _announce(tx, tripped)
+
+
+def _announce(tx: Tx, names: list[str]) -> None:
+    """One command has one event, with a line for each service that fits into it."""
+    tables = tx.tables
+    tx.put(tables.guard_trips, "", tables.guard_trips.get("", 0) + len(names))
+    ours = sorted(key for key, row in tables.events.rows.items() if row.name == EVENT_NAME)
+    earlier = tables.events.get(order_of(tx.index))
+    if earlier is None and len(ours) >= EVENTS_MAX:
+        tx.delete(tables.events, ours[0])
+        tx.touch("table:events", ours[0])
+    payload = (earlier.payload if earlier else b"") + "".join(f"{name}\n" for name in names).encode()
+    payload = payload[: payload.rfind(b"\n", 0, EVENT_SIZE_MAX - len(EVENT_NAME)) + 1]
+    digits = blake2b(f"{tx.cluster_id} {tx.index}".encode(), digest_size=16).hexdigest()
+    event_id = "-".join(digits[a:b] for a, b in ((0, 8), (8, 12), (12, 16), (16, 20), (20, 32)))
+    add_event(tx, EventRow(event_id, EVENT_NAME, payload, create_index=tx.index))

@@ -1,0 +1,196 @@
+"""A store as bytes and back: what snapshots carry.
+
+`capture` copies the tables first: rows never change, so copying references is enough. None stands for a step of that,
+and nothing may be applied until the first chunk comes. Then it packs them, a bounded piece of work for each chunk.
+Later changes do not show. Rows have the fields of the level in force, so that all servers of the cluster read them.
+`dump` does the same for what users have in the state, which `restore.py` can put into another one. `Loader` takes
+one chunk at a time and builds a store beside the one in use. Derived tables are not carried, they follow from rows. A
+chunk is a msgpack array:
+
+    ["state", format, index, history]  [table, rows]…  ["clients", [[id, first, used, [sequence, result…]]…]]…  ["end"]
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, Protocol
+
+import msgpack
+
+from rostra.server.state.dedup import Clients
+from rostra.server.state.resource import Table
+from rostra.server.state.transaction import Tables
+from rostra.wire.level import LEVEL
+
+FORMAT = 1
+CLIENTS = "clients"
+
+_pack = msgpack.Packer(use_bin_type=True).pack
+
+#: Rows copied in one step: about 0.5 ms where they are spread over memory.
+COPY_ROWS = 20_000
+#: A client takes as long to copy as so many rows, and each of its results as two.
+_ROWS_OF_A_CLIENT = 20
+#: What one chunk carries: about 0.2 ms to pack, 1 ms to load. A single larger row has a chunk of its own.
+CHUNK_ROWS = 256
+CHUNK_BYTES = 256 << 10
+
+
+class State(Protocol):
+    """What is captured: a `Store`."""
+
+    index: int
+    history: int
+    tables: Tables
+    clients: Clients
+
+
+def capture(store: State) -> Iterator[bytes | None]:
+    """The store as it is at the first step."""
+    index, history = store.index, store.history
+    copies = yield from _copied(store, lambda table: table.rows)
+    clients: list[tuple[str, int, int, list[Any]]] = []
+    copied_rows = 0
+    for client_id, client in store.clients.rows.items():
+        clients.append(
+            (client_id, client.first, client.used, [part for pair in client.results.items() for part in pair])
+        )
+        copied_rows += _ROWS_OF_A_CLIENT + 2 * len(client.results)
+        if copied_rows > COPY_ROWS:
+            copied_rows = 0
+            yield None
+            if store.index != index:
+                raise RuntimeError("an entry was applied while a snapshot copied the clients")
+    yield _pack(("state", FORMAT, index, history))
+    for name, rows in copies:
+        yield from _chunks(name, _used_up(rows))
+    yield from _chunks(CLIENTS, _parts(_used_up(clients)))
+    yield _pack(("end",))
+
+
+@dataclass(frozen=True, slots=True)
+class Dump:
+    """What users have in the state at `index`. Rows never change, so the chunks are the same each time."""
+
+    index: int
+    history: int
+    rows: dict[str, list[Any]]  # by table
+    #: The rows that belong to the cluster itself, if it has a recovery key. `chunks` does not include them.
+    own_rows: dict[str, list[Any]] = field(default_factory=dict)
+
+    def chunks(self) -> Iterator[bytes]:
+        yield _pack(("state", FORMAT, self.index, self.history))
+        for name, rows in self.rows.items():
+            yield from _chunks(name, rows)
+        yield _pack(("end",))
+
+
+def dump(store: State) -> Iterator[Dump | None]:
+    """As `capture`, without what belongs to the cluster itself."""
+    index, history = store.index, store.history
+    rows = dict((yield from _copied(store, lambda table: table.of_users())))
+    own = (yield from _copied(store, _own_rows)) if store.tables.recovery_key.rows else []
+    yield Dump(index, history, rows, {name: found for name, found in own if found})
+
+
+def _own_rows(table: Table[Any, Any]) -> dict[Any, Any]:
+    """Return the rows that `Table.of_users` leaves out, except those of a restore in progress."""
+    if callable(stays := table.stays):
+        return {key: row for key, row in table.rows.items() if stays(key)}
+    return table.rows if stays and table.name != "staged" else {}
+
+
+def _copied(
+    store: State, rows_of: Callable[[Table[Any, Any]], dict[Any, Any]]
+) -> Generator[None, None, list[tuple[str, list[Any]]]]:
+    """(name of a table, its rows as they are captured), in steps."""
+    index, tables = store.index, store.tables
+    copies: list[tuple[str, list[Any]]] = []
+    for table in tables.all:
+        rows, copied = rows_of(table), list[Any]()
+        copies.append((table.name, copied))
+        # A table whose rows do not name their key is carried as pairs.
+        source = iter(rows.items() if table.make is None else rows.values())
+        while part := list(islice(source, COPY_ROWS)):
+            copied += part if table.width is None else [row[: table.width] for row in part]
+            yield None
+            if store.index != index or store.tables is not tables:
+                raise RuntimeError("an entry was applied while a snapshot copied the tables")
+    return copies
+
+
+def _used_up(rows: list[Any]) -> Iterator[Any]:
+    """Each leaves the list as it is given: to let go of 200,000 at once takes 5 ms."""
+    rows.reverse()
+    while rows:
+        yield rows.pop()
+
+
+def _parts(clients: Iterator[tuple[str, int, int, list[Any]]]) -> Iterator[tuple[str, int, int, list[Any]]]:
+    """Clients with at most CHUNK_ROWS results; more of them under the same id."""
+    for client_id, first, used, results in clients:
+        for at in range(0, max(1, len(results)), 2 * CHUNK_ROWS):
+            yield client_id, first, used, results[at : at + 2 * CHUNK_ROWS]
+
+
+def _chunks(name: str, rows: Any) -> Iterator[bytes]:
+    head = b"\x92" + _pack(name)
+    packed: list[bytes] = []
+    size = 0
+    for row in rows:
+        data = _pack(row)
+        if packed and (size + len(data) > CHUNK_BYTES or len(packed) >= CHUNK_ROWS):
+            yield b"".join((head, b"\xdd", len(packed).to_bytes(4, "big"), *packed))
+            packed, size = [], 0
+        packed.append(data)
+        size += len(data)
+    if packed:
+        yield b"".join((head, b"\xdd", len(packed).to_bytes(4, "big"), *packed))
+
+
+class Loader:
+    """Builds what was captured into `tables`, `clients`, `index` and `history`; see `Store.adopt`."""
+
+    def __init__(self, tables: Tables) -> None:
+        """`tables`: empty ones, to be filled."""
+        self.tables = tables
+        self.clients = Clients()
+        self.index = self.history = 0
+        self._by_name: dict[str, Table[Any, Any]] = {table.name: table for table in self.tables.all}
+        self._has_ended = False
+
+    def feed(self, chunk: bytes) -> None:
+        """Take one chunk. Raises ValueError."""
+        try:
+            name, *rest = msgpack.unpackb(chunk, use_list=False, strict_map_key=False)
+        except Exception as e:  # the library raises a dozen types for bad input
+            raise ValueError(f"a chunk of a snapshot is no msgpack array: {type(e).__name__}") from None
+        if not self.index:
+            if name != "state" or rest[0] != FORMAT:
+                raise ValueError(f"a snapshot of the state in format {rest[:1]}, this version reads {FORMAT}")
+            self.index, self.history = rest[1:3]
+        elif name == "end":
+            self._has_ended = True
+        elif name == CLIENTS:
+            for client_id, first, used, results in rest[0]:
+                self.clients.load(client_id, first, used, zip(results[::2], results[1::2]))
+        else:
+            table = self._by_name.get(name)
+            if table is None:
+                raise ValueError(f"a snapshot with a table {name!r}: a newer version wrote it")
+            table.load(_known(table, rest[0]))
+
+    def finish(self) -> None:
+        """Everything is there. Raises ValueError where the end is missing, or the state needs a newer version."""
+        if not self._has_ended:
+            raise ValueError("a snapshot of the state without an end")
+        if self.tables.level > LEVEL:
+            raise ValueError(f"the cluster is at level {self.tables.level}, this version knows {LEVEL}")
+
+
+def _known(table: Table[Any, Any], rows: Any) -> Any:
+    """Without the fields that a newer version adds. As this one knows the level in force, they have their defaults."""
+    known = len(getattr(table.make, "_fields", ()))
+    return [row[:known] for row in rows] if known and rows and len(rows[0]) > known else rows

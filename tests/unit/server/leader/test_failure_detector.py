@@ -1,0 +1,292 @@
+"""Who fails and when, in fleets on a clock of their own: agents ping, followers report, and probes take their time."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+
+from rostra.server.leader import failure_detector
+from rostra.server.leader.failure_detector import Liveness, Rota, Round
+from rostra.server.state.rows import MemberRow
+from rostra.wire.spread import respite_s, spread_s
+
+TICK_S = 0.25
+LEADER, SERVERS = "s0", ("s0", "s1", "s2")
+
+
+class Fleet:
+    """Node n has its session at server n % 3. `answers(name, through)`: whether a probe comes back; "" is the leader's
+    own."""
+
+    def __init__(self, size: int) -> None:
+        self.members = {f"n{n}": MemberRow(f"n{n}", f"i{n}", "client", "10.0.0.1", f"k{n}") for n in range(size)}
+        self.sessions = {name: SERVERS[n % 3] for n, name in enumerate(self.members)}
+        self.servers = list(SERVERS)
+        self.answers: Callable[[str, str], bool] = lambda name, through: False
+        self.hosts_up: set[str] = set()  # whose agents do not answer
+        self.failed: dict[str, float] = {}
+        self.rounds: list[tuple[float, Round]] = []
+        self.now, self.liveness = 1000.0, Liveness()
+        self.liveness.begin(self.now)
+        self.run(0.5)
+
+    def cut(self, *names: str) -> float:
+        for name in names:
+            del self.sessions[name]
+        return self.now
+
+    def run(self, seconds: float, tick_s: float = TICK_S) -> None:
+        for _ in range(round(seconds / tick_s)):
+            self.now += tick_s
+            if self.now % 0.5 == 0:
+                self._report()
+            alive = self.liveness.look(self.members.values(), len(self.members), self.now)
+            plan = self.liveness.plan(alive, self.servers, self.now)
+            for one in plan.rounds:
+                self.rounds.append((self.now, one))
+                if any(self.answers(one.member.name, through) for through in ("", *one.through)):
+                    self.liveness.answered((one.member.name, one.member.key_hash), self.now)
+                elif one.is_late and one.member.name in self.hosts_up:
+                    self.liveness.host_is_up((one.member.name, one.member.key_hash))
+            for member in plan.failed:
+                self.members[member.name] = member._replace(status="failed")
+                self.failed[member.name] = self.now
+
+    def _report(self) -> None:
+        for server in self.servers[1:]:
+            self.liveness.reported(server, self.now)
+        for name, server in self.sessions.items():
+            if server in self.servers:
+                node = name, self.members[name].key_hash
+                self.liveness.heard(node, self.now, "" if server == LEADER else server)
+
+
+def test_a_fleet_that_is_heard_is_not_probed() -> None:
+    fleet = Fleet(30)
+    fleet.run(60)
+    assert (fleet.rounds, fleet.failed) == ([], {})
+
+
+@pytest.mark.parametrize("name", ["n0", "n1"], ids=["of the leader", "of a follower"])
+def test_a_node_without_power_is_probed_through_all_servers_and_fails_within_five_seconds(name: str) -> None:
+    fleet = Fleet(30)
+    cut_at = fleet.cut(name)
+    fleet.run(30)
+    assert list(fleet.failed) == [name]
+    assert 4.0 <= fleet.failed[name] - cut_at <= 4.5
+    assert [sorted(one.through) for _, one in fleet.rounds] == [list(SERVERS)] * failure_detector.ROUNDS
+
+
+def test_a_node_that_only_the_agents_of_one_server_reach_lives_until_they_do_no_more() -> None:
+    fleet = Fleet(30)
+    fleet.cut("n1")
+    fleet.answers = lambda name, through: through == "s2"
+    fleet.run(120)
+    assert not fleet.failed
+    fleet.answers = lambda name, through: False
+    fleet.run(4.5)
+    assert list(fleet.failed) == ["n1"]
+
+
+def test_nodes_that_live_by_probes_alone_do_not_fail_where_one_in_three_is_lost() -> None:
+    fleet, chance = Fleet(100), random.Random(1)
+    fleet.cut("n0", "n1", "n2", "n3")
+    fleet.answers = lambda name, through: chance.random() > 1 / 3
+    fleet.run(600)
+    assert len(fleet.rounds) > 1000
+    assert not fleet.failed
+
+
+def test_a_node_that_is_heard_in_the_last_moment_of_its_trial_does_not_fail() -> None:
+    fleet = Fleet(30)
+    fleet.cut("n1")
+    fleet.run(4.25)
+    fleet.sessions["n1"] = "s2"
+    fleet.run(10)
+    assert len(fleet.rounds) == failure_detector.ROUNDS
+    assert not fleet.failed
+
+
+def test_an_agent_may_stand_still_for_eight_seconds_on_a_host_that_is_up_and_not_for_ten() -> None:
+    fleet = Fleet(30)
+    fleet.hosts_up.add("n1")
+    fleet.cut("n1")
+    fleet.run(8)
+    assert not fleet.failed
+    fleet.run(2)
+    assert list(fleet.failed) == ["n1"]
+
+
+def test_a_host_that_seemed_up_only_as_the_trial_began_gets_no_second_one() -> None:
+    fleet = Fleet(30)
+    fleet.cut("n1")
+    fleet.run(2.75)
+    fleet.liveness.host_is_up(("n1", "k1"))  # the connection to its core has not timed out yet
+    fleet.run(1.75)
+    assert list(fleet.failed) == ["n1"]
+
+
+def test_a_leader_that_stood_still_itself_tries_once_more() -> None:
+    fleet = Fleet(30)
+    fleet.cut("n1")
+    fleet.run(4)
+    fleet.run(3, tick_s=3)  # the answers to its probes may lie unread
+    assert not fleet.failed
+    fleet.run(3)
+    assert list(fleet.failed) == ["n1"]
+
+
+def test_agents_of_a_large_fleet_may_be_silent_longer_and_a_dead_one_still_fails_within_five_seconds() -> None:
+    fleet = Fleet(2000)
+    assert (respite_s(1000), respite_s(2000), respite_s(1_000_000)) == (0.0, 0.5, 0.5)
+    cut_at = fleet.cut("n1")
+    fleet.run(2.5)
+    assert not fleet.rounds
+    fleet.run(2.5)
+    assert fleet.failed.keys() == {"n1"}
+    assert fleet.failed["n1"] - cut_at <= 5
+
+
+def test_a_crowd_that_has_no_server_but_answers_is_left_in_peace_to_find_one_and_not_for_ever() -> None:
+    fleet, names = Fleet(300), [f"n{n}" for n in range(100)]
+    fleet.cut(*names)
+    fleet.answers = lambda name, through: True
+    fleet.run(failure_detector.MOVING_S)
+    assert sorted(one.member.name for _, one in fleet.rounds) == sorted(names)
+    fleet.answers = lambda name, through: False
+    fleet.run(15)
+    assert fleet.failed.keys() == set(names)
+
+
+def test_a_leader_that_is_busy_keeps_the_rate_of_its_probes() -> None:
+    fleet, names = Fleet(2500), [f"n{n}" for n in range(100)]
+    fleet.cut(*names)
+    fleet.run(5 + respite_s(2500), tick_s=0.5)
+    assert fleet.failed.keys() == set(names)
+
+
+@pytest.mark.parametrize(("silent", "trials"), [(5, 1), (6, 2)])
+def test_more_than_five_in_a_hundred_are_tried_twice(silent: int, trials: int) -> None:
+    fleet, names = Fleet(100), [f"n{n}" for n in range(silent)]
+    fleet.cut(*names)
+    fleet.run(20)
+    assert sorted(fleet.failed) == names
+    assert Counter(one.member.name for _, one in fleet.rounds) == dict.fromkeys(names, trials * failure_detector.ROUNDS)
+
+
+def test_a_network_that_heals_before_the_retry_has_ended_fails_only_the_dead() -> None:
+    fleet = Fleet(100)
+    before = dict(fleet.sessions)
+    fleet.cut(*list(before)[:30])
+    fleet.run(8)
+    fleet.sessions = before
+    fleet.cut("n0")
+    fleet.run(20)
+    assert list(fleet.failed) == ["n0"]
+
+
+def test_the_agents_of_a_lost_server_move_unprobed_and_one_that_does_not_arrive_fails_later() -> None:
+    fleet = Fleet(30)
+    lost_at, moving = fleet.now, [name for name, server in fleet.sessions.items() if server == "s1"]
+    fleet.servers.remove("s1")
+    fleet.run(failure_detector.MOVING_S - 1)
+    assert not fleet.rounds
+    fleet.sessions |= dict.fromkeys(moving[1:], "s2")
+    fleet.run(10)
+    assert list(fleet.failed) == moving[:1]
+    assert fleet.failed[moving[0]] - lost_at < failure_detector.MOVING_S + 3
+
+
+def test_the_agents_of_a_server_that_is_back_without_them_are_moving_still() -> None:
+    fleet = Fleet(30)
+    fleet.cut(*(name for name, server in list(fleet.sessions.items()) if server == "s1"))
+    fleet.servers.remove("s1")
+    fleet.run(1.5)
+    fleet.servers.append("s1")
+    fleet.run(failure_detector.MOVING_S - 2)
+    assert not fleet.rounds
+
+
+def test_a_node_that_its_server_has_missed_is_not_saved_by_the_loss_of_that_server() -> None:
+    fleet = Fleet(30)
+    fleet.cut("n1")
+    fleet.run(1.5)
+    fleet.servers.remove("s1")
+    fleet.run(3)
+    assert list(fleet.failed) == ["n1"]
+
+
+def test_a_new_leader_waits_for_all_and_a_new_member_gets_its_time_later_too() -> None:
+    fleet = Fleet(30)
+    fleet.cut("n1")
+    fleet.liveness.begin(fleet.now)
+    fleet.run(failure_detector.GRACE_S)
+    assert not fleet.rounds
+    fleet.run(3)
+    fleet.members["new"] = MemberRow("new", "i", "client", "10.0.0.1", "k")
+    fleet.run(4)
+    assert list(fleet.failed) == ["n1"]
+    fleet.run(1)
+    assert list(fleet.failed) == ["n1", "new"]
+
+
+def test_an_announced_restart_is_waited_for_and_not_for_ever() -> None:
+    fleet = Fleet(30)
+    fleet.liveness.expect_restart("k1", fleet.cut("n1"))
+    fleet.run(failure_detector.RESTART_S)
+    assert not fleet.rounds
+    fleet.run(3)
+    assert list(fleet.failed) == ["n1"]
+
+
+def test_a_key_that_is_heard_under_a_new_name_does_not_keep_its_former_name_alive() -> None:
+    fleet = Fleet(30)
+    fleet.cut("n1")
+    fleet.members["renamed"], fleet.sessions["renamed"] = fleet.members["n1"]._replace(name="renamed"), "s1"
+    fleet.run(5)
+    assert list(fleet.failed) == ["n1"]
+    assert fleet.liveness.silence_s(fleet.members["n1"], fleet.now) > failure_detector.BACK_S
+
+
+def test_those_that_are_no_members_any_more_are_forgotten() -> None:
+    fleet = Fleet(300)
+    fleet.liveness.keep_only([fleet.members["n1"]])
+    assert list(fleet.liveness.heard_at) == [("n1", "k1")]
+
+
+def test_of_ten_thousand_nodes_a_third_moves_within_its_spread_and_a_dead_one_fails_meanwhile() -> None:
+    fleet = Fleet(10_000)
+    moving = [name for name, server in fleet.sessions.items() if server == "s1"]
+    fleet.servers.remove("s1")
+    cut_at = fleet.cut("n0")
+    for second in range(seconds := round(spread_s(10_000)) + 3):
+        fleet.run(1)
+        fleet.sessions |= dict.fromkeys(moving[second::seconds], "s2")
+    fleet.run(1)
+    assert fleet.failed == {"n0": cut_at + 5.0}
+    assert {one.member.name for _, one in fleet.rounds} == {"n0"}
+
+
+def test_where_a_third_of_the_fleet_is_cut_off_probes_keep_their_cap_and_each_fails_after_its_retry() -> None:
+    fleet, names = Fleet(1500), [f"n{n}" for n in range(500)]
+    fleet.cut(*names)
+    fleet.run(35)
+    assert fleet.failed.keys() == set(names)
+    assert max(Counter(at for at, _ in fleet.rounds).values()) <= failure_detector.ROUNDS_AT_ONCE
+    _, *later = Counter(int(at) for at, _ in fleet.rounds).values()
+    assert max(later) <= failure_detector.ROUNDS_EACH_SECOND
+    assert set(Counter(one.member.name for _, one in fleet.rounds).values()) == {2 * failure_detector.ROUNDS}
+
+
+def test_witnesses_take_turns_each_within_its_cap_and_a_server_has_only_so_many() -> None:
+    rota = Rota()
+    assert sum(rota.add(f"w{n}") for n in range(100)) == failure_detector.WITNESSES_MAX
+    is_fit = {"w0", "w1", "w2"}.__contains__
+    assert [rota.pick(is_fit, 0.0) for _ in range(4)] == ["w0", "w1", "w2", "w0"]
+    picked = Counter(rota.pick(is_fit, 10.0) for _ in range(100))
+    assert [picked[name] for name in ("w0", "w1", "w2")] == [failure_detector.ASKED_EACH_SECOND] * 3
+    rota.remove("w0")
+    assert rota.add("late")

@@ -1,0 +1,27 @@
+"""The leader's memory of what proxies have counted is bounded."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rostra.server.methods.canary_stats import KEPT_S, OF_NODE_MAX, ROWS_MAX, Figures, checked
+from rostra.wire.errors import BadRequest
+
+ROW = ("api", "v2", "shared", (3, 1))
+
+
+def test_a_report_counts_until_it_is_old_or_has_made_room() -> None:
+    figures = Figures()
+    figures.take("n", checked((ROW,)), 0)
+    assert (figures.of("API", 1), figures.of("api", KEPT_S)) == ([("n", *ROW[1:])], [])
+    for n in range(ROWS_MAX // OF_NODE_MAX + 1):
+        figures.take(str(n), (("other", *ROW[1:]),) * OF_NODE_MAX, 0)
+    assert figures.of("api", 1) == []
+
+
+@pytest.mark.parametrize("rows", [None, (ROW,) * 257, (ROW[1:],), ((*ROW[:3], (-1,)),), (("x" * 256, *ROW[1:]),)])
+def test_what_is_no_report_is_refused(rows: Any) -> None:
+    with pytest.raises(BadRequest):
+        checked(rows)

@@ -1,0 +1,77 @@
+"""What the servers of a cluster announce, and what that keeps out of the log."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from rostra import __version__
+from rostra.server.node.feature_gate import ClusterLevel
+from rostra.server.state.cluster import Bootstrap, RaiseLevel
+from rostra.server.state.store import Store
+from rostra.wire.codec import encode_value
+from rostra.wire.errors import Conflict
+from rostra.wire.level import FIRST_LEVEL, LEVEL
+from tests.support.entries import apply, encode_entry
+
+
+class Server:
+    """A leader called s1 and what it hears from the others: name -> (version, level), None where it is down."""
+
+    def __init__(self, **others: tuple[str, int] | None) -> None:
+        self.node_id, self.store, self.others = "s1", Store(), others
+        self.raft = SimpleNamespace(members=[SimpleNamespace(id=name, name=name) for name in ("s1", *others)])
+        self.level = ClusterLevel(self)
+        self.apply(Bootstrap("c", (), "dc1", "", ""))
+
+    def apply(self, command: Any) -> None:
+        apply(self.store, encode_entry(command, cluster_id="c"))
+
+    def peer(self, server_id: str) -> Any:
+        said = self.others.get(server_id)
+        return None if said is None else SimpleNamespace(open=True, version=said[0], level=said[1])
+
+    async def own_write(self, command: Any, *, hold_s: float) -> None:
+        self.level.check(*encode_value(command))
+        self.apply(command)
+
+
+async def test_the_level_rises_to_what_all_servers_know() -> None:
+    server = Server(s2=("0.9", LEVEL + 1))
+    await server.level.raise_it()
+    assert server.level.in_force == LEVEL
+
+
+@pytest.mark.parametrize(
+    ("s3", "why"),
+    [
+        (("0.1.0", FIRST_LEVEL), "s3 runs 0.1.0, which supports feature level 2: upgrade it"),
+        (("", 1), "s3 runs an older version, which supports feature level 1: upgrade it"),
+        (None, "s3 cannot be reached: start it, or remove it from the cluster"),
+    ],
+)
+async def test_one_server_that_is_too_old_or_away_keeps_it_down_and_is_named(s3: Any, why: str) -> None:
+    server = Server(s2=("0.9", LEVEL), s3=s3)
+    await server.level.raise_it()
+    assert server.level.in_force == FIRST_LEVEL
+    with pytest.raises(Conflict, match=f"^cluster.raise-level needs level 3, this cluster is at 2: {why}$"):
+        server.level.check(*encode_value(RaiseLevel(3)))
+    shown = server.level.describe()
+    assert (shown["level"], shown["wanted"]) == (FIRST_LEVEL, LEVEL)
+    assert [f for f in shown["features"] if f["name"] == RaiseLevel.kind] == [
+        {"name": RaiseLevel.kind, "level": 3, "in_force": False, "reason": why}
+    ]
+
+
+async def test_a_server_that_does_not_know_the_level_in_force_is_refused_with_what_to_do() -> None:
+    server = Server()
+    assert server.level.refusal("s2", "0.1.0", FIRST_LEVEL) == ""
+    await server.level.raise_it()
+    assert server.level.refusal("s2", "0.9", LEVEL) == ""
+    assert server.level.refusal("s2", "0.1.0", FIRST_LEVEL) == (
+        f"s2 runs 0.1.0, which supports feature level 2, and this cluster is at {LEVEL}:"
+        f" install {__version__} or a newer version"
+        " on it"
+    )

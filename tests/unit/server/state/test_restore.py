@@ -1,0 +1,267 @@
+"""One entry of the log puts another state in the place of this one, and no index of an answer falls by it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rostra.server.state import snapshot
+from rostra.server.state.ca import Roots, SetRoot
+from rostra.server.state.catalog import Nodes, Register, ServiceNames
+from rostra.server.state.cluster import BindNode, Members, ReapTombstones
+from rostra.server.state.health import ServiceInstances
+from rostra.server.state.intention import Intentions, SetIntention
+from rostra.server.state.kv import DeleteKey, GetKey, KeyNames, ListKeys, SetKey
+from rostra.server.state.operator import Autopilot, SetAutopilot
+from rostra.server.state.restore import DropStagedState, ReplaceState, StageState
+from rostra.server.state.session import CreateSession, SessionInfo
+from rostra.server.state.store import Store
+from rostra.server.state.tables import Tables
+from rostra.wire.errors import Conflict
+from rostra.wire.frames import pack
+from tests.unit.server.state.test_ca import root
+
+QUERIES = (
+    GetKey("a"),
+    GetKey("never"),
+    ListKeys(""),
+    ListKeys("dir/"),
+    KeyNames("d"),
+    Nodes(),
+    ServiceNames(),
+    ServiceInstances("web"),
+    ServiceInstances("never"),
+    Intentions(),
+    Members(),
+    SessionInfo("s1"),
+)
+
+
+def dump(store: Store) -> list[bytes]:
+    return list(next(found for found in snapshot.dump(store) if found is not None).chunks())
+
+
+def stage(log: Any, chunks: list[bytes], upload: str = "u1") -> None:
+    for number, chunk in enumerate(chunks):
+        assert log.do(StageState(upload, number, chunk)) is True
+
+
+def replace(log: Any, chunks: list[bytes]) -> int:
+    stage(log, chunks)
+    index: int = log.do(ReplaceState("u1", len(chunks)))
+    return index
+
+
+def fill(log: Any) -> None:
+    log.register("n1", "web", {"id": "c1", "status": "passing"})
+    log.do(CreateSession("s1", "n1", node_checks=()))
+    log.do(SetKey("a", b"1", acquire="s1"))
+    log.do(SetKey("dir/b", b"2"))
+    log.do(SetIntention("web", "db", "allow"))
+
+
+def rows(log: Any) -> list[Any]:
+    return [log.ask(query) for query in QUERIES]
+
+
+def test_everything_is_as_it_was_dumped(log) -> None:
+    fill(log)
+    before, chunks = rows(log), dump(log.store)
+    log.do(DeleteKey("a"))
+    log.do(SetKey("new", b"3"))
+    log.register("n2", "other")
+    replace(log, chunks)
+    assert rows(log) == before
+    assert log.do(SetKey("a", b"x", acquire="s1")) is True  # the lock is held as it was
+
+
+def test_no_index_of_an_answer_falls(log) -> None:
+    fill(log)
+    chunks = dump(log.store)
+    for _ in range(5):
+        log.do(SetKey("a", b"more"))
+    log.do(DeleteKey("dir/b"))
+    before = [log.index_of(query) for query in QUERIES]
+    index = replace(log, chunks)
+    assert index == log.store.index
+    assert [log.index_of(query) for query in QUERIES] == [index] * len(QUERIES)
+    assert index > max(before)
+    log.do(SetKey("a", b"again"))
+    assert log.index_of(GetKey("a")) == index + 1
+    assert log.index_of(GetKey("dir/b")) == index
+
+
+def test_a_state_that_was_further_takes_its_index_along(log, make_log) -> None:
+    other = make_log()
+    for i in range(50):
+        other.do(SetKey("a", b"%d" % i))
+    last = other.ask(GetKey("a"))["a"].modify_index
+    index = replace(log, dump(other.store))
+    assert index == other.store.index + 1 > last
+    log.do(SetKey("a", b"next"))
+    assert log.ask(GetKey("a"))["a"].modify_index == index + 1
+
+
+def test_what_belongs_to_the_cluster_stays(log, make_log) -> None:
+    other = make_log()
+    fill(other)
+    log.do(BindNode("c1", "key", "client", "10.0.0.9"))
+    secret, members = log.store.secret("cluster-ca"), log.ask(Members())
+    log.apply(SetKey("mine", b"1"), client=("c", 7, 7))
+    replace(log, dump(other.store))
+    assert log.store.secret("cluster-ca") == secret == "CA KEY"
+    assert log.ask(Members()) == members
+    again = log.apply(SetKey("mine", b"1"), client=("c", 7, 7))  # answered as before, and not applied again
+    assert again.result[0] == "ok"
+    assert log.ask(GetKey("mine")) == {}
+
+
+def test_a_dump_has_nothing_of_the_cluster_itself(log) -> None:
+    fill(log)
+    assert b"CA KEY" not in b"".join(dump(log.store))
+    assert b"CA CERT" not in b"".join(dump(log.store))
+
+
+def test_who_adds_a_table_says_whether_it_belongs_to_the_cluster_itself() -> None:
+    stay = {table.name for table in Tables().all if table.stays}
+    of_the_cluster = {"cluster", "cluster_ca", "members", "join_tokens", "revoked", "secrets", "bundles"}
+    assert stay == of_the_cluster | {"counters", "staged", "replaced", "guard-trips", "recovery-key"}
+
+
+def test_the_meshs_ca_comes_with_its_key_and_that_of_the_cluster_stays(log, make_log) -> None:
+    other = make_log()
+    other.do(SetRoot(root("theirs", trust_domain="theirs.consul"), "KEY theirs"))
+    log.do(SetRoot(root("ours"), "KEY ours"))
+    replace(log, dump(other.store))
+    assert log.ask(Roots()).keys() == {"", "theirs"}
+    assert log.store.tables.secrets.rows == {"root:theirs": "KEY theirs", "cluster-ca": "CA KEY"}
+
+
+def test_a_part_of_which_nothing_comes_stays(log, make_log) -> None:
+    """Such as the CA of a state that was saved without it."""
+    other = make_log()
+    fill(other)
+    log.do(SetRoot(root("ours"), "KEY ours"))
+    log.do(SetAutopilot(min_quorum=3))
+    replace(log, dump(other.store))
+    assert log.ask(Roots()).keys() == {"", "ours"}
+    assert log.store.secret("root:ours") == "KEY ours"
+    assert log.ask(Autopilot())[""].min_quorum == 3
+    assert log.ask(GetKey("a"))
+
+
+def test_a_node_that_is_there_keeps_its_id_so_that_its_agent_can_register_it(log, make_log) -> None:
+    former, now = f"{1:08}-0000-0000-0000-{0:012}", f"{2:08}-0000-0000-0000-{0:012}"
+    passing = ({"id": "serfHealth", "status": "passing"},)
+    other = make_log()
+    other.do(Register("S1", "10.0.0.1", node_id=former, checks=passing, service={"name": "web"}))
+    log.do(Register("s1", "10.0.0.1", node_id=now, checks=passing))
+    replace(log, dump(other.store))
+    assert log.do(Register("s1", "10.0.0.9", node_id=now)) is True
+    assert [row.id for row in log.ask(Nodes()).values()] == [now]
+    assert log.ask(ServiceInstances("web"))
+
+
+def test_the_index_goes_on_where_the_server_says_that_others_have_been(log) -> None:
+    fill(log)
+    chunks = dump(log.store)
+    stage(log, chunks)
+    assert log.do(ReplaceState("u1", len(chunks), index=10_000)) == log.store.index == 10_000
+    assert log.index_of(GetKey("never")) == 10_000
+
+
+def test_a_lock_that_is_taken_after_a_replacement_has_a_higher_index_than_ever(log) -> None:
+    """It is a fencing token: what the lock protects has seen those of the state that is gone."""
+    fill(log)
+    chunks = dump(log.store)
+    for _ in range(5):
+        log.do(SetKey("a", b"", release="s1"))
+        log.do(SetKey("a", b"", acquire="s1"))
+    seen = log.ask(GetKey("a"))["a"].lock_index
+    replace(log, chunks)
+    log.do(SetKey("a", b"", release="s1"))
+    log.do(SetKey("a", b"", acquire="s1"))
+    assert log.ask(GetKey("a"))["a"].lock_index > seen
+
+
+def test_whoever_replays_the_log_or_was_sent_a_snapshot_in_the_middle_has_the_same(log, reloaded) -> None:
+    fill(log)
+    chunks = dump(log.store)
+    log.do(DeleteKey("a"))
+    stage(log, chunks)
+    restored = type(log)(reloaded(log.store))
+    for each in (log, restored):
+        each.do(ReplaceState("u1", len(chunks)))
+    assert log.store.hash() == restored.store.hash() == log.replayed().hash()
+    assert log.store.history == restored.store.history == log.replayed().history
+    assert reloaded(log.store).hash() == log.store.hash()
+    assert [restored.index_of(query) for query in QUERIES] == [log.index_of(query) for query in QUERIES]
+    assert log.store.tables.staged.rows == {}
+
+
+def test_nothing_is_replaced_by_a_part_or_by_another_upload(log) -> None:
+    fill(log)
+    before, chunks = rows(log), dump(log.store)
+    log.do(StageState("u1", 0, chunks[0]))
+    with pytest.raises(Conflict):
+        log.do(ReplaceState("u1", 2))
+    with pytest.raises(Conflict):
+        log.do(StageState("u1", 2, chunks[2]))
+    stage(log, chunks, "u2")  # the later one wins
+    with pytest.raises(Conflict):
+        log.do(StageState("u1", 1, chunks[1]))
+    with pytest.raises(Conflict):
+        log.do(ReplaceState("u1", len(chunks)))
+    assert rows(log) == before
+    assert log.do(DropStagedState("u1")) is False
+    assert log.do(DropStagedState("u2")) is True
+    assert log.store.tables.staged.rows == {}
+
+
+@pytest.mark.parametrize("chunk", [b"", b"\xc1", b"\x92\xa4none\x90", b"\x92\xa2kv\x91\x90"])
+def test_a_chunk_that_cannot_be_read_ends_the_upload_on_every_server(log, reloaded, chunk: bytes) -> None:
+    chunks = dump(log.store)
+    log.do(StageState("u1", 0, chunks[0]))
+    assert log.do(StageState("u1", 1, chunk)) is False
+    with pytest.raises(Conflict):
+        log.do(StageState("u1", 1, chunks[1]))
+    assert log.store.hash() == log.replayed().hash() == reloaded(log.store).hash()
+
+
+def test_what_agents_have_cached_is_forgotten(log) -> None:
+    fill(log)
+    index = log.store.index
+    assert log.store.touched_since(index) == frozenset()
+    at = replace(log, dump(log.store))
+    assert log.store.touched_since(index) is None
+    assert log.store.touched_since(at) == frozenset()
+    assert log.effects("replaced") != []
+
+
+def test_registering_goes_on_where_the_state_was_replaced(log) -> None:
+    fill(log)
+    replace(log, dump(log.store))
+    log.do(Register("n1", "10.1.0.2"))
+    log.register("n1", {"id": "web", "name": "web2"})
+    assert log.ask(ServiceInstances("web")) == {}
+    assert len(log.ask(ServiceInstances("web2"))) == 1
+
+
+def test_a_state_with_a_key_that_is_there_twice_is_not_taken(log) -> None:
+    key = ("a", b"", 0, 0, "", 1, 1)
+    assert log.do(StageState("u1", 0, pack(("state", 1, 9, 0)))) is True
+    assert log.do(StageState("u1", 1, pack(("kv", (key, key))))) is False
+
+
+def test_a_key_that_is_there_and_deleted_as_well_can_be_deleted_and_listed(log) -> None:
+    """A dump comes from a file. Where one query fails so, each server that is asked it ends."""
+    key, deleted = ("a", b"", 0, 0, "", 1, 1), ("a", 2)
+    replace(
+        log, [pack(("state", 1, 9, 0)), pack(("kv", (key,))), pack(("tombstones", (deleted, deleted))), pack(("end",))]
+    )
+    assert log.ask(KeyNames("")) == {"a": ("a",)}
+    log.do(DeleteKey("a"))
+    log.do(ReapTombstones("kv", log.store.index + 1))
+    assert log.ask(ListKeys("")) == {}
+    assert list(log.store.tables.kv_names) == []
