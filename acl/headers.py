@@ -2,7 +2,7 @@
 
 Applications read the first value of a repeated header, or the last, or all of them joined. So a test applies to each
 value and to the joined value: one match is enough for a deny, and an allow needs all to match.
-connect_proxy/xds/headers.py makes Envoy do the same.
+agent/xds/headers.py makes Envoy do the same.
 """
 
 from __future__ import annotations

@@ -1,0 +1,21 @@
+"""The agent process. Each part imports only those listed before it; `pyproject.toml` has the rule.
+
+checks/         health check probes
+xds/            compiles Envoy's configuration
+definitions/    service and check definitions
+settings/       the table of settings
+cluster/        the connection to a server, the result cache, and tokens
+registration/   local services and checks, and their synchronisation with the catalog
+views/          turns rows into API and DNS results
+config/         reads configuration files and flags
+proxycfg/       builds each proxy's snapshot
+envoy/          runs Envoy
+flows/          the flow log
+context.py      `Agent`, through which routes and tasks reach the parts above
+proxies/        supervises proxy processes
+telemetry/      metrics, traces and access logs
+http/           the HTTP server; `ui/` has the web UI's files
+api/            the routes of the HTTP API, listed in `routes.py`
+wiring.py       connects and starts all parts; `run.py` is the program around it
+doctor/         the tests of `rostra doctor`
+"""

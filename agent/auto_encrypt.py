@@ -24,8 +24,8 @@ from rostra.server.state.ca import Roots
 from rostra.wire.errors import NoLeader, RostraError
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.results import Results
-    from rostra.agent.cluster.servers_port import Servers
+    from rostra.agent.cluster.cache import Results
+    from rostra.agent.cluster.interface import Servers
 
 log = logging.get("agent.auto_encrypt")
 

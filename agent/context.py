@@ -1,6 +1,6 @@
 """The agent as its HTTP handlers see it: every part that a request may need, in one value.
 
-`agent/running.py` builds it once; tests build it with the parts they exercise. It has no behaviour of its own.
+`agent/wiring.py` builds it once; tests build it with the parts they exercise. It has no behaviour of its own.
 """
 
 from __future__ import annotations
@@ -11,25 +11,25 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 from rostra.agent.api_differences import ApiDifferences
-from rostra.agent.config.settings import Config
+from rostra.agent.cluster.authorizers import Known
+from rostra.agent.cluster.token_watches import TokenWatches
+from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.fast_path import FastPath
-from rostra.agent.rights import Known
-from rostra.agent.telemetry.inbox import Inbox
-from rostra.agent.token_watches import TokenWatches
-from rostra.agent.tokens import Tokens
+from rostra.agent.flows.record_queue import Inbox
+from rostra.agent.settings.table import Config
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.wire.caller import Caller
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.core_process import CoreProcess
-    from rostra.agent.cluster.results import Results
-    from rostra.agent.cluster.servers_port import Servers
-    from rostra.agent.flows.host import HostFlows
-    from rostra.agent.mesh.envoys import Envoys
-    from rostra.agent.mesh.leaf import Leaves
-    from rostra.agent.mesh.proxycfg import ProxyConfigs
+    from rostra.agent.cluster.cache import Results
+    from rostra.agent.cluster.interface import Servers
+    from rostra.agent.cluster.server_process import CoreProcess
+    from rostra.agent.envoy.instances import Envoys
+    from rostra.agent.flows.collector import HostFlows
+    from rostra.agent.proxycfg.leaf import Leaves
+    from rostra.agent.proxycfg.snapshots import ProxyConfigs
+    from rostra.agent.registration.anti_entropy import Sync
     from rostra.agent.registration.local import LocalAgent
-    from rostra.agent.registration.sync import Sync
 
 #: What every agent has, and a test leaves out that asks for none of it.
 _LEFT_OUT: Any = cast(Any, None)

@@ -6,7 +6,7 @@ which `agent/http/connection.py` tests at startup, and it cannot apply settings 
 
 from __future__ import annotations
 
-from rostra.agent.config.settings import Config
+from rostra.agent.settings.table import Config
 from rostra.runtime.log import get
 
 log = get("http")

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from rostra.agent.config import SETTINGS, Config, ConfigErrors
-from rostra.agent.config.found import stamp
+from rostra.agent.config.problems import stamp
 from rostra.agent.config.tls import GRPC, HTTPS
 from rostra.agent.context import InForce
 from rostra.agent.registration.local import LocalAgent

@@ -1,6 +1,6 @@
 """The agent process: reads its configuration, spawns its core, and then runs all other parts until a signal.
 
-`running.py` has the parts. They are imported while the core starts.
+`wiring.py` has the parts. They are imported while the core starts.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from rostra.agent.cluster.core_process import CoreProcess
+from rostra.agent.cluster.node_settings import core_settings, data_dir, log_outputs
+from rostra.agent.cluster.server_process import CoreProcess
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.agent.node_settings import core_settings, data_dir, log_outputs
 from rostra.runtime import core_dumps, notify
 from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
@@ -173,7 +173,7 @@ def _join(config: Config) -> None:
     token, directory = config.join_token.reveal(), data_dir(config)
     if not token or not directory:
         return
-    from rostra.agent.cluster.joining import join
+    from rostra.agent.cluster.token_join import join
     from rostra.runtime.files import exclusive
     from rostra.runtime.join_token import parse_join_token
 
@@ -210,7 +210,7 @@ def import_parts() -> None:
     """With the server of aiohttp alone. Its client comes with the telemetry, where an entry asks for some."""
     skip_init("aiohttp", __version__="")  # for the headers Server and User-Agent, which Rostra writes itself
     with put_off("urllib.request", "html"):  # for HTTP proxies, and for its own error pages
-        import rostra.agent.running  # noqa: F401
+        import rostra.agent.wiring  # noqa: F401
 
 
 async def _serve(config: Config, core: CoreProcess | None, read: Callable[[Config], Config]) -> int:
@@ -226,7 +226,7 @@ async def _serve(config: Config, core: CoreProcess | None, read: Callable[[Confi
         loop.add_signal_handler(number, stop_by, number)
     loop.add_signal_handler(signal.SIGHUP, hang_up.set)
     import_parts()
-    from rostra.agent.running import RunningAgent
+    from rostra.agent.wiring import RunningAgent
 
     running = RunningAgent(config, core, stop.set, read=read, hang_up=hang_up)
     starting = asyncio.ensure_future(running.start())

@@ -28,8 +28,8 @@ from proxy import free_port, iperf, wrk
 from steps import between, steps_of
 from traffic import NGINX, register
 
-from rostra.agent.cluster.servers import ServerAddress, ServerLink
-from rostra.agent.flows.host import packed
+from rostra.agent.cluster.server_link import ServerAddress, ServerLink
+from rostra.agent.flows.collector import packed
 from rostra.agent.flows.ledger import Ledger
 from rostra.connect_proxy.flows import Flows
 from rostra.connect_proxy.loop import Loop

@@ -45,8 +45,8 @@ from processes import (
 )
 from steps import between, steps_of
 
-from rostra.connect_proxy.xds.program import find_envoy
-from rostra.connect_proxy.xds.shapes import address, extension
+from rostra.agent.xds.program import find_envoy
+from rostra.agent.xds.shapes import address, extension
 
 GOOD, FAILING, HANGING, UPSTREAM, STATIC = 9001, 9002, 9003, 9191, 9192
 BARE, TURN_S, WINDOW_S = "ours without the ledger", 2, 5

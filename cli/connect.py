@@ -20,9 +20,9 @@ def _proxy_help() -> str:
 
 
 def _proxies(argv: list[str]) -> int:
-    from rostra.agent.mesh import proxy_processes
+    from rostra.agent.proxies import supervisor
 
-    return proxy_processes.main(argv)
+    return supervisor.main(argv)
 
 
 _PROXIES = (

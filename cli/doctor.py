@@ -21,10 +21,10 @@ from rostra.cli.proxy import proxies_of
 from rostra.runtime.client_settings import address_from
 
 if TYPE_CHECKING:
+    from rostra.agent.cluster.tokens import Tokens
     from rostra.agent.config import Config
     from rostra.agent.doctor.facts import Api
     from rostra.agent.doctor.findings import Finding
-    from rostra.agent.tokens import Tokens
 
 CONFIG_DIR = "/etc/rostra.d"
 #: One answer of the agent.
@@ -146,8 +146,8 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
 
     CONSUL_HTTP_ADDR often names a server for other commands, so only -http-addr overrides the socket.
     """
+    from rostra.agent.cluster.node_settings import api_socket
     from rostra.agent.doctor.host import http_address, listens
-    from rostra.agent.node_settings import api_socket
 
     own, socket = dict(flags), api_socket(config.data_dir)
     given = own["http-addr"]
@@ -179,8 +179,8 @@ def _is_address_of(config: Config, url: str) -> bool:
 
 def _tokens(config: Config) -> Tokens:
     """Those of the agent."""
-    from rostra.agent.node_settings import keeps_tokens
-    from rostra.agent.tokens import Tokens
+    from rostra.agent.cluster.node_settings import keeps_tokens
+    from rostra.agent.cluster.tokens import Tokens
 
     tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
     tokens.follow(config)

@@ -64,7 +64,7 @@ class Files(NamedTuple):
 
 def read_files(names: Sequence[str]) -> Files:
     """Each file has one entry, in HCL or JSON. A directory stands for all such files below it, and `-` for stdin."""
-    from rostra.agent.mesh.entries import read_entry
+    from rostra.agent.config.check_entries import read_entry
 
     if not names:
         raise UsageError("give the files that hold the entries, or their directory")

@@ -18,7 +18,7 @@ from rostra.runtime.inputs import read_pem
 
 
 def _run(call: Call) -> None:
-    from rostra.connect_proxy.xds.program import altered, features_of, find_envoy, unusable
+    from rostra.agent.xds.program import altered, features_of, find_envoy, unusable
 
     proxy = call.client.get(path("agent", "service", _proxy_id(call)))
     if call["dump"]:
@@ -95,7 +95,7 @@ def _expanded(text: str) -> str:
     """Evaluate a go-sockaddr template."""
     if "{{" not in text:
         return text
-    from rostra.agent.config.addresses import expand_address
+    from rostra.agent.settings.addresses import expand_address
 
     try:
         return expand_address(text, only_one=True)
@@ -112,7 +112,7 @@ def _host_port(text: str) -> Json:
 
 
 def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> Any:
-    from rostra.connect_proxy.xds.bootstrap import Start, bootstrap
+    from rostra.agent.xds.bootstrap import Start, bootstrap
     from rostra.mesh.proxy_config import PROXY, usable
 
     if not proxy.get("Kind"):

@@ -36,8 +36,8 @@ PROBE_S = 10.0
 
 @despite_output_errors()
 def _rebuild(call: Call) -> None:
-    from rostra.agent import tokens
-    from rostra.agent.node_settings import keeps_tokens
+    from rostra.agent.cluster import tokens
+    from rostra.agent.cluster.node_settings import keeps_tokens
     from rostra.runtime.files import write_once
     from rostra.server.backup.rebuild import Rebuild, check_empty
 

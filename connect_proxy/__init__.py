@@ -5,7 +5,7 @@
     session      one connection's life, without IO      inbound         who may come in     outbound   where to go
     relay        two sockets and the bytes              balance         which endpoint      tls        TLS, without IO
     loop         one thread, one epoll, fair turns      admin, log      /stats and lines
-    xds/         what Envoy is told, for the listeners that speak HTTP
+    xds/         the entry point that starts Envoy
 
 Imports neither agent nor server, nor anything large: it starts in a tenth of a second and stays below 30 MB.
 """

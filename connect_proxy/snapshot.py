@@ -1,9 +1,9 @@
 """ProxySnapshot: everything that one proxy needs to know, as one immutable value that checks itself.
 
-The agent makes it of the catalog, the intentions and the CA (`agent/mesh/proxycfg.py`) and serves it as JSON; the proxy
-knows nothing else. Each field is said once, in its annotation: the key in the document, and what its value may be. The
-keys are a contract with agents and proxies of other versions: one that is unknown is ignored, so a new field needs a
-default. A snapshot that exists is consistent and bounded: whoever holds one need not check again.
+The agent makes it of the catalog, the intentions and the CA (`agent/proxycfg/snapshots.py`) and serves it as JSON; the
+proxy knows nothing else. Each field is said once, in its annotation: the key in the document, and what its value may
+be. The keys are a contract with agents and proxies of other versions: one that is unknown is ignored, so a new field
+needs a default. A snapshot that exists is consistent and bounded: whoever holds one need not check again.
 """
 
 from __future__ import annotations

@@ -222,8 +222,8 @@ class AgentSource(Source):
     ) -> None:
         """One of `proxy_id` and `sidecar_for`. `read_token` is asked again after a 403, for tokens that rotate.
 
-        `obey` does what the agent orders, and gives the report: see `agent/mesh/orders.py`. `uses` says whether the
-        proxy has taken a snapshot: a rotation of the CA waits until the agent hears that.
+        `obey` does what the agent orders, and gives the report: see `agent/proxycfg/proxy_commands.py`. `uses` says
+        whether the proxy has taken a snapshot: a rotation of the CA waits until the agent hears that.
         """
         super().__init__(log, use)
         self._client, self._teller = client, copy.copy(client)  # the first waits for snapshots

@@ -7,7 +7,7 @@ its last connection. Where the new one never gets so far, the old one serves on.
 Sockets share a port when all have SO_REUSEPORT, which counts from the moment it is set (socket(7)). The kernel has them
 in the order in which they listened. A filter chooses one by its number; where there is none, the kernel chooses.
 
-A listener moves between this proxy and Envoy in the same way (`agent/mesh/handover.py`). There the snapshot says when
+A listener moves between this proxy and Envoy in the same way (`agent/envoy/handover.py`). There the snapshot says when
 to SHARE, RELEASE or JOIN, and this proxy attaches the filter in both directions.
 """
 

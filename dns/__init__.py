@@ -11,5 +11,6 @@
     serve.py     UDP and TCP sockets
     text.py      types and replies as people write them
 
-The agent implements the port (`agent/dns_source.py`) and starts `serve.DnsServer`. Nothing here knows agent or server.
+The agent implements the port (`agent/views/dns_source.py`) and starts `serve.DnsServer`. Nothing here knows agent or
+server.
 """

@@ -2,7 +2,7 @@
 
 A point has a height above that space, for the way from the node into the network, and an adjustment, which is what
 measurements add to its distances or take off. This is the form that tools of Consul compute with. Agents make their own
-(`agent/cluster/place.py`), and anybody may report those of other nodes.
+(`agent/cluster/coordinate.py`), and anybody may report those of other nodes.
 """
 
 from __future__ import annotations

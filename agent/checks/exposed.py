@@ -1,7 +1,8 @@
 """`Expose.Checks`: the agent runs a service's HTTP and gRPC checks through listeners of its Envoy.
 
-That reaches an application which only its proxy can reach. `agent/mesh/traffic.py` says which checks an Envoy exposes,
-and `agent/registration/local.py` asks where to send each probe. Checks over TLS are not exposed: they connect directly.
+That reaches an application which only its proxy can reach. `agent/proxycfg/envoy_snapshots.py` says which checks an
+Envoy exposes, and `agent/registration/local.py` asks where to send each probe. Checks over TLS are not exposed: they
+connect directly.
 """
 
 from __future__ import annotations

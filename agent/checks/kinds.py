@@ -1,7 +1,7 @@
 """The kinds of check: what of a definition asks for each, what it needs besides, and what finds its result.
 
 A new kind is one object in `KINDS`. Definitions (`agent/definitions/definition.py`), registrations in the catalog
-(`agent/http/catalog.py`) and the running agent (`agent/registration/local.py`) ask this table. Names of fields are
+(`agent/api/catalog.py`) and the running agent (`agent/registration/local.py`) ask this table. Names of fields are
 those of definitions; error texts are Consul's. A kind that is unknown here, as a newer version may have left it, is
 never run.
 """

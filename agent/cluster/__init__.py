@@ -1,12 +1,12 @@
-"""This agent's place in the cluster: its session with a server, what it reads there, and whom it knows.
+"""The agent's side of the cluster: its connection to a server, its cache, and its tokens.
 
-servers_port.py    what the rest of the agent may ask of the servers
-servers.py         the one session with a server, over RPC
-results.py         the result cache and shared watches
-join.py            port 8301: finding servers, and looking after other agents
-witness.py         probes silent nodes for the leader
-known_servers.py   the servers that this agent knows
-choice.py          which of them is its own
-enrolment.py       the certificate of this node
-core_process.py    the core of a server agent, as its child or beside it
+interface.py        what the rest of the agent may ask of the servers
+server_link.py      the RPC connection to one server
+cache.py            the result cache and shared watches
+known_servers.py    the servers that this agent knows; `server_order.py` chooses among them
+join.py             the join port, 8301; `discovery.py` and `clouds.py` find servers
+token_join.py       joins with a join token; `enrolment.py` obtains and renews the node's certificate
+indirect_probe.py   probes unreachable nodes for the leader
+tokens.py           the agent's own ACL tokens; `authorizers.py` resolves the token of a request
+server_process.py   the server process of a server agent, as its child or beside it
 """

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from subprocess import DEVNULL, PIPE
 from typing import Any
 
-from rostra.agent.config.joins import JoinSource
+from rostra.agent.settings.joins import JoinSource
 from rostra.runtime import log as logging
 from rostra.runtime.service import Tasks
 

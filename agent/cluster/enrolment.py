@@ -13,7 +13,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from rostra.agent.cluster.servers_port import Servers
+from rostra.agent.cluster.interface import Servers
 from rostra.runtime import log as _log
 from rostra.runtime.enrolment_ca import OF_FORMER_CA
 from rostra.runtime.identity import NodeIdentity

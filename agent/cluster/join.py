@@ -1,9 +1,9 @@
 """Port 8301: how nodes find servers to join and look after each other. Every agent listens here, by mTLS only.
 
 A request is one frame with a map `{"kind": ...}`; each is answered by one frame. `ping` says that this agent lives,
-and proves it where it has a `nonce` (`witness.py`); `servers` names the servers that it knows. A joining node asks
-the addresses of `retry_join` with `discover`. A joiner learns hearsay of an enrolled node: TLS to the server itself
-decides.
+and proves it where it has a `nonce` (`indirect_probe.py`); `servers` names the servers that it knows. A joining node
+asks the addresses of `retry_join` with `discover`. A joiner learns hearsay of an enrolled node: TLS to the server
+itself decides.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
-from rostra.agent.cluster.servers import ServerAddress
-from rostra.agent.cluster.servers_port import Servers
+from rostra.agent.cluster.interface import Servers
+from rostra.agent.cluster.server_link import ServerAddress
 from rostra.runtime.files import write_if_changed
 from rostra.wire.address import host_port
 from rostra.wire.errors import RostraError

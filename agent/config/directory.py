@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import stat
 
-from rostra.agent.config.found import Found, is_hidden_or_backup
+from rostra.agent.config.problems import Found, is_hidden_or_backup
 
 SUFFIXES = (".hcl", ".json")
 #: How many skipped entries one warning names.

@@ -13,15 +13,15 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.config.directory import SUFFIXES, files_in
-from rostra.agent.config.found import BAD, ConfigErrors, Found, Given, describe
 from rostra.agent.config.ignored import IGNORED_BY_NAME, UNUSED, UNUSED_FLAGS, UNUSED_SWITCHES
+from rostra.agent.config.problems import BAD, ConfigErrors, Found, Given, describe
 from rostra.agent.config.rules import settle, settle_definitions
 from rostra.agent.config.secret_sources import resolve, resolve_blocks, resolve_headers
-from rostra.agent.config.settings import DEFAULTS, GRPC_PORT, SETTINGS, Config, Definition
 from rostra.agent.config.tls import GRPC, HTTPS
-from rostra.agent.config.writers import common, writer_of
 from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH, Form, Many, MapOf, Table, Type
 from rostra.agent.definitions.values import DEFINED, SECRET_BLOCKS, SECRET_KEY, SWITCH, TEXT, TOKEN, Kind, update
+from rostra.agent.settings.table import DEFAULTS, GRPC_PORT, SETTINGS, Config, Definition
+from rostra.agent.settings.writers import common, writer_of
 from rostra.runtime import inputs
 from rostra.runtime.flags import take_flags
 
@@ -38,10 +38,10 @@ def load(argv: Sequence[str], running: Config | None = None, *, as_writer: bool 
     """The configuration that these arguments (without program and noun) and the files they name make up.
 
     Raises ConfigErrors with all problems. For the same key, later files win over earlier ones, flags over files, and
-    -hcl over flags; lists are joined, those of the flags first. Between different keys of one setting, `settings.py`
-    decides. `running` is the configuration of an agent that reloads: settings that need a restart keep their values
-    from there, and `needs_restart` names them. With `as_writer`, root reads the secrets that a file refers to only with
-    the permissions of whoever else can change that file.
+    -hcl over flags; lists are joined, those of the flags first. Between different keys of one setting,
+    `agent/settings/table.py` decides. `running` is the configuration of an agent that reloads: settings that need a
+    restart keep their values from there, and `needs_restart` names them. With `as_writer`, root reads the secrets that
+    a file refers to only with the permissions of whoever else can change that file.
     """
     loading = Loading()
     flags = loading.read_flags(argv)

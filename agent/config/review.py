@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rostra.agent.config.found import ConfigErrors
 from rostra.agent.config.ignored import IGNORED_BY_NAME
 from rostra.agent.config.loading import Loading
-from rostra.agent.config.settings import SETTINGS
+from rostra.agent.config.problems import ConfigErrors
+from rostra.agent.settings.table import SETTINGS
 
 if TYPE_CHECKING:
     from rostra.wire import hcl

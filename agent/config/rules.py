@@ -1,8 +1,8 @@
 """Rules between settings: names, addresses and ports are settled, and what cannot be together is told.
 
 `settle` is called once all flags and files are read, `settle_definitions` once it is known which of the settings count.
-Definitions are checked as the running agent checks them (`agent/definitions/files.py`, imported only where a file has
-some).
+Definitions are checked as the running agent checks them (`agent/config/check_definitions.py`, imported only where a
+file has some).
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 
-from rostra.agent.config.found import BAD, Found
-from rostra.agent.config.joins import CREDENTIALS, SOURCES_MAX, JoinSource, has_sdk, unknown_keys
+from rostra.agent.config.problems import BAD, Found
 from rostra.agent.config.secret_sources import resolve
-from rostra.agent.config.settings import DEFAULTS
 from rostra.agent.config.tls import settle_tls
 from rostra.agent.definitions.values import ANY_ADDRESS, Secret
+from rostra.agent.settings.joins import CREDENTIALS, SOURCES_MAX, JoinSource, has_sdk, unknown_keys
+from rostra.agent.settings.table import DEFAULTS
 from rostra.wire.address import host_port, is_address, pack_address, parse_recursor
 
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
@@ -50,7 +50,7 @@ def settle(found: Found) -> None:
 
 def _settle_founding(found: Found, given: Sequence[str]) -> None:
     if found.values["server"]:
-        from rostra.agent.config.founding import settle_founding
+        from rostra.agent.config.bootstrap import settle_founding
 
         settle_founding(found)
     else:
@@ -363,8 +363,8 @@ def _is_domain(text: str) -> bool:
 def settle_definitions(found: Found) -> None:
     if not found.services and not found.checks:
         return
+    from rostra.agent.config.check_definitions import problems
     from rostra.agent.definitions.definition import Scripts
-    from rostra.agent.definitions.files import problems
 
     v = found.values
     if v["server"]:

@@ -10,8 +10,8 @@ import os
 import stat
 from typing import Any
 
-from rostra.agent.config.found import BAD, Found
-from rostra.agent.config.writers import acting_as
+from rostra.agent.config.problems import BAD, Found
+from rostra.agent.settings.writers import acting_as
 from rostra.runtime import inputs
 
 #: The keys in `connect.ca_config` and `config_entries.bootstrap` that hold credentials, without case and underscores.

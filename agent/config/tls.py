@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rostra.agent.config.found import Found
+from rostra.agent.config.problems import Found
 from rostra.agent.definitions.values import Secret
 from rostra.wire.address import SANS_MAX, is_address, is_dns_name
 

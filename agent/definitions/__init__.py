@@ -5,6 +5,5 @@ values.py       kinds of values: how each is read
 fields.py       an object by its table
 definition.py   a definition → rows of the catalog and specs of checks
 proxy_limits.py the limits of a proxy's snapshot that a definition can exceed
-files.py        faults of definitions in configuration files
 watch.py        what can be watched, and the question that it makes
 """

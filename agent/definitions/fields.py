@@ -1,7 +1,7 @@
 """Reads an object by its table (`agent/definitions/schema.py`): the body of a request, or a definition.
 
-Called by `agent/definitions/definition.py` and, for bodies of JSON, `agent/http/declared.py`. What was HCL has lists of
-one object for an object, and 80.0 is a whole number there.
+Called by `agent/definitions/definition.py` and, for bodies of JSON, `agent/http/parameters.py`. What was HCL has lists
+of one object for an object, and 80.0 is a whole number there.
 """
 
 from __future__ import annotations

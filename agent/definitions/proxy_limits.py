@@ -13,7 +13,7 @@ from typing import Any
 
 from rostra.acl.identity import PART_CHARS_MAX, URI_BYTES_MAX, BadIdentity, ServiceIdentity
 from rostra.agent.definitions.location import PORT_NAME_CHARS_MAX, check_named_ports, socket_path_problem
-from rostra.agent.mesh.division import PROXIES, SIDECAR
+from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
 from rostra.connect_proxy.snapshot import NAME, UPSTREAMS_MAX, Kind, SnapshotError, Text, Whole
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.address import host_port

@@ -1,7 +1,7 @@
 """Kinds of values: how each is read from a file or body and from a flag, and how two of them combine.
 
 A kind raises TypeError for a value of another type and ValueError, with a text, for one that is wrong; the reader says
-where. Settings (`agent/config/settings.py`), fields of definitions in files (`DEFINED`) and of bodies (`fields.py`)
+where. Settings (`agent/settings/table.py`), fields of definitions in files (`DEFINED`) and of bodies (`fields.py`)
 have one each. Pure, and of the standard library only.
 """
 

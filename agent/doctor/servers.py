@@ -20,10 +20,10 @@ from rostra import __version__
 from rostra.agent.cluster.discovery import LookupFailed, look_up
 from rostra.agent.cluster.join import discover, parse_address
 from rostra.agent.cluster.known_servers import FILE_NAME, joined_servers
+from rostra.agent.cluster.node_settings import secrets
 from rostra.agent.config import Config
 from rostra.agent.doctor.facts import Answer
 from rostra.agent.doctor.host import config_files, owner, read_small
-from rostra.agent.node_settings import secrets
 from rostra.runtime.identity import NodeIdentity, has_certificate, is_of_newer_ca
 from rostra.runtime.join_token import JoinToken, parse_join_token
 from rostra.runtime.secret import is_loopback, local_secret_path, parse_secrets

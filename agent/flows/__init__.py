@@ -1,8 +1,8 @@
-"""The flow ledger of one host: see docs/internals/adr/0026-flows-stay-where-they-arise.md.
+"""The flow log of one host: see docs/internals/adr/0026-flows-stay-where-they-arise.md.
 
-pipes       Envoy's access log, through a FIFO
-lines       a line of it → a flow and its counts
-ledger      the present minute, bounds, answers, metrics
-shelf       the files
-host        all that for the agent's loop: one thread, and the servers' questions
+pipes.py          reads Envoy's access log from a FIFO; `lines.py` parses each line into a flow
+ledger.py         counts the current minute, enforces limits, and answers queries
+files.py          stores past minutes
+collector.py      runs all this in one thread, and answers the servers' queries
+record_queue.py   queues the proxies' telemetry records
 """

@@ -12,7 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rostra.agent.flows.shelf import Shelf
+from rostra.agent.flows.files import Shelf
 from rostra.mesh import flows, paths
 from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, OTHERS, SOURCE, Counts, Flow, Question, Tallies, count, joined
 from rostra.runtime.metrics import Metrics

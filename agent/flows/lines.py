@@ -1,4 +1,4 @@
-"""Lines of Envoy's access log (`connect_proxy/xds/flows.py`) → flows and their counts.
+"""Lines of Envoy's access log (`agent/xds/flows.py`) → flows and their counts.
 
 Envoy names only the rule that denies a request. For all else the intentions that it was last told are asked here.
 """

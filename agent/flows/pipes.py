@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from rostra.connect_proxy.xds.program import user_ids
+from rostra.agent.xds.program import user_ids
 
 _READ_BYTES = 64 << 10
 

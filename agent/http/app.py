@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import importlib
 import os
-import pkgutil
 import shutil
 import ssl
 import stat
@@ -25,14 +23,13 @@ from aiohttp.http_exceptions import LineTooLong
 from aiohttp.streams import EMPTY_PAYLOAD
 from aiohttp.web_request import BaseRequest
 
-from rostra.agent import http
-from rostra.agent.config.settings import Config
 from rostra.agent.context import Agent
+from rostra.agent.http.access import READS, Gate
+from rostra.agent.http.auth_throttle import RIGHTLESS_EACH_SECOND, Guesses
 from rostra.agent.http.compression import BYTES_MIN as COMPRESSED_BYTES_MIN
 from rostra.agent.http.compression import Compression
 from rostra.agent.http.connection import Attention, Connection, Connections, PayloadBroken, insides_fit
 from rostra.agent.http.consul_api import respond
-from rostra.agent.http.declared import WARNING_HEADER, check_parameters, warning
 from rostra.agent.http.errors import (
     OUTCOME_HEADER,
     HttpError,
@@ -42,15 +39,14 @@ from rostra.agent.http.errors import (
     of_write,
     outcome,
 )
-from rostra.agent.http.gate import READS, Gate
-from rostra.agent.http.guesses import RIGHTLESS_EACH_SECOND, Guesses
-from rostra.agent.http.hot import HotReads, StoredAnswer, key_of
-from rostra.agent.http.hot_writes import HotWrites
+from rostra.agent.http.fast_reads import HotReads, StoredAnswer, key_of
+from rostra.agent.http.fast_writes import HotWrites
 from rostra.agent.http.indent import indented
 from rostra.agent.http.interrupt import blocking_answer, next_piece
-from rostra.agent.http.nowhere import clean_path, moved, no_endpoint, origin_form, other_method
+from rostra.agent.http.not_found import clean_path, moved, no_endpoint, origin_form, other_method
+from rostra.agent.http.parameters import WARNING_HEADER, check_parameters, warning
 from rostra.agent.http.permissions import May, anybody, at_servers, check_rights
-from rostra.agent.http.rates import Parked, Rates, RpcRate, TooMany
+from rostra.agent.http.rate_limit import Parked, Rates, RpcRate, TooMany
 from rostra.agent.http.reply import REASONS, Reply, WriteTurns, date_line, header_lines, response_head
 from rostra.agent.http.routing import (
     JSON_TYPE,
@@ -63,7 +59,8 @@ from rostra.agent.http.routing import (
     from_elsewhere,
     text_response,
 )
-from rostra.agent.ui.serve import Page
+from rostra.agent.http.static_files import Page
+from rostra.agent.settings.table import Config
 from rostra.runtime import notify
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
@@ -94,18 +91,10 @@ _SPLIT_AT = ("X-Consul-KnownLeader", "X-Consul-LastContact")
 _BLOCKS = ("index", "hash", "wait")
 
 
-def all_routes() -> list[Route]:
-    """The `ROUTES` of every module beside this one that has some."""
-    modules = [
-        importlib.import_module(f"{http.__name__}.{found.name}") for found in pkgutil.iter_modules(http.__path__)
-    ]
-    return [route for module in modules for route in getattr(module, "ROUTES", ())]
-
-
 class HttpServer:
-    def __init__(self, agent: Agent, *, routes: Iterable[Route] | None = None) -> None:
+    def __init__(self, agent: Agent, *, routes: Iterable[Route]) -> None:
         self._agent = agent
-        self._routes = list(routes) if routes is not None else all_routes()
+        self._routes = list(routes)
         self._clients: dict[str, int] = {}
         self.write_turns = WriteTurns()
         self._deadlines = Deadlines()

@@ -25,9 +25,9 @@ from aiohttp.web_protocol import RequestHandler, _ErrInfo
 from aiohttp.web_request import BaseRequest
 from aiohttp.web_server import Server
 
-from rostra.agent.http.hot import HotReads
-from rostra.agent.http.hot_writes import BEGINNING as HOT_WRITE
-from rostra.agent.http.hot_writes import HotWrites
+from rostra.agent.http.fast_reads import HotReads
+from rostra.agent.http.fast_writes import BEGINNING as HOT_WRITE
+from rostra.agent.http.fast_writes import HotWrites
 from rostra.agent.http.routing import from_elsewhere
 from rostra.wire.turns import Turns, turns
 

@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from rostra.agent.cluster.results import Rendering
-from rostra.agent.cluster.servers_port import Barrier, Key, Mode, Row
+from rostra.agent.cluster.cache import Rendering
+from rostra.agent.cluster.interface import Barrier, Key, Mode, Row
 from rostra.agent.http.routing import dump_json
-from rostra.agent.http.rules import Reason
-from rostra.agent.http.shapes import WHOLE_KEY, Json, as_array
+from rostra.agent.views.api_json import WHOLE_KEY, Json, as_array
+from rostra.agent.views.row_filters import Reason
 from rostra.runtime.filter import Test
 
 

@@ -10,10 +10,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from rostra.agent.cluster.token_watches import TokenState
 from rostra.agent.context import Agent
 from rostra.agent.http.permissions import May, check_rights
 from rostra.agent.http.routing import Request, Response, Route
-from rostra.agent.token_watches import TokenState
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from rostra.acl.refusal import refusal
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request
-from rostra.agent.mesh.division import service_of
+from rostra.agent.registration.proxy_choice import service_of
 
 May = Callable[[Authorizer, Request, Agent], bool]
 

@@ -15,14 +15,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from rostra.agent.cluster.results import Entry, Live, Moment, Rendered, Rendering, RowSet
-from rostra.agent.cluster.servers_port import Barrier, Mode
+from rostra.agent.cluster.cache import Entry, Live, Moment, Rendered, Rendering, RowSet
+from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.explain import explained, with_source
 from rostra.agent.http.routing import JSON_TYPE, Request, Response
-from rostra.agent.http.shapes import filtered
-from rostra.agent.near import OF_NODES, apart, nearest_first, nearness, pieces_in
+from rostra.agent.views.api_json import filtered
+from rostra.agent.views.near import OF_NODES, apart, nearest_first, nearness, pieces_in
 from rostra.runtime.filter import Fields, Test, compiled, conditions
 from rostra.server.state.transaction import Undivided
 from rostra.wire.durations import SECOND, parse_duration

@@ -46,7 +46,7 @@ class Route:
     """`path` has literal segments and `{placeholders}`. `may(can, request, agent)`: what it asks of its caller,
     see permissions.py. `body_bytes_max`: larger bodies are 413 before the handler.
 
-    `query`: the parameters that the handler reads, see declared.py; None: whatever there is. `datacenter`: it answers
+    `query`: the parameters that the handler reads, see parameters.py; None: whatever there is. `datacenter`: it answers
     for this one, so that `?dc=` with another one is refused; else it answers for this agent, and `?dc=` says nothing.
 
     `streams`: "body" where the handler takes that as it comes, from `request.pieces`; "answer" where it gives `pieces`.
@@ -66,7 +66,7 @@ class Route:
 
 @dataclass(slots=True, eq=False)
 class Response:
-    """`body` is sent as it is. `hot`: what the short way needs to know, see hot.py for reads and hot_writes.py.
+    """`body` is sent as it is. `hot`: what the short way needs to know, see fast_reads.py for reads and fast_writes.py.
 
     `pieces` are sent as they come. What is raised before the first one, which may be empty, is answered as any error.
     """

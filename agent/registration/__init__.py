@@ -1,11 +1,10 @@
-"""What this node has registered, and how the catalog comes to agree.
+"""This node's services and checks, and their synchronisation with the catalog.
 
-local.py         services and checks of this node, who may register them, and the running of those checks
-inventory.py     the indexes of those services and checks
-local_files.py   their files
-recent.py        how many of these become durable at once
-sync.py          anti-entropy: the difference to the catalog, and the commands that end it
-refusals.py      reports to the leader which registrations are refused
-service_token.py the token that the agent creates for a service on request
-bounds.py        how a registration is cut into commands, and what is too large
+local.py           registers services and checks, and runs the checks; `inventory.py` indexes them
+local_files.py     stores them; `wal.py` makes many changes durable at once
+anti_entropy.py    finds and removes differences from the catalog
+bounds.py          splits a registration into commands, and refuses one that is too large
+refusals.py        reports refused registrations to the leader
+service_token.py   creates a token for a service on request
+proxy_choice.py    chooses Envoy or the built-in proxy for each listener; `sidecar_ports.py` assigns ports
 """

@@ -1,8 +1,8 @@
 """How a service and its checks are cut into commands, and what cannot be registered at all: too large, or not ours.
 
-`agent/registration/sync.py` sends these commands. An agent refuses at once a registration that the servers would refuse
-for ever, and names the bound: over HTTP (`agent/registration/local.py`) and in files (`agent/definitions/files.py`).
-The bounds are those of `wire/bounds.py`, which the servers use, too.
+`agent/registration/anti_entropy.py` sends these commands. An agent refuses at once a registration that the servers
+would refuse for ever, and names the bound: over HTTP (`agent/registration/local.py`) and in files
+(`agent/config/check_definitions.py`). The bounds are those of `wire/bounds.py`, which the servers use, too.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from dataclasses import replace
 from typing import Any
 
 from rostra.agent.checks.spec import CheckSpec
-from rostra.agent.mesh.division import service_of, wants_supervision
 from rostra.agent.registration.inventory import Inventory, upstream_listeners
+from rostra.agent.registration.proxy_choice import service_of, wants_supervision
 from rostra.agent.registration.registered import LocalService
 from rostra.server.state.catalog import SERF_HEALTH, Register, is_reserved
 from rostra.server.state.rows import CheckRow, ServiceRow

@@ -1,10 +1,11 @@
 """What this node should have registered: its services and checks, and the running of those checks.
 
-The agent is the authority for its node: `agent/registration/sync.py` makes the catalog agree with `services` and
-`checks`. Changes come from HTTP (`agent/http/agent.py`), from configuration files and from the checks themselves.
-Changes by callers are made whole, also where the caller goes away, and one at a time for each service and check. They
-are on disk before they are visible, and `on_change` announces them. A check keeps its status over re-registration and
-restarts; a change of output alone is announced at most once per `check_update_interval_s`. One that flaps is held.
+The agent is the authority for its node: `agent/registration/anti_entropy.py` makes the catalog agree with `services`
+and `checks`. Changes come from HTTP (`agent/api/agent/services.py`), from configuration files and from the checks
+themselves. Changes by callers are made whole, also where the caller goes away, and one at a time for each service and
+check. They are on disk before they are visible, and `on_change` announces them. A check keeps its status over
+re-registration and restarts; a change of output alone is announced at most once per `check_update_interval_s`. One that
+flaps is held.
 
 A change costs the same however many other services and checks there are: look things up in `inventory.py`, never scan.
 """
@@ -24,7 +25,6 @@ from weakref import WeakValueDictionary
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.agent.checks import kinds
-from rostra.agent.checks.alias import alias_result, follow
 from rostra.agent.checks.check import CRITICAL, PASSING, Result, Thresholds, cap_reported, expired_output
 from rostra.agent.checks.exposed import ExposedChecks
 from rostra.agent.checks.flaps import Flaps
@@ -42,12 +42,13 @@ from rostra.agent.definitions.definition import (
     with_ip_addresses,
 )
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
-from rostra.agent.mesh.sidecar_ports import SidecarPorts, port_is_busy_here
+from rostra.agent.registration.alias_check import alias_result, follow
 from rostra.agent.registration.bounds import check_bytes, refuse_reserved, refuse_taken_ports, refuse_too_large, renamed
 from rostra.agent.registration.inventory import Inventory, upstream_listeners
 from rostra.agent.registration.local_files import STATES, Files, read_kept
 from rostra.agent.registration.registered import Change, LocalCheck, LocalService, maintenance_row, remark_check
 from rostra.agent.registration.rights import ask
+from rostra.agent.registration.sidecar_ports import SidecarPorts, port_is_busy_here
 from rostra.agent.registration.sockets import refuse_sockets
 from rostra.runtime import log as _log
 from rostra.runtime.service import AGAIN_MAX_S, Tasks
@@ -65,7 +66,7 @@ from rostra.wire.errors import BadRequest, Internal, NotFound
 from rostra.wire.targets import ANYWHERE, Targets
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.results import Results
+    from rostra.agent.cluster.cache import Results
 
 log = _log.get("agent.local")
 

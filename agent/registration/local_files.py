@@ -1,7 +1,7 @@
 """The agent's own files: what was registered with it, the state of checks, and the ports of sidecars.
 
 `agent/registration/local.py` calls it. Each file is JSON, 0600, written beside its place and renamed over it. `save`
-and `remove` are durable when they return, by `recent.py`; all that come while the disk is busy wait for it once.
+and `remove` are durable when they return, by `wal.py`; all that come while the disk is busy wait for it once.
 `save_soon` is for state that changes often: the last value per file wins and is written in the background without
 fsync. All disk work is done in one worker thread, in order. Without a directory nothing is kept.
 """
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 import orjson
 
 from rostra.agent.definitions.fields import frozen
-from rostra.agent.registration.recent import Recent, write_whole
+from rostra.agent.registration.wal import Recent, write_whole
 from rostra.runtime import log as _log
 from rostra.wire.errors import Internal
 

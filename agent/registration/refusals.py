@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from rostra.agent.registration.sync import Sync
+from rostra.agent.registration.anti_entropy import Sync
 from rostra.wire.errors import RostraError
 from rostra.wire.refusals import OF_NODE_MAX, REPORT_EVERY_S, TEXT_CHARS_MAX, Row
 

@@ -11,7 +11,7 @@ import uuid
 from dataclasses import dataclass
 
 from rostra.acl.templates import NAME
-from rostra.agent.cluster.servers_port import Servers
+from rostra.agent.cluster.interface import Servers
 from rostra.agent.definitions.definition import ServiceDefinition
 from rostra.agent.registration.local import LocalAgent
 from rostra.server.state.acl import DeleteToken, SetToken, TokenRow

@@ -1,10 +1,12 @@
-"""Spans, access logs, and all that is pushed to a collector, as the entries `telemetry` say.
+"""Metrics, traces and access logs. Only agents connect to a collector or write a log: see ADR 29.
 
-    switch      loads the rest once an entry asks for it      sending     what runs for the entry `global`
-    outbox      bounded queues, and HTTP to the collector     formats     pure: OTLP, Zipkin, Datadog
-    control     spans of writes and xDS pushes                records     pure: what a proxy tells → a line, a span
-    proxies     takes the records of both kinds of proxies    log_files   stdout, and files that are rotated
-    inbox       records that wait
-
-Only agents dial a collector or write a log: see ADR 29.
+gauges.py          the metrics of the agent and its server; `certificates.py` has certificate expiry
+proxy_metrics.py   collects the proxies' metrics; `envoy_names.py` renders them under Envoy's names
+statsd.py          pushes metrics to statsd, statsite and DogStatsD
+loader.py          loads the modules below once a `telemetry` entry needs them
+exporter.py        runs what the entry `global` configures; `outbox.py` has its queues and HTTP client
+formats.py         encodes OTLP, Zipkin and Datadog
+control_spans.py   spans of writes and xDS pushes
+proxies.py         receives the proxies' records; `records.py` turns them into log lines and spans
+log_files.py       writes access logs to stdout or rotated files
 """

@@ -9,10 +9,10 @@ import orjson
 
 from rostra.agent.context import Agent
 from rostra.agent.telemetry import records
+from rostra.agent.telemetry.exporter import Sending
 from rostra.agent.telemetry.formats import Batch, otlp_line
 from rostra.agent.telemetry.log_files import write_lines
 from rostra.agent.telemetry.outbox import Outbox
-from rostra.agent.telemetry.sending import Sending
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import Policy
 from rostra.runtime import log as _log

@@ -15,10 +15,10 @@ from urllib.parse import unquote
 import orjson
 
 from rostra.acl.intention import decide, spelled
-from rostra.agent.telemetry.control import new_id
+from rostra.agent.telemetry.control_spans import new_id
 from rostra.agent.telemetry.formats import Span
-from rostra.connect_proxy.xds.telemetry import GRPC_FAILURES
-from rostra.connect_proxy.xds.traffic import Traffic
+from rostra.agent.xds.telemetry import GRPC_FAILURES
+from rostra.agent.xds.traffic import Traffic
 from rostra.mesh import log_format
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import METHODS
@@ -46,7 +46,7 @@ _TAGS = {
 
 
 def of_envoy(told: Json, traffic: Traffic) -> Json:
-    """See `connect_proxy/xds/telemetry.py`."""
+    """See `agent/xds/telemetry.py`."""
     service, status = traffic.own.service, told["response_code"]
     trace, span, parent, flag = (told["span"] or "---").split("-")
     source, (destination, subset) = service, map(unquote, (told["target"] or "/").split("/"))

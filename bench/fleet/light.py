@@ -21,14 +21,14 @@ from weakref import WeakSet
 
 from layout import STAMP
 
-from rostra.agent import running
-from rostra.agent.cluster.results import Results
-from rostra.agent.cluster.servers import ServerLink
-from rostra.agent.cluster.servers_port import Delta
+from rostra.agent import wiring
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.interface import Delta
+from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.config import Config
 from rostra.agent.context import Agent
-from rostra.agent.mesh.bundles import tell_bundles
-from rostra.agent.mesh.connections import obey_servers
+from rostra.agent.proxies.connections import obey_servers
+from rostra.agent.proxies.trust_report import tell_bundles
 from rostra.dns.serve import DnsServer
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.rows import CheckRow, read_row
@@ -58,7 +58,7 @@ class Tally:
         self.arrivals.setdefault(stamp, {}).setdefault(agent, time.monotonic())
 
 
-class LightAgent(running.RunningAgent):
+class LightAgent(wiring.RunningAgent):
     """`begin` in a task of its own; `parts` are there afterwards."""
 
     parts: Agent
@@ -172,10 +172,10 @@ def lighten(dials_at_once: int = 0) -> None:
     """Take out of `running` what a process has once, and let the agents share what they would all decode."""
     if dials_at_once:
         _Link.dials = asyncio.Semaphore(dials_at_once)
-    running.ServerLink = _Link
-    running.LoopSteps = lambda *_: SimpleNamespace(start=lambda: None)
-    running.gc = SimpleNamespace(collect=lambda: None, freeze=lambda: None)
-    running.data_dir = lambda config: ""
+    wiring.ServerLink = _Link
+    wiring.LoopSteps = lambda *_: SimpleNamespace(start=lambda: None)
+    wiring.gc = SimpleNamespace(collect=lambda: None, freeze=lambda: None)
+    wiring.data_dir = lambda config: ""
     # Housekeeping that no server notices: once a second, for 2,000 agents, it takes a third of a core.
     DnsServer._tick = lambda self: None
     Results._sweep = lambda self: asyncio.Event().wait()

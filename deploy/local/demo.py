@@ -49,7 +49,7 @@ from demo_stage import (
 )
 from demo_traffic import Requests, the_mesh_is_seen
 
-from rostra.connect_proxy.xds.program import find_envoy, unusable
+from rostra.agent.xds.program import find_envoy, unusable
 
 HERE = Path(__file__).resolve().parent
 #: name → (node, port)

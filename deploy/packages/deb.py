@@ -4,7 +4,7 @@ A wheel is a tree for site-packages, so they are only unpacked: the host needs n
 The package is for the architecture and the version of Python that its wheels are for. Its units are those of the role.
 The optional package rostra-consul, with the command `consul`, is written beside it.
 Where WHEELS has that of Envoy, it is the package rostra-envoy, with nothing but that program, whose SHA-256 must be the
-one in connect_proxy/xds/pinned.py. Equal wheels and an equal SOURCE_DATE_EPOCH give equal bytes.
+one in agent/xds/pinned.py. Equal wheels and an equal SOURCE_DATE_EPOCH give equal bytes.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ PLACES = {
     "rostra_data_dir": "/var/lib/rostra",
 }
 #: From this source tree: during a release, the installed rostra may be another commit.
-PINNED = runpy.run_path(str(HERE.parents[1] / "connect_proxy/xds/pinned.py"))
+PINNED = runpy.run_path(str(HERE.parents[1] / "agent/xds/pinned.py"))
 LAUNCHER = """#!/usr/lib/rostra/bin/python
 import sys
 
@@ -129,7 +129,7 @@ def _verified(program: Path, wheel: Path) -> str:
     """The SHA-256 of the Envoy binary from this wheel. Exits unless it is the pinned one."""
     key = wheel.name.split("-")[1], re.sub(r".*linux(?:_\d+_)?\d*_", "", wheel.stem)
     if key not in PINNED["SHA256"]:
-        raise SystemExit(f"{wheel.name}: no SHA-256 is pinned for its binary: see connect_proxy/xds/pinned.py")
+        raise SystemExit(f"{wheel.name}: no SHA-256 is pinned for its binary: see agent/xds/pinned.py")
     with program.open("rb") as binary:
         if why := PINNED["mismatch"](binary, *key):
             raise SystemExit(f"{wheel.name}: its binary is refused: {why}")

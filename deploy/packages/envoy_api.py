@@ -1,7 +1,7 @@
-"""Makes connect_proxy/xds/envoy_api.bin: the descriptors of Envoy's API, compressed.
+"""Makes agent/xds/envoy_api.bin: the descriptors of Envoy's API, compressed.
 
     pip install --no-deps --target build/xds xds-protos==1.85.0
-    PYTHONPATH=build/xds python deploy/packages/envoy_api.py connect_proxy/xds/envoy_api.bin
+    PYTHONPATH=build/xds python deploy/packages/envoy_api.py agent/xds/envoy_api.bin
 
 That package overwrites modules of others, so it is never installed. Escape hatches may name any extension: all are in.
 """

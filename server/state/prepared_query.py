@@ -1,8 +1,8 @@
 """Prepared queries: which instances of a service to answer with, under a name of their own.
 
 Servers keep definitions as they were given, and see to it that names are unique and sessions exist. Agents check the
-rest, find a query by name, fill in templates and choose the instances (`agent/queries.py`). A query of a session goes
-with it.
+rest, find a query by name, fill in templates and choose the instances (`agent/views/prepared_query.py`). A query of a
+session goes with it.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from aiohttp.client_proto import ResponseHandler
 
-from rostra.agent.mesh.envoy_admin import ADMIN_SOCKET, ask_admin, short_path
+from rostra.agent.envoy.admin import ADMIN_SOCKET, ask_admin, short_path
 from rostra.agent.telemetry.outbox import Collector
 from rostra.wire.targets import ANYWHERE
 from tests.support.shares import UNITS_OF_A_TURN, before, counted_work
@@ -31,7 +31,7 @@ def answering(answer: bytes) -> Any:
 
 async def test_chunks_of_an_envoys_admin_wait_for_their_turn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answer = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * 1000 + b"0\r\n\r\n"
-    monkeypatch.setattr("rostra.agent.mesh.envoy_admin.ANSWER_S", 120.0)
+    monkeypatch.setattr("rostra.agent.envoy.admin.ANSWER_S", 120.0)
     with short_path(tmp_path / ADMIN_SOCKET) as path, counted_work() as work:
         before(monkeypatch, asyncio.StreamReader, "readline", work.did)
         async with await asyncio.start_unix_server(answering(answer), path):

@@ -17,15 +17,15 @@ from typing import Any
 import pytest
 
 from rostra.acl.identity import ServiceIdentity
-from rostra.agent.http.mesh import ROUTES as MESH_ROUTES
-from rostra.agent.mesh.proxycfg import in_order, rule_of
+from rostra.agent.api.connect.leaf import ROUTES as MESH_ROUTES
+from rostra.agent.proxycfg.snapshots import in_order, rule_of
 from rostra.connect_proxy.inbound import decide
 from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot, Rule
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.intention import IntentionsFor
 from tests.support.real_consul import CONSUL, Asked, needs_consul, running_consul
 from tests.support.store_servers import CLUSTER
-from tests.unit.agent.http.conftest import Api, make_api
+from tests.unit.agent.conftest import Api, make_api
 from tests.unit.connect_proxy.conftest import Mesh, RunningProxy
 
 NAMES = ("web", "db", "api")

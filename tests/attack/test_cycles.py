@@ -16,16 +16,16 @@ from contextlib import suppress
 import pytest
 import uvloop
 
+from rostra.agent.envoy.ads import _Paced
 from rostra.agent.http.connection import Connection
 from rostra.agent.http.permissions import anybody
 from rostra.agent.http.routing import Route
-from rostra.agent.mesh.ads import _Paced
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import Secret
 from rostra.runtime.tls_layer import TlsLayer
 from rostra.wire.errors import BadRequest
 from tests.support.waiting import eventually
-from tests.unit.agent.http.conftest import make_api
+from tests.unit.agent.conftest import make_api
 from tests.unit.runtime.test_tls_port import grpc, https
 
 PUT = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n"

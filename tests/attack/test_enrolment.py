@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.cluster.joining import join
+from rostra.agent.cluster.token_join import join
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.join_token import parse_join_token
 from rostra.runtime.secret import parse_secrets

@@ -11,10 +11,10 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from rostra.agent.cluster.results import Results
+from rostra.agent.api.acl import bootstrap
+from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import Agent, InForce
-from rostra.agent.http.acl import bootstrap
 from rostra.agent.http.routing import Request
 from rostra.wire.level import LEVEL
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, acl_cluster, manage

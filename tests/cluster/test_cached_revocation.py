@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from rostra.agent.cluster import results
-from rostra.agent.dns_source import CatalogSource
+from rostra.agent.cluster import cache
+from rostra.agent.views.dns_source import CatalogSource
 from rostra.server.state.catalog import Register
 from tests.support.acl_cluster import acl_cluster, manage
 from tests.support.waiting import eventually
@@ -33,7 +33,7 @@ READS = (
 
 @pytest.fixture
 async def world(tmp_path, monkeypatch):
-    monkeypatch.setattr(results, "CHECK_S", 60.0)  # a busy machine is no outage
+    monkeypatch.setattr(cache, "CHECK_S", 60.0)  # a busy machine is no outage
     async with acl_cluster(tmp_path, agents=2) as (core, (api, other)):
         service = {"id": "db", "name": "db", "tags": (MARK,), "native": True}
         await core.node.own_write(Register("n1", "192.0.2.1", service=service))
@@ -128,12 +128,12 @@ async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwa
         return await barrier(mode)
 
     monkeypatch.setattr(link, "barrier", stalled)
-    monkeypatch.setattr(results, "CHECK_S", 0.01)
+    monkeypatch.setattr(cache, "CHECK_S", 0.01)
     assert await world.showing(cached[:6] * 2) == list(cached[:6] * 2)
     assert len(asked) == 2  # the first read waited, and one barrier waits in the background
     assert await world.showing(cached) == list(cached)
 
-    monkeypatch.setattr(results, "CHECK_S", 60.0)
+    monkeypatch.setattr(cache, "CHECK_S", 60.0)
     monkeypatch.setattr(world.core.node.watches, "rights_changed", lambda: None)
     back.set()
     await eventually(world.api.agent.results.check_rights)

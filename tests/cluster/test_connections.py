@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from rostra.acl.rights import Rights
-from rostra.agent.cluster.servers import ServerLink
-from rostra.agent.mesh.connections import Host, read_host
+from rostra.agent.cluster.server_link import ServerLink
+from rostra.agent.proxies.connections import Host, read_host
 from rostra.runtime.service import Tasks
 from rostra.server.node.authorizers import grants_in
 from rostra.server.state.catalog import Register

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.cluster.coordinate import Place
 from rostra.agent.cluster.known_servers import KnownServers
-from rostra.agent.cluster.place import Place
 from rostra.runtime import log
 from rostra.server.leader import duties
 from rostra.server.run import Core

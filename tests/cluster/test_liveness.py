@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.cluster.indirect_probe import witness
 from rostra.agent.cluster.join import AgentInfo, JoinListener
-from rostra.agent.cluster.joining import join
 from rostra.agent.cluster.known_servers import KnownServers
-from rostra.agent.cluster.witness import witness
+from rostra.agent.cluster.token_join import join
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.join_token import parse_join_token
 from rostra.runtime.service import Tasks

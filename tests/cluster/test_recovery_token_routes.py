@@ -6,8 +6,8 @@ import asyncio
 from contextlib import aclosing
 from types import SimpleNamespace
 
-from rostra.agent.http import monitor
-from rostra.agent.rights import with_recovery_token
+from rostra.agent.api.agent import monitor
+from rostra.agent.cluster.authorizers import with_recovery_token
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster

@@ -15,17 +15,18 @@ import dnslib
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.agent.cluster.results import Results
+from rostra.agent.api.agent.dns import in_lines
+from rostra.agent.cluster.authorizers import Known
+from rostra.agent.cluster.cache import Results
 from rostra.agent.context import Agent
-from rostra.agent.dns_source import CatalogSource
-from rostra.agent.http.app import HttpServer, all_routes
-from rostra.agent.http.dns import in_lines
+from rostra.agent.envoy.instances import Envoys
+from rostra.agent.http.app import HttpServer
 from rostra.agent.http.permissions import anybody, at_servers, once_read, row_by_row
-from rostra.agent.mesh.envoys import Envoys
-from rostra.agent.mesh.leaf import Leaves
-from rostra.agent.mesh.proxycfg import ProxyConfigs
+from rostra.agent.proxycfg.leaf import Leaves
+from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.rights import Known
+from rostra.agent.routes import all_routes
+from rostra.agent.views.dns_source import CatalogSource
 from rostra.cli import main as cli
 from rostra.dns.answer import DnsConfig
 from rostra.dns.message import encode_host
@@ -42,7 +43,7 @@ from rostra.wire.level import LEVEL
 from tests.support.authorizers import Nothing
 from tests.support.cores import Cluster, Core
 from tests.support.waiting import eventually
-from tests.unit.agent.http.conftest import Api
+from tests.unit.agent.conftest import Api
 
 #: In every name, value and text that is stored; the addresses that are stored begin with the other one.
 #: It is so long that no certificate has it by chance.

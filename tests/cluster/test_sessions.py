@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.cluster import servers
-from rostra.agent.cluster.results import Results
-from rostra.agent.cluster.servers import ServerAddress
+from rostra.agent.cluster import server_link
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.server_link import ServerAddress
 from rostra.runtime import log
 from rostra.server.node.server_pool import dial
 from rostra.server.raft.log import RaftLog
@@ -114,7 +114,7 @@ async def test_an_agent_stays_where_it_is_while_no_server_has_a_leader(tmp_path:
         connected_at: list[float] = []
         session.on_connected.append(lambda: connected_at.append(time.monotonic()))
         await eventually(lambda: len(connected_at) >= 2, 20)
-        assert connected_at[1] - connected_at[0] >= servers.LEADERLESS_S
+        assert connected_at[1] - connected_at[0] >= server_link.LEADERLESS_S
 
 
 async def test_a_server_that_still_reads_its_log_answers_nothing_from_an_empty_state(
@@ -303,7 +303,7 @@ async def test_a_cached_default_read_is_never_older_than_an_acknowledged_write(t
 async def test_reads_without_a_leader_end_in_time_however_many_wait_before_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(servers, "HOLD_S", 1.0)
+    monkeypatch.setattr(server_link, "HOLD_S", 1.0)
     async with Cluster(tmp_path) as cluster:
         session = cluster.session(cluster.followers()[0], "a1")
         await session.barrier("default")

@@ -11,8 +11,8 @@ from typing import Any, ClassVar
 
 import pytest
 
-from rostra.agent.cluster.results import Results
-from rostra.agent.cluster.servers import ServerLink
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.server_link import ServerLink
 from rostra.runtime import log as logging
 from rostra.server.backup.dump import DumpReader
 from rostra.server.leader import duties

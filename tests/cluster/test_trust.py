@@ -20,7 +20,7 @@ import pytest
 
 from rostra.agent.cluster.enrolment import Certificate
 from rostra.agent.cluster.join import JoinListener, discover
-from rostra.agent.cluster.servers import ServerAddress, ServerLink
+from rostra.agent.cluster.server_link import ServerAddress, ServerLink
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import parse_secrets
 from rostra.runtime.service import Tasks
@@ -252,7 +252,7 @@ async def test_a_wrong_secret_is_one_clear_line_on_each_side(
 async def test_a_name_of_another_key_is_one_line_and_few_attempts(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rostra.agent.cluster.servers.REFUSED_RETRY_S", 0.2)
+    monkeypatch.setattr("rostra.agent.cluster.server_link.REFUSED_RETRY_S", 0.2)
     async with Cluster(tmp_path) as cluster, Client(cluster, "c1") as owner:
         await eventually(lambda: owner.session.connected)
 

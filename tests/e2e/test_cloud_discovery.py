@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rostra.agent.config.joins import has_sdk
+from rostra.agent.settings.joins import has_sdk
 
 ISOLATED = ["unshare", "--net", "--map-root-user", "sh", "-ec", 'ip link set lo up; exec "$@"', "sh"]
 AWS = "region=eu-west-1 tag_key=role tag_value=server secret_access_key=s3cret access_key_id="

@@ -18,11 +18,11 @@ from typing import Any
 import pytest
 from h2.connection import H2Connection
 
-from rostra.agent.mesh.ads import HELLO_S, STRANGERS_MAX, STREAMS_MAX
+from rostra.agent.envoy.ads import HELLO_S, STRANGERS_MAX, STREAMS_MAX
+from rostra.agent.xds.clusters import assignment
+from rostra.agent.xds.program import find_envoy
+from rostra.agent.xds.shapes import address, tcp_proxy
 from rostra.connect_proxy.snapshot import Endpoint
-from rostra.connect_proxy.xds.clusters import assignment
-from rostra.connect_proxy.xds.program import find_envoy
-from rostra.connect_proxy.xds.shapes import address, tcp_proxy
 from tests.e2e.test_https import tls
 from tests.support.mesh_entries import all_http, entry, intentions
 from tests.support.processes import (

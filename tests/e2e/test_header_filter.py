@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from rostra.connect_proxy.xds import headers, shapes
-from rostra.connect_proxy.xds.program import find_envoy
+from rostra.agent.xds import headers, shapes
+from rostra.agent.xds.program import find_envoy
 from tests.support.processes import eventually
 from tests.support.traffic import needs_envoy
 

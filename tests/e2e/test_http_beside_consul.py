@@ -27,9 +27,9 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.http.app import all_routes
-from rostra.agent.http.declared import BLOCKING, EVERYWHERE, MODES
+from rostra.agent.http.parameters import BLOCKING, EVERYWHERE, MODES
 from rostra.agent.http.routing import Route, Router
+from rostra.agent.routes import all_routes
 from tests.support.processes import REPO, Agent, NotYet, Processes, eventually, new_host
 from tests.support.real_consul import Asked, needs_consul, running_consul
 from tests.unit.acl.test_rights_against_consul import ACLS

@@ -15,7 +15,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
-from rostra.agent.cluster.joining import join
+from rostra.agent.cluster.token_join import join
 from rostra.runtime.enrolment_ca import join_authority
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.join_token import JoinToken, parse_join_token

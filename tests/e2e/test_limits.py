@@ -1,4 +1,4 @@
-"""`limits {}` at a real agent, which takes them over by a reload. Their arithmetic is in `test_rates.py`."""
+"""`limits {}` at a real agent, which takes them over by a reload. Their arithmetic is in `test_rate_limit.py`."""
 
 from __future__ import annotations
 

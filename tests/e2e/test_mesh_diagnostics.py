@@ -19,8 +19,8 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.xds.program import user_ids
 from rostra.cli.main import main
-from rostra.connect_proxy.xds.program import user_ids
 from tests.e2e.test_doctor import write_certificate
 from tests.support.mesh_entries import entry, intentions, permission
 from tests.support.processes import ROSTRA, Api, Done, EchoServer, Ports, Processes, eventually, free_port, new_host

@@ -243,7 +243,7 @@ def test_every_alert_is_about_numbers_that_agents_have(watched: Watched) -> None
         return rules if all(rule["health"] == "ok" for rule in rules) else []
 
     rules = eventually("all rules are evaluated", evaluated, 30)
-    # Only some hosts have these: see test_gateways.py and test_statsd.py.
+    # Only some hosts have these: see test_gateways.py and tests/unit/agent/telemetry/test_statsd.py.
     rare = {"consul_mesh_gateway_cert_expiry", "consul_telemetry_failures"}
     assert len({rule["name"] for rule in rules}) == len(rules)
     for rule in rules:

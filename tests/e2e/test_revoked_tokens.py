@@ -20,8 +20,8 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.xds.program import find_envoy
 from rostra.connect import Service
-from rostra.connect_proxy.xds.program import find_envoy
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import ROSTRA, Agent, Ports, Processes, eventually, free_port, new_host
 from tests.support.traffic import ONE_THREAD, App, At, ask, caller, mesh_client, needs_envoy, over_tls, status, write

@@ -20,7 +20,7 @@ import pytest
 from rostra.acl.headers import is_merged
 from rostra.acl.intention import decide
 from rostra.acl.permission import HttpRequest, decide_request
-from rostra.connect_proxy.xds.program import find_envoy
+from rostra.agent.xds.program import find_envoy
 from rostra.mesh.entries import INTENTIONS
 from rostra.mesh.kinds.intentions import intentions_of
 from tests.support.mesh_entries import SERVICES, entry, intentions, permission, some_intentions, some_request

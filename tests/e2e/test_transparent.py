@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from rostra.connect_proxy.xds.program import user_ids
+from rostra.agent.xds.program import user_ids
 from tests.support.mesh_entries import all_http, entry
 from tests.support.processes import ROSTRA, Done, Processes, eventually, run
 from tests.support.traffic import example, needs_envoy

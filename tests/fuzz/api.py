@@ -25,9 +25,9 @@ from urllib.parse import quote
 
 import psutil
 
-from rostra.agent.http.app import all_routes
-from rostra.agent.http.declared import BLOCKING, EVERYWHERE, MODES
+from rostra.agent.http.parameters import BLOCKING, EVERYWHERE, MODES
 from rostra.agent.http.routing import Route, Router
+from rostra.agent.routes import all_routes
 from tests.e2e.test_http_beside_consul import FILES, requests
 from tests.fuzz.http import chunked
 from tests.support.processes import Agent, processes

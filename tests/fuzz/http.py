@@ -361,7 +361,7 @@ async def run_clients(
 async def in_process(seed: int, requests: int, clients: int, *, is_https: bool) -> Counter[str]:
     from rostra.runtime.identity import NodeIdentity
     from rostra.runtime.secret import Secret
-    from tests.unit.agent.http.conftest import make_api
+    from tests.unit.agent.conftest import make_api
 
     api = await make_api()
     assert api.server.hot.enabled

@@ -8,15 +8,16 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from rostra.agent.cluster.results import Results
+from rostra.agent.cluster.authorizers import AgentRights
+from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import Agent, InForce
-from rostra.agent.http.app import HttpServer, all_routes
-from rostra.agent.rights import AgentRights
+from rostra.agent.http.app import HttpServer
+from rostra.agent.routes import all_routes
 from rostra.server.run import Core
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
-from tests.unit.agent.http.conftest import Api
+from tests.unit.agent.conftest import Api
 
 MANAGEMENT_TOKEN = "3c1d5e0a-7b52-4c1e-9d0f-6a8b2e4f7c91"
 

@@ -1,7 +1,7 @@
 """The tables of docs/reference/api.md, from the routes: `make docs` writes them, and a test compares them.
 
 A route has its declaration (`Route` and `parameters` in agent/http) and the docstring of its handler: what it does, and
-behind `Better: ` what Consul lacks. Meanings of parameters stand in declared.py. Rights are followed from the code.
+behind `Better: ` what Consul lacks. Meanings of parameters stand in parameters.py. Rights are followed from the code.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from rostra.agent.http.app import all_routes
-from rostra.agent.http.declared import BLOCKING, EVERYWHERE, MEANINGS, MODES
+from rostra.agent.http.parameters import BLOCKING, EVERYWHERE, MEANINGS, MODES
 from rostra.agent.http.routing import Route
+from rostra.agent.routes import all_routes
 from tests.support.rights import rights_of
 
 PAGE = Path(__file__).parents[2] / "docs/reference/api.md"

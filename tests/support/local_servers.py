@@ -14,7 +14,7 @@ from typing import Any
 import msgpack
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
-from rostra.agent.cluster.servers_port import Barrier, Delta, Mode, ReadAnswer
+from rostra.agent.cluster.interface import Barrier, Delta, Mode, ReadAnswer
 from rostra.server.ca.issue import create_root, sign_leaf
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.cluster import Bootstrap

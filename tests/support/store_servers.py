@@ -13,7 +13,7 @@ from typing import Any
 
 import msgpack
 
-from rostra.agent.cluster.servers_port import Barrier, Delta, Mode, ReadAnswer
+from rostra.agent.cluster.interface import Barrier, Delta, Mode, ReadAnswer
 from rostra.server.state.cluster import Bootstrap, RaiseLevel
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.lock import about_lock

@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from rostra.agent.xds.program import find_envoy
 from rostra.cli.entry_files import read_files
-from rostra.connect_proxy.xds.program import find_envoy
 from rostra.mesh.entries import key_of
 from tests.support.processes import REPO, Agent, Answer, command_line, descendants, eventually, free_port
 

@@ -49,7 +49,8 @@ ALLOWED = {
 #: What composes a program may reach for it when it is run: `rostra server` reads the agent's configuration.
 COMPOSITION = {
     "agent.run": ("server.run", "server.settings"),
-    "agent.config.founding": ("server.ca.settings",),
+    "agent.config.bootstrap": ("server.ca.settings",),
+    "connect_proxy.xds.program": ("agent.xds.program",),
     "cli": ("agent", "server", "connect_proxy", "runtime"),
 }
 #: Libraries, and the parts that may import them; any other may be imported anywhere outside of the pure parts. One
@@ -59,8 +60,8 @@ LIBRARIES = {
     "dnslib": ("dns",),
     "azure": ("agent.cluster.clouds",),
     "boto3": ("agent.cluster.clouds",),
-    "google": ("connect_proxy.xds.protos", "agent.cluster.clouds"),
-    "grpclib": ("agent.mesh.ads",),
+    "google": ("agent.xds.protos", "agent.cluster.clouds"),
+    "grpclib": ("agent.envoy.ads",),
     "lark": ("runtime.filter",),
     "logging": ("runtime.log",),
     "pysyncobj": ("server.raft",),
@@ -118,13 +119,17 @@ def is_for_types(node: ast.AST) -> bool:
     return isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING"
 
 
+def is_main(node: ast.AST) -> bool:
+    return isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'"
+
+
 def imports_of(path: Path) -> Iterator[Import]:
     module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
     tree = ast.parse(path.read_text())
     lazy = {
         id(inner)
         for function in ast.walk(tree)
-        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef) or is_for_types(function)
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef) or is_for_types(function) or is_main(function)
         for inner in ast.walk(function)
     }
     for node in ast.walk(tree):

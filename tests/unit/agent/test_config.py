@@ -18,8 +18,8 @@ import rostra
 from rostra.agent import config
 from rostra.agent.config import Config, ConfigErrors, Secret, load, pick_address
 from rostra.agent.config.loading import Loading
-from rostra.agent.config.settings import DEFAULTS
 from rostra.agent.definitions.schema import EXPLAINED
+from rostra.agent.settings.table import DEFAULTS
 
 KEY = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
 BASE = ["-data-dir=/nonexistent/rostra", "-bind=127.0.0.1", "-node=n1"]

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from rostra.agent.config.tolerant import IGNORED_IF_MALFORMED
+from rostra.agent.settings.tolerant import IGNORED_IF_MALFORMED
 from tests.unit.agent.test_config_consul_keys import error_of, nested, of
 
 

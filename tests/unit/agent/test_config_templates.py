@@ -11,9 +11,10 @@ from ipaddress import ip_interface
 
 import pytest
 
-from rostra.agent.config import ConfigErrors, interfaces, load
-from rostra.agent.config.interfaces import InterfaceAddress
-from rostra.agent.config.sockaddr import expand
+from rostra.agent.config import ConfigErrors, load
+from rostra.agent.settings import interfaces
+from rostra.agent.settings.interfaces import InterfaceAddress
+from rostra.agent.settings.sockaddr import expand
 from rostra.cli import envoy
 from rostra.cli.errors import UsageError
 
@@ -91,7 +92,7 @@ def test_consul_and_rostra_agree_on_real_interfaces(tmp_path):
         json.dumps({"data_dir": str(tmp_path), "bind_addr": "127.0.0.1", "client_addr": unsplit})
     )
     said = subprocess.run([*isolated, consul, "validate", tmp_path / "a.json"], capture_output=True, text=True)
-    program = "import sys; from rostra.agent.config.addresses import *; print(expand_address(sys.argv[1]))"
+    program = "import sys; from rostra.agent.settings.addresses import *; print(expand_address(sys.argv[1]))"
     ours = subprocess.run([*isolated, sys.executable, "-c", program, unsplit], capture_output=True, text=True)
     theirs = re.findall(r"<(.*?)>", said.stdout + said.stderr)
     assert len(theirs) == len(RESULTS), said

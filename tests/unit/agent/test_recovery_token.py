@@ -4,9 +4,9 @@ import pytest
 
 from rostra.acl.rights import Rights
 from rostra.acl.rules import Grant
+from rostra.agent.cluster.authorizers import Known, with_recovery_token
+from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.config import load
-from rostra.agent.rights import Known, with_recovery_token
-from rostra.agent.tokens import Tokens
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from rostra.agent.config.ignored import IGNORED_BY_NAME
-from rostra.agent.config.settings import SETTINGS
+from rostra.agent.settings.table import SETTINGS
 
 BASE = 'data_dir = "/x"\nbind_addr = "127.0.0.1"\nnode_name = "first"\n'
 SECRET = "3c1d5e0a-7b52-4c1e-9d0f-6a8b2e4f7c91"

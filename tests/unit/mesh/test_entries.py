@@ -9,7 +9,7 @@ from typing import Any
 import jsonschema
 import pytest
 
-from rostra.agent.mesh.entries import read_entry
+from rostra.agent.config.check_entries import read_entry
 from rostra.mesh import fields
 from rostra.mesh.entries import KINDS, decode, key_of, schema, show
 from rostra.mesh.graph import contradictions_among

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.mesh.entries import read_entry
+from rostra.agent.config.check_entries import read_entry
 
 
 def to(**destination: Any) -> Any:

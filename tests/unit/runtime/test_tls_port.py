@@ -14,14 +14,14 @@ import pytest
 import uvloop
 
 from rostra.agent.config import Config
-from rostra.agent.mesh.ads_ports import AdsPorts
+from rostra.agent.envoy.ads_ports import AdsPorts
 from rostra.runtime import tls_port
 from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.secret import Secret
 from rostra.runtime.tls import own_https_context
 from rostra.wire.turns import turns
 from tests.support.waiting import eventually
-from tests.unit.agent.http.conftest import make_api
+from tests.unit.agent.conftest import make_api
 from tests.unit.runtime.test_handshakes import hello_of
 
 STRANGERS = 24

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.agent.cluster import servers
-from rostra.agent.cluster.results import Live, Results
-from rostra.agent.cluster.servers import ServerAddress, ServerLink
+from rostra.agent.cluster import server_link
+from rostra.agent.cluster.cache import Live, Results
+from rostra.agent.cluster.server_link import ServerAddress, ServerLink
 from rostra.runtime.service import Tasks
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.endpoint import Endpoint
@@ -169,7 +169,7 @@ async def world_in(directory: Path) -> AsyncIterator[World]:
 @pytest.fixture
 def directory(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Short enough for a socket. A machine that stands still ends no session and no wait."""
-    monkeypatch.setattr(servers, "LOCAL_PING_TIMEOUT_S", 600.0)
+    monkeypatch.setattr(server_link, "LOCAL_PING_TIMEOUT_S", 600.0)
     monkeypatch.setattr(ServerNode.at_least, "__defaults__", (600.0,))
     return tmp_path_factory.mktemp("r")
 

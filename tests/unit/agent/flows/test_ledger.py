@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from rostra.agent.flows import ledger as module
-from rostra.agent.flows.host import packed
+from rostra.agent.flows.collector import packed
 from rostra.agent.flows.ledger import Ledger
 from rostra.mesh.flows import COUNT, DAY, HOUR, OTHERS, Flow, Question, read_row
 from rostra.wire.blocks import rows_in

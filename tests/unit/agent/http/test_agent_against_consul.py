@@ -10,13 +10,13 @@ from uuid import uuid4
 
 import pytest
 
-from rostra.agent.cluster.results import Results
+from rostra.agent.cluster.cache import Results
+from rostra.agent.registration.anti_entropy import NodeIdentity, Sync
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.registration.sync import NodeIdentity, Sync
 from rostra.wire.errors import NotFound
 from tests.support.real_consul import Asked, needs_consul
 from tests.support.store_servers import StoreServers
-from tests.unit.agent.http.conftest import Api, make_api
+from tests.unit.agent.conftest import Api, make_api
 from tests.unit.agent.http.test_against_consul import Both, as_in_1_8
 
 pytestmark = needs_consul

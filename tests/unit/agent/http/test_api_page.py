@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.http.app import all_routes
-from rostra.agent.http.declared import MEANINGS
+from rostra.agent.http.parameters import MEANINGS
 from rostra.agent.http.routing import Route
+from rostra.agent.routes import all_routes
 from rostra.server.state.ca import SetRoot
 from tests.support.api_page import BEGIN, PAGE, tables, told
-from tests.unit.agent.http.test_connect import ROOT
+from tests.unit.agent.api.connect.test_intentions import ROOT
 
 #: What stands for the placeholders of paths, and what some routes need besides.
 PLACES = {"key": "a", "state": "any", "service": "web", "node": "s1", "session": 36 * "1", "intention": 36 * "1"}

@@ -11,7 +11,7 @@ from rostra.agent.http.app import Deadlines
 from rostra.agent.http.permissions import anybody
 from rostra.agent.http.reply import WriteTurns
 from rostra.agent.http.routing import Response, Route, text_response
-from tests.unit.agent.http.conftest import make_api
+from tests.unit.agent.conftest import make_api
 
 BIG = 524289
 

@@ -7,9 +7,9 @@ import pytest
 
 from rostra.agent.api_differences import CLIENTS_MAX, OTHERS, ApiDifferences
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.agent.http.app import all_routes
 from rostra.agent.http.consul_api import DIFFERENCES
 from rostra.agent.registration.local import LocalAgent
+from rostra.agent.routes import all_routes
 from rostra.runtime.consul_version import consul_api_for
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
 from tests.support.consul_api_page import PAGE, generated
@@ -106,7 +106,7 @@ async def manage_empty(api, path, body=None):
 
 
 async def test_unknown_secrets_are_still_throttled_as_guesses(agent, monkeypatch):
-    from rostra.agent.http.guesses import Guesses
+    from rostra.agent.http.auth_throttle import Guesses
 
     throttles = []
     monkeypatch.setattr(Guesses, "wait_s", lambda self, address: throttles.append(self) or 0.0)

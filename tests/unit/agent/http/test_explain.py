@@ -14,13 +14,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rostra.agent.cluster.results import Results
+from rostra.agent.api import catalog, health
+from rostra.agent.api.agent import dns
+from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import Agent, InForce
-from rostra.agent.dns_source import CatalogSource, dns_config
-from rostra.agent.http import catalog, dns, health
-from rostra.agent.http.app import all_routes
 from rostra.agent.http.routing import Request, Router, load_json
+from rostra.agent.routes import all_routes
+from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.dns.answer import plan_texts
 from rostra.dns.message import encode_host
 from rostra.dns.resolver import Resolver, Wait

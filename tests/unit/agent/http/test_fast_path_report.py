@@ -8,8 +8,9 @@ from dataclasses import replace
 import aiohttp
 import pytest
 
+from rostra.agent.api.agent import info
 from rostra.agent.config import Config
-from rostra.agent.http import about, app
+from rostra.agent.http import app
 from rostra.agent.http.routing import Request
 from rostra.runtime import log
 
@@ -67,5 +68,5 @@ async def test_setting_that_turns_it_off_is_named_once(logged, api, changes, set
 
 
 async def test_other_hosts_are_not_told(api):
-    response = await about.version(Request("GET", "/v1/agent/version", {}, remote="192.0.2.1"), api.agent)
+    response = await info.version(Request("GET", "/v1/agent/version", {}, remote="192.0.2.1"), api.agent)
     assert "HTTPFastPath" not in json.loads(response.body)

@@ -56,7 +56,7 @@ async def test_a_catalog_check_follows_its_session(api):
 
 
 async def test_a_registration_wakes_a_filtered_list_of_services(api, monkeypatch):
-    monkeypatch.setattr("rostra.agent.http.ui.LOOK_EVERY_S", 3600)
+    monkeypatch.setattr("rostra.agent.api.ui.LOOK_EVERY_S", 3600)
     path = "/v1/catalog/services?filter=ServiceName==web"
     index = (await api.get(path)).index
     assert (await api.get(f"{path}&index={index}&wait=10ms")).json == {}
@@ -84,7 +84,7 @@ async def test_chain_has_service_meta_and_roots_count_their_days(tmp_path, monke
         await eventually(lambda: roots("agent/connect/ca/roots"))
         for days_left, shown in ((10.5, 10), (2.5, 2), (-3, 0)):
             clock = SimpleNamespace(time=lambda days=days_left: expires - days * 86400)
-            monkeypatch.setattr("rostra.agent.http.connect.time", clock)
+            monkeypatch.setattr("rostra.agent.api.connect.intentions.time", clock)
             for path in 2 * ("connect/ca/roots", "agent/connect/ca/roots"):
                 assert (await roots(path))[0]["DaysRemaining"] == shown
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.agent.http.metrics import accepts_prometheus
+from rostra.agent.api.agent.metrics import accepts_prometheus
 
 PROMETHEUS_2 = "application/openmetrics-text; version=0.0.1,text/plain;version=0.0.4;q=0.5,*/*;q=0.1"
 PROMETHEUS_3 = (

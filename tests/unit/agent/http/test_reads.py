@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from rostra.agent.cluster.results import Results
+from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import Agent, InForce
 from rostra.agent.http.reads import how_long

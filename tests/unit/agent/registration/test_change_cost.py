@@ -9,15 +9,15 @@ import sys
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
-from rostra.agent.cluster.results import Results
-from rostra.agent.cluster.servers_port import Delta
-from rostra.agent.mesh.envoys import Envoys
-from rostra.agent.mesh.leaf import Leaves
-from rostra.agent.mesh.proxycfg import ProxyConfigs
-from rostra.agent.mesh.sidecars import Sidecars
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.interface import Delta
+from rostra.agent.envoy.instances import Envoys
+from rostra.agent.proxies.sidecars import Sidecars
+from rostra.agent.proxycfg.leaf import Leaves
+from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration import local as local_module
+from rostra.agent.registration.anti_entropy import NodeIdentity, Sync
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.registration.sync import NodeIdentity, Sync
 from rostra.server.state.catalog import Deregister, Register
 from rostra.wire.errors import Denied
 from tests.support.entries import apply, encode_entry
@@ -182,8 +182,8 @@ async def lines_run(change, host):
 
 async def test_work_of_a_change_does_not_grow_with_the_number_of_services(monkeypatch):
     # Real time must not decide which lines run.
-    monkeypatch.setattr("rostra.agent.registration.sync.time", CLOCK)
-    monkeypatch.setattr("rostra.agent.registration.sync.WATCH_LAG_S", 600.0)
+    monkeypatch.setattr("rostra.agent.registration.anti_entropy.time", CLOCK)
+    monkeypatch.setattr("rostra.agent.registration.anti_entropy.WATCH_LAG_S", 600.0)
     work = {}
     for count in (FEW, MANY):
         async with host_with(count) as host:

@@ -16,9 +16,9 @@ from rostra.acl.rights import Rights
 from rostra.acl.rules import Grant
 from rostra.agent.checks import flaps
 from rostra.agent.definitions.definition import Scripts, ScriptsDisabled
-from rostra.agent.mesh.sidecar_ports import port_is_busy_here
 from rostra.agent.registration import local as local_module
 from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.sidecar_ports import port_is_busy_here
 from rostra.runtime import log
 from rostra.wire.errors import BadRequest, Conflict, Denied, NotFound
 from tests.support.ports import kept_port

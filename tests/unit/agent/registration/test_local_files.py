@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from rostra.agent.registration import recent
+from rostra.agent.registration import wal
 from rostra.agent.registration.local_files import STATES, Files
 from rostra.wire.errors import Internal
 
@@ -66,7 +66,7 @@ async def test_a_file_that_cannot_be_written_fails_alone(tmp_path: Path, monkeyp
 async def test_after_a_reboot_the_state_of_a_check_is_the_last_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(recent, "_this_boot", lambda: "one")
+    monkeypatch.setattr(wal, "_this_boot", lambda: "one")
     files = Files(tmp_path)
     for status in ("passing", "critical"):
         await files.save("checks", "c", {})
@@ -74,7 +74,7 @@ async def test_after_a_reboot_the_state_of_a_check_is_the_last_one(
         await files.load(STATES)  # it is written by then
         if status == "passing":
             await files.remove(("checks", "c"), (STATES, "c"))
-    monkeypatch.setattr(recent, "_this_boot", lambda: "two")
+    monkeypatch.setattr(wal, "_this_boot", lambda: "two")
     again = Files(tmp_path)
     assert await again.load(STATES) == [{"status": "critical"}]
     await files.close()

@@ -12,8 +12,8 @@ import pytest
 from cryptography import x509
 from cryptography.x509.verification import Criticality, ExtensionPolicy, PolicyBuilder, Store, VerificationError
 
-from rostra.agent.mesh.bundles import some_of_each
-from rostra.agent.mesh.leaf import Leaf, renewal_at_ms
+from rostra.agent.proxies.trust_report import some_of_each
+from rostra.agent.proxycfg.leaf import Leaf, renewal_at_ms
 from rostra.runtime.tls import create_csr
 from rostra.server.ca import issue, rotation
 from rostra.server.ca.providers import new_provider

@@ -1,0 +1,850 @@
+"""`/v1/acl/`: policies, roles and tokens, and what a caller may do. While ACLs are off each route says so, as Consul's.
+
+The secret of a token is in the response that creates it. Later it is shown only if the servers keep it sealed
+(`acl.token_secrets`), and only to `acl:write`. Whoever asks with a token is shown its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import re
+import time
+import uuid
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import wraps
+from hashlib import blake2b
+from typing import Any
+
+from rostra.acl.rules import RESOURCES, BadRule, read_rules
+from rostra.acl.templates import DESCRIPTIONS, IDENTITIES, TEMPLATES, problem, rules_of
+from rostra.agent.api.ui import LOOK_EVERY_S, read_lists
+from rostra.agent.context import Agent
+from rostra.agent.definitions.schema import Many, Table, Type, fields
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import WARNING_HEADER, parameters, read_body, read_parameters
+from rostra.agent.http.permissions import May, anybody, at_servers, once_read
+from rostra.agent.http.reads import consistency_headers, read_options
+from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response, load_json
+from rostra.server.state.acl import (
+    ANONYMOUS,
+    ANONYMOUS_SECRET,
+    HIDDEN,
+    LINKS_MAX,
+    MANAGEMENT,
+    SECRETS_AT_ONCE_MAX,
+    BootstrapAcls,
+    DeletePolicy,
+    DeleteRole,
+    DeleteToken,
+    Identity,
+    Policies,
+    PolicyRow,
+    RoleRow,
+    Roles,
+    SetPolicy,
+    SetRole,
+    SetToken,
+    TokenRow,
+    Tokens,
+)
+from rostra.server.state.rows import read_row
+from rostra.wire.caller import Caller
+from rostra.wire.durations import MILLISECOND, SECOND, format_duration
+from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
+from rostra.wire.hcl import SyntaxProblem, parse_entries, parse_hcl
+
+_TTL_MIN_S, _TTL_MAX_S = 60, 24 * 3600
+#: Minimum length of a secret that a client chooses. Shorter ones can be guessed.
+SECRET_CHARS_MIN = 16
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+#: Built-in objects have the IDs that begin with this.
+_RESERVED = "00000000-0000-0000-0000-0000000000"
+_NOT_FOUND = "ACL not found"
+_OLD_PARSER = (
+    "Older servers would misread these rules. Until all are upgraded, write keywords and levels in lower case, and"
+    " avoid repeated keys, empty levels, byte escapes and trailing commas"
+)
+_ONLY_HASHED = (
+    "Only the hash of this token's secret is available. Replace the token, or update it once with its own SecretID"
+)
+_QUESTIONS_MAX, _REMARKS_MAX = 64, 8
+
+_LINK = Table(fields(Type.TEXT, "id name"), is_strict=False)
+_LINKS = (
+    fields(Many(_LINK), "policies"),
+    fields(Many(Table(fields(Type.TEXT, "service_name"), fields(Type.TEXTS, "datacenters"))), "service_identities"),
+    fields(Many(Table(fields(Type.TEXT, "node_name datacenter"))), "node_identities"),
+    fields(
+        Many(
+            Table(
+                fields(Type.TEXT, "template_name"),
+                fields(Table(fields(Type.TEXT, "name")), "template_variables"),
+                fields(Type.TEXTS, "datacenters"),
+            )
+        ),
+        "templated_policies",
+    ),
+)
+_SHOWN = fields(Type.UNREAD, "hash create_index modify_index create_time expiration_time auth_method legacy namespace")
+_POLICY = Table(fields(Type.TEXT, "id name description rules"), fields(Type.TEXTS, "datacenters"), _SHOWN)
+_ROLE = Table(fields(Type.TEXT, "id name description"), *_LINKS, _SHOWN)
+_TOKEN = Table(
+    fields(Type.TEXT, "accessor_id secret_id name description"),
+    fields(Type.SWITCH, "local"),
+    fields(Type.DURATION, "expiration_ttl"),
+    fields(Many(_LINK), "roles"),
+    *_LINKS,
+    tuple(field for field in _SHOWN if field.name != "expiration_time"),
+    fields(Type.TEXT, "expiration_time"),
+)
+_QUESTION = Table(fields(Type.TEXT, "resource access segment"), is_strict=False)
+
+Json = dict[str, Any]
+Handler = Callable[[Request, Agent], Awaitable[Response]]
+
+
+def _enabled(handler: Handler) -> Handler:
+    @wraps(handler)
+    async def handle(request: Request, agent: Agent) -> Response:
+        if not agent.config.acl_enabled:
+            raise HttpError(401, "ACL support disabled")
+        return await handler(request, agent)
+
+    return handle
+
+
+def _blocking(handler: Handler) -> Handler:
+    """Add blocking and the consistency headers to a read. All ACL objects share one index.
+
+    The index is read first, so it is never newer than the body.
+    """
+
+    @wraps(handler)
+    async def handle(request: Request, agent: Agent) -> Response:
+        headers: dict[str, str] = {}
+        with suppress(Denied):  # the handler checks its arguments, and is then refused as well
+            headers = (await read_lists(request, agent, Policies(only=(MANAGEMENT,)))).headers
+            del headers["Content-Type"]
+        try:
+            response = await handler(request, agent)
+        except HttpError as e:
+            if e.status == 404:  # a client may wait for the object to appear
+                e.headers |= headers
+            raise
+        response.headers = headers | response.headers
+        return response
+
+    return handle
+
+
+# -- objects as they are shown -----------------------------------------------------------------------------------------
+
+
+def _hash(*values: Any) -> str:
+    """What changes with the object, as Consul's clients expect one."""
+    return base64.b64encode(blake2b(dump_json(values), digest_size=32).digest()).decode()
+
+
+def _policy_json(row: PolicyRow, *, is_listed: bool = False) -> Json:
+    shown: Json = {"ID": row.id, "Name": row.name, "Description": row.description}
+    if not is_listed:
+        shown["Rules"] = row.rules
+    if row.datacenters or is_listed:
+        shown["Datacenters"] = row.datacenters or None
+    indexes = {"CreateIndex": row.create_index, "ModifyIndex": row.modify_index}
+    return {**shown, "Hash": _hash(row.name, row.description, row.rules, row.datacenters), **indexes}
+
+
+def _links(row: RoleRow | TokenRow, policies: Mapping[Any, Any], roles: Mapping[Any, Any]) -> Json:
+    """Without what is empty, and without links to what is gone."""
+    shown: dict[str, list[Json]] = {
+        "Policies": [{"ID": i, "Name": policies[i][1]} for i in row.policies if i in policies],
+        "Roles": [{"ID": i, "Name": roles[i][1]} for i in getattr(row, "roles", ()) if i in roles],
+        "ServiceIdentities": [],
+        "NodeIdentities": [],
+        "TemplatedPolicies": [],
+    }
+    for template, name, datacenters in row.identities:
+        only = {"Datacenters": datacenters} if datacenters else {}
+        if template == "service":
+            shown["ServiceIdentities"].append({"ServiceName": name, **only})
+        elif template == "node":
+            shown["NodeIdentities"].append({"NodeName": name, "Datacenter": datacenters[0] if datacenters else ""})
+        else:
+            variables = {"TemplateVariables": {"Name": name}} if name else {}
+            shown["TemplatedPolicies"].append({"TemplateName": template, **variables, **only})
+    return {name: links for name, links in shown.items() if links}
+
+
+def _role_json(row: RoleRow, policies: Mapping[Any, Any]) -> Json:
+    links = _links(row, policies, {})
+    return {
+        "ID": row.id,
+        "Name": row.name,
+        "Description": row.description,
+        **links,
+        "Hash": _hash(row.name, row.description, links),
+        "CreateIndex": row.create_index,
+        "ModifyIndex": row.modify_index,
+    }
+
+
+def _token_json(row: TokenRow, policies: Mapping[Any, Any], roles: Mapping[Any, Any], secret: str = "") -> Json:
+    """`secret`: "" in a list, which has none."""
+    links = _links(row, policies, roles)
+    return {
+        "AccessorID": row.accessor,
+        **({"SecretID": secret} if secret else {}),
+        **({"Name": row.name} if row.name else {}),
+        "Description": row.description,
+        **links,
+        "Local": row.is_local,
+        **({"AuthMethod": row.method} if row.method else {}),
+        **({"ExpirationTime": _time(row.expires_ms)} if row.expires_ms else {}),
+        "CreateTime": _time(row.created_ms),
+        "Hash": _hash(row.description, links, *filter(None, [row.name])),
+        "CreateIndex": row.create_index,
+        "ModifyIndex": row.modify_index,
+    }
+
+
+def _time(ms: int) -> str:
+    return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+# -- and as they are given ---------------------------------------------------------------------------------------------
+
+
+async def rows_of(request: Request, agent: Agent, query: Any) -> Mapping[Any, Any]:
+    return (await agent.results.fetch(query, mode=read_options(request, agent).mode, token=request.token)).rows
+
+
+async def row_of(request: Request, agent: Agent, of: Any, key: str) -> Any:
+    """Return the row with this key, or None. `of` is the type of query, such as `Policies`."""
+    return (await rows_of(request, agent, of(only=(key,)))).get(key)
+
+
+async def _among(request: Request, agent: Agent, of: Any, wanted: Iterable[str]) -> Mapping[Any, Any]:
+    """Return the policies or roles with these IDs or names, by ID. An older server sends all others, too."""
+    only = tuple(sorted(set(wanted)))
+    return await rows_of(request, agent, of(only=only)) if only else {}
+
+
+async def _named(request: Request, agent: Agent, of: Any, name: str) -> Any:
+    """Return the row of the policy or role with this name, or None."""
+    return next((row for row in (await _among(request, agent, of, [name])).values() if row[1] == name), None)
+
+
+async def _ids(request: Request, agent: Agent, given: Iterable[Json] | None, of: Any, what: str) -> tuple[str, ...]:
+    """Of the policies or roles that links name."""
+    given = list(given or ())
+    rows = await _among(request, agent, of, (link["name"] for link in given if not link["id"]))
+    ids = {row[1]: row[0] for row in rows.values()}
+    found = []
+    for link in given:
+        if link["id"]:
+            found.append(link["id"])
+        elif link["name"] in ids:
+            found.append(ids[link["name"]])
+        else:
+            raise HttpError(500, f'No such ACL {what} with name "{link["name"]}"')
+    return tuple(dict.fromkeys(found))
+
+
+def _identities(body: Json) -> tuple[Identity, ...]:
+    return (
+        *(("service", one["service_name"], tuple(one["datacenters"])) for one in body["service_identities"] or ()),
+        *(
+            ("node", one["node_name"], (one["datacenter"],) if one["datacenter"] else ())
+            for one in body["node_identities"] or ()
+        ),
+        *(
+            (one["template_name"], (one["template_variables"] or {}).get("name", ""), tuple(one["datacenters"]))
+            for one in body["templated_policies"] or ()
+        ),
+    )
+
+
+def _check_rules(text: str) -> tuple[str, bool]:
+    """Return the warnings about these rules, and `SetPolicy.needs_new_parser`. Raises HttpError for invalid rules."""
+    try:
+        document = parse_entries(text, "rules")
+        rules = read_rules(document.entries)
+    except SyntaxProblem as e:
+        raise HttpError(500, f"Failed to parse ACL rules: {e}") from None
+    except BadRule as e:
+        raise HttpError(500, f"{e} ({document.where(e.container, e.key)})") from None
+    warnings = [f"{document.where(one.container, one.key)}: {one.text}" for one in rules.remarks[:_REMARKS_MAX]]
+    if not rules.grants and not warnings:
+        warnings = ["it has no rules, and grants nothing"]
+    try:  # feature level 3 parses rules like a configuration file, in which a repeated key replaces the earlier one
+        is_same = set(read_rules(parse_hcl(text).value).grants) == set(rules.grants)
+    except (SyntaxProblem, BadRule):
+        is_same = False
+    return "; ".join(warnings), rules.has_loose_spelling or not is_same
+
+
+def as_declared(request: Request, table: Table, what: str) -> Json:
+    try:
+        return read_body(request, table)
+    except BadRequest as e:
+        reason = e.message.removeprefix("Request decode failed: ")
+        raise BadRequest(f"Bad request: {what} decoding failed: {reason}") from None
+
+
+def _id(request: Request, given: str, what: str) -> str:
+    """That of the path; "" for something new, which may name none."""
+    wanted = request.params.get("id", "")
+    if not wanted and given:
+        raise BadRequest(f"Bad request: Cannot specify the ID when creating a new {what.lower()}")
+    if wanted and given not in ("", wanted):
+        raise BadRequest(f"Bad request: {what} ID in URL and payload do not match")
+    return wanted
+
+
+def _cas(request: Request) -> int | None:
+    text = request.query.get("cas")
+    if request.query.has("cas") and not (text.isdecimal() and len(text) < 19):
+        raise BadRequest("Bad request: ?cas takes a ModifyIndex")
+    return int(text) if text else None
+
+
+def uuid_in(request: Request, what: str) -> str:
+    wanted = request.require("id", f"Bad request: Missing {what} ID")
+    if len(wanted) != 36:
+        raise HttpError(500, f"failed acl {what} lookup: index error: UUID must be 36 characters")
+    return wanted.lower()
+
+
+# -- policies ----------------------------------------------------------------------------------------------------------
+
+
+async def policies(request: Request, agent: Agent) -> Response:
+    """Lists the policies, without their rules."""
+    rows = await rows_of(request, agent, Policies())
+    return json_response([_policy_json(read_row(PolicyRow, row), is_listed=True) for row in rows.values()])
+
+
+async def policy(request: Request, agent: Agent) -> Response:
+    """Reads a policy."""
+    return _policy_shown(await row_of(request, agent, Policies, uuid_in(request, "policy")))
+
+
+async def policy_by_name(request: Request, agent: Agent) -> Response:
+    """Reads a policy by its name."""
+    return _policy_shown(
+        await _named(request, agent, Policies, request.require("name", "Bad request: Missing policy Name"))
+    )
+
+
+def _policy_shown(row: Any) -> Response:
+    if row is None:
+        raise HttpError(403, _NOT_FOUND)
+    return json_response(_policy_json(read_row(PolicyRow, row)))
+
+
+async def set_policy(request: Request, agent: Agent) -> Response:
+    """Creates or replaces a policy. A warning names any rules that have no effect."""
+    body = as_declared(request, _POLICY, "Policy")
+    policy_id = _id(request, body["id"], "Policy")
+    remarks, needs_new_parser = _check_rules(body["rules"])
+    given = {name: body[name] for name in ("name", "description", "rules")} | {
+        "datacenters": tuple(body["datacenters"])
+    }
+    command = SetPolicy(policy_id or str(uuid.uuid4()), given, bool(policy_id), _cas(request), needs_new_parser)
+    try:
+        await write(agent.servers, command, request.caller)
+    except Conflict as e:
+        if needs_new_parser and "needs level" in e.message:
+            raise Conflict(f"{e.message}. {_OLD_PARSER}") from None
+        raise
+    return _warning(_policy_shown(await row_of(request, agent, Policies, command.id)), remarks)
+
+
+async def delete_policy(request: Request, agent: Agent) -> Response:
+    """Deletes a policy. A warning names the tokens and roles that used it."""
+    policy_id = uuid_in(request, "policy")
+    tokens = await rows_of(request, agent, Tokens(linked_to=policy_id, limit=_REMARKS_MAX + 1))
+    roles = await rows_of(request, agent, Roles(linked_to=policy_id, limit=_REMARKS_MAX + 1))
+    users = [f"role {row[1]}" for row in roles.values() if policy_id in read_row(RoleRow, row).policies]
+    users += [f"token {row[0]}" for row in tokens.values() if policy_id in read_row(TokenRow, row).policies]
+    return deleted(await write(agent.servers, DeletePolicy(policy_id, cas=_cas(request)), request.caller), users)
+
+
+def deleted(existed: bool, users: Sequence[str] = ()) -> Response:
+    """The response to a deletion. `users` are the tokens and roles that linked to the object."""
+    response = json_response(True)
+    response.found_nothing = not existed
+    more = " and others" if len(users) > _REMARKS_MAX else ""
+    return _warning(response, f"{', '.join(users[:_REMARKS_MAX])}{more} had it" if users else "")
+
+
+def _warning(response: Response, text: str) -> Response:
+    if text:
+        response.headers = {**response.headers, WARNING_HEADER: text.encode("ascii", "backslashreplace").decode()}
+    return response
+
+
+# -- roles -------------------------------------------------------------------------------------------------------------
+
+
+async def roles(request: Request, agent: Agent) -> Response:
+    """Lists the roles."""
+    wanted = request.query.get("policy")
+    rows = [read_row(RoleRow, row) for row in (await rows_of(request, agent, Roles(linked_to=wanted))).values()]
+    known = await _for_list(request, agent, Policies, {one for row in rows for one in row.policies})
+    return json_response([_role_json(row, known) for row in rows if not wanted or wanted in row.policies])
+
+
+async def _for_list(request: Request, agent: Agent, of: Any, linked: set[str]) -> Mapping[Any, Any]:
+    """Return the policies or roles that the objects of a list link to: all of them if there are many."""
+    return await (rows_of(request, agent, of()) if len(linked) > LINKS_MAX else _among(request, agent, of, linked))
+
+
+async def role(request: Request, agent: Agent) -> Response:
+    """Reads a role."""
+    return await _role_shown(request, agent, await row_of(request, agent, Roles, uuid_in(request, "role")))
+
+
+async def role_by_name(request: Request, agent: Agent) -> Response:
+    """Reads a role by its name."""
+    return await _role_shown(
+        request, agent, await _named(request, agent, Roles, request.require("name", "Bad request: Missing role Name"))
+    )
+
+
+async def _role_shown(request: Request, agent: Agent, row: Any) -> Response:
+    if row is None:
+        raise HttpError(404, "")
+    role = read_row(RoleRow, row)
+    return json_response(_role_json(role, await _among(request, agent, Policies, role.policies)))
+
+
+async def set_role(request: Request, agent: Agent) -> Response:
+    """Creates or replaces a role."""
+    body = as_declared(request, _ROLE, "Role")
+    role_id = _id(request, body["id"], "Role")
+    given = {
+        "name": body["name"],
+        "description": body["description"],
+        "policies": await _ids(request, agent, body["policies"], Policies, "policy"),
+        "identities": _identities(body),
+    }
+    command = SetRole(role_id or str(uuid.uuid4()), given, exists=bool(role_id), cas=_cas(request))
+    await write(agent.servers, command, request.caller)
+    return await _role_shown(request, agent, await row_of(request, agent, Roles, command.id))
+
+
+async def delete_role(request: Request, agent: Agent) -> Response:
+    """Deletes a role. A warning names the tokens that used it."""
+    role_id = uuid_in(request, "role")
+    tokens = await rows_of(request, agent, Tokens(linked_to=role_id, limit=_REMARKS_MAX + 1))
+    users = [f"token {row[0]}" for row in tokens.values() if role_id in read_row(TokenRow, row).roles]
+    return deleted(await write(agent.servers, DeleteRole(role_id, cas=_cas(request)), request.caller), users)
+
+
+# -- tokens ------------------------------------------------------------------------------------------------------------
+
+
+async def tokens(request: Request, agent: Agent) -> Response:
+    """Lists the tokens. With `acl.token_secrets = "sealed"`, `acl:write` also gets their secrets."""
+    policy_id, role_id = request.query.get("policy"), request.query.get("role")
+    found = await rows_of(request, agent, Tokens(linked_to=policy_id or role_id))
+    rows = [read_row(TokenRow, row) for row in found.values()]
+    known = await _for_list(request, agent, Policies, {one for row in rows for one in row.policies})
+    groups = await _for_list(request, agent, Roles, {one for row in rows for one in row.roles})
+    method, service = request.query.get("authmethod"), request.query.get("servicename").lower()
+    rows = [
+        row
+        for row in rows
+        if (not policy_id or policy_id in row.policies)
+        and (not role_id or role_id in row.roles)
+        and (not method or method == row.method)
+        and (not service or any(one[:2] == ("service", service) for one in row.identities))
+    ]
+    secrets = await _secrets(request, agent, [row.accessor for row in rows])
+    return json_response(
+        [_token_json(row, known, groups, "" if secrets is None else secrets.get(row.accessor, HIDDEN)) for row in rows]
+    )
+
+
+async def _secrets(request: Request, agent: Agent, accessors: list[str]) -> dict[str, str] | None:
+    """Return the sealed secrets of these tokens; None if the cluster keeps only hashes, or without acl:write."""
+    if agent.authorize is not None and not (await agent.authorize(request.caller)).can.acl_write():
+        return None
+    secrets = {ANONYMOUS: ANONYMOUS_SECRET}
+    for at in range(0, len(accessors), SECRETS_AT_ONCE_MAX):
+        asked = {"accessors": accessors[at : at + SECRETS_AT_ONCE_MAX]}
+        try:
+            found = await agent.servers.act("acl.secrets", asked, caller=request.caller)
+        except (BadRequest, Conflict, Denied):
+            return None  # an older server; or the caller has just lost acl:write
+        if found is None:
+            return None
+        secrets |= found
+    return secrets
+
+
+async def token(request: Request, agent: Agent) -> Response:
+    """Reads a token by its AccessorID.
+
+    Its secret is shown only with `acl.token_secrets = "sealed"`, and only to `acl:write`.
+    """
+    row = await row_of(request, agent, Tokens, uuid_in(request, "token"))
+    if row is None:
+        raise HttpError(403, _NOT_FOUND)
+    more = await _expansion(request, agent, read_row(TokenRow, row)) if request.query.flag("expanded") else {}
+    return await token_shown(request, agent, row, HIDDEN, **more)
+
+
+async def _expansion(request: Request, agent: Agent, token: TokenRow) -> Json:
+    """Return the fields of `?expanded`: every role and policy that applies, those of identities included."""
+    of_roles = await _among(request, agent, Roles, token.roles)
+    linked = [read_row(RoleRow, of_roles[one]) for one in token.roles if one in of_roles]
+    holders: list[TokenRow | RoleRow] = [token, *linked]
+    policy_ids = dict.fromkeys(one for holder in holders for one in holder.policies)
+    known = await _for_list(request, agent, Policies, set(policy_ids))
+    rows = [read_row(PolicyRow, known[one]) for one in policy_ids if one in known]
+    rows += dict.fromkeys(_synthetic_policy(*one) for holder in holders for one in holder.identities)
+    return {
+        "ExpandedPolicies": [_policy_json(row) for row in rows],
+        "ExpandedRoles": [_role_json(row, known) for row in linked],
+        "NamespaceDefaultPolicyIDs": None,
+        "NamespaceDefaultRoleIDs": None,
+        "AgentACLDefaultPolicy": agent.config.acl_default_policy,
+        "AgentACLDownPolicy": agent.config.acl_down_policy,
+        "ResolvedByAgent": agent.node_name,
+    }
+
+
+def _synthetic_policy(template: str, name: str, datacenters: Iterable[str] = ()) -> PolicyRow:
+    """Return the policy that an identity or a templated policy stands for."""
+    rules = dump_json(rules_of(template, name))
+    digest = blake2b(rules, digest_size=16).hexdigest()
+    description = f"synthetic policy generated from templated policy: {IDENTITIES.get(template, template)}"
+    return PolicyRow(digest, f"synthetic-policy-{digest}", description, rules.decode(), tuple(datacenters))
+
+
+async def own_token(request: Request, agent: Agent) -> Response:
+    """Reads the request's own token. It needs no permission."""
+    options = read_options(request, agent)
+    until = time.monotonic() + options.wait_s
+    while True:
+        barrier = await agent.servers.barrier("consistent" if options.mode == "consistent" else "stale")
+        found = await agent.servers.act("acl.token", {}, caller=request.caller)
+        row, left_s = read_row(TokenRow, found["token"]), until - time.monotonic()
+        if row.modify_index > options.index or left_s <= 0:
+            break
+        await asyncio.sleep(min(LOOK_EVERY_S, left_s))
+    names = {i: (i, name) for i, name in found["names"].items()}
+    headers = consistency_headers(options.mode, row.modify_index, barrier)
+    return json_response(_token_json(row, names, names, request.token or ANONYMOUS_SECRET), headers=headers)
+
+
+async def token_shown(request: Request, agent: Agent, row: Any, secret: str, **more: Any) -> Response:
+    """Show a token with the names of its policies and roles. `secret` is HIDDEN unless the token is new.
+
+    A new token asks for the names itself, because the caller of a login or a bootstrap may not read ACLs. If the names
+    cannot be read, the IDs stand for them: a new secret must not be lost. `more` are additional fields.
+    """
+    token = read_row(TokenRow, row)
+    try:
+        if secret == HIDDEN:
+            named = {
+                **await _among(request, agent, Policies, token.policies),
+                **await _among(request, agent, Roles, token.roles),
+            }
+        else:
+            await agent.servers.barrier("default")  # a follower may not have the token yet
+            found = await agent.servers.act("acl.token", {}, caller=Caller(secret))
+            named = {i: (i, name) for i, name in found["names"].items()}
+    except RostraError:
+        named = {i: (i, "global-management" if i == MANAGEMENT else i) for i in (*token.policies, *token.roles)}
+    headers = {}
+    if secret == HIDDEN and (secrets := await _secrets(request, agent, [token.accessor])) is not None:
+        secret = secrets.get(token.accessor, HIDDEN)
+        headers = {WARNING_HEADER: _ONLY_HASHED} if secret == HIDDEN else {}
+    return json_response(_token_json(token, named, named, secret) | more, headers=headers)
+
+
+async def set_token(request: Request, agent: Agent) -> Response:
+    """Creates or updates a token. By default, only the response that creates it contains its secret."""
+    body = as_declared(request, _TOKEN, "Token")
+    accessor = request.params.get("id", "").lower()
+    if accessor and body["accessor_id"].lower() not in ("", accessor):
+        raise BadRequest("Bad request: Token Accessor ID in URL and payload do not match")
+    if accessor:
+        await _check_immutable_fields(request, agent, accessor, body)
+    else:
+        _check_chosen_ids(body["accessor_id"], body["secret_id"])
+    ttl_ms, expires_ms = (0, 0) if accessor else _expiration(body)
+    given = {
+        "description": body["description"],
+        "is_local": body["local"],
+        "policies": await _ids(request, agent, body["policies"], Policies, "policy"),
+        "roles": await _ids(request, agent, body["roles"], Roles, "role"),
+        "identities": _identities(body),
+        **({"expires_ms": expires_ms} if expires_ms else {}),
+        **({"name": body["name"]} if body["name"] else {}),
+    }
+    secret = "" if accessor else body["secret_id"] or str(uuid.uuid4())
+    repeated = body["secret_id"] if accessor and body["secret_id"] != HIDDEN else ""  # the servers may seal it
+    command = SetToken(
+        accessor or body["accessor_id"].lower() or str(uuid.uuid4()),
+        given,
+        exists=bool(accessor),
+        secret=secret or repeated,
+        ttl_ms=ttl_ms,
+        cas=_cas(request),
+    )
+    return await token_shown(request, agent, await write(agent.servers, command, request.caller), secret or HIDDEN)
+
+
+def _check_chosen_ids(accessor: str, secret: str) -> None:
+    """Check the AccessorID and SecretID that a client has chosen for a new token. Either may be empty."""
+    if accessor and not _UUID.fullmatch(accessor):
+        raise HttpError(500, "Invalid Token: AccessorID is not a valid UUID")
+    if accessor.startswith(_RESERVED) or secret.startswith(_RESERVED):
+        raise HttpError(500, f'Invalid Token: UUIDs with the prefix "{_RESERVED}" are reserved')
+    if 0 < len(secret) < SECRET_CHARS_MIN:
+        raise HttpError(
+            500,
+            f"Invalid Token: SecretID is not a valid UUID, and a secret of fewer than {SECRET_CHARS_MIN} characters"
+            " can be guessed. Use a random UUID, or omit the secret to have one generated",
+        )
+    if secret != secret.strip() or not secret.isprintable():
+        raise HttpError(
+            500,
+            "Invalid Token: SecretID has a control character, or a space at its start or end, which an HTTP header"
+            " cannot carry. Remove it",
+        )
+    if secret and secret.lower() == accessor.lower():
+        raise HttpError(500, "Invalid Token: SecretID must differ from AccessorID, which is shown in lists and logs")
+
+
+def _expiration(body: Json) -> tuple[int, int]:
+    """Return a new token's TTL and its ExpirationTime in milliseconds. Each is 0 if the request does not imply one."""
+    ttl_ns, expires_ms = body["expiration_ttl"] or 0, _expiration_time_ms(body)
+    if ttl_ns and expires_ms:
+        raise HttpError(500, "Token Expiration TTL and Expiration Time cannot both be set")
+    if expires_ms:
+        ttl_ns = (expires_ms - int(time.time() * 1000)) * MILLISECOND
+        if ttl_ns <= 0:
+            raise HttpError(500, "ExpirationTime cannot be before CreateTime")
+    if ttl_ns and not _TTL_MIN_S * SECOND <= ttl_ns <= _TTL_MAX_S * SECOND:
+        bound = "less than 1m0s" if ttl_ns < _TTL_MIN_S * SECOND else "more than 24h0m0s"
+        raise HttpError(500, f"ExpirationTime cannot be {bound} in the future (was {format_duration(ttl_ns)})")
+    return ttl_ns // MILLISECOND, expires_ms
+
+
+def _expiration_time_ms(body: Json) -> int:
+    """Return ExpirationTime in milliseconds since 1970, or 0 if it is absent or Go's zero time."""
+    if not body["expiration_time"]:
+        return 0
+    try:
+        at = datetime.fromisoformat(body["expiration_time"])
+    except ValueError:
+        at = None
+    if at is None or at.tzinfo is None:
+        raise BadRequest("Bad request: ExpirationTime must be an RFC 3339 time, such as 2030-01-02T15:04:05Z")
+    return 0 if at.year == 1 else max(1, round(at.timestamp() * 1000))
+
+
+async def _check_immutable_fields(request: Request, agent: Agent, accessor: str, body: Json) -> None:
+    """Refuse an update that names another secret or expiration time than the token has."""
+    secret = "" if body["secret_id"] == HIDDEN else body["secret_id"]
+    expires_ms = _expiration_time_ms(body)
+    if not (secret or expires_ms or body["expiration_ttl"]):
+        return
+    # Only a caller with acl:write may learn whether a secret is right. The servers refuse the update of any other.
+    if agent.authorize is not None and not (await agent.authorize(request.caller)).can.acl_write():
+        return
+    row = await row_of(request, agent, Tokens, accessor)
+    if row is None:
+        return  # the servers say that there is no such token
+    if secret and await _accessor_of(agent, secret) != accessor:
+        raise HttpError(500, "Changing a token's SecretID is not permitted")
+    # Clients may drop the fraction of a second.
+    if body["expiration_ttl"] or (expires_ms and abs(expires_ms - read_row(TokenRow, row).expires_ms) >= 1000):
+        raise HttpError(500, f"Cannot change expiration time of {accessor}")
+
+
+async def _accessor_of(agent: Agent, secret: str) -> str:
+    """Return the AccessorID of the token with this secret, or "". Only the servers have the hashes to compare with."""
+    try:
+        found = await agent.servers.act("acl.token", {}, caller=Caller(secret))
+    except Denied:
+        return ""
+    return read_row(TokenRow, found["token"]).accessor
+
+
+async def clone_token(request: Request, agent: Agent) -> Response:
+    """Creates a token with the same permissions and a new secret."""
+    row = await row_of(request, agent, Tokens, uuid_in(request, "token"))
+    if row is None:
+        raise HttpError(403, _NOT_FOUND)
+    old, body = read_row(TokenRow, row), read_body(request, _TOKEN, empty=True)
+    if old.method:
+        raise HttpError(500, "Cannot clone a token created from an auth method")
+    given = {name: getattr(old, name) for name in ("policies", "roles", "identities", "is_local")}
+    given["description"] = body["description"] or old.description
+    if name := body["name"] or old.name:
+        given["name"] = name
+    left_ms = max(1, old.expires_ms - int(time.time() * 1000)) if old.expires_ms else 0
+    command = SetToken(str(uuid.uuid4()), given, secret=str(uuid.uuid4()), ttl_ms=left_ms)
+    return await token_shown(request, agent, await write(agent.servers, command, request.caller), command.secret)
+
+
+async def delete_token(request: Request, agent: Agent) -> Response:
+    """Deletes a token. Its secret stops working immediately."""
+    accessor = request.require("id", "Bad request: Missing token ID")
+    # Earlier versions accepted any text as an AccessorID, and such tokens must stay revocable.
+    if len(accessor) != 36 and await row_of(request, agent, Tokens, accessor.lower()) is None:
+        raise HttpError(500, "Accessor ID is missing or an invalid UUID")
+    return deleted(await write(agent.servers, DeleteToken(accessor.lower(), cas=_cas(request)), request.caller))
+
+
+async def bootstrap(request: Request, agent: Agent) -> Response:
+    """Creates the initial management token. It works only once."""
+    secret = read_body(request, Table(fields(Type.TEXT, "bootstrap_secret")), empty=True)["bootstrap_secret"]
+    _check_chosen_ids("", secret)
+    command = BootstrapAcls(str(uuid.uuid4()), secret or str(uuid.uuid4()))
+    row = await write(agent.servers, command, request.caller)
+    return await token_shown(request, agent, row, command.secret, ID=command.secret)  # older scripts read ID
+
+
+# -- what somebody may do ----------------------------------------------------------------------------------------------
+
+
+async def authorize(request: Request, agent: Agent) -> Response:
+    """Reports which of the listed permissions the caller has. The body is `[{"Resource", "Access", "Segment"}]`."""
+    asked = load_json(request.body)
+    if not isinstance(asked, list) or len(asked) > _QUESTIONS_MAX:
+        raise BadRequest(f"Bad request: Failed to decode request body: a list of at most {_QUESTIONS_MAX} questions")
+    answers = []
+    for one in asked:
+        question = {str(name).lower(): str(value) for name, value in one.items()} if isinstance(one, dict) else {}
+        resource, access, name = (question.get(word, "") for word in ("resource", "access", "segment"))
+        if resource not in RESOURCES:
+            raise BadRequest(f'Bad request: Invalid ACL resource requested: "{resource}"')
+        if access not in ("read", "write", "list"):
+            raise BadRequest(f'Bad request: Invalid access level: "{access}"')
+        answers.append({**one, "Allow": request.can.may(access, resource, name)})  # type: ignore[attr-defined]
+    return json_response(answers)
+
+
+async def explain(request: Request, agent: Agent) -> Response:
+    """Reports whether a token has a permission, and lists every rule that applies.
+
+    Better: Consul reports only the result.
+    """
+    asked = {name: request.query.get(name) for name in ("accessor", "resource", "verb", "name")}
+    return json_response(await agent.servers.act("acl.explain", asked, caller=request.caller))
+
+
+async def who_can(request: Request, agent: Agent) -> Response:
+    """Lists the tokens and roles that have a permission, and the rules that grant it.
+
+    Better: Consul has no equivalent.
+    """
+    asked = {name: request.query.get(name) for name in ("resource", "verb", "name")}
+    found = await agent.servers.act("acl.who-can", asked, caller=request.caller, timeout_s=30.0)
+    tokens = [{"AccessorID": i, "Description": text, "Source": source} for i, text, source in found["tokens"]]
+    roles = [{"ID": i, "Name": name, "Source": source} for i, name, source in found["roles"]]
+    return json_response({"Tokens": tokens, "Roles": roles, "NotShown": found["more"]})
+
+
+async def templates(request: Request, agent: Agent) -> Response:
+    """Lists the templated policies."""
+    return json_response({name: _template_json(name) for name in TEMPLATES})
+
+
+async def template(request: Request, agent: Agent) -> Response:
+    """Reads a templated policy."""
+    name = request.params["name"]
+    if name not in TEMPLATES:
+        raise HttpError(404, f'Invalid templated policy Name: "{name}"')
+    return json_response(_template_json(name))
+
+
+async def preview_template(request: Request, agent: Agent) -> Response:
+    """Renders a templated policy with the `Name` in the body."""
+    template_name = request.params["name"]
+    name = read_body(request, Table(fields(Type.TEXT, "name")), empty=True)["name"]
+    if why := problem(template_name, name):
+        raise BadRequest(f"Bad request: {why}")
+    return json_response(_policy_json(_synthetic_policy(template_name, name)))
+
+
+def _template_json(name: str) -> Json:
+    rules = dump_json(rules_of(name, "${name}")).decode()
+    return {"TemplateName": name, "Schema": "", "Template": rules, "Description": DESCRIPTIONS[name]}
+
+
+async def replication(request: Request, agent: Agent) -> Response:
+    """Reports that ACL replication is disabled, because there is only one datacenter."""
+    never = "0001-01-01T00:00:00Z"
+    counts = dict.fromkeys(("ReplicatedIndex", "ReplicatedRoleIndex", "ReplicatedTokenIndex"), 0)
+    shown = {"Enabled": False, "Running": False, "SourceDatacenter": "", "ReplicationType": "", **counts}
+    return json_response({**shown, "LastSuccess": never, "LastError": never, "LastErrorMessage": ""})
+
+
+async def former(request: Request, agent: Agent) -> Response:
+    """Always 410: legacy tokens from before Consul 1.4 are not supported."""
+    raise HttpError(410, "ACL tokens of Consul before 1.4 are not supported: use /v1/acl/token and /v1/acl/policy")
+
+
+assert set(IDENTITIES.values()) <= set(TEMPLATES)
+
+
+def routes(*table: tuple[str, str, Handler, May, str]) -> tuple[Route, ...]:
+    """(method, path, handler, who may ask, parameters) of each."""
+    found = []
+    for method, path, handler, may, names in table:
+        is_read = method == "GET" and may is at_servers and handler not in (explain, who_can)
+        query = read_parameters(names) if is_read else parameters(names)
+        handle = _blocking(handler) if is_read and handler is not own_token else handler
+        found.append(Route(method, path, _enabled(handle), may, query=query, datacenter=False))
+    return tuple(found)
+
+
+ROUTES = routes(
+    ("PUT", "/v1/acl/bootstrap", bootstrap, at_servers, ""),
+    ("GET", "/v1/acl/replication", replication, anybody, ""),
+    ("GET", "/v1/acl/policies", policies, at_servers, ""),
+    ("PUT", "/v1/acl/policy", set_policy, at_servers, ""),
+    ("GET", "/v1/acl/policy/{id}", policy, at_servers, ""),
+    ("PUT", "/v1/acl/policy/{id}", set_policy, at_servers, "cas"),
+    ("DELETE", "/v1/acl/policy/{id}", delete_policy, at_servers, "cas"),
+    ("GET", "/v1/acl/policy/name/{name}", policy_by_name, at_servers, ""),
+    ("GET", "/v1/acl/roles", roles, at_servers, "policy"),
+    ("PUT", "/v1/acl/role", set_role, at_servers, ""),
+    ("GET", "/v1/acl/role/{id}", role, at_servers, ""),
+    ("PUT", "/v1/acl/role/{id}", set_role, at_servers, "cas"),
+    ("DELETE", "/v1/acl/role/{id}", delete_role, at_servers, "cas"),
+    ("GET", "/v1/acl/role/name/{name}", role_by_name, at_servers, ""),
+    ("GET", "/v1/acl/tokens", tokens, at_servers, "authmethod policy role servicename"),
+    ("PUT", "/v1/acl/token", set_token, at_servers, ""),
+    ("GET", "/v1/acl/token/self", own_token, at_servers, ""),
+    ("GET", "/v1/acl/token/{id}", token, at_servers, "expanded"),
+    ("PUT", "/v1/acl/token/{id}", set_token, at_servers, "cas"),
+    ("DELETE", "/v1/acl/token/{id}", delete_token, at_servers, "cas"),
+    ("PUT", "/v1/acl/token/{id}/clone", clone_token, at_servers, ""),
+    ("GET", "/v1/acl/templated-policies", templates, anybody, ""),
+    ("GET", "/v1/acl/templated-policy/name/{name}", template, anybody, ""),
+    ("POST", "/v1/acl/templated-policy/preview/{name}", preview_template, anybody, ""),
+    ("GET", "/v1/acl/explain", explain, at_servers, "accessor resource verb name"),
+    ("GET", "/v1/acl/who-can", who_can, at_servers, "resource verb name"),
+    ("POST", "/v1/internal/acl/authorize", authorize, once_read, ""),
+    ("POST", "/v1/acl/rules/translate", former, anybody, ""),
+    ("GET", "/v1/acl/rules/translate/{id}", former, anybody, ""),
+    ("PUT", "/v1/acl/create", former, anybody, ""),
+    ("PUT", "/v1/acl/update", former, anybody, ""),
+    ("PUT", "/v1/acl/destroy/{id}", former, anybody, ""),
+    ("GET", "/v1/acl/info/{id}", former, anybody, ""),
+    ("PUT", "/v1/acl/clone/{id}", former, anybody, ""),
+    ("GET", "/v1/acl/list", former, anybody, ""),
+)

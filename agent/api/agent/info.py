@@ -1,0 +1,277 @@
+"""What an agent says of itself: `/v1/agent/self`, `/v1/agent/version`, and of its machine `/v1/agent/host`.
+
+Clients read their datacenter, addresses and limits here, so names and places are Consul's. Nothing of it is secret.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import platform
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from rostra import __version__
+from rostra.agent.api.agent.host import describe
+from rostra.agent.api.agent.members import member_json
+from rostra.agent.api.coordinate import coordinate_json
+from rostra.agent.cluster.interface import Row
+from rostra.agent.config import Config
+from rostra.agent.context import Agent
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import agent_read, anybody, operator_read
+from rostra.agent.http.routing import Request, Response, Route, from_elsewhere, json_response
+from rostra.agent.telemetry.gauges import ASK_SERVERS_S, ask_servers, core_numbers
+from rostra.agent.xds.program import VERSIONS
+from rostra.runtime.consul_version import ANNOUNCED, node_meta
+from rostra.server.state.cluster import Members
+from rostra.server.state.coordinate import Coordinates
+from rostra.server.state.rows import MemberRow, read_row
+from rostra.wire.address import host_port
+from rostra.wire.durations import SECOND, format_duration
+from rostra.wire.errors import RostraError
+
+Json = dict[str, Any]
+
+#: What a node has before it has measured anything.
+_NOWHERE = {"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1e-05}
+#: Go's zero time.
+_NO_DATE = "0001-01-01T00:00:00Z"
+
+
+async def self_(request: Request, agent: Agent) -> Response:
+    """Returns this agent's configuration and member information."""
+    config = agent.config
+    is_server = config.server or config.dev
+    known, places, leader, core = await asyncio.gather(
+        _rows(agent, Members()),
+        _rows(agent, Coordinates()),
+        ask_servers(agent, "status.leader", ""),
+        core_numbers(agent),
+    )
+    members = {str(name): read_row(MemberRow, row) for name, row in known.items()}
+    place = places.get(agent.node_name.lower())
+    role = "server" if is_server else "client"
+    row = members.get(agent.node_name) or MemberRow(agent.node_name, agent.node_id, role, _own_address(config), "")
+    return json_response(
+        {
+            "Config": {
+                "Datacenter": agent.datacenter,
+                "PrimaryDatacenter": agent.datacenter,
+                "NodeName": agent.node_name,
+                "NodeID": agent.node_id,
+                "Revision": "",
+                "Server": is_server,
+                "Version": _announced(agent),
+                "BuildDate": _NO_DATE,
+                "SessionTTLMin": int(config.session_ttl_min_s * SECOND),
+            },
+            "DebugConfig": _debug_config(agent, is_server),
+            "Coord": coordinate_json(place)["Coord"] if place is not None else _NOWHERE,
+            "Member": member_json(row, agent),
+            "Stats": _stats(agent, is_server, members.values(), leader, core.get("raft") or {}),
+            "Meta": node_meta(config.consul_api, config.node_meta),
+            **_xds(config),
+        }
+    )
+
+
+async def version(request: Request, agent: Agent) -> Response:
+    """Returns the Consul version that the agent announces, and Rostra's version."""
+    shown: dict[str, Any] = {"SHA": "", "BuildDate": _NO_DATE, "HumanVersion": _announced(agent)}
+    shown["Rostra"] = __version__
+    if not from_elsewhere(request.remote):  # for `rostra doctor`, which may have no token
+        shown["HTTPFastPath"] = {"Problem": agent.fast_path.problem, "DisabledBy": agent.fast_path.disabled_by}
+        shown["ConsulAPI"] = {"Setting": agent.config.consul_api, "Differences": agent.api_differences.as_json()}
+    return json_response(shown)
+
+
+async def host(request: Request, agent: Agent) -> Response:
+    """Returns information about the host: memory, disk and kernel."""
+    return json_response(await asyncio.to_thread(describe, agent.config.data_dir or "/"))
+
+
+async def _rows(agent: Agent, query: Any) -> Mapping[Any, Row]:
+    """None of them where no server answers."""
+    live = agent.results.live(query, token=agent.tokens.agent)
+    with suppress(RostraError):
+        if await live.ready(ASK_SERVERS_S):
+            return live.rows
+    return {}
+
+
+def _announced(agent: Agent) -> str:
+    return ANNOUNCED[agent.config.consul_api]
+
+
+def _xds(config: Config) -> Json:
+    """Nomad chooses its Envoy by this, and `consul connect envoy` its port."""
+    ports = {"Plaintext": config.grpc_port, "TLS": config.grpc_tls_port}
+    port = config.grpc_tls_port if config.grpc_tls_port > 0 else config.grpc_port
+    return {"xDS": {"SupportedProxies": {"envoy": VERSIONS}, "Port": port, "Ports": ports}} if port > 0 else {}
+
+
+def _own_address(config: Config) -> str:
+    return config.advertise_addr or config.bind_addr
+
+
+# -- figures -----------------------------------------------------------------------------------------------------------
+
+
+def _stats(agent: Agent, is_server: bool, members: Iterable[MemberRow], leader: str, raft: Json) -> Json:
+    """Texts, as Consul has them."""
+    local = agent.local
+    types = [c.row.type for c in local.checks.values()] if local is not None else []
+    statuses = [member.status for member in members]
+    stats: Json = {
+        "agent": {
+            "check_monitors": str(types.count("script")),
+            "check_ttls": str(types.count("ttl")),
+            "checks": str(len(types)),
+            "services": str(len(local.services)) if local is not None else "0",
+        },
+        "build": {"prerelease": "", "revision": "", "version": _announced(agent), "rostra": __version__},
+        "consul": {
+            "acl": "enabled" if agent.config.acl_enabled else "disabled",
+            "bootstrap": _text(agent.config.bootstrap and not agent.config.dev),
+            "server": _text(is_server),
+            "known_datacenters": "1",
+            "known_servers": str(sum(member.role == "server" for member in members)),
+            "leader_addr": leader,
+            "leader": _text(bool(raft.get("is_leader"))),
+        },
+        "runtime": {
+            "arch": platform.machine(),
+            "cpu_count": str(os.cpu_count() or 1),
+            "os": platform.system().lower(),
+            "version": f"python{platform.python_version()}",
+        },
+        "serf_lan": {
+            "members": str(len(statuses)),
+            "failed": str(statuses.count("failed")),
+            "left": str(statuses.count("left")),
+            "encrypted": "true",
+        },
+    }
+    core = agent.core
+    if core is not None:
+        is_up = agent.servers.connected if core.attached else core.is_up
+        stats["core"] = {"state": "up" if is_up else "away", "pid": str(core.pid)}
+    if raft:
+        stats["raft"] = {k: _text(v) for k, v in raft.items() if isinstance(v, str | int | float)} | _as_consul(raft)
+    return stats
+
+
+def _as_consul(raft: Json) -> Json:
+    """Under the names that scripts which read `info` know."""
+    is_leader = bool(raft.get("is_leader"))
+    return {
+        "state": "Leader" if is_leader else "Follower",
+        "num_peers": str(max(0, int(raft.get("members", 1)) - 1)),
+        "last_log_index": str(raft.get("last_index", 0)),
+        "last_contact": "0" if is_leader else format_duration(int(float(raft.get("last_heard_age_s", 0)) * SECOND)),
+        "fsm_pending": str(raft.get("pending", 0)),
+        "last_snapshot_index": str(raft.get("snapshot_index", 0)),
+        "protocol_version": "3",
+    }
+
+
+def _text(value: Any) -> str:
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+# -- settings ----------------------------------------------------------------------------------------------------------
+
+
+def _debug_config(agent: Agent, is_server: bool) -> Json:
+    config = agent.config
+    return {
+        **{name: show(config) for name, show in _SETTINGS.items()},
+        "NodeID": agent.node_id,
+        "NodeName": agent.node_name,
+        "Datacenter": agent.datacenter,
+        "PrimaryDatacenter": agent.datacenter,
+        "ServerMode": is_server,
+        "TaggedAddresses": config.node_addresses,
+        "Version": _announced(agent),
+        "VersionPrerelease": "",
+        "RostraVersion": __version__,
+    }
+
+
+def _duration(seconds: float) -> str:
+    return format_duration(int(seconds * SECOND))
+
+
+def _addresses(hosts: Iterable[str], port: int, *schemes: str) -> list[str]:
+    return [
+        each if each.startswith("unix://") else f"{scheme}://{host_port(each, port)}"
+        for each in hosts
+        for scheme in schemes
+        if port >= 0
+    ]
+
+
+#: As Consul calls them; what is not here has no use in Rostra, or is its own.
+_SETTINGS: dict[str, Callable[[Config], Any]] = {
+    "ACLsEnabled": lambda c: c.acl_enabled,
+    "ACLDefaultPolicy": lambda c: c.acl_default_policy,
+    "AdvertiseAddrLAN": lambda c: c.advertise_addr,
+    "AdvertiseAddrWAN": lambda c: c.advertise_wan or c.advertise_addr,
+    "AllowWriteHTTPFrom": lambda c: c.allow_write_http_from,
+    "BindAddr": lambda c: c.bind_addr,
+    "Bootstrap": lambda c: c.bootstrap,
+    "BootstrapExpect": lambda c: c.bootstrap_expect,
+    "CheckOutputMaxSize": lambda c: c.check_output_bytes_max,
+    "CheckUpdateInterval": lambda c: _duration(c.check_update_interval_s),
+    "ClientAddrs": lambda c: c.client_addrs,
+    "ConnectEnabled": lambda c: True,
+    "ConnectSidecarMaxPort": lambda c: c.sidecar_max_port,
+    "ConnectSidecarMinPort": lambda c: c.sidecar_min_port,
+    "DNSAddrs": lambda c: _addresses(c.dns_addrs, c.dns_port, "tcp", "udp"),
+    "DNSDomain": lambda c: f"{c.domain}.",
+    "DNSAltDomain": lambda c: f"{c.alt_domain}." if c.alt_domain else "",
+    "DNSNodeTTL": lambda c: _duration(c.dns_node_ttl_s),
+    "DNSOnlyPassing": lambda c: c.dns_only_passing,
+    "DNSPort": lambda c: c.dns_port,
+    "DNSRecursors": lambda c: c.recursors,
+    "DNSServiceTTL": lambda c: {name: _duration(ttl_s) for name, ttl_s in c.dns_service_ttl_s.items()},
+    "DataDir": lambda c: c.data_dir,
+    "DefaultQueryTime": lambda c: _duration(c.default_query_time_s),
+    "DevMode": lambda c: c.dev,
+    "DiscardCheckOutput": lambda c: c.discard_check_output,
+    "EnableLocalScriptChecks": lambda c: c.enable_script_checks or c.enable_local_script_checks,
+    "EnableRemoteScriptChecks": lambda c: c.enable_script_checks,
+    "GRPCAddrs": lambda c: _addresses(c.grpc_addrs, c.grpc_port, "tcp"),
+    "GRPCPort": lambda c: c.grpc_port,
+    "GRPCTLSAddrs": lambda c: _addresses(c.grpc_tls_addrs, c.grpc_tls_port, "tcp"),
+    "GRPCTLSPort": lambda c: c.grpc_tls_port,
+    "HTTPAddrs": lambda c: _addresses(c.http_addrs, c.http_port, "tcp"),
+    "HTTPBlockEndpoints": lambda c: c.http_block_endpoints,
+    "HTTPMaxConnsPerClient": lambda c: c.http_max_conns_per_client,
+    "HTTPPort": lambda c: c.http_port,
+    "HTTPSAddrs": lambda c: _addresses(c.https_addrs, c.https_port, "tcp"),
+    "HTTPSPort": lambda c: c.https_port,
+    "KVMaxValueSize": lambda c: c.kv_max_value_bytes,
+    "Logging": lambda c: {"LogLevel": c.log_level.upper(), "LogJSON": c.log_json},
+    "MaxQueryTime": lambda c: _duration(c.max_query_time_s),
+    "NodeMeta": lambda c: c.node_meta,
+    "NonVotingServer": lambda c: c.non_voting_server,
+    "PidFile": lambda c: c.pid_file,
+    "RPCAdvertiseAddr": lambda c: f"tcp://{host_port(_own_address(c), c.server_port)}",
+    "RPCBindAddr": lambda c: f"tcp://{host_port(c.bind_addr, c.server_port)}",
+    "RetryJoinLAN": lambda c: (*c.retry_join, *(source.label for source in c.join_sources)),
+    "SerfAdvertiseAddrLAN": lambda c: f"tcp://{host_port(_own_address(c), c.join_port)}",
+    "SerfBindAddrLAN": lambda c: f"tcp://{host_port(c.bind_addr, c.join_port)}",
+    "SerfPortLAN": lambda c: c.join_port,
+    "ServerPort": lambda c: c.server_port,
+    "SessionTTLMin": lambda c: _duration(c.session_ttl_min_s),
+    "StartJoinAddrsLAN": lambda c: c.start_join,
+}
+
+ROUTES = (
+    Route("GET", "/v1/agent/self", self_, agent_read, query=parameters(), datacenter=False),
+    Route("GET", "/v1/agent/version", version, anybody, query=parameters(), datacenter=False),
+    Route("GET", "/v1/agent/host", host, operator_read, query=parameters(), datacenter=False),
+)

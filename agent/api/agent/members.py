@@ -1,0 +1,154 @@
+"""`/v1/agent/members`, and how a node comes into the cluster and leaves it by hand: `join`, `leave`, `force-leave`."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from rostra.agent.context import Agent
+from rostra.agent.http.errors import HttpError
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import agent_write, operator_write, row_by_row
+from rostra.agent.http.reads import anonymous, meant, not_all
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.runtime.consul_version import ANNOUNCED
+from rostra.runtime.filter import ByName, Fields, Kind
+from rostra.server.state.cluster import Members
+from rostra.server.state.rows import MemberRow, read_row
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
+
+Json = dict[str, Any]
+
+#: How long the list of members waits to be told how old it is.
+HOW_OLD_S = 1.0
+#: There is one datacenter and no listener there: what Consul's clients expect to see.
+WAN_PORT = 8302
+_MEMBER_STATUS = {"alive": 1, "leaving": 2, "left": 3, "failed": 4}
+_NUMBERS = "Port Status ProtocolMin ProtocolMax ProtocolCur DelegateMin DelegateMax DelegateCur"
+_FIELDS = Fields(Name=Kind.TEXT, Addr=Kind.TEXT, Tags=ByName(Kind.TEXT), **dict.fromkeys(_NUMBERS.split(), Kind.WHOLE))
+
+
+async def members(request: Request, agent: Agent) -> Response:
+    """Lists the nodes of the cluster, including failed ones.
+
+    Better: if there is no leader, the response gives the age of the list.
+    """
+    segment, is_meant = request.query.get("segment"), meant(request, _FIELDS)
+    if segment and request.query.get("wan"):
+        raise BadRequest("Cannot provide a segment with wan=true")
+    if segment not in ("", "_all"):
+        raise HttpError(500, "Network segments are not supported in this version of Consul")
+    live = agent.results.live(Members(), token=request.token)
+    try:
+        is_ready = await live.ready(5.0)
+    except Denied:
+        if not agent.tokens.recovery or request.token != agent.tokens.recovery:
+            raise
+        live = agent.results.live(Members(), token=agent.tokens.agent)  # the servers do not know the recovery token
+        is_ready = await live.ready(5.0)
+    if not is_ready:
+        raise NoLeader
+    rows = [read_row(MemberRow, live.rows[key]) for key in live.keys if request.can.node_read(str(key))]
+    hides = live.hides or len(rows) < len(live.keys)
+    if request.query.get("wan"):
+        found = [_wan_member_json(row, agent) for row in rows if row.role == "server"]
+    else:
+        found = [member_json(row, agent) for row in rows]
+    headers = await _how_old(agent) | not_all(request, hides) | anonymous(request, agent)
+    return json_response(list(filter(is_meant, found)), headers=headers)
+
+
+async def _how_old(agent: Agent) -> dict[str, str]:
+    """As the headers of a stale read: who is alive is the leader's judgement, and there may be none."""
+    try:
+        async with asyncio.timeout(HOW_OLD_S):
+            barrier = await agent.servers.barrier("stale")
+    except (NoLeader, TimeoutError):
+        return {"X-Consul-KnownLeader": "false"}
+    known = "true" if barrier.known_leader else "false"
+    return {"X-Consul-KnownLeader": known, "X-Consul-LastContact": str(barrier.last_contact_ms)}
+
+
+def _wan_member_json(row: MemberRow, agent: Agent) -> Json:
+    """A server as those of other datacenters would know it."""
+    member = member_json(row, agent)
+    tags = {name: value for name, value in member["Tags"].items() if name != "wan_join_port"}
+    return member | {"Name": f"{row.name}.{agent.datacenter}", "Port": WAN_PORT, "Tags": tags}
+
+
+def member_json(row: MemberRow, agent: Agent) -> Json:
+    is_server = row.role == "server"
+    tags = {
+        "acls": "1" if agent.config.acl_enabled else "0",
+        "build": f"{ANNOUNCED[agent.config.consul_api]}:",
+        "dc": agent.datacenter,
+        "id": row.node_id,
+        "role": "consul" if is_server else "node",
+        "segment": "",
+        "vsn": "2",
+        "vsn_max": "3",
+        "vsn_min": "2",
+    }
+    if row.version:  # `build` is the version of Consul's API, by which clients choose their requests
+        tags["rostra"] = row.version
+    if is_server:
+        tags |= {"ft_fs": "1", "port": str(row.rpc_port), "raft_vsn": "3", "wan_join_port": str(WAN_PORT)}
+    return {
+        "Name": row.name,
+        "Addr": row.address,
+        "Port": row.serf_port,
+        "Tags": dict(sorted(tags.items())),
+        "Status": _MEMBER_STATUS.get(row.status, 0),
+        "ProtocolMin": 1,
+        "ProtocolMax": 5,
+        "ProtocolCur": 2,
+        "DelegateMin": 2,
+        "DelegateMax": 5,
+        "DelegateCur": 4,
+    }
+
+
+# -- by hand -----------------------------------------------------------------------------------------------------------
+
+
+async def join(request: Request, agent: Agent) -> Response:
+    """Joins the cluster of the agent at this address."""
+    address = request.params["address"]
+    if request.query.get("wan"):
+        raise HttpError(500, f"Failed to join {address}: there is one datacenter, and no other to join")
+    try:
+        await agent.join(address)
+    except (BadRequest, Conflict, NoLeader) as e:
+        raise HttpError(500, f"Failed to join {address}: {e.message}") from None
+    return Response()
+
+
+async def leave(request: Request, agent: Agent) -> Response:
+    """Removes this node from the cluster, responds, and then stops the agent."""
+    await agent.leave()
+    return Response()
+
+
+async def force_leave(request: Request, agent: Agent) -> Response:
+    """Marks a failed node as left. `?prune` also removes it from the member list.
+
+    Better: a live node cannot be forced to leave.
+    """
+    name = request.params["node"]
+    try:
+        if not name:
+            raise NotFound("no member has an empty name")
+        await agent.force_leave(name, request.query.has("prune"), request.caller)
+    except NotFound:
+        raise HttpError(500, f"agent: No node found with name '{name}'") from None
+    return Response()
+
+
+ROUTES = (
+    Route("GET", "/v1/agent/members", members, row_by_row, query=parameters("filter wan segment"), datacenter=False),
+    Route("PUT", "/v1/agent/join/{address}", join, agent_write, query=parameters("wan"), datacenter=False),
+    Route("PUT", "/v1/agent/leave", leave, agent_write, query=parameters(), datacenter=False),
+    Route(
+        "PUT", "/v1/agent/force-leave/{node}", force_leave, operator_write, query=parameters("prune"), datacenter=False
+    ),
+)

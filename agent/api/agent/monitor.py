@@ -1,0 +1,68 @@
+"""`GET /v1/agent/monitor`: the log of the agent and of the core on its host, as it is written."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from functools import partial
+
+from rostra.agent.context import Agent
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import agent_read
+from rostra.agent.http.routing import TEXT_TYPE, Request, Response, Route
+from rostra.runtime.log import get, parse_level
+from rostra.runtime.log_lines import LogLines, follow_log
+from rostra.runtime.service import Tasks
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied
+
+log = get("monitor")
+
+
+async def monitor(request: Request, agent: Agent) -> Response:
+    """Streams the process log until the client disconnects.
+
+    Better: it includes the log of the server on this host.
+    """
+    level = request.query.get("loglevel") or "info"
+    try:
+        parse_level(level)
+    except ValueError:
+        raise BadRequest(f"Bad request: Unknown log level: {level}") from None
+    lines = _lines(agent, level, request.query.has("logjson"), request.caller)
+    return Response(headers={"Content-Type": TEXT_TYPE}, pieces=lines)
+
+
+async def _lines(agent: Agent, level: str, as_json: bool, caller: Caller) -> AsyncGenerator[bytes, None]:
+    with follow_log(level, as_json=as_json) as lines:
+        async with Tasks("monitor") as tasks:
+            if agent.core is not None:
+                tasks.keep("log of the core", partial(_follow_core, agent, level, as_json, caller, lines))
+            yield b""  # the client is told that it follows from now on
+            while True:
+                yield await lines.take()
+
+
+async def _follow_core(agent: Agent, level: str, as_json: bool, caller: Caller, lines: LogLines) -> None:
+    begun = b""  # of a line: its end comes with the next piece, and lines of the agent perhaps before that
+    try:
+        async for data in agent.servers.download("server.log", {"level": level, "as_json": as_json}, caller=caller):
+            whole, newline, begun = (begun + data).rpartition(b"\n")
+            if newline:
+                lines.add(whole + newline)
+    except Denied:  # the agent recovery token, for example
+        log.warn("the server process does not accept this monitor's token; it shows only the agent's log")
+        await asyncio.Event().wait()  # returning would restart the task
+
+
+ROUTES = (
+    Route(
+        "GET",
+        "/v1/agent/monitor",
+        monitor,
+        agent_read,
+        query=parameters("loglevel logjson"),
+        datacenter=False,
+        streams="answer",
+    ),
+)

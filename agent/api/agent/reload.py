@@ -1,0 +1,43 @@
+"""What changes the settings of a running agent: `/v1/agent/reload`, and `/v1/agent/token/` for the tokens it uses."""
+
+from __future__ import annotations
+
+from rostra.agent.api.agent.services import settled
+from rostra.agent.cluster.tokens import NAMES
+from rostra.agent.context import Agent
+from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.http.errors import HttpError
+from rostra.agent.http.parameters import parameters, read_body
+from rostra.agent.http.permissions import agent_write
+from rostra.agent.http.routing import Request, Response, Route
+from rostra.wire.errors import RostraError
+
+
+async def reload(request: Request, agent: Agent) -> Response:
+    """Reloads the configuration. `X-Rostra-Warning` names the changed settings that need a restart."""
+    try:
+        config = await agent.reload()
+    except RostraError as e:
+        raise HttpError(500, e.message) from None
+    request.ignored += [f"{name} (needs a restart)" for name in config.needs_restart]
+    return await settled(agent, "")
+
+
+_TOKEN = Table(fields(Type.TEXT, "token"))
+
+
+async def set_token(request: Request, agent: Agent) -> Response:
+    """Replaces one of the tokens that the agent uses for its own requests."""
+    if not agent.config.acl_enabled:
+        raise HttpError(401, "ACL support disabled")
+    token, name = read_body(request, _TOKEN)["token"], request.params["name"]
+    if name not in NAMES:
+        raise HttpError(404, f'Token "{name}" is unknown')
+    await agent.tokens.give(NAMES[name], token)
+    return Response()
+
+
+ROUTES = (
+    Route("PUT", "/v1/agent/reload", reload, agent_write, query=parameters(), datacenter=False),
+    Route("PUT", "/v1/agent/token/{name}", set_token, agent_write, query=parameters(), datacenter=False),
+)

@@ -1,0 +1,421 @@
+"""`/v1/agent/service` and `/check`: what is registered with this agent, its health and its maintenance.
+
+Statuses and texts are Consul's 1.8, also where they are odd: deregistering what is not there succeeds, a check that is
+no TTL check is a 500. A change is answered when the catalog has it, or after a bounded wait with a header that says why
+it has not. Long polls on one service or one proxy wait for another content hash (`?hash=`), the leaf for
+another index.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+from rostra.acl.authorizer import DENIED
+from rostra.agent.api.config_entry import as_header
+from rostra.agent.checks.check import CRITICAL, MAINTENANCE, PASSING, WARNING, aggregate
+from rostra.agent.context import Agent
+from rostra.agent.definitions.definition import SIDECAR_SUFFIX, ScriptsDisabled, parse_service
+from rostra.agent.definitions.fields import DecodeError
+from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
+from rostra.agent.definitions.schema import CHECK, SERVICE, Table, Type, fields
+from rostra.agent.http import permissions
+from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
+from rostra.agent.http.parameters import definition_in, parameters, read_body
+from rostra.agent.http.reads import anonymous, how_long, meant, not_all
+from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
+from rostra.agent.proxycfg.upstreams import with_defaults
+from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.proxy_choice import settings_of
+from rostra.agent.registration.service_token import ServiceToken
+from rostra.agent.views.api_json import CHECK_FIELDS, SERVICE_FIELDS, check_json, location_json, proxy_json, tagged_json
+from rostra.mesh.proxy_config import warnings
+from rostra.runtime.flags import BOOLEANS
+from rostra.server.state.normalize import STATUSES
+from rostra.server.state.rows import ServiceRow
+from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError
+
+T = TypeVar("T")
+Json = dict[str, Any]
+
+SYNC_ERROR_CHARS_MAX = 300
+TOKEN_HEADER, NODE_HEADER = "X-Rostra-Token", "X-Rostra-Node"
+_ALSO_IN_A_FILE = (
+    "service %s was loaded from a configuration file. If it is still there, remove it from that file: otherwise the"
+    " next reload or restart replaces this registration, and the service loses its new token"
+)
+#: After so long without an answer of the servers, a proxy is shown as it was registered.
+_DEFAULTS_S = 1.0
+_WITH_PROXY = frozenset(("connect-proxy", "mesh-gateway", "ingress-gateway", "terminating-gateway", "api-gateway"))
+_HEALTH_STATUS = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
+
+
+# -- registration -------------------------------------------------------------------------------------------------
+
+
+async def register_service(request: Request, agent: Agent) -> Response:
+    """Registers a service with this agent, which runs its checks. The body is a service definition.
+
+    Better: it responds when the catalog has the service, or gives the reason in `X-Rostra-Synced` and
+    `X-Rostra-Sync-Error`. With `?create-token`, `X-Rostra-Token` has `created` or `kept`, and the token's AccessorID.
+    `X-Rostra-Node` has the node's name, if the caller has `node:read`.
+    """
+    definition, headers, found = _service_in(request, agent), {}, list[str]()
+    replace = request.query.flag("replace-existing-checks")
+    register = partial(agent.local.register_service, definition, replace_existing_checks=replace, can=request.can)
+    if request.query.flag("create-token"):
+        async with agent.creating_token:
+            await _changed(agent.local.preview_service(definition, can=request.can))  # no token for a bad definition
+            token = _token_for(request, agent, definition)
+            if (before := agent.local.services.get(token.service_id)) is not None and before.from_file:
+                found.append(_ALSO_IN_A_FILE % token.service_id)
+            kept = await token.present_secret(agent.local, agent.servers)
+            service_id = await _changed(register(token=kept or await token.create(agent.servers, request.caller)))
+        headers[TOKEN_HEADER] = f"{'kept' if kept else 'created'} {token.accessor}"
+    else:
+        service_id = await _changed(register(token=request.own_token))
+    those = filter(None, map(agent.local.services.get, (service_id, service_id + SIDECAR_SUFFIX)))
+    found += [text for one in those if one.row.proxy for text in warnings(one.row.proxy)]
+    response = await settled(agent, service_id)
+    if request.can.node_read(agent.node_name):
+        headers[NODE_HEADER] = quote(agent.node_name)
+    response.headers = {**response.headers, **as_header(found), **headers}
+    return response
+
+
+async def preview_service(request: Request, agent: Agent) -> Response:
+    """Reports what this registration would change, or why it would be refused. It changes nothing.
+
+    Better: Consul has no equivalent.
+    """
+    definition, replace = _service_in(request, agent), request.query.flag("replace-existing-checks")
+    preview = partial(agent.local.preview_service, definition, replace_existing_checks=replace, can=request.can)
+    changes = await _changed(preview(token=request.own_token))
+    if not request.query.flag("create-token"):
+        return json_response({"Changes": changes})
+    kept = await _token_for(request, agent, definition).present_secret(agent.local, agent.servers)
+    return json_response({"Changes": await _changed(preview(token=kept)), "CreatesToken": not kept})
+
+
+def _token_for(request: Request, agent: Agent, definition: Json) -> ServiceToken:
+    """Return the token that `?create-token` asks for. Raises BadRequest and Denied."""
+    if agent.authorize is None:
+        raise BadRequest("ACLs are disabled, so the service needs no token: omit -create-token")
+    if not request.can.acl_write():
+        raise Denied(f"{DENIED}: Missing acl:write, which creating the service's token needs")
+    return ServiceToken.of(parse_service(definition, node=agent.local.node), agent.local)
+
+
+def _service_in(request: Request, agent: Agent) -> Json:
+    """Return the definition in the body. A client may send back the `Datacenter` that it has read."""
+    body = definition_in(request, SERVICE)
+    if body.get("Datacenter") == agent.datacenter:
+        del body["Datacenter"]
+    return body
+
+
+async def deregister_service(request: Request, agent: Agent) -> Response:
+    """Deregisters a service and its checks from this agent."""
+    service_id = request.params["id"]
+    if not service_id:
+        raise HttpError(500, "ServiceID missing")
+    with suppress(NotFound):
+        await agent.local.deregister_service(service_id)
+    return await settled(agent, service_id)
+
+
+async def register_check(request: Request, agent: Agent) -> Response:
+    """Registers a check with this agent, for the node or for one of its services."""
+    service_id = await _changed(
+        agent.local.register_check(definition_in(request, CHECK), token=request.own_token, can=request.can)
+    )
+    return await settled(agent, service_id)
+
+
+async def deregister_check(request: Request, agent: Agent) -> Response:
+    """Deregisters a check from this agent."""
+    check_id = request.params["id"]
+    if not check_id:
+        raise HttpError(500, "CheckID missing")
+    service_id = _service_of(agent, check_id)
+    with suppress(NotFound):
+        await agent.local.deregister_check(check_id)
+    return await settled(agent, service_id)
+
+
+async def report_check(status: str, request: Request, agent: Agent) -> Response:
+    """Sets the status of a TTL check and resets its TTL."""
+    return await _set_ttl(agent, request.params["id"], status, request.query.get("note"))
+
+
+_UPDATE = Table(fields(Type.TEXT, "status output"))
+
+
+async def update_check(request: Request, agent: Agent) -> Response:
+    """Sets the `Status` and `Output` of a TTL check and resets its TTL."""
+    body = read_body(request, _UPDATE)
+    status = body["status"]
+    if status not in STATUSES:
+        raise BadRequest(f"Invalid check status: '{status}'")
+    return await _set_ttl(agent, request.params["id"], status, body["output"])
+
+
+async def _set_ttl(agent: Agent, check_id: str, status: str, output: str) -> Response:
+    try:
+        await agent.local.set_ttl_status(check_id, status, output)
+    except NotFound as error:
+        raise HttpError(500, error.message) from None
+    return await settled(agent, _service_of(agent, check_id))
+
+
+async def service_maintenance(request: Request, agent: Agent) -> Response:
+    """Enables or disables maintenance mode, which removes the service from health queries and DNS."""
+    service_id = request.require("id", "Missing service ID")
+    enable = _enable(request)
+    await agent.local.service_maintenance(service_id, enable, request.query.get("reason"), token=request.own_token)
+    return await settled(agent, service_id)
+
+
+async def node_maintenance(request: Request, agent: Agent) -> Response:
+    """Enables or disables maintenance mode, which removes the node's services from health queries and DNS."""
+    await agent.local.node_maintenance(_enable(request), request.query.get("reason"), token=request.own_token)
+    return await settled(agent, "")
+
+
+def _enable(request: Request) -> bool:
+    if not request.query.has("enable"):
+        raise BadRequest("Missing value for enable")
+    value = request.query.get("enable")
+    if value not in BOOLEANS:
+        raise BadRequest(f'Invalid value for enable: "{value}"')
+    return BOOLEANS[value]
+
+
+async def _changed(change: Awaitable[T]) -> T:
+    try:
+        return await change
+    except DecodeError as error:
+        raise BadRequest(f"Request decode failed: {error.message}") from None
+    except (ScriptsDisabled, NotFound) as error:
+        raise HttpError(500, error.message) from None
+
+
+async def settled(agent: Agent, service_id: str) -> Response:
+    """200 once the catalog has what was changed, or says why it has not: the change is kept here and tried again."""
+    sync = agent.sync
+    why = await sync.settled(service_id, service_id + SIDECAR_SUFFIX) if sync is not None else ""
+    if not why:
+        return Response()
+    line = "".join(c for c in " ".join(why.split()) if c.isprintable())
+    return Response(headers={SYNCED_HEADER: "false", SYNC_ERROR_HEADER: line[:SYNC_ERROR_CHARS_MAX]})
+
+
+def _service_of(agent: Agent, check_id: str) -> str:
+    check = agent.local.checks.get(check_id)
+    return check.row.service_id if check is not None else ""
+
+
+# -- what is registered -------------------------------------------------------------------------------------------
+
+
+async def services(request: Request, agent: Agent) -> Response:
+    """Lists this agent's services by ID."""
+    local, is_meant = agent.local, meant(request, SERVICE_FIELDS)
+    rows = (local.services[i].row for i in sorted(local.services))
+    shown = {row.id: service_json(row, agent.datacenter) for row in rows if request.can.service_read(row.name)}
+    headers = not_all(request, len(shown) < len(local.services)) | anonymous(request, agent)
+    return json_response({name: one for name, one in shown.items() if is_meant(one)}, headers=headers)
+
+
+async def service(request: Request, agent: Agent) -> Response:
+    """Reads a local service. A proxy includes its central defaults. With `?hash=`, it waits for a change."""
+    changed = asyncio.Event()
+    watched = Watched(agent.results, changed.set, token=request.token)
+
+    def now() -> tuple[Json, bool]:
+        """And whether all central defaults are known."""
+        found = agent.local.services.get(request.params["id"])
+        if found is None:
+            raise NotFound(f"unknown service ID: {request.params['id']}")
+        if not request.can.service_read(found.row.name):
+            raise Denied(DENIED)
+        row, is_whole = found.row, True
+        if row.kind in PROXIES:
+            with suppress(RostraError):
+                proxy = watched.gather(partial(with_defaults, settings_of(row), watched))
+                if proxy is not None and row.kind != SIDECAR:
+                    proxy = (row.proxy or {}) | ({"config": proxy["config"]} if proxy["config"] else {})
+                row, is_whole = row._replace(proxy=proxy or row.proxy), proxy is not None
+        shown = service_json(row, agent.datacenter)
+        return {**shown, "ContentHash": hashlib.blake2b(dump_json(shown), digest_size=8).hexdigest()}, is_whole
+
+    known, loop = request.query.get("hash"), asyncio.get_running_loop()
+    deadline = loop.time() + (how_long(request, agent) if known else 0)
+    remove = agent.local.on_change(changed.set, service_id=request.params["id"])
+    try:
+        shown, is_whole = now()
+        with suppress(TimeoutError):
+            while (is_known := shown["ContentHash"] == known) or not is_whole:
+                async with asyncio.timeout(deadline - loop.time() if is_known else _DEFAULTS_S):
+                    await changed.wait()
+                changed.clear()
+                shown, is_whole = now()
+    finally:
+        remove()
+        watched.close()
+    return json_response(shown, headers={"X-Consul-ContentHash": shown["ContentHash"]})
+
+
+async def checks(request: Request, agent: Agent) -> Response:
+    """Lists this agent's checks by ID."""
+    local, is_meant = agent.local, meant(request, CHECK_FIELDS)
+    now = asyncio.get_running_loop().time()
+    rows = (local.checks[i].shown(now) for i in sorted(local.checks))
+    can = request.can  # whoever reads a service sees its checks, here as in Consul
+    shown = {
+        row.id: check_json(row) | {"ExposedPort": local.exposed_checks.port_of(row.id)}
+        for row in rows
+        if (can.service_read(row.service_name) if row.service_name else can.node_read(row.node))
+    }
+    headers = not_all(request, len(shown) < len(local.checks)) | anonymous(request, agent)
+    return json_response({name: one for name, one in shown.items() if is_meant(one)}, headers=headers)
+
+
+async def health_by_id(request: Request, agent: Agent) -> Response:
+    """Returns the health of a local service, with the status 200 (passing), 429 (warning), 503 or 404."""
+    local = agent.local
+    service_id = request.params["id"]
+    if not service_id:
+        raise HttpError(500, "Bad request: Missing serviceID")
+    found = local.services.get(service_id)
+    if found is None or not request.can.service_read(found.row.name):
+        reason = f"ServiceId {service_id} not found"
+        empty = {"AggregatedStatus": CRITICAL, "Service": None, "Checks": None}
+        shown_as = reason if _wants_text(request) else empty  # in JSON both ways, as in Consul
+        return json_response(shown_as, status=404, headers={"X-Consul-Reason": reason})
+    shown = _health_json(local, service_id)
+    return _health_response(request, shown["AggregatedStatus"], shown)
+
+
+async def health_by_name(request: Request, agent: Agent) -> Response:
+    """Returns the health of all local services with this name. The worst health sets the HTTP status."""
+    local = agent.local
+    name = request.params["name"]
+    if not name:
+        raise HttpError(500, "Bad request: Missing service Name")
+    named = sorted(i for i, service in local.services.items() if service.row.name == name)
+    shown = [_health_json(local, i) for i in named] if request.can.service_read(name) else []
+    if not shown:
+        reason = f"ServiceName {name} Not Found"
+        if _wants_text(request):
+            return Response(404, reason.encode(), {"Content-Type": "text/plain", "X-Consul-Reason": reason})
+        return json_response([], status=404, headers={"X-Consul-Reason": reason})
+    order = (PASSING, WARNING, CRITICAL, MAINTENANCE)
+    return _health_response(request, max((s["AggregatedStatus"] for s in shown), key=order.index), shown)
+
+
+def _health_json(local: LocalAgent, service_id: str) -> Json:
+    rows = sorted((c.row for owner in ("", service_id) for c in local.checks_of(owner)), key=lambda row: row.id)
+    return {
+        "AggregatedStatus": aggregate(rows),
+        "Service": service_json(local.services[service_id].row),
+        "Checks": [{**check_json(row), **_OF_HEALTH, "ServiceTags": row.service_tags or None} for row in rows],
+    }
+
+
+#: Of each check in an answer about the health of services: Consul shows it as if nothing were known of how it is run.
+_OF_HEALTH: Json = {
+    "Type": "",
+    "Definition": {
+        **dict.fromkeys(("Interval", "Timeout", "DeregisterCriticalServiceAfter"), "0s"),
+        "HTTP": "",
+        "Header": None,
+        **dict.fromkeys(("Method", "Body"), ""),
+        "TLSSkipVerify": False,
+        "TCP": "",
+    },
+}
+
+
+def _health_response(request: Request, status: str, shown: Any) -> Response:
+    code, headers = _HEALTH_STATUS[status], {"X-Consul-Reason": status}
+    if _wants_text(request):
+        return Response(code, status.encode(), {"Content-Type": "text/plain", **headers})
+    return json_response(shown, status=code, headers=headers)
+
+
+def _wants_text(request: Request) -> bool:
+    return request.query.get("format") == "text"
+
+
+def service_json(row: ServiceRow, datacenter: str = "") -> Json:
+    """A service as the agent shows its own: no indexes, and the proxy part of proxies only."""
+    out: Json = {"Kind": row.kind} if row.kind else {}
+    out |= {
+        "ID": row.id,
+        "Service": row.name,
+        "Tags": row.tags,
+        "Meta": row.meta,
+        "Port": row.port,
+        **location_json(row),
+        "Address": row.address,
+    }
+    if row.tagged_addresses:
+        out["TaggedAddresses"] = tagged_json(row.tagged_addresses)
+    out |= {
+        "Weights": {"Passing": row.weight_passing, "Warning": row.weight_warning},
+        "EnableTagOverride": row.enable_tag_override,
+    }
+    if row.kind in _WITH_PROXY:
+        out["Proxy"] = proxy_json(row.proxy)
+        for upstream in out["Proxy"].get("Upstreams") or ():
+            for name in ("Datacenter", "Config"):
+                if not upstream.get(name):
+                    upstream.pop(name, None)
+    if row.native:
+        out["Connect"] = {"Native": True}
+    return out | ({"Datacenter": datacenter} if datacenter else {})
+
+
+#: path → method, handler, the parameters that it reads besides those of every route, and what it asks of the caller.
+_TABLE: Mapping[str, tuple[str, Callable[[Request, Agent], Awaitable[Response]], str, permissions.May]] = {
+    "services": ("GET", services, "filter ns", permissions.row_by_row),
+    "service/{id}": ("GET", service, "hash wait ns", permissions.row_by_row),
+    "checks": ("GET", checks, "filter ns", permissions.row_by_row),
+    "health/service/id/{id}": ("GET", health_by_id, "format ns", permissions.row_by_row),
+    "health/service/name/{name}": ("GET", health_by_name, "format ns", permissions.row_by_row),
+    "service/register": ("PUT", register_service, "create-token replace-existing-checks ns", permissions.once_read),
+    "service/register/preview": (
+        "PUT",
+        preview_service,
+        "create-token replace-existing-checks ns",
+        permissions.once_read,
+    ),
+    "service/deregister/{id}": ("PUT", deregister_service, "ns", permissions.writes_service),
+    "service/maintenance/{id}": ("PUT", service_maintenance, "enable reason ns", permissions.writes_service),
+    "maintenance": ("PUT", node_maintenance, "enable reason", permissions.node_write),
+    "check/register": ("PUT", register_check, "ns", permissions.once_read),
+    "check/deregister/{id}": ("PUT", deregister_check, "ns", permissions.writes_check),
+    "check/pass/{id}": ("PUT", partial(report_check, PASSING), "note ns", permissions.writes_check),
+    "check/warn/{id}": ("PUT", partial(report_check, WARNING), "note ns", permissions.writes_check),
+    "check/fail/{id}": ("PUT", partial(report_check, CRITICAL), "note ns", permissions.writes_check),
+    "check/update/{id}": ("PUT", update_check, "ns", permissions.writes_check),
+}
+
+ROUTES = tuple(
+    Route(
+        method,
+        f"/v1/agent/{path}",
+        handler,
+        may,
+        query=parameters(names),
+        datacenter=False,
+    )
+    for path, (method, handler, names, may) in _TABLE.items()
+)

@@ -1,0 +1,253 @@
+"""`/v1/acl/auth-method`, `/v1/acl/binding-rule`, and the logins by which they make tokens: `/v1/acl/login`, `…/logout`,
+and `/v1/acl/oidc/` for people with a browser."""
+
+from __future__ import annotations
+
+import uuid
+from typing import Any
+
+from rostra.agent.api.acl import Json, as_declared, deleted, routes, row_of, rows_of, token_shown, uuid_in
+from rostra.agent.context import Agent
+from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import read_body
+from rostra.agent.http.permissions import anybody, at_servers
+from rostra.agent.http.routing import Request, Response, json_response
+from rostra.runtime.filter import ByName, Fields, Kind, compiled
+from rostra.server.state.auth_method import (
+    BindingRow,
+    Bindings,
+    DeleteBinding,
+    DeleteMethod,
+    MethodRow,
+    Methods,
+    SetBinding,
+    SetMethod,
+    problem_of,
+)
+from rostra.server.state.rows import read_row
+from rostra.wire.durations import MILLISECOND, format_duration
+from rostra.wire.errors import BadRequest
+
+_MISSING_NAME = "Bad request: Missing auth method name"
+_SHOWN = fields(Type.UNREAD, "create_index modify_index namespace namespace_rules")
+_METHOD = Table(
+    fields(Type.TEXT, "name type description display_name token_locality token_name_format"),
+    fields(Type.DURATION, "max_token_ttl"),
+    fields(Type.MAP, "config"),
+    _SHOWN,
+)
+_BINDING = Table(
+    fields(Type.TEXT, "id description auth_method selector bind_type bind_name"),
+    fields(Type.TEXT_MAP, "bind_vars"),
+    _SHOWN,
+)
+_LOGIN = Table(fields(Type.TEXT, "auth_method bearer_token"), fields(Type.TEXT_MAP, "meta"))
+_AUTH_URL = Table(fields(Type.TEXT, "auth_method redirect_uri client_nonce"), fields(Type.TEXT_MAP, "meta"))
+_CALLBACK = Table(fields(Type.TEXT, "auth_method state code client_nonce"))
+#: As `server/methods/login.py` has it: a selector is read here, before the log.
+_SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
+
+
+# -- auth methods ------------------------------------------------------------------------------------------------------
+
+
+def _method_json(row: MethodRow, *, is_listed: bool = False) -> Json:
+    return {
+        "Name": row.name,
+        "Type": row.type,
+        **({"DisplayName": row.display_name} if row.display_name else {}),
+        **({"Description": row.description} if row.description else {}),
+        **({"MaxTokenTTL": format_duration(row.max_ttl_ms * MILLISECOND)} if row.max_ttl_ms else {}),
+        **({"TokenLocality": row.locality} if row.locality else {}),
+        **({"TokenNameFormat": row.token_name_format} if row.token_name_format else {}),
+        **({} if is_listed else {"Config": row.config or {}}),
+        "CreateIndex": row.create_index,
+        "ModifyIndex": row.modify_index,
+    }
+
+
+async def methods(request: Request, agent: Agent) -> Response:
+    """Lists the auth methods, without their configurations."""
+    rows = [read_row(MethodRow, row) for row in (await rows_of(request, agent, Methods())).values()]
+    shown = [_method_json(row, is_listed=True) for row in rows]
+    return json_response([{k: v for k, v in one.items() if k not in ("MaxTokenTTL", "TokenLocality")} for one in shown])
+
+
+async def method(request: Request, agent: Agent) -> Response:
+    """Reads an auth method, without its client secret."""
+    return await _show_method(request, agent, request.require("name", _MISSING_NAME))
+
+
+async def _show_method(request: Request, agent: Agent, name: str) -> Response:
+    row = await row_of(request, agent, Methods, name)
+    if row is None:
+        raise HttpError(404, "")
+    return json_response(_method_json(read_row(MethodRow, row)))
+
+
+async def set_method(request: Request, agent: Agent) -> Response:
+    """Creates or replaces an auth method, after checking that its keys can be fetched."""
+    body = as_declared(request, _METHOD, "AuthMethod")
+    name = request.params.get("name") or body["name"]
+    if body["name"] not in ("", name):
+        raise BadRequest("Bad request: AuthMethod Name in URL and payload do not match")
+    old = await row_of(request, agent, Methods, name)
+    before = read_row(MethodRow, old) if old is not None else None
+    config = dict(body["config"] or {})
+    ttl_ms = (body["max_token_ttl"] or 0) // MILLISECOND
+    given = {
+        "type": body["type"] or (before.type if before is not None else ""),
+        "description": body["description"],
+        "display_name": body["display_name"],
+        "max_ttl_ms": ttl_ms,
+        "locality": body["token_locality"],
+        "config": config,
+    }
+    if body["token_name_format"]:  # older servers do not know it
+        given["token_name_format"] = body["token_name_format"]
+    if before is not None and given["type"] != before.type:
+        raise HttpError(500, "the Type field of an Auth Method is immutable")
+    if problem := problem_of(MethodRow(name, **given)):
+        shown = f"MaxTokenTTL {format_duration(ttl_ms * MILLISECOND)} cannot"
+        raise HttpError(500, problem.partition(" (was")[0].replace("MaxTokenTTL cannot", shown))
+    try:
+        await agent.servers.act("acl.check-method", {"type": given["type"], "config": config}, caller=request.caller)
+    except BadRequest as e:
+        raise HttpError(500, e.message) from None
+    await write(agent.servers, SetMethod(name, given), request.caller)
+    return await _show_method(request, agent, name)
+
+
+async def delete_method(request: Request, agent: Agent) -> Response:
+    """Deletes an auth method, its binding rules, and all tokens created by its logins."""
+    return deleted(await write(agent.servers, DeleteMethod(request.require("name", _MISSING_NAME)), request.caller))
+
+
+# -- binding rules -----------------------------------------------------------------------------------------------------
+
+
+def _binding_json(row: BindingRow) -> Json:
+    return {
+        "ID": row.id,
+        "Description": row.description,
+        "AuthMethod": row.method,
+        "Selector": row.selector,
+        "BindType": row.bind_type,
+        "BindName": row.bind_name,
+        **({"BindVars": row.variables} if row.variables else {}),
+        "CreateIndex": row.create_index,
+        "ModifyIndex": row.modify_index,
+    }
+
+
+async def bindings(request: Request, agent: Agent) -> Response:
+    """Lists the binding rules."""
+    rows = [read_row(BindingRow, row) for row in (await rows_of(request, agent, Bindings())).values()]
+    wanted = request.query.get("authmethod")
+    return json_response([_binding_json(row) for row in rows if not wanted or row.method == wanted])
+
+
+async def binding(request: Request, agent: Agent) -> Response:
+    """Reads a binding rule."""
+    return await _show_binding(request, agent, uuid_in(request, "binding rule"))
+
+
+async def _show_binding(request: Request, agent: Agent, binding_id: str) -> Response:
+    row = await row_of(request, agent, Bindings, binding_id)
+    if row is None:
+        raise HttpError(404, "")
+    return json_response(_binding_json(read_row(BindingRow, row)))
+
+
+async def set_binding(request: Request, agent: Agent) -> Response:
+    """Creates or replaces a binding rule, which grants permissions to logins that match its `Selector`."""
+    body = as_declared(request, _BINDING, "BindingRule")
+    wanted = request.params.get("id", "")
+    if body["id"] not in ("", wanted):
+        what = (
+            "ID in URL and payload do not match" if wanted else "Cannot specify the ID when creating a new binding rule"
+        )
+        raise BadRequest(f"Bad request: {'BindingRule ' if wanted else ''}{what}")
+    if wanted and len(wanted) != 36:
+        raise HttpError(500, "Binding Rule ID invalid UUID")
+    if body["selector"]:
+        try:
+            compiled(body["selector"], _SELECTED)
+        except BadRequest as e:
+            raise HttpError(500, f"invalid Binding Rule: Selector is invalid: {e.message}") from None
+    given: dict[str, Any] = {name: body[name] for name in ("description", "selector", "bind_type", "bind_name")}
+    given |= {"method": body["auth_method"], "variables": dict(body["bind_vars"] or {})}
+    command = SetBinding(wanted.lower() or str(uuid.uuid4()), given, exists=bool(wanted))
+    await write(agent.servers, command, request.caller)
+    return await _show_binding(request, agent, command.id)
+
+
+async def delete_binding(request: Request, agent: Agent) -> Response:
+    """Deletes a binding rule. Tokens that were issued through it stay valid until they expire."""
+    return deleted(await write(agent.servers, DeleteBinding(uuid_in(request, "binding rule")), request.caller))
+
+
+# -- logins ------------------------------------------------------------------------------------------------------------
+
+
+def _asked(request: Request, table: Table) -> Json:
+    try:
+        return read_body(request, table)
+    except BadRequest as e:
+        reason = e.message.removeprefix("Request decode failed: ")
+        raise BadRequest(f"Bad request: Failed to decode request body: {reason}") from None
+
+
+async def login(request: Request, agent: Agent) -> Response:
+    """Exchanges a JWT from an identity provider for a token, with the permissions that the binding rules grant.
+
+    A token sent with the request is ignored, because it may have expired.
+    """
+    body = _asked(request, _LOGIN)
+    asked = {"method": body["auth_method"], "bearer": body["bearer_token"], "meta": dict(body["meta"] or {})}
+    made = await agent.servers.act("acl.login", asked, once=True)
+    return await token_shown(request, agent, made["token"], made["secret"])
+
+
+async def logout(request: Request, agent: Agent) -> Response:
+    """Deletes the request's own token, which must have been created by a login."""
+    if not request.own_token:  # the agent's is not the caller's to end
+        raise HttpError(403, "Permission denied")
+    await agent.servers.act("acl.logout", {}, caller=request.caller)
+    return json_response(True)
+
+
+async def auth_url(request: Request, agent: Agent) -> Response:
+    """Returns the identity provider's URL at which a browser starts an OIDC login."""
+    body = _asked(request, _AUTH_URL)
+    asked = {"method": body["auth_method"], "redirect": body["redirect_uri"], "nonce": body["client_nonce"]}
+    asked["meta"] = dict(body["meta"] or {})
+    return json_response({"AuthURL": await agent.servers.act("acl.oidc-url", asked)})
+
+
+async def callback(request: Request, agent: Agent) -> Response:
+    """Completes an OIDC login: exchanges the authorization code for a token."""
+    body = _asked(request, _CALLBACK)
+    asked = {"method": body["auth_method"], "nonce": body["client_nonce"]}
+    asked |= {"state": body["state"], "code": body["code"]}
+    made = await agent.servers.act("acl.oidc-callback", asked, once=True)
+    return await token_shown(request, agent, made["token"], made["secret"])
+
+
+ROUTES = routes(
+    ("GET", "/v1/acl/auth-methods", methods, at_servers, ""),
+    ("PUT", "/v1/acl/auth-method", set_method, at_servers, ""),
+    ("GET", "/v1/acl/auth-method/{name}", method, at_servers, ""),
+    ("PUT", "/v1/acl/auth-method/{name}", set_method, at_servers, ""),
+    ("DELETE", "/v1/acl/auth-method/{name}", delete_method, at_servers, ""),
+    ("GET", "/v1/acl/binding-rules", bindings, at_servers, "authmethod"),
+    ("PUT", "/v1/acl/binding-rule", set_binding, at_servers, ""),
+    ("GET", "/v1/acl/binding-rule/{id}", binding, at_servers, ""),
+    ("PUT", "/v1/acl/binding-rule/{id}", set_binding, at_servers, ""),
+    ("DELETE", "/v1/acl/binding-rule/{id}", delete_binding, at_servers, ""),
+    ("POST", "/v1/acl/login", login, anybody, ""),
+    ("POST", "/v1/acl/logout", logout, anybody, ""),
+    ("POST", "/v1/acl/oidc/auth-url", auth_url, anybody, ""),
+    ("POST", "/v1/acl/oidc/callback", callback, anybody, ""),
+)

@@ -1,0 +1,363 @@
+"""`/v1/catalog/`: nodes, services and who runs them, and registration from outside (without an agent)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import lru_cache, partial
+from typing import Any
+
+import orjson
+
+from rostra.agent.api.central_config import answer_services
+from rostra.agent.api.health import named_instance, names_with
+from rostra.agent.api.ui import in_turns, read_lists
+from rostra.agent.checks import kinds
+from rostra.agent.cluster.cache import Rendering
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.context import Agent
+from rostra.agent.definitions.fields import stored
+from rostra.agent.definitions.location import locality_of, location_fields
+from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
+from rostra.agent.definitions.schema import CHECK, LOCALITY, PROXY, SERVICE, Many, Table, Type, api_name, fields
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import parameters, read_body, read_parameters
+from rostra.agent.http.permissions import anybody, at_servers
+from rostra.agent.http.reads import answer, meant, read_options
+from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
+from rostra.agent.views.api_json import (
+    CATALOG_SERVICE_FIELDS,
+    NODE_FIELDS,
+    SERVICE_FIELDS,
+    WHOLE_KEY,
+    Json,
+    Shape,
+    as_array,
+    as_object,
+    catalog_service_json,
+    member,
+    node_json,
+    service_json,
+)
+from rostra.agent.views.row_filters import Among, Matching, NodeWith, pairs, rules_for
+from rostra.server.state.catalog import NAME_RESERVED, Deregister, Nodes, NodeServices, Register, ServiceNames, Services
+from rostra.server.state.gateway import GatewayServices
+from rostra.server.state.health import ConnectInstances, ServiceInstances
+from rostra.server.state.rows import BESIDE_DEFINITION, ServiceRow, read_row
+from rostra.wire.durations import format_duration
+from rostra.wire.errors import BadRequest, Conflict
+
+#: How many nodes `services?node-meta=` looks into at once.
+_NODES_MAX = 5000
+
+
+def _show_on_node(key: Key, row: Row) -> Any:
+    return node_json(row) if key == WHOLE_KEY else service_json(row)
+
+
+def _dump_on_node(key: Key, shown: Any) -> bytes:
+    return dump_json(shown) if key == WHOLE_KEY else member(key[1], shown)
+
+
+def _join_node(parts: list[bytes]) -> bytes:
+    if not parts:
+        return b"null"
+    return b'{"Node":' + parts[0] + b',"Services":' + as_object(parts[1:]) + b"}"
+
+
+def _join_node_list(parts: list[bytes], nothing: bytes = b"null") -> bytes:
+    if not parts:
+        return b'{"Node":null,"Services":null}'
+    return b'{"Node":' + parts[0] + b',"Services":' + (as_array(parts[1:]) if parts[1:] else nothing) + b"}"
+
+
+def _named_on_node(key: Key, row: Row, shown: Any) -> Json:
+    return {"Node": row[0], "ServiceID": key[1]}
+
+
+_NODE = Shape(lambda key, row: node_json(row), fields=NODE_FIELDS, named=lambda key, row, shown: {"Node": key})
+_NAME = Shape(lambda key, row: row[0], dump=member, join=as_object, named=lambda key, row, shown: {"Service": key})
+_ON_NODE = Shape(_show_on_node, dump=_dump_on_node, join=_join_node, fields=SERVICE_FIELDS, named=_named_on_node)
+_ON_NODE_LIST = Shape(_show_on_node, join=_join_node_list, fields=SERVICE_FIELDS, named=_named_on_node)
+_INSTANCE = Shape(
+    lambda key, row: catalog_service_json(row[0], row[1]),
+    fields=CATALOG_SERVICE_FIELDS,
+    named=lambda key, row, shown: named_instance(row),
+)
+
+
+def _each_once(parts: list[bytes]) -> bytes:
+    """Several routes may lead to one service."""
+    found = sorted({line for part in parts for line in part.splitlines()})
+    return as_array(found) if found else b"null"
+
+
+_BEHIND = Shape(lambda key, row: row, dump=lambda key, shown: b"\n".join(map(dump_json, shown)), join=_each_once).all
+
+
+async def nodes(request: Request, agent: Agent) -> Response:
+    """Lists the nodes."""
+    metas = request.query.all("node-meta")
+    view = _NODE.view(*metas, rules=(NodeWith(pairs(metas)),)) if metas else _NODE.all
+    return await answer(request, agent, Nodes(), view)
+
+
+async def services(request: Request, agent: Agent) -> Response:
+    """Lists the names of all services, with the tags of their instances.
+
+    `filter` selects instances by the fields of `/v1/catalog/service`.
+    """
+    metas = request.query.all("node-meta")
+    if request.query.get("filter"):
+        return await _filtered_services(request, agent, metas)
+    response = await answer(request, agent, ServiceNames(), _NAME.all, cacheable=True)
+    if metas and not request.query.get("peer"):
+        options = read_options(request, agent)
+        all_nodes = await agent.results.fetch(Nodes(), mode=options.mode, token=request.token)
+        found: dict[str, set[str]] = {}
+        for name in sorted(names_with(metas, all_nodes.rows))[:_NODES_MAX]:
+            on_node = await agent.results.fetch(NodeServices(str(name)), mode=options.mode, token=request.token)
+            for key, row in on_node.rows.items():
+                if key != WHOLE_KEY:
+                    instance = read_row(ServiceRow, row)
+                    found.setdefault(instance.name, set()).update(instance.tags)
+        if request.query.flag("explain"):
+            among = Among(frozenset(found), tuple(metas))
+            view = _NAME.view(among, rules=(among,))
+            return await answer(request, agent, ServiceNames(), view, options=replace(options, index=0))
+        response.body = orjson.dumps({name: sorted(tags) for name, tags in sorted(found.items())})
+        response.hot = None
+    return response
+
+
+async def _filtered_services(request: Request, agent: Agent, metas: list[str]) -> Response:
+    """Return the names and tags of the instances that `?filter` and `?node-meta` select."""
+    is_meant = meant(request, CATALOG_SERVICE_FIELDS)
+    lists = await read_lists(request, agent, Services(), Nodes(), watch=True)
+    instances, all_nodes = (entry.rows for entry in lists.entries)
+    allowed = names_with(metas, all_nodes) if metas else all_nodes
+    found: dict[str, set[str]] = {}
+    async for _, row in in_turns(instances):
+        instance = read_row(ServiceRow, row)
+        if instance.node in allowed and is_meant(catalog_service_json(all_nodes[instance.node], row)):
+            found.setdefault(instance.name, set()).update(instance.tags)
+    if not request.query.flag("explain"):
+        return Response(200, orjson.dumps({name: sorted(tags) for name, tags in sorted(found.items())}), lists.headers)
+    rule = Matching(frozenset(found), request.query.get("filter"))
+    request.query.drop("filter")  # `answer` would apply it to the names
+    options = replace(read_options(request, agent), index=0)
+    response = await answer(request, agent, ServiceNames(), _NAME.view(rule, rules=(rule,)), options=options)
+    response.headers |= lists.headers
+    return response
+
+
+async def service(request: Request, agent: Agent) -> Response:
+    """Lists the instances of a service with their nodes, regardless of health."""
+    return await _answer_instances(ServiceInstances, request, agent)
+
+
+async def connect(request: Request, agent: Agent) -> Response:
+    """Lists the sidecars and native instances that accept mesh connections for a service, regardless of health."""
+    return await _answer_instances(ConnectInstances, request, agent)
+
+
+async def _answer_instances(
+    of: type[ServiceInstances] | type[ConnectInstances], request: Request, agent: Agent
+) -> Response:
+    name, query = request.require("service", "Missing service name"), request.query
+    view = _instances(tuple(query.all("tag")), tuple(query.all("node-meta")))
+    return await answer_services(request, agent, of(name), view, cacheable=True)
+
+
+@lru_cache(maxsize=256)
+def _instances(tags: tuple[str, ...], metas: tuple[str, ...]) -> Rendering:
+    return _INSTANCE.view(tags, metas, rules=rules_for(tags=tags, metas=metas))
+
+
+async def node(request: Request, agent: Agent) -> Response:
+    """Returns a node and its services, by ID."""
+    return await answer(request, agent, NodeServices(request.require("node", "Missing node name")), _ON_NODE.all)
+
+
+async def node_services(request: Request, agent: Agent) -> Response:
+    """Returns a node and its services, as a list."""
+    view = _ON_NODE_LIST.all
+    if request.query.get("filter"):  # which may leave none, and that is an empty list
+        view = _ON_NODE_LIST.view("filter", join=partial(_join_node_list, nothing=b"[]"))
+    query = NodeServices(request.require("node", "Missing node name"))
+    return await answer_services(request, agent, query, view, cacheable=False)
+
+
+async def gateway_services(request: Request, agent: Agent) -> Response:
+    """Lists the services behind a gateway. A wildcard is shown as `*`."""
+    return await answer(request, agent, GatewayServices(request.require("gateway", "Missing gateway name")), _BEHIND)
+
+
+async def datacenters(request: Request, agent: Agent) -> Response:
+    """Lists the datacenters. There is always exactly one."""
+    return json_response([agent.datacenter])
+
+
+# -- writing -----------------------------------------------------------------------------------------------------------
+
+
+#: What Consul's catalog knows of a definition: it stands there as an agent would have registered it.
+_PROXY = Table(tuple(field for name, field in PROXY.in_bodies.items() if name != "mode"), has_snake=True)
+_DEFINITION = Table(
+    CHECK.only(
+        "http method body tcp grpc alias_node alias_service docker_container_id shell tls_skip_verify grpc_use_tls "
+        "output_max_size script_args header ttl interval timeout deregister_critical_service_after "
+        "tcp_use_tls udp os_service h2ping tls_server_name disable_redirects"
+    ),
+    fields(Type.SWITCH, "h2ping_use_tls"),
+    fields(Type.TEXT, "session_name"),
+    is_strict=False,
+)
+INDEXES = fields(Type.UNREAD, "create_index modify_index")
+#: Current clients send these with every node, service and check.
+TENANCY = (*fields(Type.PARTITION, "partition"), *fields(Type.PEER, "peer_name"))
+SERVICE_IN_CATALOG = Table(
+    SERVICE.only("kind id service tags address meta port enable_tag_override tagged_addresses weights"),
+    SERVICE.only("ports socket_path locality"),
+    fields(Type.UNREAD, "datacenter"),  # an agent shows its services with it
+    TENANCY,
+    fields(_PROXY, "proxy"),
+    fields(Table(fields(Type.SWITCH, "native"), is_strict=False), "connect"),
+    INDEXES,
+)
+CHECK_IN_CATALOG = Table(
+    fields(Type.TEXT, "node check_id name status notes output service_id type interval timeout"),
+    fields(Type.WHOLE, "exposed_port"),
+    TENANCY,
+    fields(Type.UNREAD, "service_name service_tags"),
+    fields(_DEFINITION, "definition"),
+    INDEXES,
+)
+_REGISTRATION = Table(
+    fields(Type.TEXT, "datacenter id node address"),
+    fields(Type.TEXT_MAP, "tagged_addresses node_meta"),
+    fields(Type.SWITCH, "skip_node_update"),
+    fields(LOCALITY, "locality"),
+    TENANCY,
+    fields(Type.UNREAD, "token"),
+    fields(SERVICE_IN_CATALOG, "service"),
+    fields(CHECK_IN_CATALOG, "check"),
+    fields(Many(CHECK_IN_CATALOG), "checks"),
+    INDEXES,
+)
+_DEREGISTRATION = Table(
+    fields(Type.TEXT, "datacenter node service_id check_id"), fields(Type.UNREAD, "address token"), TENANCY
+)
+
+
+async def register(request: Request, agent: Agent) -> Response:
+    """Registers a node, and optionally a service and checks, directly in the catalog. No agent maintains them.
+
+    Better: it rejects invalid values that would break clients, and a node keeps its ID if the request has none.
+    """
+    body = read_body(request, _REGISTRATION)
+    node_name, service = _node_of(body, agent), body["service"]
+    if not body["address"] and not body["skip_node_update"]:
+        raise HttpError(500, "Must provide address if SkipNodeUpdate is not set")
+    checks = [check for check in (body["check"], *(body["checks"] or ())) if check is not None]
+    for check in checks:
+        if check["node"] not in ("", node_name):
+            raise HttpError(500, f'check node "{check["node"]}" does not match node "{node_name}"')
+    command = Register(
+        node=node_name,
+        address=body["address"],
+        node_id=body["id"],
+        datacenter=agent.datacenter,
+        tagged_addresses=body["tagged_addresses"],
+        node_meta=body["node_meta"],
+        locality=locality_of(body["locality"]),
+        skip_node_update=body["skip_node_update"],
+        service=service_map(service) if service else None,
+        checks=tuple(map(check_map, checks)),
+    )
+    try:
+        await write(agent.servers, command, request.caller)
+    except Conflict as e:
+        if not e.message.startswith(NAME_RESERVED):
+            raise
+        renaming = f'Error while renaming Node ID: "{command.node_id}" ({command.address})'
+        raise HttpError(500, f"failed inserting node: {renaming}: {e.message}") from None
+    return json_response(True)
+
+
+async def deregister(request: Request, agent: Agent) -> Response:
+    """Deregisters a check, a service, or a node with all its services and checks."""
+    body = read_body(request, _DEREGISTRATION)
+    command = Deregister(_node_of(body, agent), body["service_id"] or None, body["check_id"] or None)
+    await write(agent.servers, command, request.caller)
+    return json_response(True)
+
+
+def _node_of(body: dict[str, Any], agent: Agent) -> str:
+    if body["datacenter"] not in ("", agent.datacenter):
+        raise HttpError(500, "No path to datacenter")
+    if not body["node"]:
+        raise HttpError(500, "Must provide node")
+    return str(body["node"])
+
+
+def service_map(given: dict[str, Any]) -> dict[str, Any]:
+    """The fields of ServiceRow, by name, that a catalog registration's Service describes.
+
+    What is empty is left out, here and of a check: each server checks, logs and decodes all that it is sent.
+    Raises HttpError, BadRequest.
+    """
+    if given["address"] in ("0.0.0.0", "::", "[::]"):
+        raise HttpError(500, "Invalid service address")
+    same = ("address", "tags", "meta", "tagged_addresses", "enable_tag_override", "kind")
+    row = {name: given[name] for name in same if given[name]} | location_fields(given)
+    row["id"], row["name"] = given["id"] or given["service"], given["service"]
+    if (weights := given["weights"]) and weights["passing"] >= 1:
+        row["weight_passing"], row["weight_warning"] = weights["passing"], weights["warning"]
+    if given["proxy"] is not None:
+        row["proxy"] = stored(given["proxy"], _PROXY)
+    if given["connect"] and given["connect"]["native"]:
+        row["native"] = True
+    if given["kind"]:
+        refuse_beyond_limits(ServiceRow(node="", **row))
+    return row
+
+
+def check_map(given: dict[str, Any]) -> dict[str, Any]:
+    """The fields of CheckRow, by name, that a catalog registration's Check describes."""
+    row = {name: given[name] for name in ("name", "notes", "output", "service_id", "type") if given[name]}
+    row["id"], row["status"] = given["check_id"] or given["name"], given["status"] or "critical"
+    if given["definition"]:
+        definition = {name: value for name, value in given["definition"].items() if value}
+        row["type"] = given["type"] or kinds.shown_as({**definition, "args": definition.get("script_args")})
+        row["definition"] = {
+            api_name(name): format_duration(value) if name in _SHOWN_AS_TEXT else value
+            for name, value in definition.items()
+        }
+    if not 0 <= given["exposed_port"] <= 65535:
+        raise BadRequest(f"Invalid ExposedPort: {given['exposed_port']} is not between 0 and 65535")
+    for name in ("exposed_port", "interval", "timeout"):
+        if given[name]:
+            row.setdefault("definition", {})[BESIDE_DEFINITION[api_name(name)]] = given[name]
+    return row
+
+
+_SHOWN_AS_TEXT = frozenset(("interval", "timeout", "deregister_critical_service_after"))
+
+
+_OF_INSTANCES = read_parameters("cached explain filter near tag node-meta ns peer merge-central-config")
+_OF_NAMES = read_parameters("cached explain filter node-meta ns peer")
+_OF_NODE = read_parameters("explain filter ns peer")
+ROUTES = (
+    Route("GET", "/v1/catalog/nodes", nodes, at_servers, query=read_parameters("explain filter near node-meta peer")),
+    Route("GET", "/v1/catalog/services", services, at_servers, query=_OF_NAMES),
+    Route("GET", "/v1/catalog/service/{service}", service, at_servers, query=_OF_INSTANCES),
+    Route("GET", "/v1/catalog/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}),
+    Route("GET", "/v1/catalog/node/{node}", node, at_servers, query=_OF_NODE),
+    Route(
+        "GET", "/v1/catalog/node-services/{node}", node_services, at_servers, query=_OF_NODE | {"merge-central-config"}
+    ),
+    Route("GET", "/v1/catalog/gateway-services/{gateway}", gateway_services, at_servers, query=read_parameters("ns")),
+    Route("GET", "/v1/catalog/datacenters", datacenters, anybody, query=parameters(), datacenter=False),
+    Route("PUT", "/v1/catalog/register", register, at_servers, query=parameters("ns"), datacenter=False),
+    Route("PUT", "/v1/catalog/deregister", deregister, at_servers, query=parameters("ns"), datacenter=False),
+)

@@ -1,0 +1,382 @@
+"""`/v1/config` and `/v1/discovery-chain`: configuration entries, and what they come to for one service.
+
+As in Consul, an entry that cannot be decoded is 400, and one that breaks a rule is 500. Either answer has all its
+faults, one on each line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import cache
+from typing import Any
+
+import orjson
+
+from rostra.acl.authorizer import Authorizer
+from rostra.agent.cluster.cache import RowSet
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.config.check_entries import read_entry_in_turns
+from rostra.agent.context import Agent
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import note_unknown, parameters, read_parameters
+from rostra.agent.http.permissions import anybody, at_servers
+from rostra.agent.http.reads import answer, read_options
+from rostra.agent.http.routing import TEXT_TYPE, Request, Response, Route, dump_json, json_response
+from rostra.agent.proxycfg.upstreams import Subset, entries_in
+from rostra.agent.views.api_json import Shape
+from rostra.mesh import entries
+from rostra.mesh.chain import CONNECT_TIMEOUT_NS, Options, compile_chain
+from rostra.mesh.entries import INTENTIONS, KINDS, Decoded, key_of, kind_named, lines, title
+from rostra.mesh.fields import (
+    FAULTS_MAX,
+    Block,
+    ByName,
+    Duration,
+    Fault,
+    Field,
+    Findings,
+    Json,
+    Many,
+    Number,
+    Path,
+    Place,
+    Switch,
+    Text,
+    Type,
+    dotted,
+)
+from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL, TEXT
+from rostra.mesh.kinds.routing import datacenters_of, subsets_named
+from rostra.mesh.lint import ONLY_TCP, remarks
+from rostra.runtime import filter as filters
+from rostra.runtime.filter import Fields, Kind
+from rostra.server.state.ca import Roots
+from rostra.server.state.config_entry import ChainEntries, ChangeEntries, ConfigEntries
+from rostra.server.state.health import ConnectInstances
+from rostra.server.state.rows import ConfigEntryRow, read_row
+from rostra.wire.bounds import check_arguments
+from rostra.wire.codec import encode_value
+from rostra.wire.durations import format_duration
+from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.turns import turns
+
+#: A JSON array of texts. The body of such an answer is `true`, for Consul's clients.
+WARNINGS_HEADER = "X-Rostra-Warnings"
+#: "allow" or "deny": what holds where no intention does.
+DEFAULT_HEADER = "X-Rostra-Default-Intention"
+#: Proxies in front of an agent take about 4 KiB of headers.
+_HEADER_CHARS_MAX = 3000
+#: The write is done by then, so its answer waits no longer for what warnings need.
+_WARNINGS_S = 2.0
+#: Fields that no proxy obeys, in kinds of which others are obeyed.
+_IDLE = """EnvoyExtensions Expose.Checks Failover.*.Policy FailoverPolicy MeshGateway Peering
+    JSONWebKeySet.Remote.JWKSCluster.DiscoveryType Rules.*.Services.*.TLS TransparentProxy.DialedDirectly
+    ValidateClusters"""
+
+# -- entries ----------------------------------------------------------------------------------------------------------
+
+
+def _show(key: Key, row: Row) -> Json:
+    entry, created, modified = read_row(ConfigEntryRow, row)
+    return entries.show(entry) | {"CreateIndex": created, "ModifyIndex": modified}
+
+
+def _filter_field(of: Type) -> Any:
+    """Describe a field of an entry for `?filter`; None if it has no fixed structure, as `Config`."""
+    if isinstance(of, Block):
+        return Fields(**{field.name: found for field in of.fields if (found := _filter_field(field.type))})
+    if isinstance(of, Many):
+        item = _filter_field(of.item)
+        if isinstance(of, ByName):
+            return item and filters.ByName(item)
+        return filters.Each(item) if isinstance(item, Fields) else Kind.TEXTS if item is Kind.TEXT else None
+    if isinstance(of, Duration):
+        return Kind.WHOLE if of.as_number else Kind.TEXT
+    kinds = ((Text, Kind.TEXT), (Number, Kind.WHOLE), (Switch, Kind.SWITCH))
+    return next((kind for cls, kind in kinds if isinstance(of, cls)), None)
+
+
+@cache
+def _entries_of(kind: str) -> Shape:
+    return Shape(_show, fields=_filter_field(KINDS[kind].table) | Fields(Kind=Kind.TEXT, Name=Kind.TEXT))
+
+
+async def read(request: Request, agent: Agent) -> Response:
+    """Lists the entries of `KIND`, or reads the entry `KIND/NAME`."""
+    kind, _, name = request.params["entry"].partition("/")
+    try:
+        query = ConfigEntries(kind_named(kind).name, name)
+    except BadRequest as error:
+        raise HttpError(500, error.message) from None
+    default = "allow" if agent.config.intentions_default_allow else "deny"
+    headers = {DEFAULT_HEADER: default} if kind == INTENTIONS else None
+    shape = _entries_of(kind_named(kind).name)
+    view = shape.view("one", join=b"".join) if name else shape.all
+    if name and request.query.get("filter"):  # as in Consul, only lists are filtered
+        request.ignored.append('parameter "filter"')
+        request.query.drop("filter")
+    response = await answer(request, agent, query, view, missing_is_404=bool(name), headers=headers)
+    if response.status == 404:
+        response.body, response.hot = f'Config entry not found for "{kind}" / "{name}"'.encode(), None
+        response.headers |= {"Content-Type": TEXT_TYPE} | (headers or {})
+    return response
+
+
+async def put(request: Request, agent: Agent) -> Response:
+    """Creates or replaces a [configuration entry](config-entries.md).
+
+    Better: a rejection lists all errors with their field paths, and `X-Rostra-Warnings` reports likely mistakes.
+    """
+    entry, faults = await entry_in(request, _body(request))
+    _refuse(faults)
+    done = await write(agent.servers, ChangeEntries((entry,), cas=_cas(request, title(entry))), request.caller)
+    return json_response(done, headers=await warnings_header(request, agent, entry) if done else None)
+
+
+async def delete(request: Request, agent: Agent) -> Response:
+    """Deletes `KIND/NAME`, unless another entry depends on it."""
+    named = request.params["entry"]
+    kind, _, name = named.partition("/")
+    if not name:
+        raise HttpError(404, "Must provide both a kind and name to delete")
+    kind_named(kind)
+    cas = _cas(request, named)
+    done = await write(agent.servers, ChangeEntries(deletes=(named,), cas=cas), request.caller)
+    return json_response(done if cas else {})
+
+
+_BESIDE_WRITES = Block(
+    Field("Delete", Many(TEXT, count_max=4096), "Each as KIND/NAME."),
+    Field("CAS", ByName(Number(0, 2**63), count_max=8192), "By KIND/NAME, the ModifyIndex that it must have."),
+)
+
+
+async def apply(request: Request, agent: Agent) -> Response:
+    """Writes the entries in `Write` and deletes each `KIND/NAME` in `Delete`, if the entries in `CAS` have the given
+    indexes.
+
+    Better: it is one transaction, in any order. Consul accepts entries one at a time, in dependency order.
+    """
+    command = await changes_in(request)
+    check_arguments(encode_value(command)[1])  # a server ends the session of an agent that sends far too much
+    done = command == ChangeEntries() or await write(agent.servers, command, request.caller)
+    return json_response({"Applied": done, "Warnings": await _warnings(request, agent, command.writes) if done else []})
+
+
+async def changes_in(request: Request) -> ChangeEntries:
+    """What a body for `apply` asks for. Raises BadRequest and HttpError."""
+    body = _body(request)
+    given = body.pop("Write", None) or []
+    rest, writes, faults = _read(request, _BESIDE_WRITES, body), [], list[Fault]()
+    for i, one in enumerate(given if isinstance(given, list) else [given]):
+        entry, found = await entry_in(request, one)
+        writes.append(entry)
+        faults += [fault._replace(path=("Write", i, *fault.path)) for fault in found]
+    _refuse(faults[:FAULTS_MAX])
+    return ChangeEntries(tuple(writes), rest.get("Delete", ()), rest.get("CAS"))
+
+
+async def schema(request: Request, agent: Agent) -> Response:
+    """Returns the JSON Schema of a kind of entry. Without a kind, it lists the kinds.
+
+    Better: Consul has no equivalent.
+    """
+    kind = request.params["kind"]
+    return json_response(entries.schema(kind_named(kind)) if kind else list(KINDS))
+
+
+def _body(request: Request) -> Json:
+    try:
+        return request.json_object()
+    except BadRequest as error:
+        problem = error.message.removeprefix("Request decode failed: ")
+        raise BadRequest(f"Bad request: Request decoding failed: {problem}") from None
+
+
+async def entry_in(request: Request, given: Any) -> Decoded:
+    """Decode an entry of this request. Empty unknown fields are named in the warning header."""
+    ignored: list[Path] = []
+    decoded = await read_entry_in_turns(given, ignored)
+    note_unknown(request, map(dotted, ignored))
+    return decoded
+
+
+def _read(request: Request, table: Block, body: Json) -> Json:
+    ignored: list[Path] = []
+    findings = Findings(ignored)
+    found: Json = table.read(body, Place(findings))
+    note_unknown(request, map(dotted, ignored))
+    _refuse([fault._replace(is_decoding=True) for fault in findings.faults])
+    return found
+
+
+def _refuse(faults: Sequence[Fault]) -> None:
+    if any(fault.is_decoding for fault in faults):
+        raise BadRequest(f"Bad request: Request decoding failed: {lines(faults)}")
+    if faults:
+        raise HttpError(500, lines(faults))
+
+
+def _cas(request: Request, named: str) -> dict[str, int] | None:
+    text = request.query.get("cas")
+    if request.query.has("cas") and not re.fullmatch(r"[0-9]{1,19}", text):
+        raise HttpError(500, f'strconv.ParseUint: parsing "{text[:64]}": invalid syntax: ?cas takes a ModifyIndex')
+    return {named: int(text)} if text else None
+
+
+# -- warnings ---------------------------------------------------------------------------------------------------------
+
+
+async def warnings_header(request: Request, agent: Agent, entry: Json) -> dict[str, str]:
+    """For the answer to a write of this entry."""
+    return as_header(await _warnings(request, agent, [entry]))
+
+
+def as_header(warnings: Sequence[str]) -> dict[str, str]:
+    """As many as fit."""
+    found = [text[:400] for text in warnings]
+    while len(json.dumps(found)) > _HEADER_CHARS_MAX:
+        found.pop()
+    return {WARNINGS_HEADER: json.dumps(found)} if found else {}
+
+
+async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> list[str]:
+    idle = sorted({entry["Kind"] for entry in written if not KINDS[entry["Kind"]].is_obeyed})
+    found = [f"{kind} is stored, but has no effect on proxies" for kind in idle]
+    with suppress(TimeoutError, RostraError):
+        async with asyncio.timeout(_WARNINGS_S):
+            for entry in written:
+                await turns().turn()
+                found += [f"{title(entry)}: {text}" async for text in _about(request, agent, entry)]
+    return found[:FAULTS_MAX]
+
+
+def _idle(entry: Json) -> list[str]:
+    def has(value: Any, step: str = "", *rest: str) -> bool:
+        if step == "*":
+            return any(has(one, *rest) for one in (value.values() if isinstance(value, dict) else value))
+        return has(value.get(step, {}), *rest) if step else bool(value)
+
+    return [path for path in _IDLE.split() if has(entry, *path.split("."))]
+
+
+async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[str]:
+    async def rows(query: Any) -> dict[Key, Row]:
+        return (await agent.results.fetch(query, token=request.token)).rows
+
+    asks_http = "JWT" in entry or any("Permissions" in source for source in entry.get("Sources", ()))
+    needs_http = asks_http or entry["Kind"] in ("fault-injection", "rate-limit")
+    legs = subsets_named(entry)
+    known = entries_in(await rows(ChainEntries(entry["Name"])) if needs_http or legs else {})
+    default_allow = agent.config.intentions_default_allow
+    if asks_http and default_allow:
+        with suppress(RostraError):  # the writer may lack the permission to read them
+            known |= entries_in(await rows(ConfigEntries(INTENTIONS, "*")))
+    for remark in remarks(entry, known.get, default_allow):
+        yield str(remark)
+    if asks_http and not agent.proxies.has_envoy:
+        yield ONLY_TCP
+    if KINDS[entry["Kind"]].is_obeyed and (idle := _idle(entry)):
+        yield f"{', '.join(idle)}: stored, but without effect on proxies"
+    if foreign := sorted(datacenters_of(entry) - {agent.datacenter}):
+        yield f"no connection can be made to {', '.join(foreign)}: there is only the datacenter {agent.datacenter}"
+    if "Until" in entry and datetime.fromisoformat(entry["Until"]) < datetime.now(UTC):
+        yield "Until: that time is in the past"
+    subsets = [(f"Subsets.{name}", entry["Name"], subset) for name, subset in entry.get("Subsets", {}).items()]
+    for service, name in legs:
+        resolver = known.get(("service-resolver", service.lower()), {})
+        if name in resolver.get("Subsets", ()) and "Redirect" not in resolver:
+            subsets.append((f"the subset {name} of {service}", service, resolver["Subsets"][name]))
+    instances = {service: await rows(ConnectInstances(service)) for service in {one[1] for one in subsets}}
+    for label, service, subset in subsets:
+        for row in instances[service].values():
+            await turns().turn()
+            if Subset(subset.get("Filter", "")).selects(row):
+                break
+        else:
+            yield f"{label}: it selects none of the {len(instances[service])} instances that are in the mesh now"
+
+
+# -- discovery chains -------------------------------------------------------------------------------------------------
+
+_OVERRIDES = Block(
+    Field("OverrideProtocol", PROTOCOL, "With tcp, routers and splitters are left out."),
+    Field("OverrideConnectTimeout", DURATION, "In place of each resolver's."),
+    Field("OverrideMeshGateway", MESH_GATEWAY, "In place of the defaults'."),
+)
+_PART = Shape(lambda key, row: read_row(ConfigEntryRow, row).entry)
+
+
+def _reads_service(can: Authorizer, request: Request, agent: Agent) -> bool:
+    return can.service_read(request.params["service"])
+
+
+def _chain_json(service: str, chain: Json, find: entries.Find, options: Options) -> Json:
+    """Add the fields that current Consul shows and proxies do not need: Default, ServiceMeta, targets' timeouts."""
+
+    def with_timeout(target: Json) -> Json:
+        resolver = find(("service-resolver", target["Service"].lower())) or {}
+        timeout_ns = options.connect_timeout_ns or resolver.get("ConnectTimeout", CONNECT_TIMEOUT_NS)
+        return target | {"ConnectTimeout": format_duration(timeout_ns)}
+
+    shown = chain | {"Targets": {name: with_timeout(target) for name, target in chain["Targets"].items()}}
+    start = chain["Nodes"][chain["StartNode"]].get("Resolver", {})
+    if start.get("Default") and chain["Targets"][start["Target"]]["Service"].lower() == service.lower():
+        shown["Default"] = True
+    if meta := (find(("service-defaults", service.lower())) or {}).get("Meta"):
+        shown["ServiceMeta"] = meta
+    return shown
+
+
+async def chain(request: Request, agent: Agent) -> Response:
+    """Returns a service's compiled routers, splitters and resolvers. A body may override protocol, timeout and gateway.
+
+    Better: `?explain` names the entry behind each node of the chain.
+    """
+    service = request.require("service", "Bad request: Missing chain name")
+    overrides = _read(request, _OVERRIDES, _body(request)) if request.method == "POST" else {}
+    is_explained = request.query.flag("explain")
+    if request.query.has("explain"):
+        request.query.drop("explain")  # `answer` would explain which rows there are
+    how = read_options(request, agent)
+    roots: RowSet | None = await agent.results.cached(Roots(), has_acls=False) if how.cached else None  # public
+    if roots is None:
+        roots = await agent.results.fetch(Roots(), mode="stale" if how.cached else how.mode, token=request.token)
+    if "" not in roots.rows:
+        raise HttpError(500, "no cluster ca config setup: the first leader creates it; try again")
+    options = Options(
+        request.query.get("compile-dc") or agent.datacenter,
+        roots.rows[""][0],
+        agent.datacenter,
+        overrides.get("OverrideProtocol", ""),
+        overrides.get("OverrideConnectTimeout", 0),
+        overrides.get("OverrideMeshGateway", {}).get("Mode", ""),
+    )
+
+    def join(parts: list[bytes]) -> bytes:
+        find = {key_of(entry): entry for entry in map(orjson.loads, parts)}.get
+        compiled = compile_chain(service, find, options)
+        shown = _chain_json(service, compiled.chain, find, options)
+        return dump_json({"Chain": shown} | ({"Explanation": compiled.reasons} if is_explained else {}))
+
+    view = _PART.view(options, is_explained, join=join)
+    response = await answer(request, agent, ChainEntries(service, with_meta=True), view, options=how, cacheable=True)
+    response.hot = None  # it depends on the roots, too
+    return response
+
+
+_OF_CHAINS = read_parameters("cached compile-dc explain ns")
+ROUTES = (
+    Route("PUT", "/v1/config", put, at_servers, query=parameters("cas ns")),
+    Route("PUT", "/v1/config/apply", apply, at_servers, query=parameters()),
+    Route("GET", "/v1/config/schema/{kind}", schema, anybody, query=parameters()),
+    Route("GET", "/v1/config/{entry}", read, at_servers, query=read_parameters("filter ns")),
+    Route("DELETE", "/v1/config/{entry}", delete, at_servers, query=parameters("cas ns")),
+    Route("GET", "/v1/discovery-chain/{service}", chain, _reads_service, query=_OF_CHAINS),
+    Route("POST", "/v1/discovery-chain/{service}", chain, _reads_service, query=_OF_CHAINS),
+)

@@ -1,0 +1,1 @@
+"""The routes of the service mesh: intentions, certificates, proxies and flows."""

@@ -1,0 +1,83 @@
+"""What changes the mesh's CA, and how far a change is. Its public side is in intentions.py."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from rostra.agent.api.config_entry import WARNINGS_HEADER
+from rostra.agent.context import Agent
+from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.http.parameters import parameters, read_body
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.routing import Request, Response, Route, json_response
+
+#: A server may have to make RSA keys, and to ask a provider.
+CHANGE_S = 55.0
+_STATUSES = {"passing": 200, "warning": 429, "critical": 503}
+_CHAIN = Table(fields(Type.TEXT, "chain"))
+
+
+async def status(request: Request, agent: Agent) -> Response:
+    """Reports the roots, which nodes have each, which nodes a rotation is waiting for, and what expires soon.
+
+    Better: Consul does not track which nodes have a root.
+    """
+    return json_response(await agent.servers.act("ca.status", {}, caller=request.caller))
+
+
+async def health(request: Request, agent: Agent) -> Response:
+    """Reports the CA's health for an HTTP check.
+
+    The status is 429 when the root or intermediate has half of its lifetime left, and 503 at a tenth.
+    """
+    found = await agent.servers.act("ca.status", {"only_health": True}, caller=request.caller)
+    return Response(
+        _STATUSES[found["Health"]],
+        "\n".join((found["Health"], *found["Alarms"])).encode(),
+        {"Content-Type": "text/plain"},
+    )
+
+
+async def configure(request: Request, agent: Agent) -> Response:
+    """Configures the mesh CA. A new provider or key type starts a rotation, and takes effect when the new root signs.
+
+    Better: the new root is tested first, and is used only when all proxies trust it.
+    """
+    return await _change(request, agent, "ca.configure", config=request.json_object())
+
+
+async def rotate(request: Request, agent: Agent) -> Response:
+    """Starts a root rotation, which then continues automatically, or performs another `step` of it."""
+    return await _change(request, agent, "ca.rotate", step=request.query.get("step", "begin"))
+
+
+async def make_request(request: Request, agent: Agent) -> Response:
+    """Creates a certificate signing request for an intermediate, to be signed by an external root."""
+    return json_response({"CSR": await agent.servers.act("ca.request", {}, caller=request.caller, timeout_s=CHANGE_S)})
+
+
+async def take_chain(request: Request, agent: Agent) -> Response:
+    """Installs the `Chain` from an externally signed intermediate up to its root. A new root starts a rotation."""
+    return await _change(request, agent, "ca.import", chain_pem=read_body(request, _CHAIN)["chain"])
+
+
+async def _change(request: Request, agent: Agent, kind: str, **args: Any) -> Response:
+    args |= {"force": request.query.all("force"), "with_warnings": True}
+    outcome = await agent.servers.act(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
+    if type(outcome) is not dict:  # from an older server
+        outcome = {"is_rotating": outcome, "warnings": ()}
+    headers = {"X-Rostra-Rotation": "begun"} if outcome["is_rotating"] else {}
+    if outcome["warnings"]:
+        headers[WARNINGS_HEADER] = json.dumps(outcome["warnings"])
+    return Response(200, b"", headers)
+
+
+ROUTES = (
+    Route("GET", "/v1/connect/ca/status", status, at_servers, query=parameters()),
+    Route("GET", "/v1/connect/ca/health", health, at_servers, query=parameters()),
+    Route("PUT", "/v1/connect/ca/configuration", configure, at_servers, query=parameters("force")),
+    Route("PUT", "/v1/connect/ca/rotation", rotate, at_servers, query=parameters("step force")),
+    Route("PUT", "/v1/connect/ca/csr", make_request, at_servers, query=parameters()),
+    Route("PUT", "/v1/connect/ca/chain", take_chain, at_servers, query=parameters("force")),
+)

@@ -1,0 +1,118 @@
+"""How this host's proxies fare, what Envoy is told, and what it has counted."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+
+from rostra.agent.context import Agent
+from rostra.agent.definitions.proxy_kinds import PROXIES
+from rostra.agent.envoy.admin import ask_admin
+from rostra.agent.envoy.ads_ports import load_ads
+from rostra.agent.envoy.health import status_of
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import agent_write, holds_key_of_proxy, row_by_row
+from rostra.agent.http.reads import anonymous, not_all
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.registration.proxy_choice import service_of
+from rostra.mesh.fields import Json
+from rostra.mesh.rollout import BOUNDS_MS, CAUSES
+from rostra.wire.errors import BadRequest, NotFound
+
+_LEVELS = ("info", "warning", "error", "critical", "off", "debug", "trace")
+
+
+async def proxies(request: Request, agent: Agent) -> Response:
+    """Lists this host's sidecars and gateways, the process that serves each, and any configuration that Envoy rejected.
+
+    Better: Consul has no equivalent.
+    """
+    rows = [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind in PROXIES]
+    shown = [status_of(agent.envoys, row) for row in rows if request.can.service_read(service_of(row))]
+    for one in shown:
+        one |= {"Traces": seen} if (seen := agent.telemetry.propagation(one["ID"])) else {}
+    return json_response(shown, headers=not_all(request, len(shown) < len(rows)) | anonymous(request, agent))
+
+
+async def resources(request: Request, agent: Agent) -> Response:
+    """Returns the listeners, routes, clusters and endpoints that a proxy's Envoy receives, without private keys."""
+    proxy_id = _proxy_id(request, agent)
+    return json_response(await (await load_ads()).resources_of(agent.envoys, proxy_id))
+
+
+async def clusters(request: Request, agent: Agent) -> Response:
+    """Lists a proxy's upstream endpoints as its Envoy sees them, with their ejection state and counters."""
+    proxy_id = _proxy_id(request, agent)
+    directory, feed = _directory(agent, proxy_id), agent.envoys.feed_of(proxy_id)
+    fed = feed.proxies[proxy_id] if feed else None
+    names = {name: name.removeprefix(fed.scope) for _, name in fed.made.resources} if fed and fed.made else {}
+    page = await ask_admin(directory, "clusters", format="json")
+    return json_response(await asyncio.to_thread(_clusters_in, page, names))
+
+
+async def log_level(request: Request, agent: Agent) -> Response:
+    """Sets the log level of a proxy's Envoy until it restarts. It applies to all proxies that share this Envoy."""
+    directory, level = _directory(agent, _proxy_id(request, agent)), request.query.get("loglevel")
+    if level not in _LEVELS:
+        raise BadRequest(f"{level[:32]!r} is not an Envoy log level; use one of {', '.join(_LEVELS)}")
+    await ask_admin(directory, "logging", "POST", level=level)
+    return Response()
+
+
+async def traffic(request: Request, agent: Agent) -> Response:
+    """Requests to each subset of a service that has a splitter, as running totals of each calling Envoy.
+
+    `Counts` leaves denied requests out. `Callers` has the denials and the causes of failures, by calling service.
+
+    Better: Consul has no such metrics.
+    """
+    service = request.require("service", "Missing service name")
+    totals, callers = list[Json](), list[Json]()
+    rows = await agent.servers.act("traffic.figures", {"service": service}, caller=request.caller)
+    for node, subset, process, counts in rows:
+        envoy, _, source = process.partition("/")
+        row = {"Node": node, "Envoy": envoy, "Subset": subset}
+        if len(counts) == 2 + len(BOUNDS_MS):
+            totals.append(row | {"Requests": counts[0], "Failures": counts[1], "Within": counts[2:]})
+        elif len(counts) == 2 + len(CAUSES):
+            row["Source"] = source if request.can.service_read(source) else "(hidden by ACLs)"
+            callers.append(row | {"Denied": counts[0], "Failures": counts[1], "Causes": dict(zip(CAUSES, counts[2:]))})
+    return json_response({"BoundsMs": BOUNDS_MS, "Counts": totals, "Callers": callers})
+
+
+def _proxy_id(request: Request, agent: Agent) -> str:
+    proxy_id = request.require("id", "Missing proxy ID")
+    if proxy_id not in agent.local.services or agent.local.services[proxy_id].row.kind not in PROXIES:
+        raise NotFound(f"no sidecar or gateway {proxy_id} is registered with this agent")
+    return proxy_id
+
+
+def _directory(agent: Agent, proxy_id: str) -> Path:
+    if not (name := agent.envoys.name_of(proxy_id)):
+        raise NotFound(f"this agent runs no Envoy for {proxy_id}; `rostra proxy status` shows which proxy serves it")
+    return agent.envoys.directory / name
+
+
+def _clusters_in(page: bytes, names: dict[str, str]) -> list[Json]:
+    def shown(host: Json) -> Json:
+        at, counts = (
+            host["address"].get("socket_address", {}),
+            {one["name"]: one.get("value", 0) for one in host["stats"]},
+        )
+        found = {"Address": at.get("address", ""), "Port": at.get("port_value", 0), "Priority": host.get("priority", 0)}
+        found["Ejected"] = host["health_status"].get("failed_outlier_check", False)
+        return found | {"Requests": int(counts["rq_total"]), "Failures": int(counts["rq_error"])}
+
+    those = {names[one["name"]]: one for one in json.loads(page)["cluster_statuses"] if one["name"] in names}
+    return [{"Name": name, "Endpoints": [*map(shown, those[name].get("host_statuses", ()))]} for name in sorted(those)]
+
+
+_ENVOY = "/v1/agent/connect/envoy"
+ROUTES = (
+    Route("GET", "/v1/agent/connect/proxies", proxies, row_by_row, query=parameters(), datacenter=False),
+    Route("GET", _ENVOY + "/config/{id}", resources, holds_key_of_proxy, query=parameters(), datacenter=False),
+    Route("GET", _ENVOY + "/clusters/{id}", clusters, holds_key_of_proxy, query=parameters(), datacenter=False),
+    Route("PUT", _ENVOY + "/log-level/{id}", log_level, agent_write, query=parameters("loglevel"), datacenter=False),
+    Route("GET", "/v1/connect/traffic/{service}", traffic, row_by_row, query=parameters()),
+)

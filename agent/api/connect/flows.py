@@ -1,0 +1,172 @@
+"""`/v1/connect/flows`: who has called whom, and what other intentions would make of it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from rostra.agent.api.config_entry import changes_in
+from rostra.agent.context import Agent
+from rostra.agent.flows.ledger import Answer
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import holds_key_of_proxy, row_by_row
+from rostra.agent.http.reads import not_all
+from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json
+from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.agent.registration.proxy_choice import service_of
+from rostra.agent.views.api_json import rfc3339
+from rostra.connect_proxy.snapshot import REPORT_ROWS_MAX
+from rostra.mesh import flows, replay
+from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
+from rostra.mesh.fields import Json
+from rostra.mesh.flows import DESTINATION, NAME_CHARS_MAX, SOURCE, Counts, Flow, Question, Tallies
+from rostra.mesh.plan import Policy
+from rostra.server.state.config_entry import ConfigEntries
+from rostra.wire.blocks import rows_in
+from rostra.wire.durations import SECOND, parse_duration
+from rostra.wire.errors import BadRequest, NotFound
+
+GATHER_S = 40.0
+_TIMES = ("Time", "First", "Last", "LastDenied")
+
+
+class _Gathered(NamedTuple):
+    """`about`: what an answer says beside its rows. `hides`: there may be more, which the caller may not see."""
+
+    tallies: Tallies
+    now_s: float
+    about: Json
+    hides: bool
+
+
+async def read(request: Request, agent: Agent) -> Response:
+    """Calls between services, grouped `by` some of their fields. `service` matches either end. See
+    [observability.md](../guides/observability.md#flows).
+
+    Better: Consul gets traffic metrics only from Prometheus, and does not show denials.
+    """
+    query = request.query
+    by = tuple(dict.fromkeys(query.get("by", "source,destination").split(",")))
+    names = (query.get(name) for name in ("source", "destination", "service"))
+    question = Question.read((_since_s(request, "5m"), by, *names, query.flag("denied"), query.flag("live")))
+    # Counting a denied request once takes the source's flows too, and those have no decision.
+    asked = question if question.is_live else question._replace(only_denied=False)
+    found = await (_of_this_host if query.flag("local") else _of_all_hosts)(request, agent, asked)
+    return await _answer(request, found, "Flows", flows.figures(found.tallies, question, found.now_s))
+
+
+async def simulate(request: Request, agent: Agent) -> Response:
+    """Lists the flows whose decision would change if this body were sent to `/v1/config/apply`. Writes nothing.
+
+    Better: Consul has no equivalent.
+    """
+    question, command = Question.read((_since_s(request, "14d"), replay.BY)), await changes_in(request)
+    kinds = INTENTIONS, "service-defaults", GLOBAL[0]
+    stored = [dict((await agent.results.fetch(ConfigEntries(kind), token=request.token)).rows) for kind in kinds]
+    found = await _of_all_hosts(request, agent, question)
+
+    def changes() -> Iterable[Json]:
+        before = {key: entry for rows in stored for key, entry in entries_in(rows).items()}
+        gone = {named.lower() for named in command.deletes}
+        after = {key: entry for key, entry in before.items() if "/".join(key) not in gone}
+        after |= {key_of(entry): entry for entry in command.writes}
+        policies = (Policy(entries, agent.config.intentions_default_allow) for entries in (before, after))
+        for change, (calls, last_ms) in sorted(replay.simulate(found.tallies, *policies).items()):
+            named = {name.capitalize(): value for name, value in change._asdict().items()}
+            yield named | {"Requests": calls, "Last": min(last_ms, int(found.now_s * 1000))}
+        found.about["Flows"] = sum(1 for _ in flows.of_one_end(found.tallies, DESTINATION))
+
+    return await _answer(request, found, "Changes", changes())
+
+
+async def report(request: Request, agent: Agent) -> Response:
+    """Receives the flows that a built-in proxy has counted since its last report."""
+    proxy, body = agent.envoys.proxy(request.params["id"]), request.json_object()
+    rows = body.get("Flows")
+    if proxy is None:
+        raise NotFound(f"no sidecar {request.params['id']} is registered with this agent")
+    if type(rows) is not list or len(rows) > REPORT_ROWS_MAX:
+        raise BadRequest(f"Flows must be a list of at most {REPORT_ROWS_MAX} rows")
+    agent.flows.report([_call(service_of(proxy), row) for row in rows])
+    match body:
+        case {"Records": list(records), "Lost": int(lost)} if len(records) <= REPORT_ROWS_MAX and not lost >> 32:
+            agent.telemetry.report(proxy.id, records, lost)
+    return Response()
+
+
+def _call(own: str, row: Any) -> tuple[Flow, Counts]:
+    """See `connect_proxy/flows.py`. A proxy speaks for its own end only, whatever it says."""
+    match row:
+        case [
+            [str(peer), "" | "allowed" | "denied" as decision, str(rule), str(subset), int(port), *_],
+            "ok" | "failed" as outcome,
+            [int(n), int(tries), int(sent), int(received), int(took_us), *_],
+            *_,
+        ] if 0 < len(peer) <= NAME_CHARS_MAX and len(f"{own}{peer}{rule}{subset}".encode()) <= 5 * NAME_CHARS_MAX:
+            if not (port >> 16 or (n | tries) >> 32 or (sent | received | took_us) >> 48):
+                ends = (DESTINATION, peer, own.lower()) if decision else (SOURCE, own, peer.lower())
+                flow = Flow(*ends, "tcp", outcome, decision, rule, True, subset, int(port))
+                return flow, (n, tries, sent, received, took_us)
+    raise BadRequest("a row of Flows is [[peer, decision, rule, subset, port], outcome, [five counts]]")
+
+
+def _since_s(request: Request, usual: str) -> int:
+    text = request.query.get("since")[:32] or usual
+    try:
+        return int(text[:-1]) * flows.DAY if re.fullmatch("[0-9]+d", text) else parse_duration(text) // SECOND
+    except ValueError:
+        raise BadRequest(f'since is "{text}"; it must be a time such as 90s, 1h or 14d') from None
+
+
+async def _of_all_hosts(request: Request, agent: Agent, question: Question) -> _Gathered:
+    try:
+        told = await agent.servers.act(
+            "flows.gather", {"question": question}, caller=request.caller, timeout_s=GATHER_S
+        )
+    except BadRequest:  # the question was right
+        raise BadRequest(
+            "this agent's server is too old to gather flows: upgrade it, or query this host alone with ?local"
+        ) from None
+    tallies = await asyncio.to_thread(dict, (flows.read_row(row) for block in told["blocks"] for row in rows_in(block)))
+    now_s, skews = told["now_ms"] / 1000, {node: skew_ms / 1000 for node, skew_ms in told["hosts"].items()}
+    about = {"Hosts": told["answered"], "Silent": told["silent"], "Skew": skews, "Truncated": told["is_partial"]}
+    return _Gathered(tallies, now_s, {"Seconds": round(now_s - question.begins(now_s))} | about, told["hides"])
+
+
+async def _of_this_host(request: Request, agent: Agent, question: Question) -> _Gathered:
+    can, own = request.can, {service_of(one.row) for one in agent.local.services.values()}
+    sees_any = any(map(can.service_read, {question.destination, *own}))  # else anybody could keep the ledger busy
+    answer, now_s = await agent.flows.answer(question) if sees_any else Answer({}), time.time()
+    node = agent.node_name * can.node_read(agent.node_name)
+    seen = ((flow._replace(node=node), t) for flow, t in answer.tallies.items() if flows.may_see(can, *flow[1:3]))
+    tallies = await asyncio.to_thread(dict, seen)
+    about: Json = {"Seconds": round(now_s - question.begins(now_s)), "Hosts": int(sees_any), "Silent": (), "Skew": {}}
+    return _Gathered(tallies, now_s, about | {"Truncated": answer.is_partial}, not flows.sees_all(can, question))
+
+
+async def _answer(request: Request, found: _Gathered, name: str, rows: Iterable[Json]) -> Response:
+    """`rows` are made in a thread, and encoded one by one: the encoder lets no other thread run."""
+
+    def body() -> bytes:
+        parts = [
+            dump_json(row | {key: rfc3339(row[key]) for key in _TIMES if row.get(key) is not None}) for row in rows
+        ]
+        return b'%s,"%s":[%s]}' % (
+            dump_json(found.about | {"FilteredByACLs": found.hides})[:-1],
+            name.encode(),
+            b",".join(parts),
+        )
+
+    headers = {"Content-Type": JSON_TYPE} | (not_all(request, found.hides) or {})
+    return Response(200, await asyncio.to_thread(body), headers)
+
+
+_OF_FLOWS = parameters("since source destination service denied local live by")
+ROUTES = (
+    Route("GET", "/v1/connect/flows", read, row_by_row, query=_OF_FLOWS),
+    Route("POST", "/v1/connect/flows/simulate", simulate, row_by_row, query=parameters("since")),
+    Route("PUT", "/v1/agent/connect/flows/{id}", report, holds_key_of_proxy, query=parameters(), datacenter=False),
+)

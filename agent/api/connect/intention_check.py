@@ -1,0 +1,73 @@
+"""Why a call is allowed, and what is wrong with a draft of intentions. Nothing is written."""
+
+from __future__ import annotations
+
+from rostra.acl.permission import HttpRequest
+from rostra.agent.api.config_entry import entry_in
+from rostra.agent.context import Agent
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.mesh.entries import INTENTIONS, EntryKey, key_of, lines
+from rostra.mesh.explain import explain_call
+from rostra.mesh.fields import FAULTS_MAX, Json
+from rostra.mesh.lint import remarks
+from rostra.mesh.plan import Policy
+from rostra.server.state.config_entry import ChainEntries, ConfigEntries
+from rostra.wire.errors import BadRequest
+
+_CHARS_MAX = 2048
+
+
+async def explain(request: Request, agent: Agent) -> Response:
+    """Reports which intention applies to a request, and what would change the result.
+
+    The body may be a draft service-intentions entry, which is used instead of the stored one.
+
+    Better: Consul reports only the result.
+    """
+    asked = [request.query.get(name) for name in ("source", "destination", "method", "path")]
+    source, destination, method, path = asked
+    if not source or not destination or max(map(len, asked)) > _CHARS_MAX:
+        raise BadRequest(
+            f"specify the call with ?source= and ?destination=; a parameter has up to {_CHARS_MAX} characters"
+        )
+    entries = await _entries(request, agent, destination)
+    if request.method == "POST":
+        draft = await _draft(request)
+        entries[key_of(draft)] = draft
+    policy = Policy(entries, agent.config.intentions_default_allow)
+    call = HttpRequest(method.upper() or "GET", path or "/", {}, {})
+    return json_response(explain_call(policy, source, destination, call))
+
+
+async def lint(request: Request, agent: Agent) -> Response:
+    """Reports unreachable or overly permissive rules in a draft service-intentions entry. An invalid draft gets 400."""
+    draft = await _draft(request)
+    entries = await _entries(request, agent, draft["Name"])
+    found = zip(range(FAULTS_MAX), remarks(draft, entries.get, agent.config.intentions_default_allow))
+    return json_response([{"Rule": remark.rule, "Text": str(remark)} for _, remark in found])
+
+
+async def _draft(request: Request) -> Json:
+    entry, faults = await entry_in(request, request.json_object())
+    if faults or entry["Kind"] != INTENTIONS:
+        raise BadRequest(lines(faults) or f"the body has to be an entry of the kind {INTENTIONS}")
+    return entry
+
+
+async def _entries(request: Request, agent: Agent, destination: str) -> dict[EntryKey, Json]:
+    """All that decide about calls to it."""
+    found: dict[EntryKey, Json] = {}
+    for query in (ConfigEntries(INTENTIONS, destination), ConfigEntries(INTENTIONS, "*"), ChainEntries(destination)):
+        found |= entries_in((await agent.results.fetch(query, token=request.token)).rows)
+    return found
+
+
+_OF_A_CALL = parameters("source destination method path")
+ROUTES = (
+    Route("GET", "/v1/connect/intentions/explain", explain, at_servers, query=_OF_A_CALL),
+    Route("POST", "/v1/connect/intentions/explain", explain, at_servers, query=_OF_A_CALL),
+    Route("POST", "/v1/connect/intentions/lint", lint, at_servers, query=parameters()),
+)

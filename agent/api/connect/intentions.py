@@ -1,0 +1,461 @@
+"""`/v1/connect/` and `/v1/agent/connect/ca/roots`: the mesh CA's public side, and intentions.
+
+An intention's identity is (source, destination); ids are kept for older clients. `acl.intention` decides which one
+wins.
+"""
+
+from __future__ import annotations
+
+import time
+import uuid
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from rostra.acl.authorizer import Authorizer
+from rostra.acl.intention import ANY, decide
+from rostra.agent.api.config_entry import as_header, entry_in, warnings_header
+from rostra.agent.cluster.cache import Rendering
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.context import Agent
+from rostra.agent.definitions.fields import ENTERPRISE, listed
+from rostra.agent.definitions.schema import Table, Type, api_name, fields
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import parameters, read_body, read_parameters
+from rostra.agent.http.permissions import at_servers, check_rights
+from rostra.agent.http.reads import answer, read_options
+from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
+from rostra.agent.views.api_json import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
+from rostra.mesh.entries import INTENTIONS, decode
+from rostra.mesh.kinds.intentions import drain_ms
+from rostra.mesh.lint import unnameable
+from rostra.server.state.ca import CaConfig, Roots
+from rostra.server.state.intention import DUPLICATE, DeleteIntention, Intentions, IntentionsFor, SetIntention, duplicate
+from rostra.server.state.rows import IntentionRow, RootRow, read_row
+from rostra.wire.errors import BadRequest, Conflict, NoLeader, Timeout
+
+_HOUR_S = 3600
+_CERT, _INTERMEDIATES = RootRow._fields.index("cert_pem"), RootRow._fields.index("intermediates_pem")
+
+# -- certificates ------------------------------------------------------------------------------------------------------
+
+
+def _show_root(key: Key, row: Row) -> dict[str, Any]:
+    return {"ActiveRootID": row[1], "TrustDomain": row[0]} if key == "" else root_json(row)
+
+
+def _join_roots(parts: list[bytes]) -> bytes:
+    if not parts:
+        return b'{"ActiveRootID":"","TrustDomain":"","Roots":[]}'
+    return parts[0][:-1] + b',"Roots":' + as_array(parts[1:]) + b"}"
+
+
+_ROOT = Shape(_show_root, join=_join_roots)
+_ROOT_PEM = Shape(
+    lambda key, row: "" if key == "" else "".join((row[_CERT], *row[_INTERMEDIATES])),
+    dump=lambda key, shown: shown.encode(),
+    join=b"".join,
+)
+
+
+async def roots(request: Request, agent: Agent) -> Response:
+    """Returns the mesh CA certificates that proxies trust. With `?pem`, it returns them as one PEM chain."""
+    if request.query.flag("pem"):
+        return await answer(request, agent, Roots(), _ROOT_PEM.all, content_type="application/pem-certificate-chain")
+    return await _answer_roots(request, agent)
+
+
+async def agent_roots(request: Request, agent: Agent) -> Response:
+    """Returns the mesh CA's roots from this agent's cache, so that polling proxies put no load on the servers."""
+    return await _answer_roots(request, agent, always_cached=True)
+
+
+async def _answer_roots(request: Request, agent: Agent, *, always_cached: bool = False) -> Response:
+    """Add `DaysRemaining` as of the next full hour, so that a body is encoded once an hour and never overstates it."""
+    hour = int(time.time()) // _HOUR_S + 1
+
+    def encode(key: Key, row: Row) -> bytes:
+        shown = _show_root(key, row)
+        if key != "":
+            shown["DaysRemaining"] = max(0, (read_row(RootRow, row).not_after_ms // (1000 * _HOUR_S) - hour) // 24)
+        return dump_json(shown)
+
+    def with_days(plain: Rendering) -> Rendering:
+        return Rendering(None, (plain.key, hour), encode, plain.join)
+
+    response = await answer(request, agent, Roots(), _ROOT.all, always_cached=always_cached, adapt=with_days)
+    response.hot = None  # it depends on the time, too
+    return response
+
+
+_CONFIG_DEFAULTS: dict[str, Any] = {"LeafCertTTL": "72h", "IntermediateCertTTL": "8760h", "RotationPeriod": "2160h"}
+
+
+def _show_config(key: Key, row: Row) -> dict[str, Any]:
+    config, index = row
+    given = dict(config)
+    provider = given.pop("Provider", None) or given.pop("provider", None) or "consul"
+    given = given.pop("Config", None) or given
+    return {
+        "Provider": provider,
+        "Config": {**_CONFIG_DEFAULTS, **given},
+        "State": None,
+        "ForceWithoutCrossSigning": False,
+        "CreateIndex": 1,  # the defaults are as old as the cluster
+        "ModifyIndex": index,
+    }
+
+
+_CONFIG = Shape(_show_config, join=lambda parts: parts[0] if parts else dump_json(_show_config("", ({}, 1)))).all
+
+
+async def ca_configuration(request: Request, agent: Agent) -> Response:
+    """Returns the configuration of the mesh CA."""
+    return await answer(request, agent, CaConfig(), _CONFIG)
+
+
+# -- intentions --------------------------------------------------------------------------------------------------------
+
+
+def _dump_ranked(key: Key, shown: dict[str, Any]) -> bytes:
+    # The rank and the two names lead the fragment, for `join` to sort and to group by. A name may hold anything.
+    names = (shown[of].encode().replace(b"\0", b"") for of in ("SourceName", "DestinationName"))
+    return b"%d\0%s\0%s\0" % (9 - shown["Precedence"], *names) + dump_json(shown)
+
+
+def _ranked(parts: list[bytes]) -> list[list[bytes]]:
+    """[rank, source, destination, JSON] of each, the strongest first."""
+    return sorted(part.split(b"\0", 3) for part in parts)
+
+
+_RANKED = Shape(
+    lambda key, row: intention_json(row),
+    dump=_dump_ranked,
+    join=lambda parts: as_array([f[3] for f in _ranked(parts)]),
+    fields=INTENTION_FIELDS,
+)
+
+
+async def list_intentions(request: Request, agent: Agent) -> Response:
+    """Lists the intentions, highest precedence first."""
+    return await answer(request, agent, Intentions(), _RANKED.all)
+
+
+async def create(request: Request, agent: Agent) -> Response:
+    """Creates an intention, which allows or denies connections from one service to another.
+
+    Better: a deny also closes open connections.
+    """
+    try:
+        given, named = await _parse(request)
+    except BadRequest as e:
+        raise HttpError(500, f"Failed to decode request body: {_problem(e)}") from None
+    if named:
+        raise HttpError(500, "ID must be empty when creating a new intention")
+    made = await _set(request, agent, replace(given, id=str(uuid.uuid4())))
+    return json_response({"ID": made}, headers=await _warnings(request, agent, given))
+
+
+async def read_by_id(request: Request, agent: Agent) -> Response:
+    """Reads an intention by its ID, as older clients do."""
+    wanted = request.params["intention"]
+    if len(wanted) != 36:
+        raise BadRequest("Bad request: failed intention lookup: index error: UUID must be 36 characters")
+    read_options(request, agent)
+    rows = await _with_id(request, agent, wanted.lower())
+    if not rows:
+        raise HttpError(404, "Intention not found")
+    return json_response(intention_json(rows[0]))
+
+
+async def update_by_id(request: Request, agent: Agent) -> Response:
+    """Updates an intention by its ID, including its source or destination."""
+    wanted = _intention_id(request)
+    try:
+        given, _ = await _parse(request)
+    except BadRequest as e:
+        raise BadRequest(f"Bad request: {e.message}") from None
+    if not await _with_id(request, agent, wanted):
+        raise HttpError(500, f"Cannot modify non-existent intention: '{wanted}'")
+    await _set(request, agent, replace(given, id=wanted))
+    await _drop_former(request, agent, given, await _with_id(request, agent, wanted))
+    return json_response({"ID": wanted}, headers=await _warnings(request, agent, given))
+
+
+async def delete_by_id(request: Request, agent: Agent) -> Response:
+    """Deletes an intention."""
+    wanted = _intention_id(request)
+    olds = await _with_id(request, agent, wanted)
+    if not olds:
+        raise HttpError(500, f"Cannot delete non-existent intention: '{wanted}'")
+    return await _delete(request, agent, [(row.source, row.destination) for row in olds])
+
+
+async def read_exact(request: Request, agent: Agent) -> Response:
+    """Reads the intention with exactly this source and destination."""
+    source, destination = _pair(request)
+    pair = (source.lower(), destination.lower())
+    view = _RANKED.view(
+        "exact",
+        pair,
+        keep=lambda key, row: (key[0].lower(), key[1].lower()) == pair,
+        join=lambda parts: _ranked(parts)[0][3] if parts else b"",
+    )
+    response = await answer(request, agent, IntentionsFor(destination, source), view, missing_is_404=True)
+    if response.status == 404:
+        response.body, response.hot = b"Intention not found", None
+    return response
+
+
+async def put_exact(request: Request, agent: Agent) -> Response:
+    """Creates or replaces the intention with this source and destination."""
+    pair = _pair(request)
+    try:
+        given, _ = await _parse(request)
+    except BadRequest as e:
+        raise BadRequest(f"Failed to decode request body: {_problem(e)}") from None
+    given = replace(given, source=given.source or pair[0], destination=given.destination or pair[1])
+    if (given.source, given.destination) != pair:
+        raise BadRequest("SourceName and DestinationName must be those of ?source= and ?destination=")
+    await _set(request, agent, given)
+    await _drop_former(request, agent, given, await _of_pair(request, agent, pair))
+    return json_response(True, headers=await _warnings(request, agent, given))
+
+
+async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict[str, str]:
+    """Of a plain intention only the names are judged: that takes no decoding and no question to the servers."""
+    if given.permissions or given.drain_ms:
+        entry, faults = decode(given.entry)
+        if not faults:
+            return await warnings_header(request, agent, entry)
+    return as_header([str(remark) for name in (given.source, given.destination) for remark in unnameable(name)])
+
+
+async def delete_exact(request: Request, agent: Agent) -> Response:
+    """Deletes the intention with exactly this source and destination."""
+    pair = _pair(request)
+    there = await _of_pair(request, agent, pair)
+    return await _delete(request, agent, [(row.source, row.destination) for row in there] or [pair])
+
+
+async def _drop_former(request: Request, agent: Agent, given: SetIntention, found: list[IntentionRow]) -> None:
+    """Delete what `given` has replaced and is still there: older servers tell spellings apart and do not move ids.
+
+    The new one is written first: what is refused, or lost in between, must not leave the connection without any rule.
+    """
+    pair = (given.source, given.destination)
+    for old in found:
+        if (old.source, old.destination) != pair:
+            try:
+                await write(agent.servers, DeleteIntention(old.source, old.destination), request.caller)
+            except NoLeader:
+                raise Timeout("the new intention was written, the one it replaces is still there: try again") from None
+
+
+async def _delete(request: Request, agent: Agent, pairs: list[tuple[str, str]]) -> Response:
+    for pair in pairs:
+        await write(agent.servers, DeleteIntention(*pair), request.caller)
+    return json_response(True)
+
+
+async def match(request: Request, agent: Agent) -> Response:
+    """Lists the intentions that can apply to each name, highest precedence first."""
+    query = request.query
+    by = query.get("by")
+    if not query.has("by"):
+        raise HttpError(500, "required query parameter 'by' not set")
+    if by not in ("source", "destination"):
+        raise HttpError(500, "'by' parameter must be one of 'source' or 'destination'")
+    names = query.all("name")
+    if not names:
+        raise HttpError(500, "required query parameter 'name' not set")
+    for name in names:
+        _name("name", name)
+    asked: Intentions | IntentionsFor = Intentions()
+    if len(names) == 1:
+        name = _name("name", names[0])
+        asked = IntentionsFor(name) if by == "destination" else Intentions(source=name)
+    if not isinstance(asked, IntentionsFor):  # the servers would only filter, and an empty list would hide denies
+        await check_rights(request, agent, _reads_named_intentions)
+    return await answer(request, agent, asked, _matched(names, by), cacheable=True)
+
+
+def _reads_named_intentions(can: Authorizer, request: Request, agent: Agent) -> bool:
+    return all(can.intention_read(_name("name", name)) for name in request.query.all("name"))
+
+
+def _matched(names: list[str], by: str) -> Rendering:
+    side = 0 if by == "source" else 1
+    folded = {name: _name("name", name).lower() for name in sorted(set(names))}
+    wanted = {*folded.values(), ANY}
+
+    def join(parts: list[bytes]) -> bytes:
+        groups: list[bytes] = []
+        ranked = [(f[1 + side].decode().lower(), f[3]) for f in _ranked(parts)]
+        for name, meant in folded.items():
+            found = [shown for named, shown in ranked if named in (meant, ANY)]
+            groups.append(dump_json(name) + b":" + (as_array(found) if found else b"null"))
+        return as_object(groups)
+
+    return _RANKED.view(by, *folded, keep=lambda key, row: key[side].lower() in wanted, join=join)
+
+
+async def check(request: Request, agent: Agent) -> Response:
+    """Reports whether one service may connect to another."""
+    source, destination = _pair(request)
+    source_type = request.query.get("source-type", "consul") or "consul"
+    if source_type != "consul":
+        raise HttpError(500, f'unsupported SourceType: "{source_type}"')
+    options = read_options(request, agent)
+    entry = await agent.results.fetch(IntentionsFor(destination, source), mode=options.mode, token=request.token)
+    rows = [read_row(IntentionRow, row) for row in entry.rows.values()]
+    return json_response({"Allowed": decide(source, destination, rows, agent.config.intentions_default_allow).allowed})
+
+
+def _pair(request: Request) -> tuple[str, str]:
+    pair = []
+    for name in ("source", "destination"):
+        value = request.query.get(name)
+        if not value:
+            raise HttpError(500, f"required query parameter '{name}' not set")
+        pair.append(_name(name, value))
+    return pair[0], pair[1]
+
+
+def _name(label: str, value: str) -> str:
+    """The name of a service, from one that may have a namespace in front."""
+    if value.count("/") > 1:
+        raise HttpError(500, f"{label} \"{value}\" is invalid: input can contain at most one '/'")
+    return value.removeprefix("default/")
+
+
+def _folded(pair: Sequence[Any]) -> tuple[str, str]:
+    """What tells intentions apart: their source and destination (which a row begins with), without their case."""
+    return pair[0].lower(), pair[1].lower()
+
+
+def _intention_id(request: Request) -> str:
+    wanted = request.params["intention"]
+    if len(wanted) != 36:
+        raise HttpError(
+            500, "Intention lookup failed: failed intention lookup: index error: UUID must be 36 characters"
+        )
+    return wanted.lower()
+
+
+_INTENTION = Table(
+    fields(Type.TEXT, "id description source_ns source_name destination_ns destination_name source_type action"),
+    fields(Type.TEXT, "open_connections"),
+    fields(Type.PEER, "source_peer"),
+    fields(Type.PARTITION, "source_partition destination_partition"),
+    fields(Type.TEXT_MAP, "meta"),
+    fields(Type.UNREAD, "permissions jwt"),
+    fields(Type.UNREAD, "default_addr default_port precedence created_at updated_at hash create_index modify_index"),
+)
+_NAME_CHARS_MAX, _VALUE_CHARS_MAX, _META_MAX = 128, 512, 64
+
+
+async def _parse(request: Request) -> tuple[SetIntention, str]:
+    """What the body describes, and the ID in it. Raises BadRequest."""
+    body = read_body(request, _INTENTION)
+    if body["source_type"] not in ("", "consul"):
+        raise _refused("SourceType must be set to 'consul'")
+    for name in ("source_ns", "destination_ns"):
+        if body[name] not in ("", "default"):
+            raise _refused(f"{api_name(name)}: {ENTERPRISE}")
+    description, meta = body["description"], body["meta"]
+    if len(description.encode()) > _VALUE_CHARS_MAX:
+        raise _refused(f"Description exceeds maximum length {_VALUE_CHARS_MAX}")
+    if len(meta) > _META_MAX:
+        raise _refused(f"Meta exceeds maximum element count {_META_MAX}")
+    for name, value in meta.items():
+        if len(name.encode()) > _NAME_CHARS_MAX:
+            raise _refused(f'Meta key "{name}" exceeds maximum length {_NAME_CHARS_MAX}')
+        if len(value.encode()) > _VALUE_CHARS_MAX:
+            raise _refused(f'Meta value for key "{name}" exceeds maximum length {_VALUE_CHARS_MAX}')
+    for name in ("default_addr", "default_port"):
+        if body[name]:
+            request.ignored.append(f"field {api_name(name)}")
+    command = SetIntention(body["source_name"], body["destination_name"], body["action"], description, meta)
+    if body["jwt"]:
+        request.ignored.append("field JWT")  # it belongs to the whole service-intentions entry
+    if body["permissions"] or body["open_connections"]:
+        command = await _of_requests(request, command, body)
+    return command, body["id"]
+
+
+async def _of_requests(request: Request, command: SetIntention, body: dict[str, Any]) -> SetIntention:
+    """With what the body has of the fields of a service-intentions entry. Raises HttpError."""
+    given = {"Name": command.source or ANY} | {
+        name: body[name] for name in ("action", "permissions", "open_connections")
+    }
+    entry, faults = await entry_in(request, {"Kind": INTENTIONS, "Name": command.destination or "-", "Sources": given})
+    if faults:
+        raise _refused(*(str(fault).replace("Sources[0].", "") for fault in faults))
+    (source,) = entry["Sources"]
+    drains = drain_ms(source.get("OpenConnections", ""))
+    return replace(command, permissions=source.get("Permissions", ()), drain_ms=drains)
+
+
+def _problem(error: BadRequest) -> str:
+    return error.message.removeprefix("Request decode failed: ")
+
+
+def _refused(*problems: str) -> HttpError:
+    return HttpError(500, listed(problems))
+
+
+async def _set(request: Request, agent: Agent, command: SetIntention) -> str:
+    if problems := command.problems():
+        raise _refused(*problems)
+    if command.id:  # servers of this version refuse that themselves, older ones would overwrite it
+        for other in await _of_pair(request, agent, (command.source, command.destination)):
+            if other.id != command.id:
+                raise HttpError(500, duplicate(other))
+    try:
+        return str(await agent.servers.write(command, caller=request.caller))
+    except BadRequest as e:
+        raise _refused(e.message) from None
+    except Conflict as e:
+        if e.message.startswith(DUPLICATE):
+            raise HttpError(500, e.message) from None
+        raise
+
+
+async def _with_id(request: Request, agent: Agent, wanted: str) -> list[IntentionRow]:
+    """The intention with this ID. Older servers can have several."""
+    return [row for row in await _rows(request, agent, Intentions(id=wanted)) if row.id == wanted]
+
+
+async def _of_pair(request: Request, agent: Agent, pair: tuple[str, str]) -> list[IntentionRow]:
+    """The intention of this source and destination, in any case. Older servers can have several spellings."""
+    return [row for row in await _rows(request, agent, Intentions(pair=pair)) if _folded(row) == _folded(pair)]
+
+
+async def _rows(request: Request, agent: Agent, query: Intentions) -> list[IntentionRow]:
+    entry = await agent.results.fetch(query, token=request.token)
+    return [read_row(IntentionRow, row) for row in entry.rows.values()]
+
+
+_PAIR = "source destination"
+ROUTES = (
+    Route("GET", "/v1/connect/ca/roots", roots, at_servers, query=read_parameters("pem")),
+    Route("GET", "/v1/agent/connect/ca/roots", agent_roots, at_servers, query=read_parameters()),
+    Route("GET", "/v1/connect/ca/configuration", ca_configuration, at_servers, query=read_parameters()),
+    Route("GET", "/v1/connect/intentions", list_intentions, at_servers, query=read_parameters("filter")),
+    Route("POST", "/v1/connect/intentions", create, at_servers, query=parameters()),
+    Route("GET", "/v1/connect/intentions/match", match, at_servers, query=read_parameters("cached by name")),
+    Route(
+        "GET",
+        "/v1/connect/intentions/check",
+        check,
+        at_servers,
+        query=parameters(f"stale consistent {_PAIR} source-type"),
+    ),
+    Route("GET", "/v1/connect/intentions/exact", read_exact, at_servers, query=read_parameters(_PAIR)),
+    Route("PUT", "/v1/connect/intentions/exact", put_exact, at_servers, query=parameters(_PAIR)),
+    Route("DELETE", "/v1/connect/intentions/exact", delete_exact, at_servers, query=parameters(_PAIR)),
+    Route("GET", "/v1/connect/intentions/{intention}", read_by_id, at_servers, query=parameters()),
+    Route("PUT", "/v1/connect/intentions/{intention}", update_by_id, at_servers, query=parameters()),
+    Route("DELETE", "/v1/connect/intentions/{intention}", delete_by_id, at_servers, query=parameters()),
+)

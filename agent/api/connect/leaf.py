@@ -1,0 +1,142 @@
+"""`/v1/agent/connect/`: what a service of the mesh, or its proxy, asks the agent of its own host.
+
+A leaf and a proxy's snapshot come with a private key: their routes ask for the right to be that service.
+"""
+
+from __future__ import annotations
+
+import json
+
+from rostra.acl.authorizer import DENIED
+from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
+from rostra.acl.intention import Intention, decide
+from rostra.agent.context import Agent
+from rostra.agent.definitions.schema import Many, Table, Type, fields
+from rostra.agent.http.parameters import parameters, read_body
+from rostra.agent.http.permissions import holds_key_of_proxy, holds_key_of_service, once_read
+from rostra.agent.http.reads import how_long, seen_index
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.proxycfg.closed_snapshot import CLOSED_HASH, closed_snapshot
+from rostra.agent.views.api_json import rfc3339
+from rostra.server.state.ca import Roots
+from rostra.server.state.intention import IntentionsFor
+from rostra.server.state.rows import IntentionRow, read_row
+from rostra.wire.errors import BadRequest, Denied
+
+
+async def leaf(request: Request, agent: Agent) -> Response:
+    """Returns a service's leaf certificate and private key. The agent renews them before they expire."""
+    name = request.require("service", "Missing service name")
+    index, wait_s = seen_index(request), how_long(request, agent)
+    held = await agent.leaves.wait(name, index, wait_s if index else 10.0, token=request.token)
+    shown = {
+        "SerialNumber": held.serial,
+        "CertPEM": held.cert_pem,
+        "PrivateKeyPEM": held.key_pem,
+        "Service": name,
+        "ServiceURI": held.uri,
+        "ValidAfter": rfc3339(held.valid_after_ms),
+        "ValidBefore": rfc3339(held.valid_before_ms),
+        "CreateIndex": held.index,
+        "ModifyIndex": held.index,
+    }
+    return json_response(shown, headers={"X-Consul-Index": str(held.index)})
+
+
+_AUTHORIZE = Table(fields(Type.TEXT, "target client_cert_uri"), fields(Type.UNREAD, "client_cert_serial"))
+
+
+async def authorize(request: Request, agent: Agent) -> Response:
+    """Reports whether the holder of a certificate may connect to `Target`, for services without a sidecar."""
+    try:
+        body = read_body(request, _AUTHORIZE)
+        target, uri = body["target"], body["client_cert_uri"]
+    except BadRequest as error:
+        raise BadRequest(f"Bad request: {error.message}") from None
+    if not target:
+        raise BadRequest("Bad request: Target service must be specified")
+    if not request.can.service_write(target):
+        raise Denied(f"{DENIED}: Missing service:write on {target}")
+    try:
+        client = parse(uri)
+    except BadIdentity:
+        raise BadRequest("Bad request: ClientCertURI not a valid Connect identifier") from None
+    if not isinstance(client, ServiceIdentity):
+        raise BadRequest("Bad request: ClientCertURI not a valid Service identifier")
+    trust = (await agent.results.fetch(Roots(), token=request.token)).rows.get("", ("", ""))
+    if trust[0] and client.trust_domain != trust[0]:
+        reason = f"Identity from an external trust domain: {client.trust_domain}"
+        return json_response({"Authorized": False, "Reason": reason})
+    rows = (await agent.results.fetch(IntentionsFor(target, client.service), token=request.token)).rows
+    intentions: list[Intention] = [read_row(IntentionRow, row) for row in rows.values()]
+    decision = decide(client.service, target, intentions, agent.config.intentions_default_allow)
+    if isinstance(decision.winner, IntentionRow):
+        i = decision.winner
+        what = "L7 intention" if i.permissions or i.jwt else "intention"
+        reason = (
+            f"Matched {what}: {i.action.upper()} default/{i.source} => default/{i.destination} "
+            f"(ID: {i.id}, Precedence: {i.precedence})"
+        )
+    else:
+        reason = f"No intention matches, access is {'allowed' if decision.allowed else 'denied'} by default"
+    drain_ms = decision.winner.drain_ms if isinstance(decision.winner, IntentionRow) else 0
+    drain = {"DrainMs": drain_ms} if drain_ms and not decision.allowed else {}
+    return json_response({"Authorized": decision.allowed, "Reason": reason} | drain)
+
+
+async def proxy(request: Request, agent: Agent) -> Response:
+    """Returns a built-in proxy's configuration snapshot.
+
+    With `?hash=` it waits for a change, and with `?order=` also for the agent's next command.
+    """
+    known, last_order = request.query.get("hash"), next(iter(request.query.all("order")), None)
+    proxy_id = request.require("id", "Missing proxy ID")
+    if last_order is not None:
+        agent.proxies.revocations.accepted(proxy_id, request.token)
+    agent.proxies.acknowledge(proxy_id, request.query.get("uses", known))
+    served = await agent.proxies.wait(proxy_id, known, how_long(request, agent) if known else 10.0, last_order)
+    headers = {"Content-Type": "application/json", "X-Consul-ContentHash": served.hash}
+    if (orders := agent.proxies.orders(proxy_id)) and (order := orders.take(last_order)):
+        headers["X-Rostra-Order"] = json.dumps(order)
+    return Response(200, served.encoded, headers)
+
+
+async def close_proxy(request: Request, agent: Agent) -> Response | None:
+    """In place of a 403, the snapshot that closes a running proxy. Only a proxy's own process asks with `?order`."""
+    query = request.query
+    # A proxy that could not resolve a host name polls without a hash. It then names its snapshot with `uses`.
+    known_hash = query.get("hash") or query.get("uses")
+    if not query.has("order") or not await agent.proxies.closer.is_due(request.params["id"], request.token, known_hash):
+        return None
+    return Response(200, closed_snapshot(), {"Content-Type": "application/json", "X-Consul-ContentHash": CLOSED_HASH})
+
+
+_CONNECTIONS = Table(
+    fields(Type.TEXT, "direction source destination peer"), fields(Type.WHOLE, "open bytes_sent bytes_received")
+)
+_REPORT = Table(fields(Many(_CONNECTIONS), "connections"), fields(Type.TEXT, "numbers"))
+
+
+async def report(request: Request, agent: Agent) -> Response:
+    """Receives a built-in proxy's response to a command from the agent."""
+    if orders := agent.proxies.orders(request.params["id"]):
+        orders.report(request.query.get("order"), read_body(request, _REPORT))
+    return Response()
+
+
+ROUTES = (
+    Route(
+        "PUT", "/v1/agent/connect/proxy/{id}", report, holds_key_of_proxy, query=parameters("order"), datacenter=False
+    ),
+    Route("GET", "/v1/agent/connect/ca/leaf/{service}", leaf, holds_key_of_service, query=parameters("index wait ns")),
+    Route("POST", "/v1/agent/connect/authorize", authorize, once_read, query=parameters(), datacenter=False),
+    Route(
+        "GET",
+        "/v1/agent/connect/proxy/{id}",
+        proxy,
+        holds_key_of_proxy,
+        query=parameters("hash wait order uses"),
+        datacenter=False,
+        if_refused=close_proxy,
+    ),
+)

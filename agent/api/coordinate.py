@@ -1,0 +1,82 @@
+"""`/v1/coordinate/`: where nodes lie in a space in which distances are round-trip times, see `wire/coordinate.py`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rostra.agent.cluster.interface import Row
+from rostra.agent.context import Agent
+from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.http.errors import HttpError
+from rostra.agent.http.parameters import parameters, read_body, read_parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.reads import answer
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.views.api_json import Shape
+from rostra.agent.views.near import node_of
+from rostra.server.state.coordinate import CoordinateRow, Coordinates
+from rostra.server.state.health import ServiceInstances
+from rostra.server.state.rows import read_row
+from rostra.wire.errors import BadRequest
+
+
+def coordinate_json(row: Row) -> dict[str, Any]:
+    """As lists of coordinates have it."""
+    c = read_row(CoordinateRow, row)
+    coordinate = {"Vec": c.vec, "Error": c.error, "Adjustment": c.adjustment, "Height": c.height}
+    return {"Node": c.node, "Segment": "", "Coord": coordinate}
+
+
+_COORDINATES = Shape(lambda key, row: coordinate_json(row))
+
+
+async def nodes(request: Request, agent: Agent) -> Response:
+    """Lists the network coordinates of all nodes. Their distances estimate round-trip times."""
+    segment = request.query.get("segment")  # there are none, so whoever asks for one gets nothing
+    view = _COORDINATES.view("segment", keep=lambda key, row: False) if segment else _COORDINATES.all
+    return await answer(request, agent, Coordinates(), view)
+
+
+async def node(request: Request, agent: Agent) -> Response:
+    """Returns the network coordinate of a node."""
+    wanted = "" if request.query.get("segment") else request.params["node"].lower()
+    view = _COORDINATES.view(wanted, keep=lambda key, row: key == wanted)
+    return await answer(request, agent, Coordinates(), view, missing_is_404=True)
+
+
+async def datacenters(request: Request, agent: Agent) -> Response:
+    """Returns the network coordinates of the servers."""
+    servers = await agent.results.fetch(ServiceInstances("consul"), token=request.token)
+    names = {node_of(key).lower() for key in servers.keys}
+    known = await agent.results.fetch(Coordinates(), token=request.token)
+    shown = [coordinate_json(row) for key, row in known.rows.items() if key in names]
+    return json_response([{"Datacenter": agent.datacenter, "AreaID": "wan", "Coordinates": shown}])
+
+
+_COORDINATE = Table(fields(Type.UNREAD, "vec error adjustment height"))
+_UPDATE = Table(fields(Type.TEXT, "datacenter node"), fields(Type.UNREAD, "segment"), fields(_COORDINATE, "coord"))
+
+
+async def update(request: Request, agent: Agent) -> Response:
+    """Sets a node's network coordinate, for tools that measure it. The change appears after a few seconds."""
+    body = read_body(request, _UPDATE)
+    if body["datacenter"] not in ("", agent.datacenter):
+        raise HttpError(500, "No path to datacenter")
+    given = body["coord"] or {}
+    vec, others = given.get("vec"), [given.get(name) or 0 for name in ("error", "adjustment", "height")]
+    if type(vec) is not list or not all(type(number) in (int, float) for number in (*vec, *others)):
+        raise BadRequest("Request decode failed: Coord must have a list of numbers Vec, and numbers")
+    coordinate = CoordinateRow(body["node"], tuple(map(float, vec)), *map(float, others))
+    try:
+        await agent.servers.act("coordinate.update", coordinate._asdict(), caller=request.caller)
+    except BadRequest as e:
+        raise HttpError(500, e.message) from None
+    return Response()
+
+
+ROUTES = (
+    Route("GET", "/v1/coordinate/nodes", nodes, at_servers, query=read_parameters("segment")),
+    Route("GET", "/v1/coordinate/node/{node}", node, at_servers, query=read_parameters("segment")),
+    Route("GET", "/v1/coordinate/datacenters", datacenters, at_servers, query=parameters(), datacenter=False),
+    Route("PUT", "/v1/coordinate/update", update, at_servers, query=parameters()),
+)

@@ -1,0 +1,131 @@
+"""`/v1/event/`: fires user events, and lists those that are meant for this node."""
+
+from __future__ import annotations
+
+import functools
+import re
+import uuid
+import zlib
+from base64 import b64encode
+from dataclasses import replace
+
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.context import Agent
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import parameters, read_parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.reads import answer, read_options
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.views.api_json import Shape
+from rostra.server.state.event import EventRow, Events, FireEvent
+from rostra.server.state.rows import read_row
+from rostra.wire.errors import BadRequest
+from rostra.wire.pattern import pattern
+
+#: What `rostra exec` fires: only agents ask for it, and by its name.
+_OF_EXEC = "_rexec"
+#: An `?index` below this is an index of the state, which earlier releases sent. An event's almost never is.
+_STATE_INDEX_MAX = 1 << 40
+_ID = re.compile(rb'\{"ID":"([^"]*)"')
+#: (id, tags) of each service of this agent.
+Services = tuple[tuple[str, tuple[str, ...]], ...]
+
+
+async def fire(request: Request, agent: Agent) -> Response:
+    """Fires an event with the body as its payload. Regular expressions select the nodes, services and tags."""
+    name = request.require("name", "Missing name")
+    node, service, tag = (_filter(request, which) for which in ("node", "service", "tag"))
+    if tag and not service:
+        raise HttpError(500, "Cannot provide tag filter without service filter")
+    event = EventRow(str(uuid.uuid4()), name, request.body, node, service, tag)
+    await write(agent.servers, FireEvent(*event[:6]), request.caller)
+    return json_response(_json(event))
+
+
+async def every(request: Request, agent: Agent) -> Response:
+    """Lists the last 256 events for this node.
+
+    As in Consul, `X-Consul-Index` is computed from the newest event's ID, so it may also decrease.
+
+    Better: it includes events from before the agent started.
+    """
+    name, node = request.query.get("name"), agent.node_name
+    services = tuple(sorted((service_id, service.row.tags) for service_id, service in agent.local.services.items()))
+
+    def keep(key: Key, row: Row) -> bool:
+        event = read_row(EventRow, row)
+        is_asked = event.name == name if name else event.name != _OF_EXEC
+        return is_asked and _is_meant(event, node, services)
+
+    view, options = _EVENTS.view(name, services, keep=keep), read_options(request, agent)
+    response = await answer(request, agent, Events(), view, options=replace(options, index=0))
+    if options.index == _index_of(response.body):
+        now = int(response.headers["X-Consul-Index"])
+        response = await answer(request, agent, Events(), view, options=replace(options, index=now))
+    elif 1 < options.index < _STATE_INDEX_MAX:
+        response = await answer(request, agent, Events(), view, options=options)
+    response.headers["X-Consul-Index"] = str(_index_of(response.body))
+    response.hot = None  # it depends on the services of this node, too
+    return response
+
+
+def _index_of(events: bytes) -> int:
+    """Return the index of a rendered list: the two halves of the last event's UUID, XORed; 1 for an empty list.
+
+    The Go client computes the same of each event, to find which ones are new.
+    """
+    ids = _ID.findall(events)
+    try:
+        number = uuid.UUID(ids[-1].decode()).int if ids else 0
+    except ValueError:  # an event that was written with an ID of another form
+        number = zlib.crc32(ids[-1]) << 32
+    return (number >> 64) ^ (number & (2**64 - 1)) or 1
+
+
+def _json(event: EventRow) -> dict[str, object]:
+    return {
+        "ID": event.id,
+        "Name": event.name,
+        "Payload": b64encode(event.payload).decode() if event.payload else None,
+        "NodeFilter": event.node_filter,
+        "ServiceFilter": event.service_filter,
+        "TagFilter": event.tag_filter,
+        "Version": 1,
+        "LTime": event.create_index,
+    }
+
+
+def _is_meant(event: EventRow, node: str, services: Services) -> bool:
+    if not _fits(event.node_filter, node):
+        return False
+    for service_id, tags in services:
+        has_tag = not event.tag_filter or any(_fits(event.tag_filter, tag) for tag in tags)
+        if has_tag and _fits(event.service_filter, service_id):
+            return True
+    return not event.service_filter
+
+
+def _filter(request: Request, which: str) -> str:
+    text = request.query.get(which)
+    try:
+        pattern(text)
+    except BadRequest as e:
+        raise HttpError(500, f"Invalid {which} filter: {e.message}") from None
+    return text
+
+
+@functools.lru_cache(maxsize=16_384)
+def _fits(filter_: str, text: str) -> bool:
+    """An event that another client wrote may have a filter that is none: it fits nothing."""
+    try:
+        return not filter_ or pattern(filter_)(text)
+    except BadRequest:
+        return False
+
+
+_EVENTS = Shape(lambda key, row: _json(read_row(EventRow, row)))
+
+ROUTES = (
+    Route("PUT", "/v1/event/fire/{name}", fire, at_servers, query=parameters("node service tag")),
+    Route("GET", "/v1/event/list", every, at_servers, query=read_parameters("name"), datacenter=False),
+)

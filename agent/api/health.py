@@ -1,0 +1,164 @@
+"""`/v1/health/`: instances with their checks, and checks by node, service, state. All filters work on shared rows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import lru_cache, partial
+from typing import Any
+
+from rostra.agent.api.central_config import answer_services
+from rostra.agent.checks.check import aggregate
+from rostra.agent.cluster.cache import Rendering
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.context import Agent
+from rostra.agent.http.parameters import read_parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.reads import ReadOptions, answer, read_options
+from rostra.agent.http.routing import Request, Response, Route, dump_json
+from rostra.agent.views.api_json import (
+    CHECK_FIELDS,
+    INSTANCE_FIELDS,
+    Json,
+    Shape,
+    check_json,
+    guard_header,
+    instance_json,
+)
+from rostra.agent.views.row_filters import Among, InState, NodeWith, guarded, pairs, rules_for
+from rostra.server.state.catalog import Nodes
+from rostra.server.state.gateway import GatewayInstances
+from rostra.server.state.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
+from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
+
+_SERVICE_ID = CheckRow._fields.index("service_id")
+_NAME, _ID = NodeRow._fields.index("name"), ServiceRow._fields.index("id")
+
+
+def named_instance(row: Row) -> Json:
+    """An instance, as explanations name it."""
+    node, service, checks = row
+    status = aggregate([read_row(CheckRow, check) for check in checks])
+    named = {"Node": node[_NAME], "ServiceID": service[_ID], "Status": status}
+    return {**named, "Guarded": True} if guarded(checks) else named
+
+
+def _named_check(key: Key, row: Row, shown: Json) -> Json:
+    return {name: shown[name] for name in ("Node", "ServiceID", "CheckID", "Status")}
+
+
+_CHECK = Shape(lambda key, row: check_json(row), fields=CHECK_FIELDS, named=_named_check)
+_INSTANCE = Shape(
+    lambda key, row: instance_json(row), fields=INSTANCE_FIELDS, named=lambda key, row, shown: named_instance(row)
+)
+#: Of one instance each; an instance without any is left out.
+_CHECKS = Shape(
+    lambda key, row: [check_json(check) for check in row[2] if check[_SERVICE_ID]],
+    dump=lambda key, shown: dump_json(shown)[1:-1],
+    fields=CHECK_FIELDS,
+    named=_named_check,
+)
+
+
+async def service(request: Request, agent: Agent) -> Response:
+    """Lists the instances of a service, each with its node and the checks of both."""
+    return await _answer_instances(ServiceInstances, request, agent)
+
+
+async def connect(request: Request, agent: Agent) -> Response:
+    """Lists the sidecars and native instances that accept mesh connections for a service, with their checks."""
+    return await _answer_instances(ConnectInstances, request, agent)
+
+
+async def _answer_instances(of: Callable[[str], Any], request: Request, agent: Agent) -> Response:
+    name, query = request.require("service", "Missing service name"), request.query
+    view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")))
+    response = await answer_services(request, agent, of(name), view, cacheable=True)
+    response.headers |= guard_header(response.body)
+    return response
+
+
+async def ingress(request: Request, agent: Agent) -> Response:
+    """Lists the instances of the ingress gateways and API gateways that route to a service."""
+    return await _answer_instances(partial(GatewayInstances, is_ingress=True), request, agent)
+
+
+async def node(request: Request, agent: Agent) -> Response:
+    """Lists the checks of a node and of its services."""
+    return await answer(request, agent, NodeChecks(request.require("node", "Missing node name")), _CHECK.all)
+
+
+async def checks(request: Request, agent: Agent) -> Response:
+    """Lists the checks of all instances of a service."""
+    name = request.require("service", "Missing service name")
+    metas = request.query.all("node-meta")
+    view = _CHECKS.view(*metas, rules=rules_for(metas=metas))
+    return await answer(request, agent, ServiceInstances(name), view)
+
+
+async def state(request: Request, agent: Agent) -> Response:
+    """Lists the checks with a status: `passing`, `warning`, `critical` or `any`."""
+    wanted = request.require("state", "Missing check state")
+    metas = request.query.all("node-meta")
+    if metas:
+        return await _state_on_nodes(request, agent, wanted, metas)
+    view = _CHECK.all
+    if wanted != "any":
+        view = _CHECK.view(wanted, rules=(InState(wanted),))
+    return await answer(request, agent, Checks(), view)
+
+
+async def _state_on_nodes(request: Request, agent: Agent, wanted: str, metas: list[str]) -> Response:
+    """Checks in a state, on nodes that have every `name:value`: their rows do not say that, so both are watched."""
+    options = read_options(request, agent)
+    if options.index:
+        asked = asyncio.ensure_future(_checks_of(request, agent, wanted, metas, options))
+        other = asyncio.ensure_future(_nodes_changed(agent, options.index, request.token))
+        try:
+            await asyncio.wait((asked, other), return_when=asyncio.FIRST_COMPLETED)
+            if asked.done():
+                return await asked
+        finally:
+            asked.cancel()
+            other.cancel()
+    return await _checks_of(request, agent, wanted, metas, replace(options, index=0))
+
+
+async def _checks_of(request: Request, agent: Agent, wanted: str, metas: list[str], options: ReadOptions) -> Response:
+    nodes = await agent.results.fetch(Nodes(), mode=options.mode, token=request.token)
+    on_node = Among(names_with(metas, nodes.rows), tuple(metas))
+    view = _CHECK.view(wanted, on_node, rules=(on_node,) if wanted == "any" else (on_node, InState(wanted)))
+    response = await answer(request, agent, Checks(), view, options=options)
+    response.headers["X-Consul-Index"] = str(max(int(response.headers["X-Consul-Index"]), nodes.index))
+    response.hot = None  # which depends on the checks alone
+    return response
+
+
+def names_with(metas: list[str], nodes: Mapping[Any, Row]) -> frozenset[str]:
+    """Those of the nodes that have every `name:value` in their Meta."""
+    wanted = NodeWith(pairs(metas))
+    return frozenset(name for name, row in nodes.items() if not wanted.against(name, row))
+
+
+async def _nodes_changed(agent: Agent, index: int, token: str) -> None:
+    live = agent.results.live(Nodes(), token=token)
+    while not await live.ready(60.0) or live.index <= index:
+        await live.wait_change(live.version, 60.0)
+
+
+@lru_cache(maxsize=256)
+def _instances(passing: bool, tags: tuple[str, ...], metas: tuple[str, ...]) -> Rendering:
+    return _INSTANCE.view(passing, tags, metas, rules=rules_for(passing=passing, tags=tags, metas=metas))
+
+
+_OF_INSTANCES = read_parameters("cached explain filter near passing tag node-meta ns peer merge-central-config")
+_OF_CHECKS = read_parameters("explain filter near node-meta ns peer")
+ROUTES = (
+    Route("GET", "/v1/health/service/{service}", service, at_servers, query=_OF_INSTANCES),
+    Route("GET", "/v1/health/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}),
+    Route("GET", "/v1/health/ingress/{service}", ingress, at_servers, query=_OF_INSTANCES - {"explain"}),
+    Route("GET", "/v1/health/node/{node}", node, at_servers, query=read_parameters("explain filter ns peer")),
+    Route("GET", "/v1/health/checks/{service}", checks, at_servers, query=_OF_CHECKS),
+    Route("GET", "/v1/health/state/{state}", state, at_servers, query=_OF_CHECKS),
+)

@@ -1,0 +1,131 @@
+"""`/v1/kv/`: keys, values, trees, locks. Rules of versions and locks are the state's; here are parameters and texts."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from rostra.agent.api.lock import why
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.context import Agent
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import parameters, read_parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.reads import answer
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.views.api_json import Shape, as_array, dump_kv
+from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
+from rostra.wire.errors import BadRequest
+
+VALUE_BYTES_MAX = 512 * 1024
+_ROWS = Shape(lambda key, row: row, dump=dump_kv).all
+_RAW_HEADERS = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}
+#: A fragment is never empty, so that an empty value is not taken for a missing key.
+_RAW = Shape(
+    lambda key, row: row[1], dump=lambda key, value: b"=" + value, join=lambda parts: parts[0][1:] if parts else b""
+).all
+_DIGITS = re.compile(r"[0-9]{1,20}")
+_UUID_LENGTH = 36
+
+
+async def read(request: Request, agent: Agent) -> Response:
+    """Reads a key. `?recurse` returns all keys with that prefix, `?keys` only their names, and `?raw` only the value.
+
+    Better: a blocking query on a key is woken only by changes to that key.
+    """
+    prefix, query = request.params["key"], request.query
+    if query.has("keys"):
+        separator = query.get("separator")
+        view = _names(len(prefix) if separator else 0, separator).all
+        return await answer(request, agent, KeyNames(prefix), view, missing_is_404=bool(prefix))
+    if query.has("recurse"):
+        return await answer(request, agent, ListKeys(prefix), _ROWS, missing_is_404=True)
+    key = request.require("key", "Missing key name")
+    if query.has("why"):
+        return await why(request, agent, key)
+    if query.has("raw"):
+        return await answer(
+            request, agent, GetKey(key), _RAW, missing_is_404=True, content_type="text/plain", headers=_RAW_HEADERS
+        )
+    return await answer(request, agent, GetKey(key), _ROWS, missing_is_404=True)
+
+
+async def put(request: Request, agent: Agent) -> Response:
+    """Writes the body as the key's value. Returns false if `?cas`, `?acquire` or `?release` prevented the write.
+
+    Better: `LockIndex` never decreases, even if the key is written without the lock, so it is a fencing token.
+    """
+    key = request.require("key", "Missing key name")
+    query = request.query
+    _refuse_together(request, "acquire", "cas", "release")
+    command = SetKey(
+        key,
+        request.body,
+        flags=_uint(query.get("flags")) if query.has("flags") else 0,
+        cas=_uint(query.get("cas")) if query.has("cas") else None,
+        acquire=locking_session(query.get("acquire")) if query.has("acquire") else None,
+        release=given_session(query.get("release")) if query.has("release") else None,
+    )
+    response = json_response(await write(agent.servers, command, request.caller))
+    response.hot = None if query or request.ignored else request.caller  # others get the same headers
+    return response
+
+
+async def delete(request: Request, agent: Agent) -> Response:
+    """Deletes a key, or with `?recurse` all keys with that prefix. Returns false if `?cas` does not match."""
+    query = request.query
+    if query.has("recurse"):
+        _refuse_together(request, "cas", "recurse")
+        return json_response(await write(agent.servers, DeleteTree(request.params["key"]), request.caller))
+    key = request.require("key", "Missing key name")
+    cas = _uint(query.get("cas")) if query.has("cas") else None
+    return json_response(await write(agent.servers, DeleteKey(key, cas), request.caller))
+
+
+@lru_cache(64)
+def _names(prefix_length: int, separator: str) -> Shape:
+    """Keys, cut behind the first separator that follows the prefix."""
+    if not separator:
+        return Shape(lambda key, row: key)
+
+    def show(key: Key, row: Row) -> str:
+        assert isinstance(key, str)
+        at = key.find(separator, prefix_length)
+        return key if at < 0 else key[: at + len(separator)]
+
+    return Shape(show, join=lambda parts: as_array(list(dict.fromkeys(parts))))
+
+
+def _refuse_together(request: Request, *names: str) -> None:
+    given = [n for n in names if request.query.has(n)]
+    if len(given) > 1:
+        raise BadRequest("Conflicting flags: " + "&".join(f"{n}={request.query.get(n)}" for n in given))
+
+
+def _uint(text: str) -> int:
+    if not _DIGITS.fullmatch(text):
+        raise HttpError(500, f'strconv.ParseUint: parsing "{text}": invalid syntax')
+    if int(text) >= 2**64:
+        raise HttpError(500, f'strconv.ParseUint: parsing "{text}": value out of range')
+    return int(text)
+
+
+def given_session(session: str) -> str:
+    """The session that holds a lock. Raises HttpError."""
+    if not session:
+        raise HttpError(500, "missing session")
+    return session.lower()
+
+
+def locking_session(text: str) -> str:
+    """The session that is to hold a lock. Raises HttpError."""
+    if len(given_session(text)) != _UUID_LENGTH:
+        raise HttpError(500, "failed session lookup: index error: UUID must be 36 characters")
+    return text.lower()
+
+
+ROUTES = (
+    Route("GET", "/v1/kv/{key}", read, at_servers, query=read_parameters("recurse raw keys separator why ns")),
+    Route("PUT", "/v1/kv/{key}", put, at_servers, VALUE_BYTES_MAX, parameters("flags cas acquire release ns")),
+    Route("DELETE", "/v1/kv/{key}", delete, at_servers, query=parameters("recurse cas ns")),
+)

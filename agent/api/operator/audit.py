@@ -1,0 +1,46 @@
+"""`GET /v1/operator/audit`: who has written what, from the log of the server that this agent talks to."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from typing import Any
+
+from rostra.agent.context import Agent
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.routing import Request, Response, Route
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest
+
+LIMIT = 100
+
+
+async def audit(request: Request, agent: Agent) -> Response:
+    """Returns the last `limit` matching entries of the audit log (default 100; 0 for all), as JSON lines, oldest first.
+
+    Entries never contain KV values or secrets. They form a hash chain whose last line is signed. `name` matches part of
+    the changed object's name. `verify` instead reports whether each retained part of the log is unmodified.
+    """
+    limit = request.query.get("limit") or str(LIMIT)
+    if not limit.isdecimal() or len(limit) > 9:
+        raise BadRequest(f"limit must be a number, not {limit[:32]!r}")
+    asked: dict[str, Any] = {name: request.query.get(name) for name in ("actor", "kind", "name")}
+    asked |= {"limit": int(limit), "verify": request.query.has("verify")}
+    return Response(headers={"Content-Type": "application/x-ndjson"}, pieces=_lines(agent, asked, request.caller))
+
+
+async def _lines(agent: Agent, asked: dict[str, Any], caller: Caller) -> AsyncGenerator[bytes, None]:
+    async for piece in agent.servers.download("audit.read", asked, caller=caller):
+        yield piece
+
+
+ROUTES = (
+    Route(
+        "GET",
+        "/v1/operator/audit",
+        audit,
+        at_servers,
+        query=parameters("limit actor kind name verify"),
+        streams="answer",
+    ),
+)

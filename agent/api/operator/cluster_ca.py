@@ -1,0 +1,56 @@
+"""`/v1/operator/cluster-ca`: the CA of the nodes' certificates is exchanged, and who still has to follow."""
+
+from __future__ import annotations
+
+from rostra.agent.context import Agent
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.runtime.wall import show_time
+
+
+async def status(request: Request, agent: Agent) -> Response:
+    """Reports which CA issues the nodes' certificates, and which nodes a rotation is waiting for.
+
+    Better: Consul's agents get their certificates from files or from the mesh CA, and Consul does not track them.
+    """
+    found = await agent.servers.act("cluster-ca.status", {}, caller=request.caller)
+    return json_response(
+        {
+            "Hash": found["ca"],
+            "Step": found["step"],
+            "Since": show_time(found["since_ms"] / 1000) if found["since_ms"] else "",
+            "TrustsSecret": found["trusts_secret"],
+            "Awaited": [
+                {"Node": name, "Status": state, "Version": build, "Role": role}
+                for name, state, build, role in found["awaited"]
+            ],
+            "More": found["more"],
+        }
+    )
+
+
+async def rotate(request: Request, agent: Agent) -> Response:
+    """Starts a rotation of the cluster CA, which then continues automatically. `GET` shows its progress."""
+    await agent.servers.act("cluster-ca.rotate", {}, caller=request.caller, once=True)
+    return json_response(True)
+
+
+async def drop_secret(request: Request, agent: Agent) -> Response:
+    """Stops admitting nodes with `encrypt`, so that only join tokens work."""
+    await agent.servers.act("cluster-ca.trust-secret", {"trusts": False}, caller=request.caller)
+    return json_response(True)
+
+
+async def take_secret(request: Request, agent: Agent) -> Response:
+    """Admits nodes with `encrypt` again."""
+    await agent.servers.act("cluster-ca.trust-secret", {"trusts": True}, caller=request.caller)
+    return json_response(True)
+
+
+ROUTES = (
+    Route("GET", "/v1/operator/cluster-ca", status, at_servers, query=parameters()),
+    Route("PUT", "/v1/operator/cluster-ca/rotate", rotate, at_servers, query=parameters()),
+    Route("PUT", "/v1/operator/cluster-ca/secret", take_secret, at_servers, query=parameters()),
+    Route("DELETE", "/v1/operator/cluster-ca/secret", drop_secret, at_servers, query=parameters()),
+)

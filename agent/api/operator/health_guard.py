@@ -1,0 +1,64 @@
+"""`/v1/operator/guard`: how many instances a service may lose at once, which ones are held, and the end of a hold."""
+
+from __future__ import annotations
+
+from rostra.agent.api.ui import in_turns
+from rostra.agent.context import Agent
+from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.http.errors import write
+from rostra.agent.http.parameters import parameters, read_body
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.server.state.health_guard import SETTINGS_KEY, GuardState, ReleaseGuard, SetGuard
+from rostra.server.state.health_guard_decision import GuardRow, LossRow
+from rostra.server.state.rows import read_row
+from rostra.wire.durations import MILLISECOND, format_duration
+from rostra.wire.errors import BadRequest
+
+_SETTINGS = Table(fields(Type.WHOLE, "percent at_least"), fields(Type.DURATION, "window"))
+
+
+async def status(request: Request, agent: Agent) -> Response:
+    """Returns the health guard's `Percent`, `AtLeast` and `Window`, and the failing instances that it is holding.
+
+    Better: in Consul, one wrong check can remove all instances of a service at once.
+    """
+    rows = (await agent.results.fetch(GuardState(), token=request.token)).rows
+    settings = read_row(GuardRow, rows[SETTINGS_KEY])
+    held = [read_row(LossRow, row) async for key, row in in_turns(rows) if key != SETTINGS_KEY]
+    return json_response(
+        {
+            "Percent": settings.percent,
+            "AtLeast": settings.at_least,
+            "Window": format_duration(settings.window_ms * MILLISECOND),
+            "Held": [{"Service": one.service, "Node": one.node, "ServiceID": one.service_id} for one in held],
+        }
+    )
+
+
+async def configure(request: Request, agent: Agent) -> Response:
+    """Updates the health guard's `Percent`, `AtLeast` and `Window`. Omitted fields keep their values."""
+    body = read_body(request, _SETTINGS)
+    named = (_SETTINGS.in_json(name) for name, value in request.json_object().items() if value is not None)
+    given = {field.name: body[field.name] or 0 for field in named if field is not None}
+    window_ms = given["window"] // MILLISECOND if "window" in given else None
+    command = SetGuard(given.get("percent"), given.get("at_least"), window_ms)
+    for problem in command.problems():
+        raise BadRequest(f"Invalid guard: {problem}")
+    return json_response(await write(agent.servers, command, request.caller))
+
+
+async def release(request: Request, agent: Agent) -> Response:
+    """Removes the instances that the health guard is holding from responses now.
+
+    Here, `service` is a service name, and includes its sidecars.
+    """
+    released = await write(agent.servers, ReleaseGuard(request.query.get("service")), request.caller)
+    return json_response({"Released": released})
+
+
+ROUTES = (
+    Route("GET", "/v1/operator/guard", status, at_servers, query=parameters()),
+    Route("PUT", "/v1/operator/guard", configure, at_servers, query=parameters()),
+    Route("PUT", "/v1/operator/guard/release", release, at_servers, query=parameters("service")),
+)

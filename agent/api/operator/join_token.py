@@ -1,0 +1,86 @@
+"""`/v1/operator/join-token`: tokens that let new nodes into the cluster, and what became of their attempts.
+
+Rostra's own: Consul's nodes share one secret.
+"""
+
+from __future__ import annotations
+
+from rostra.agent.context import Agent
+from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.http.errors import write
+from rostra.agent.http.parameters import parameters, read_body
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.runtime.wall import show_time
+from rostra.server.state.join_token import JoinTokenRow, JoinTokens, RevokeJoinToken
+from rostra.server.state.rows import read_row
+from rostra.wire.durations import MILLISECOND
+
+TTL_MS = 3_600_000
+_WANTED = Table(
+    fields(Type.TEXT, "role node"),
+    fields(Type.DURATION, "ttl"),
+    fields(Type.WHOLE, "uses"),
+)
+
+
+async def create(request: Request, agent: Agent) -> Response:
+    """Creates a join token, whose secret is shown only in this response.
+
+    `Role` is `client` (default) or `server`. `TTL` defaults to one hour, and `Uses` to 1.
+    """
+    body = read_body(request, _WANTED, empty=True)
+    asked = {"role": body["role"], "node": body["node"], "uses": body["uses"]}
+    asked["ttl_ms"] = (body["ttl"] or 0) // MILLISECOND or TTL_MS
+    made = await agent.servers.act("join-token.create", asked, caller=request.caller, once=True)
+    shown = {"ID": made["id"], "Token": made["token"], "ExpirationTime": show_time(made["expires_ms"] / 1000)}
+    return json_response(shown)
+
+
+async def tokens(request: Request, agent: Agent) -> Response:
+    """Lists the join tokens without their secrets, and the nodes that joined with each."""
+    answer = await agent.results.fetch(JoinTokens(), token=request.token)
+    rows = [read_row(JoinTokenRow, row) for row in answer.rows.values()]
+    return json_response(
+        [
+            {
+                "ID": row.id,
+                "Role": row.role,
+                "Node": row.node,
+                "Uses": row.uses,
+                "ExpirationTime": show_time(row.expires_ms / 1000),
+                "Joined": [{"Node": name, "KeyHash": key, "At": show_time(at / 1000)} for key, name, at in row.keys],
+            }
+            for row in rows
+        ]
+    )
+
+
+async def revoke(request: Request, agent: Agent) -> Response:
+    """Deletes a join token. Nodes that joined with it remain members."""
+    return json_response(await write(agent.servers, RevokeJoinToken(request.params["id"]), request.caller))
+
+
+async def attempts(request: Request, agent: Agent) -> Response:
+    """Reports the result of a node's attempts to join with a join token."""
+    found = await agent.servers.act("join.attempts", {"node": request.params["node"]}, caller=request.caller)
+    return json_response(
+        [
+            {
+                "At": show_time(one["at_ms"] / 1000),
+                "Address": one["address"],
+                "JoinToken": one["token"],
+                "Server": one["server"],
+                "Outcome": one["outcome"],
+            }
+            for one in found
+        ]
+    )
+
+
+ROUTES = (
+    Route("PUT", "/v1/operator/join-token", create, at_servers, query=parameters()),
+    Route("GET", "/v1/operator/join-tokens", tokens, at_servers, query=parameters()),
+    Route("DELETE", "/v1/operator/join-token/{id}", revoke, at_servers, query=parameters()),
+    Route("GET", "/v1/operator/join/{node}", attempts, at_servers, query=parameters()),
+)

@@ -1,0 +1,87 @@
+"""`/v1/operator/keyring`: what Consul's servers answer where no gossip is encrypted, for here is none.
+
+Nodes speak TLS with certificates of their own. What `encrypt` is for, and how it is changed, stands in
+docs/operate/shared-secret.md.
+"""
+
+from __future__ import annotations
+
+import binascii
+import re
+
+from rostra.agent.context import Agent
+from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.http.errors import HttpError
+from rostra.agent.http.parameters import parameters, read_body
+from rostra.agent.http.permissions import operator_read, operator_write
+from rostra.agent.http.routing import Request, Response, Route
+from rostra.runtime.flags import BOOLEANS
+from rostra.server.state.cluster import Members
+from rostra.server.state.rows import MemberRow, read_row
+from rostra.wire.errors import BadRequest
+
+RELAYS_MAX = 5
+#: The others have nothing else to say.
+NODES_SHOWN_MAX = 8
+_KEY = Table(fields(Type.TEXT, "key"))
+
+
+async def keys(request: Request, agent: Agent) -> Response:
+    """Always 500, as in a Consul cluster without gossip encryption: Rostra has no gossip."""
+    raise await _refusal(request, agent, "Keyring is empty (encryption not enabled)", is_local=_is_local(request))
+
+
+async def change(request: Request, agent: Agent) -> Response:
+    """Always 500: there is no gossip key to change."""
+    if _is_local(request):
+        raise BadRequest("Bad request: Invalid use of local-only: local-only can only be set for list requests")
+    try:
+        key = read_body(request, _KEY)["key"]
+    except BadRequest as e:
+        raise BadRequest(f"Bad request: {e.message}") from None
+    try:
+        binascii.a2b_base64(key.encode(), strict_mode=True)
+    except binascii.Error:
+        pools = ("WAN", f"{agent.datacenter} (LAN)")
+        raise HttpError(500, _errors([f"{pool} error: illegal base64 data" for pool in pools])) from None
+    raise await _refusal(request, agent, "No keyring to modify (encryption not enabled)", is_local=False)
+
+
+def _is_local(request: Request) -> bool:
+    query = request.query
+    relays, is_local = query.get("relay-factor") or "0", query.get("local-only") or "false"
+    if not re.fullmatch(r"[+-]?[0-9]{1,9}", relays):
+        raise BadRequest(f'Bad request: Error parsing relay factor: "{relays}" is no number')
+    if not 0 <= int(relays) <= RELAYS_MAX:
+        raise BadRequest(f"Bad request: Invalid relay-factor: Relay factor must be in range: [0, {RELAYS_MAX}]")
+    if is_local not in BOOLEANS:
+        raise BadRequest(f'Bad request: Error parsing local-only: "{is_local}" is neither true nor false')
+    return BOOLEANS[is_local]
+
+
+async def _refusal(request: Request, agent: Agent, why: str, *, is_local: bool) -> HttpError:
+    found = await agent.results.fetch(Members(), token=request.token)
+    rows = [read_row(MemberRow, row) for row in found.rows.values()]
+    alive = [row for row in rows if row.status == "alive"]
+    servers = [f"{row.name}.{agent.datacenter}" for row in alive if row.role == "server"]
+    lines = [] if is_local else _of_pool("WAN", servers, why)
+    return HttpError(500, _errors(lines + _of_pool(f"{agent.datacenter} (LAN)", [row.name for row in alive], why)))
+
+
+def _of_pool(pool: str, names: list[str], why: str) -> list[str]:
+    counted = f"{pool} error: {len(names)}/{len(names)} nodes reported failure"
+    return [counted, *(f"{name}: {why}" for name in sorted(names)[:NODES_SHOWN_MAX])]
+
+
+def _errors(lines: list[str]) -> str:
+    """As Consul lists several."""
+    return f"{len(lines)} errors occurred:\n" + "".join(f"\t* {line}\n" for line in lines) + "\n"
+
+
+ROUTES = (
+    Route("GET", "/v1/operator/keyring", keys, operator_read, query=parameters("relay-factor local-only")),
+    *(
+        Route(method, "/v1/operator/keyring", change, operator_write, query=parameters("relay-factor local-only"))
+        for method in ("POST", "PUT", "DELETE")
+    ),
+)

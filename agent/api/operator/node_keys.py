@@ -1,0 +1,37 @@
+"""`/v1/operator/node/…`: nodes whose keys are let in no more. Rostra's own."""
+
+from __future__ import annotations
+
+from rostra.agent.context import Agent
+from rostra.agent.http.errors import write
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.runtime.wall import show_time
+from rostra.server.state.revoked import RestoreKey, RevokedKeys, RevokedRow
+from rostra.server.state.rows import read_row
+
+
+async def revoke(request: Request, agent: Agent) -> Response:
+    """Disconnects a node from all servers, removes it from the cluster, and refuses its key from now on."""
+    await agent.servers.act("member.revoke", {"name": request.params["node"]}, caller=request.caller)
+    return json_response(True)
+
+
+async def revoked(request: Request, agent: Agent) -> Response:
+    """Lists the revoked node keys."""
+    answer = await agent.results.fetch(RevokedKeys(), token=request.token)
+    rows = [read_row(RevokedRow, row) for row in answer.rows.values()]
+    return json_response([{"KeyHash": r.key_hash, "Node": r.name, "At": show_time(r.at_ms / 1000)} for r in rows])
+
+
+async def restore(request: Request, agent: Agent) -> Response:
+    """Cancels a revocation, so that the node with this key can join again."""
+    return json_response(await write(agent.servers, RestoreKey(request.params["key"]), request.caller))
+
+
+ROUTES = (
+    Route("PUT", "/v1/operator/node/{node}/revoke", revoke, at_servers, query=parameters()),
+    Route("GET", "/v1/operator/revoked-keys", revoked, at_servers, query=parameters()),
+    Route("DELETE", "/v1/operator/revoked-key/{key}", restore, at_servers, query=parameters()),
+)

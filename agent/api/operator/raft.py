@@ -1,0 +1,410 @@
+"""`/v1/operator/`, `/v1/status/`: who the servers are and who leads, autopilot's configuration and judgement of them.
+
+The leader decides who may be a server, and every change of that. These are acts, asked through any server, and never
+cached. A change is sent once; where its answer is lost, the list tells whether it was done. Fields and statuses are
+Consul's; further ones (suffrage, servers that wait, AutoAdmitServers) stand beside them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from rostra.agent.context import Agent
+from rostra.agent.definitions.fields import given
+from rostra.agent.definitions.schema import Table, Type, api_name, fields
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import parameters, read_body
+from rostra.agent.http.permissions import at_servers, operator_read, operator_write
+from rostra.agent.http.reads import read_options
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.runtime.wall import show_time
+from rostra.server.state.catalog import Nodes
+from rostra.server.state.operator import COUNT_MAX, MILLISECONDS_MAX, Autopilot, SetAutopilot
+from rostra.server.state.rows import AutopilotRow, NodeRow, read_row
+from rostra.wire.durations import MILLISECOND, format_duration
+from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound, RostraError, Timeout
+
+#: What Consul says of servers that speak today's Raft; a text, as its clients decode it.
+RAFT_PROTOCOL = "3"
+VOTER, REPLICA = "voter", "replica"
+Members = list[dict[str, Any]]
+#: A change, and the looks at the list before and after it: all three fit into the time of a request.
+CHANGE_S, LOOK_S = 14.0, 7.5
+#: An election is over sooner; after that nobody is kept waiting for a leader who only asks who the servers are.
+LEADERLESS_MS = 3000
+_NEVER = "0001-01-01T00:00:00Z"
+_DIGITS = re.compile(r"[0-9]{1,20}")
+
+# -- servers -----------------------------------------------------------------------------------------------------------
+
+
+async def leader(request: Request, agent: Agent) -> Response:
+    """Returns the leader's address, or an empty string if there is no leader."""
+    read_options(request, agent)
+    return json_response(await agent.servers.act("status.leader", {}, caller=request.caller) or "")
+
+
+async def peers(request: Request, agent: Agent) -> Response:
+    """Lists the addresses of the servers."""
+    read_options(request, agent)
+    return json_response(list(await agent.servers.act("status.peers", {}, caller=request.caller) or ()))
+
+
+async def raft_configuration(request: Request, agent: Agent) -> Response:
+    """Lists the servers. With `?stale`, it returns the queried server's list, even if there is no leader.
+
+    Better: it shows which servers vote and, if the leader responds, which are waiting to be admitted.
+    """
+    stale = read_options(request, agent).mode == "stale"
+    if not stale:
+        known = await agent.servers.barrier("stale")
+        if not known.known_leader and known.last_contact_ms > LEADERLESS_MS:
+            raise NoLeader(
+                "No cluster leader: use ?stale for this server's last known list"
+            )  # not after seconds of waiting
+    answer = await agent.servers.act("raft.configuration", {"stale": stale}, caller=request.caller)
+    waiting = () if stale else await agent.servers.act("raft.waiting", {}, caller=request.caller)
+    last_index: dict[str, int] = {}  # only the leader knows them
+    if not stale:
+        with suppress(RostraError):
+            last_index = {row["id"]: row["last_index"] for row in (await _health(request, agent))["servers"]}
+    servers = [
+        {
+            **_server(row),
+            "Leader": row["leader"],
+            "ProtocolVersion": RAFT_PROTOCOL,
+            "LastIndex": last_index.get(row["id"], 0),
+            "Voter": row["suffrage"] == VOTER,
+            "Suffrage": row["suffrage"],
+        }
+        for row in answer["members"]
+    ]
+    asking = [
+        {
+            **_server(row),
+            "Suffrage": row["suffrage"],
+            "WaitingFor": format_duration(int(row["waiting_s"] * 1000) * MILLISECOND),
+            "LastHeard": format_duration(int(row.get("heard_s", 0) * 1000) * MILLISECOND),
+            "Problem": row["problem"],
+        }
+        for row in waiting
+    ]
+    return json_response({"Servers": servers, "Index": answer["index"], "Waiting": asking})
+
+
+async def remove_peer(request: Request, agent: Agent) -> Response:
+    """Removes a server from the cluster, by its ID or address.
+
+    Better: the response says whether the server was removed, even if the leader changes meanwhile.
+    """
+    given = {name: value for name in ("id", "address") if (value := request.query.get(name))}
+    if not given:
+        raise BadRequest(
+            "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove"
+        )
+    if len(given) > 1:
+        raise BadRequest("Bad request: Must specify only one of ?id or ?address")
+    ((name, value),) = given.items()
+    answer = await _configuration(request, agent)
+    members = answer["members"]
+    # A name is taken for an id, as the list shows both: no node has another one's name as its id.
+    meant = {row["id"] for row in members if row[name] == value or (name == "id" and row["name"] == value)}
+    if not meant:
+        there = ", ".join(f"{row['name']} ({row['address']})" for row in members)
+        gone = next((r for r in answer.get("removed", ()) if value in (r["id"], r["name"], r["address"])), None)
+        why = f"; autopilot removed {gone['name']} {gone['ago_s']} s ago, because it had failed" if gone else ""
+        raise HttpError(500, f'{name} "{value}" was not found in the Raft configuration{why}; there are {there}')
+    args = {"address": value} if name == "address" else {"id": next(iter(meant))}
+    await _change(
+        request, agent, "raft.remove-peer", args, lambda members: meant.isdisjoint(row["id"] for row in members)
+    )
+    return Response(200)
+
+
+async def add_peer(request: Request, agent: Agent) -> Response:
+    """Admits a server that is waiting to join.
+
+    Better: Consul admits every server that joins. Rostra asks for approval, because a server receives all secrets.
+    """
+    args = _one_of(request, "name", "id", what="the waiting server to admit")
+    ((name, value),) = args.items()
+    row = await _change(
+        request, agent, "raft.add-peer", args, lambda members: next((m for m in members if m[name] == value), None)
+    )
+    return json_response({**_server(row), "Voter": row["suffrage"] == VOTER, "Suffrage": row["suffrage"]})
+
+
+async def transfer_leader(request: Request, agent: Agent) -> Response:
+    """Transfers leadership to another server, or to the server with the given ID."""
+    wanted = request.query.get("id")
+
+    def done(members: Members) -> Any:
+        return next((m for m in members if wanted in (m["id"], m["name"]) and m["leader"]), None)
+
+    try:
+        row = await _change(request, agent, "raft.transfer-leader", {"id": wanted} if wanted else {}, done)
+    except NotFound:
+        try:  # the list shows names beside ids, and one is taken for the other
+            row = await _change(request, agent, "raft.transfer-leader", {"name": wanted}, done)
+        except NotFound as e:
+            raise HttpError(500, f'id "{wanted}" was not found in the Raft configuration: {e.message}') from None
+    return json_response({"Success": True, "Leader": _server(row)})
+
+
+async def _change(
+    request: Request, agent: Agent, kind: str, args: dict[str, Any], done: Callable[[Members], Any]
+) -> Any:
+    """The act's answer, or what `done` makes of the list of servers where that shows that it was done."""
+    try:
+        return await agent.servers.act(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
+    except (NotFound, Timeout) as e:
+        # The change itself may have cost the answer: the leader went, or the server that this agent speaks to.
+        try:
+            found = done((await _configuration(request, agent))["members"])
+        except RostraError:
+            raise e from None
+        if not found:
+            raise
+        return found
+
+
+async def _configuration(request: Request, agent: Agent) -> dict[str, Any]:
+    try:
+        answer = await agent.servers.act("raft.configuration", {}, caller=request.caller, timeout_s=LOOK_S)
+    except Timeout:
+        raise NoLeader from None  # only a question: nothing was done
+    return dict(answer)
+
+
+def _one_of(request: Request, *names: str, what: str) -> dict[str, str]:
+    given = {name: value for name in names if (value := request.query.get(name))}
+    if len(given) != 1:
+        ways = " or ".join(f"?{name}=" for name in names)
+        raise BadRequest(f"Bad request: {what} must be named by {'either ' if not given else 'only one of '}{ways}")
+    return given
+
+
+def _server(row: dict[str, Any]) -> dict[str, Any]:
+    return {"ID": row["id"], "Node": row["name"] or "(unknown)", "Address": row["address"]}
+
+
+# -- autopilot ---------------------------------------------------------------------------------------------------------
+
+
+async def health(request: Request, agent: Agent) -> Response:
+    """Reports the health of the servers. If they are unhealthy, the status is 429 with the same body."""
+    answer = await _health(request, agent)
+    servers = [
+        {
+            "ID": row["id"],
+            "Name": row["name"],
+            "Address": row["address"],
+            "SerfStatus": row["serf_status"],
+            "Version": row["version"],
+            "Leader": row["leader"],
+            **_condition(row),
+            "Voter": row["suffrage"] == VOTER,
+            "Suffrage": row["suffrage"],
+        }
+        for row in answer["servers"]
+    ]
+    body = {"Healthy": answer["healthy"], "FailureTolerance": answer["failure_tolerance"], "Servers": servers}
+    return json_response(body, status=200 if answer["healthy"] else 429)
+
+
+async def state(request: Request, agent: Agent) -> Response:
+    """Reports the health of the servers by ID, in the format of Consul 1.9 and later. The status is always 200."""
+    answer = await _health(request, agent)
+    nodes = (await agent.results.fetch(Nodes(), token=request.token)).rows
+    metas = {name: read_row(NodeRow, row).meta for name, row in nodes.items()}
+    servers = {
+        row["id"]: {
+            "ID": row["id"],
+            "Name": row["name"],
+            "Address": row["address"],
+            "NodeStatus": row["serf_status"],
+            "Version": row["version"],
+            **_condition(row),
+            "ReadReplica": row["suffrage"] == REPLICA,
+            "Status": _status(row),
+            "Meta": metas.get(row["name"], {}),
+            "NodeType": "read-replica" if row["suffrage"] == REPLICA else VOTER,
+        }
+        for row in answer["servers"]
+    }
+    body = {
+        "Healthy": answer["healthy"],
+        "FailureTolerance": answer["failure_tolerance"],
+        "OptimisticFailureTolerance": answer["failure_tolerance"],
+        "Servers": servers,
+        "Leader": answer["leader"],
+        "Voters": [row["id"] for row in answer["servers"] if row["suffrage"] == VOTER],
+        "ReadReplicas": [row["id"] for row in answer["servers"] if row["suffrage"] == REPLICA],
+    }
+    return json_response(body)
+
+
+async def _health(request: Request, agent: Agent) -> Any:
+    read_options(request, agent)
+    return await agent.servers.act("autopilot.health", {}, caller=request.caller)
+
+
+def _condition(row: dict[str, Any]) -> dict[str, Any]:
+    contact_ms = row["last_contact_ms"]
+    return {
+        "LastContact": "-1ns" if contact_ms is None else format_duration(contact_ms * MILLISECOND),
+        "LastTerm": row["last_term"],
+        "LastIndex": row["last_index"],
+        "Healthy": row["healthy"],
+        "StableSince": show_time(row["stable_since_ms"] // 1000) if row["healthy"] else _NEVER,
+    }
+
+
+def _status(row: dict[str, Any]) -> str:
+    if row["leader"]:
+        return "leader"
+    return VOTER if row["suffrage"] == VOTER else "non-voter"
+
+
+async def configuration(request: Request, agent: Agent) -> Response:
+    """Returns the autopilot configuration."""
+    options = read_options(request, agent)
+    entry = await agent.results.fetch(Autopilot(), mode=options.mode, token=request.token)
+    row = read_row(AutopilotRow, entry.rows[""])
+    return json_response(
+        {
+            "CleanupDeadServers": row.cleanup_dead_servers,
+            "LastContactThreshold": format_duration(row.last_contact_threshold_ms * MILLISECOND),
+            "MaxTrailingLogs": row.max_trailing_logs,
+            "MinQuorum": row.min_quorum,
+            "ServerStabilizationTime": format_duration(row.server_stabilization_time_ms * MILLISECOND),
+            "AutoAdmitServers": row.auto_admit_servers,
+            **_WITHOUT_USE,
+            "CreateIndex": row.create_index,
+            "ModifyIndex": row.modify_index,
+        }
+    )
+
+
+async def set_configuration(request: Request, agent: Agent) -> Response:
+    """Replaces the autopilot configuration. Omitted fields get their defaults.
+
+    Returns false if `?cas` is not the current ModifyIndex.
+    """
+    command = _configuration_of(request, _cas(request))
+    return json_response(bool(await write(agent.servers, command, request.caller)))
+
+
+#: Settings of Consul's Enterprise edition that its API always shows.
+_WITHOUT_USE: dict[str, Any] = {"RedundancyZoneTag": "", "DisableUpgradeMigration": False, "UpgradeVersionTag": ""}
+_CONFIGURATION = Table(
+    fields(Type.SWITCH, "cleanup_dead_servers auto_admit_servers disable_upgrade_migration"),
+    fields(Type.NANOSECONDS, "last_contact_threshold server_stabilization_time"),
+    fields(Type.WHOLE, "max_trailing_logs min_quorum"),
+    fields(Type.TEXT, "redundancy_zone_tag upgrade_version_tag"),
+    fields(Type.UNREAD, "create_index modify_index"),
+)
+
+
+def _configuration_of(request: Request, cas: int | None) -> SetAutopilot:
+    try:
+        body = read_body(request, _CONFIGURATION, by=given)
+    except BadRequest as e:
+        problem = e.message.removeprefix("Request decode failed: ")
+        raise BadRequest(f"Bad request: Error parsing autopilot config: {problem}") from None
+    for name, value in body.items():
+        if value and api_name(name) in _WITHOUT_USE:
+            raise BadRequest(f"{api_name(name)} is a setting of Consul Enterprise and not supported: leave it out")
+    settings: dict[str, Any] = {
+        "cleanup_dead_servers": body.get("cleanup_dead_servers"),
+        "last_contact_threshold_ms": _ms(body, "last_contact_threshold"),
+        "max_trailing_logs": _count(body, "max_trailing_logs"),
+        "min_quorum": _count(body, "min_quorum"),
+        "server_stabilization_time_ms": _ms(body, "server_stabilization_time"),
+        # Clients of Consul read, change and write back what they know: this is not among it.
+        "auto_admit_servers": body.get("auto_admit_servers"),
+    }
+    return SetAutopilot(**{name: value for name, value in settings.items() if value is not None}, cas=cas)
+
+
+def _ms(body: dict[str, Any], name: str) -> int | None:
+    """Whole milliseconds, never shorter than asked."""
+    ms = None if body.get(name) is None else -(-body[name] // MILLISECOND)
+    if ms is not None and not 0 <= ms <= MILLISECONDS_MAX:
+        most = format_duration(MILLISECONDS_MAX * MILLISECOND)
+        raise BadRequest(f"Request decode failed: {api_name(name)} must be a duration from 0s to {most}")
+    return ms
+
+
+def _count(body: dict[str, Any], name: str) -> int | None:
+    value: int | None = body.get(name)
+    if value is not None and not 0 <= value <= COUNT_MAX:
+        raise BadRequest(f"Request decode failed: {api_name(name)} must be a number from 0 to {COUNT_MAX}")
+    return value
+
+
+def _cas(request: Request) -> int | None:
+    if not request.query.has("cas"):
+        return None
+    text = request.query.get("cas")
+    if not _DIGITS.fullmatch(text) or int(text) >= 2**64:
+        raise BadRequest(f'Bad request: Error parsing cas value: ?cas must be an index (ModifyIndex), not "{text}"')
+    return int(text)
+
+
+# -- features ----------------------------------------------------------------------------------------------------------
+
+
+async def features(request: Request, agent: Agent) -> Response:
+    """Lists the features added since the first release, and the servers that must be upgraded to enable each.
+
+    Better: Consul has no such list. Use the path below `/v1/rostra/`, because Consul may give the other one a meaning.
+    """
+    read_options(request, agent)
+    try:
+        answer = await agent.servers.act("feature.list", {}, caller=request.caller)
+    except BadRequest:  # it takes no arguments: the server does not know the question
+        raise Conflict("this agent's server is too old for this request: upgrade the servers") from None
+    return json_response(
+        {
+            "Level": answer["level"],
+            "Wanted": answer["wanted"],
+            "Features": [
+                {"Name": row["name"], "Level": row["level"], "InForce": row["in_force"], "Reason": row["reason"]}
+                for row in answer["features"]
+            ],
+            "Servers": [
+                {"Node": row["name"], "Version": row["version"], "Level": row["level"]} for row in answer["servers"]
+            ],
+        }
+    )
+
+
+async def utilization(request: Request, agent: Agent) -> Response:
+    """404, as in Consul's community edition: this report is about an Enterprise licence."""
+    raise HttpError(
+        404, "operator utilization requires Consul Enterprise. /v1/operator/usage counts what is registered"
+    )
+
+
+ROUTES = (
+    Route("GET", "/v1/operator/utilization", utilization, operator_read, query=parameters()),
+    Route("GET", "/v1/status/leader", leader, at_servers, query=parameters()),
+    Route("GET", "/v1/status/peers", peers, at_servers, query=parameters()),
+    Route("GET", "/v1/operator/raft/configuration", raft_configuration, at_servers, query=parameters("stale")),
+    Route("DELETE", "/v1/operator/raft/peer", remove_peer, operator_write, query=parameters("id address")),
+    Route("POST", "/v1/operator/raft/peer", add_peer, operator_write, query=parameters("id name")),
+    Route("POST", "/v1/operator/raft/transfer-leader", transfer_leader, at_servers, query=parameters("id")),
+    Route("PUT", "/v1/operator/raft/transfer-leader", transfer_leader, at_servers, query=parameters("id")),
+    Route(
+        "GET", "/v1/operator/autopilot/configuration", configuration, at_servers, query=parameters("stale consistent")
+    ),
+    Route("PUT", "/v1/operator/autopilot/configuration", set_configuration, at_servers, query=parameters("cas")),
+    Route("GET", "/v1/operator/autopilot/health", health, at_servers, query=parameters()),
+    Route("GET", "/v1/operator/autopilot/state", state, at_servers, query=parameters()),
+    Route("GET", "/v1/operator/features", features, at_servers, query=parameters()),
+    Route("GET", "/v1/rostra/features", features, at_servers, query=parameters()),
+)

@@ -1,0 +1,304 @@
+"""`/v1/query`: prepared queries, and what they find, which `agent/views/prepared_query.py` decides.
+
+A query is run here, on rows that all queries and reads of the service share. Instances come in any order, unless the
+query or its caller wants those first that are near. There is one datacenter, so a failover finds nothing.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import random
+import re
+import uuid
+from typing import Any
+
+from rostra.agent.cluster.cache import RowSet
+from rostra.agent.cluster.interface import Barrier, Key, Row
+from rostra.agent.context import Agent
+from rostra.agent.definitions.fields import given
+from rostra.agent.definitions.schema import Many, Table, Type, fields
+from rostra.agent.definitions.unknown import drop_empty_unknown
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import parameters, read_body, read_parameters
+from rostra.agent.http.permissions import at_servers, row_by_row
+from rostra.agent.http.reads import CONSISTENCY, ReadOptions, answer, consistency_headers, not_all, read_options
+from rostra.agent.http.routing import JSON_TYPE, TEXT_TYPE, Request, Response, Route, dump_json, json_response
+from rostra.agent.views.api_json import Shape, as_array, guard_header, instance_json
+from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, apart, nearest_first, nearness, pieces_in
+from rostra.agent.views.prepared_query import check, chooser, definitions_in
+from rostra.runtime.flags import BOOLEANS
+from rostra.server.state.catalog import Nodes
+from rostra.server.state.health import ConnectInstances, ServiceInstances
+from rostra.server.state.prepared_query import DeleteQuery, Queries, QueriesToRun, QueryRow, SetQuery
+from rostra.server.state.rows import NodeRow, read_row
+from rostra.wire.errors import BadRequest
+
+_NOT_FOUND = "Query not found"
+_NAME, _ADDRESS = NodeRow._fields.index("name"), NodeRow._fields.index("address")
+
+_TARGET = Table(fields(Type.TEXT, "datacenter"), fields(Type.PEER, "peer"), fields(Type.PARTITION, "partition"))
+_FAILOVER = Table(fields(Type.WHOLE, "nearest_n"), fields(Type.TEXTS, "datacenters"), fields(Many(_TARGET), "targets"))
+_SERVICE = Table(
+    fields(Type.TEXT, "service near"),
+    fields(Type.SWITCH, "only_passing connect"),
+    fields(Type.TEXTS, "ignore_check_ids tags"),
+    fields(Type.TEXT_MAP, "node_meta service_meta"),
+    fields(Type.UNREAD, "failover"),
+)
+_TEMPLATE = Table(fields(Type.TEXT, "type regexp"), fields(Type.SWITCH, "remove_empty_tags"))
+_QUERY = Table(
+    fields(Type.TEXT, "id name session token"),
+    fields(_TEMPLATE, "template"),
+    fields(Table(fields(Type.TEXT, "ttl")), "dns"),
+    fields(Type.UNREAD, "service create_index modify_index"),
+)
+
+
+# -- definitions -------------------------------------------------------------------------------------------------------
+
+
+async def every(request: Request, agent: Agent) -> Response:
+    """Lists the prepared queries."""
+    return await answer(request, agent, Queries(), _QUERIES.all)
+
+
+async def one(request: Request, agent: Agent) -> Response:
+    """Reads a prepared query."""
+    query_id = _id(request, "")
+    view = _QUERIES.view(query_id, keep=lambda key, row: key == query_id)
+    response = await answer(request, agent, Queries(), view, missing_is_404=True)
+    if response.status == 404:
+        response.body, response.headers["Content-Type"] = _NOT_FOUND.encode(), TEXT_TYPE
+    return response
+
+
+async def create(request: Request, agent: Agent) -> Response:
+    """Creates a prepared query."""
+    body = read_body(request, _QUERY, by=_given)
+    if body.get("id"):
+        raise HttpError(500, "ID must be empty when creating a new prepared query")
+    command = SetQuery(str(uuid.uuid4()), _checked(body))
+    return json_response({"ID": await write(agent.servers, command, request.caller)})
+
+
+async def update(request: Request, agent: Agent) -> Response:
+    """Replaces a prepared query."""
+    query_id = _id(request, "Prepared Query lookup failed: ")
+    body = read_body(request, _QUERY, empty=True, by=_given)
+    await write(agent.servers, SetQuery(query_id, _checked(body), exists=True), request.caller)
+    return Response()
+
+
+async def delete(request: Request, agent: Agent) -> Response:
+    """Deletes a prepared query."""
+    await write(agent.servers, DeleteQuery(_id(request, "Prepared Query lookup failed: ")), request.caller)
+    return Response()
+
+
+def _id(request: Request, during: str) -> str:
+    query_id = request.params["query"]
+    if len(query_id) != 36:
+        raise HttpError(500, f"{during}failed prepared query lookup: index error: UUID must be 36 characters")
+    return query_id.lower()
+
+
+def _given(table: Table, raw: Any, *, unread: list[str]) -> dict[str, Any]:
+    """What is given of a query: null and an empty list are shown as they were, so `read` will not do."""
+    body = given(table, raw, unread=unread)
+    unread += drop_empty_unknown(_SERVICE, body.get("service"))
+    service = given(_SERVICE, body.get("service") or {}, "Service.", unread=unread)
+    unread += drop_empty_unknown(_FAILOVER, service.get("failover"))
+    failover = given(_FAILOVER, service.get("failover") or {}, "Service.Failover.", unread=unread)
+    return body | {"service": service | {"failover": failover}}
+
+
+def _checked(body: dict[str, Any]) -> dict[str, Any]:
+    """The fields of QueryRow that a body describes, without those that have their default."""
+    service = body["service"]
+    template, failover = body.get("template") or {}, service.pop("failover")
+    found = {name: body.get(name) for name in ("name", "session", "token")} | service
+    found |= {
+        "template": template.get("type"),
+        "regexp": template.get("regexp"),
+        "remove_empty_tags": template.get("remove_empty_tags"),
+        "nearest_datacenters": failover.get("nearest_n"),
+        "datacenters": failover.get("datacenters"),
+        "dns_ttl": (body.get("dns") or {}).get("ttl"),
+    }
+    if targets := failover.get("targets"):
+        if failover.get("nearest_n") or failover.get("datacenters"):
+            raise HttpError(500, "Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")
+        found |= {"has_targets": True, "datacenters": tuple(target.get("datacenter") or "" for target in targets)}
+    found = {name: value for name, value in found.items() if value is not None}
+    found["session"] = found.get("session", "").lower()
+    try:
+        check(QueryRow("", **found))
+    except BadRequest as e:
+        raise HttpError(500, e.message) from None
+    return {name: value for name, value in found.items() if value != QueryRow._field_defaults[name]}
+
+
+def _failover_json(q: QueryRow) -> dict[str, Any]:
+    if not q.has_targets:
+        return {"NearestN": q.nearest_datacenters, "Datacenters": q.datacenters}
+    targets = [{"Peer": "", "Datacenter": name} for name in q.datacenters or ()]
+    return {"NearestN": 0, "Datacenters": None, "Targets": targets}
+
+
+def _query_json(q: QueryRow) -> dict[str, Any]:
+    return {
+        "ID": q.id,
+        "Name": q.name,
+        "Session": q.session,
+        "Token": q.token,
+        "Template": {"Type": q.template, "Regexp": q.regexp, "RemoveEmptyTags": q.remove_empty_tags},
+        "Service": {
+            "Service": q.service,
+            "Failover": _failover_json(q),
+            "OnlyPassing": q.only_passing,
+            "IgnoreCheckIDs": q.ignore_check_ids,
+            "Near": q.near,
+            "Tags": q.tags,
+            "NodeMeta": q.node_meta,
+            "ServiceMeta": q.service_meta,
+            "Connect": q.connect,
+        },
+        "DNS": {"TTL": q.dns_ttl},
+        "CreateIndex": q.create_index,
+        "ModifyIndex": q.modify_index,
+    }
+
+
+_QUERIES = Shape(lambda key, row: _query_json(read_row(QueryRow, row)))
+
+
+# -- running them ------------------------------------------------------------------------------------------------------
+
+
+async def execute(request: Request, agent: Agent) -> Response:
+    """Runs the prepared query with this ID or name, and returns the instances that it selects."""
+    options, limit, is_connect = read_options(request, agent), _limit(request), _connect(request)
+    definitions, _, _ = await _rows(request, agent, QueriesToRun(), options)
+    query = _find(request, definitions)
+    of = ConnectInstances if query.connect or is_connect else ServiceInstances
+    found, barrier, hit = await _rows(request, agent, of(query.service), options)
+    chooses = chooser(query)
+
+    def keep(key: Key, row: Row) -> bool:
+        return chooses(row)
+
+    filters = (query.only_passing, query.tags, query.ignore_check_ids, query.node_meta, query.service_meta)
+    rendered, _ = await found.render(apart(_INSTANCES.view(repr(filters), keep=keep)))
+    pieces = pieces_in(rendered.body)
+    pieces.sort(key=lambda _: random.random())  # noqa: S311 - spreads load, guards nothing
+    near = await _near(request, agent, request.query.get("near") or query.near)
+    order = await nearness(agent.results, near, own=agent.node_name, token=request.token) if near else None
+    chosen = await nearest_first(pieces, order)
+    head = {"Service": query.service if request.can.service_read(query.service) else ""}
+    tail = {"DNS": {"TTL": query.dns_ttl}, "Datacenter": agent.datacenter, "Failovers": 0, **_about(options, barrier)}
+    body = dump_json(head)[:-1] + b',"Nodes":' + as_array(chosen[: limit or None]) + b"," + dump_json(tail)[1:]
+    headers = {
+        "Content-Type": JSON_TYPE,
+        **consistency_headers(options.mode, 1, barrier),
+        **guard_header(rendered.body),
+        **not_all(request, found.hides),
+    }
+    if options.cached:
+        headers["X-Cache"] = "HIT" if hit else "MISS"
+    return Response(200, body, headers)
+
+
+async def explain(request: Request, agent: Agent) -> Response:
+    """Returns the prepared query that matches a name, with its template rendered."""
+    options, _ = read_options(request, agent), _limit(request)
+    definitions, barrier, _ = await _rows(request, agent, Queries(), options)
+    shown = {"Query": _query_json(_find(request, definitions)), **_about(options, barrier)}
+    return json_response(shown, headers=consistency_headers(options.mode, 1, barrier))
+
+
+def _instance_json(row: Row) -> dict[str, Any]:
+    """As `health/service` shows it, but that empty lists are null here, as in Consul."""
+    shown = instance_json(row)
+    shown["Service"]["Tags"] = shown["Service"]["Tags"] or None
+    for check_json in shown["Checks"]:
+        check_json["ServiceTags"] = check_json["ServiceTags"] or None
+    return shown | {"Checks": shown["Checks"] or None}
+
+
+_INSTANCES = Shape(lambda key, row: _instance_json(row))
+
+
+def _find(request: Request, definitions: RowSet) -> QueryRow:
+    try:
+        query = definitions_in(definitions).find(request.params["query"])
+    except BadRequest as e:
+        raise HttpError(500, e.message) from None
+    if query is None:
+        raise HttpError(404, _NOT_FOUND)
+    return query
+
+
+async def _rows(request: Request, agent: Agent, query: Any, options: ReadOptions) -> tuple[RowSet, Barrier, bool]:
+    """The rows; and with `?cached` whether they are those of a watch, which are there without any server."""
+    if options.cached:
+        live = await agent.results.cached(query, token=request.token, has_acls=agent.config.acl_enabled)
+        if live is not None:
+            return live, agent.results.last_barrier, True
+    return *await agent.results.fetch_with_barrier(query, mode=options.mode, token=request.token), False
+
+
+def _about(options: ReadOptions, barrier: Barrier) -> dict[str, Any]:
+    return {
+        "Index": 0,
+        "LastContact": barrier.last_contact_ms,
+        "KnownLeader": barrier.known_leader,
+        "ConsistencyLevel": CONSISTENCY[options.mode],
+    }
+
+
+def _limit(request: Request) -> int:
+    """0: none."""
+    text = request.query.get("limit")
+    if not text:
+        return 0
+    if not re.fullmatch(r"[+-]?[0-9]+", text):
+        raise HttpError(500, f'Bad limit: strconv.Atoi: parsing "{text}": invalid syntax')
+    if len(text) > 19:
+        raise HttpError(500, f'Bad limit: strconv.Atoi: parsing "{text}": value out of range')
+    return max(0, int(text))
+
+
+def _connect(request: Request) -> bool:
+    text = request.query.get("connect")
+    if text and text not in BOOLEANS:
+        raise HttpError(500, f"Error parsing 'connect' value: strconv.ParseBool: parsing \"{text}\": invalid syntax")
+    return BOOLEANS[text] if text else False
+
+
+async def _near(request: Request, agent: Agent, near: str) -> str:
+    """The node that is meant; a client of this very host is as near as its agent."""
+    if near != CLIENTS_NODE:
+        return near
+    asked_from = request.headers.get("X-Forwarded-For", "").partition(",")[0].strip()
+    for text in (asked_from, request.remote):
+        try:
+            address = ipaddress.ip_address(text)
+        except ValueError:
+            continue
+        if address.is_loopback:
+            return OWN_NODE
+        nodes = await agent.results.fetch(Nodes(), mode="stale", token=request.token)
+        return next((row[_NAME] for row in nodes.rows.values() if row[_ADDRESS] == str(address)), "")
+    return OWN_NODE  # by a local socket
+
+
+_RUN = parameters("stale consistent cached limit near connect")
+ROUTES = (
+    Route("GET", "/v1/query", every, at_servers, query=read_parameters()),
+    Route("POST", "/v1/query", create, at_servers, query=parameters()),
+    Route("GET", "/v1/query/{query}", one, at_servers, query=read_parameters()),
+    Route("PUT", "/v1/query/{query}", update, at_servers, query=parameters()),
+    Route("DELETE", "/v1/query/{query}", delete, at_servers, query=parameters()),
+    Route("GET", "/v1/query/{query}/execute", execute, row_by_row, query=_RUN),
+    Route("GET", "/v1/query/{query}/explain", explain, at_servers, query=_RUN),
+)

@@ -1,0 +1,34 @@
+"""`/v1/internal/refused-registrations`: services that an agent has registered and the servers do not accept."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from rostra.agent.context import Agent
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import row_by_row
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.registration.refusals import refused_rows
+from rostra.wire.errors import BadRequest, NoLeader, Timeout
+
+_FIELDS = ("Node", "ServiceID", "ServiceName", "Reason")
+
+
+async def refused_registrations(request: Request, agent: Agent) -> Response:
+    """Service instances that the servers refuse to register, with the reason: up to 64 per node, and 256 of other
+    nodes. Each takes `service:read` and `node:read`.
+
+    Better: Consul shows the reason only in the log of the instance's agent.
+    """
+    service, node = request.query.get("name"), agent.node_name
+    own = refused_rows(agent.sync) if agent.sync is not None and request.can.node_read(node) else []
+    rows = [(node, *row) for row in own if service.lower() in ("", row[1].lower()) and request.can.service_read(row[1])]
+    with suppress(BadRequest, NoLeader, Timeout):  # older servers, or none: this agent still knows its own
+        reported = await agent.servers.act("refusals.list", {"service": service}, caller=request.caller)
+        rows += [tuple(row) for row in reported if row[0] != node]
+    return json_response([dict(zip(_FIELDS, row)) for row in sorted(rows)])
+
+
+ROUTES = (
+    Route("GET", "/v1/internal/refused-registrations", refused_registrations, row_by_row, query=parameters("name")),
+)

@@ -1,0 +1,143 @@
+"""`/v1/session/`: what locks are held by. Clients (Patroni) match these texts and statuses, so they are kept."""
+
+from __future__ import annotations
+
+import uuid
+from typing import Any
+
+from rostra.agent.context import Agent
+from rostra.agent.definitions.fields import given
+from rostra.agent.definitions.schema import Many, Table, Type, fields
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import parameters, read_body, read_parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.reads import answer
+from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.views.api_json import Shape, session_json, ttl_text
+from rostra.server.state.catalog import SERF_HEALTH
+from rostra.server.state.session import (
+    LOCK_DELAY_MS_MAX,
+    CreateSession,
+    DestroySession,
+    NodeSessions,
+    SessionInfo,
+    Sessions,
+)
+from rostra.wire.durations import HOUR, MILLISECOND, SECOND, format_duration, parse_duration
+
+TTL_MAX_NS = 24 * HOUR
+
+_SESSION = Table(
+    fields(Type.TEXT, "name node behavior ttl datacenter"),
+    fields(Type.LOCK_DELAY, "lock_delay"),
+    fields(Type.TEXTS, "checks node_checks"),
+    fields(Many(Table(fields(Type.TEXT, "id"), is_strict=False)), "service_checks"),
+    is_strict=False,
+)
+_SESSIONS = Shape(lambda key, row: session_json(row)).all
+
+
+async def create(request: Request, agent: Agent) -> Response:
+    """Creates a session for holding locks. The body may set its node, checks, TTL and invalidation `Behavior`."""
+    body = read_body(request, _SESSION, empty=True, by=given)
+    if body.get("datacenter") not in (None, "", agent.datacenter):
+        raise HttpError(500, "No path to datacenter")
+    behavior = body.get("behavior") or "release"
+    if behavior not in ("release", "delete"):
+        raise HttpError(500, f"Invalid Behavior setting '{behavior}'")
+    node_name = agent.node_name if body.get("node") is None else body["node"]
+    if not node_name:
+        raise HttpError(500, "Must provide Node")
+    node_checks, checks = _checks(body)
+    delay_ns, ttl = body.get("lock_delay"), body.get("ttl") or ""
+    if delay_ns is None:
+        delay_ns = 15 * SECOND
+    delay_ms, ttl_ms = _round_up_ms(delay_ns), _ttl_ms(ttl, agent)
+    command = CreateSession(
+        id=str(uuid.uuid4()),
+        node=node_name,
+        name=body.get("name") or "",
+        lock_delay_ms=delay_ms,
+        behavior=behavior,
+        ttl_ms=ttl_ms,
+        node_checks=node_checks,
+        service_checks=tuple(check["id"] for check in body.get("service_checks") or ()),
+        checks=checks,
+        ttl="" if ttl == ttl_text(ttl_ms) else ttl,
+        lock_delay_ns=-1 if delay_ns == min(delay_ms, LOCK_DELAY_MS_MAX) * MILLISECOND else max(0, delay_ns),
+    )
+    return json_response({"ID": await write(agent.servers, command, request.caller)})
+
+
+def _checks(body: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """(what is relied on of the node, what is relied on besides): `Checks` adds, an empty list means nothing at all."""
+    if any(name in body and not body[name] for name in ("checks", "node_checks")):
+        return (), ()
+    checks = body.get("checks", ())
+    return body.get("node_checks", (SERF_HEALTH,)), () if checks == (SERF_HEALTH,) else checks
+
+
+async def destroy(request: Request, agent: Agent) -> Response:
+    """Destroys a session and releases its locks."""
+    command = DestroySession(_session_id(request))
+    return json_response(bool(await write(agent.servers, command, request.caller)))
+
+
+async def renew(request: Request, agent: Agent) -> Response:
+    """Resets the TTL of a session."""
+    session_id = _session_id(request)
+    row = await agent.servers.act("session.renew", {"id": session_id}, caller=request.caller)
+    if row is None:
+        raise HttpError(404, f"Session id '{session_id}' not found")
+    return json_response([session_json(row)])
+
+
+async def info(request: Request, agent: Agent) -> Response:
+    """Returns a list with this session, or an empty list if it does not exist."""
+    return await answer(request, agent, SessionInfo(_session_id(request)), _SESSIONS)
+
+
+async def node(request: Request, agent: Agent) -> Response:
+    """Lists the sessions of a node."""
+    return await answer(request, agent, NodeSessions(request.require("node", "Missing node name")), _SESSIONS)
+
+
+async def every(request: Request, agent: Agent) -> Response:
+    """Lists the sessions."""
+    return await answer(request, agent, Sessions(), _SESSIONS)
+
+
+def _session_id(request: Request) -> str:
+    session_id = request.require("session", "Missing session")
+    if len(session_id) != 36:
+        raise HttpError(500, "failed session lookup: index error: UUID must be 36 characters")
+    return session_id.lower()
+
+
+def _ttl_ms(text: str, agent: Agent) -> int:
+    if not text:
+        return 0
+    try:
+        ns = parse_duration(text)
+    except ValueError as e:
+        raise HttpError(500, f"Session TTL '{text}' invalid: {e}") from None
+    min_ns = int(agent.config.session_ttl_min_s * SECOND)
+    if ns and not min_ns <= ns <= TTL_MAX_NS:
+        allowed = f"[{format_duration(min_ns)}={format_duration(TTL_MAX_NS)}]"
+        raise HttpError(500, f"Invalid Session TTL '{ns}', must be between {allowed}")
+    return _round_up_ms(ns)
+
+
+def _round_up_ms(ns: int) -> int:
+    """Never shorter than asked: a lock-delay of microseconds is still one."""
+    return max(0, -(-ns // MILLISECOND))
+
+
+ROUTES = (
+    Route("PUT", "/v1/session/create", create, at_servers, query=parameters("ns")),
+    Route("PUT", "/v1/session/destroy/{session}", destroy, at_servers, query=parameters("ns")),
+    Route("PUT", "/v1/session/renew/{session}", renew, at_servers, query=parameters("ns")),
+    Route("GET", "/v1/session/info/{session}", info, at_servers, query=read_parameters("ns")),
+    Route("GET", "/v1/session/node/{node}", node, at_servers, query=read_parameters("ns")),
+    Route("GET", "/v1/session/list", every, at_servers, query=read_parameters("ns")),
+)

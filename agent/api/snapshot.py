@@ -1,0 +1,115 @@
+"""`/v1/snapshot`: the state as a file, and such a file in the place of the state.
+
+The servers send the state as it is. This agent makes the archive of it (`wire/archive.py`), so that compressing costs
+no server anything. A file that comes back lies on this host's disk, without a name, until every byte of it is proved;
+only then do the servers hear of it. An archive has every key with its value: both ask for operator:write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import tempfile
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing
+from typing import Any, TypeVar
+
+from rostra.agent.cluster.node_settings import data_dir
+from rostra.agent.context import Agent
+from rostra.agent.http.errors import HttpError
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.permissions import acl_write
+from rostra.agent.http.routing import Request, Response, Route
+from rostra.server.state.resource import parts
+from rostra.wire.archive import PIECE_BYTES, STATE_BYTES_MAX, Archive, ArchiveWriter, Origin
+from rostra.wire.errors import Conflict
+from rostra.wire.frames import unpack
+
+T = TypeVar("T")
+
+
+async def save(request: Request, agent: Agent) -> Response:
+    """Returns the state as an archive that ends with a checksum, so that the client can verify it.
+
+    Better: the private keys in it are encrypted.
+    """
+    mode = "stale" if request.query.has("stale") else "default"
+    state = agent.servers.download("snapshot.save", {"mode": mode}, caller=request.caller)
+    about: dict[str, Any] = unpack(await anext(state))
+    known_leader, contact_ms = about.pop("known_leader"), about.pop("contact_ms")
+    origin = Origin(**about, saved_at_ms=int(time.time() * 1000))
+    headers = {
+        "Content-Type": "application/x-gzip",
+        "X-Consul-Index": str(origin.at_index),
+        "X-Consul-KnownLeader": "true" if known_leader else "false",
+        "X-Consul-LastContact": str(contact_ms),
+    }
+    return Response(headers=headers, pieces=_archived(state, ArchiveWriter(origin)))
+
+
+async def _archived(state: AsyncGenerator[bytes, None], writer: ArchiveWriter) -> AsyncGenerator[bytes, None]:
+    async with aclosing(state):
+        yield await asyncio.to_thread(writer.begin)  # it may have to import tarfile
+        async for data in _gathered(state):
+            yield await asyncio.to_thread(writer.add, data)
+        yield writer.end()
+
+
+async def restore(request: Request, agent: Agent) -> Response:
+    """Replaces the state with the archive's, on all servers at one index. The parts in `?keep` are kept.
+
+    Better: any changed byte is detected before anything is replaced, and no index decreases.
+    """
+    assert request.pieces is not None
+    if request.query.has("stale"):
+        raise HttpError(500, "stale not allowed for restore")
+    keep = parts(request.query.get("keep"))
+    if agent.restoring.locked():
+        raise Conflict("another snapshot is being restored through this agent: wait until that finishes")
+    async with agent.restoring:
+        try:
+            with tempfile.TemporaryFile(dir=data_dir(agent.config) or None) as file:
+                async for data in _gathered(request.pieces):
+                    await asyncio.to_thread(file.write, data)
+                archive = await asyncio.to_thread(Archive, file)
+                args = {"level": archive.origin.level, "cluster_id": archive.origin.cluster_id, "keep": keep}
+                state = _in_thread(archive.state())
+                index = await agent.servers.upload("snapshot.restore", args, state, caller=request.caller)
+        except OSError as e:
+            if e.errno != errno.ENOSPC:
+                raise
+            raise HttpError(500, "this agent's disk has no room for the snapshot: nothing was restored") from None
+    return Response(headers={"X-Consul-Index": str(index)})
+
+
+async def _gathered(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """In larger pieces: a thread for each small one would cost more than its work."""
+    gathered, size = list[bytes](), 0
+    async for piece in pieces:
+        gathered.append(piece)
+        size += len(piece)
+        if size >= PIECE_BYTES:
+            yield b"".join(gathered)
+            gathered, size = [], 0
+    yield b"".join(gathered)
+
+
+async def _in_thread(pieces: Iterator[T]) -> AsyncIterator[T]:
+    end = object()
+    while (piece := await asyncio.to_thread(next, pieces, end)) is not end:
+        yield piece  # type: ignore[misc]
+
+
+ROUTES = (
+    Route("GET", "/v1/snapshot", save, acl_write, query=parameters("stale"), streams="answer"),
+    Route(
+        "PUT",
+        "/v1/snapshot",
+        restore,
+        acl_write,
+        body_bytes_max=STATE_BYTES_MAX,
+        query=parameters("keep stale"),
+        streams="body",
+    ),
+)

@@ -1,0 +1,226 @@
+"""`/v1/internal/ui/service-topology`: the upstreams and downstreams of a service, as they are configured.
+
+An edge comes from a proxy's upstream, from a gateway's entry, or, for a transparent proxy or a native service, from
+intentions. `/v1/connect/flows` shows the traffic that was actually seen.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+
+from rostra.acl.authorizer import Authorizer
+from rostra.acl.intention import ANY, decide
+from rostra.agent.api.ui import EXTERNAL_SOURCE, Summary, checks_by_owner, in_turns, read_lists
+from rostra.agent.cluster.cache import RowSet
+from rostra.agent.context import Agent
+from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.http.errors import HttpError
+from rostra.agent.http.parameters import read_parameters
+from rostra.agent.http.routing import Request, Response, Route, dump_json
+from rostra.agent.proxycfg.upstreams import entries_in, is_query, upstreams_of
+from rostra.mesh.chain import Options, compile_chain, protocol_of
+from rostra.mesh.entries import EntryKey
+from rostra.mesh.fields import Json
+from rostra.mesh.gateways import API, INGRESS, behind
+from rostra.mesh.gateways import ROUTES as ROUTE_KINDS
+from rostra.mesh.merge import merged
+from rostra.server.state.catalog import Services, mesh_destination
+from rostra.server.state.config_entry import ConfigEntries
+from rostra.server.state.health import Checks
+from rostra.server.state.intention import Intentions
+from rostra.server.state.rows import CheckRow, IntentionRow, ServiceRow, read_row
+from rostra.wire.errors import BadRequest
+
+_ROUTING = ("service-router", "service-splitter", "service-resolver")
+_KINDS = ("proxy-defaults", "service-defaults", *_ROUTING, INGRESS, API, *ROUTE_KINDS)
+_REGISTERED = "proxy-registration"
+
+
+class _Service:
+    """The instances of one name, and the sidecars in front of them."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.instances: list[ServiceRow] = []
+        self.sidecars: list[ServiceRow] = []
+        self.transparent: list[bool] = []  # for each sidecar
+        self.upstreams: set[str] = set()  # in lower case
+
+    @property
+    def is_native(self) -> bool:
+        return any(row.native for row in self.instances)
+
+    @property
+    def is_transparent(self) -> bool:
+        return bool(self.transparent) and all(self.transparent)
+
+    @property
+    def follows_intentions(self) -> bool:
+        """Whether it can reach services that no registration names."""
+        return any(self.transparent) or self.is_native
+
+
+class _Mesh:
+    """What the caller may read of the catalog, the entries and the intentions. Names are keys in lower case."""
+
+    def __init__(self, agent: Agent, entries: dict[EntryKey, Json]) -> None:
+        self._datacenter, self._default_allow = agent.datacenter, agent.config.intentions_default_allow
+        self._entries = entries
+        self._intentions: dict[tuple[str, str], IntentionRow] = {}
+        self._checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)
+        self._services: dict[str, _Service] = {}
+
+    async def load(self, instances: RowSet, checks: RowSet, intentions: RowSet) -> None:
+        self._checks = await checks_by_owner(checks)
+        async for (source, destination), row in in_turns(intentions.rows):
+            self._intentions[source, destination.lower()] = read_row(IntentionRow, row)
+        async for _, row in in_turns(instances.rows):
+            self._add(read_row(ServiceRow, row))
+        meshed = [key for key, one in self._services.items() if one.sidecars or one.is_native]
+        routes = [entry for (kind, _), entry in sorted(self._entries.items()) if kind in ROUTE_KINDS]
+        async for (kind, _), entry in in_turns(self._entries):
+            for listener, one in behind(entry, routes) if kind in (INGRESS, API) else ():
+                protocol = listener.get("Protocol", "tcp")
+                named = [one["Name"].lower()] if one["Name"] != ANY else self._speaking(meshed, protocol)
+                self.service(entry["Name"]).upstreams.update(named)
+
+    def service(self, name: str) -> _Service:
+        return self._services.setdefault(name.lower(), _Service(name))
+
+    def protocol(self, service: _Service, kind: str) -> str:
+        """That of a gateway is http only if none of its listeners speaks tcp."""
+        if not kind:
+            return protocol_of(service.name, self._entries.get)[0]
+        listeners = self._entries.get((kind, service.name.lower()), {}).get("Listeners", ())
+        return "tcp" if any(one.get("Protocol", "tcp") == "tcp" for one in listeners) else "http" if listeners else ""
+
+    async def upstreams(self, own: _Service) -> list[Json]:
+        found = []
+        named = {key: self._services.get(key) or _Service(key) for key in own.upstreams}
+        async for key, other in in_turns(dict(sorted((self._services | named).items()))):
+            decision = self._decision(own, other)
+            if key in named and not other.instances and not other.sidecars:
+                source = "routing-config" if self._is_routed(key) else ""
+            elif key in named:
+                source = _REGISTERED
+            else:
+                is_candidate = own.follows_intentions and other is not own and (other.sidecars or other.is_native)
+                source = _source(decision) if is_candidate else ""
+            if source:
+                found.append(self._shown(other, source, decision))
+        return found
+
+    async def downstreams(self, own: _Service) -> list[Json]:
+        key = own.name.lower()
+        named = dict.fromkeys(name for one in self._services.values() for name in one.upstreams)
+        leading = {key} | {name async for name, _ in in_turns(named) if key in self._targets(name)}
+        found = []
+        async for _, other in in_turns(dict(sorted(self._services.items()))):
+            decision = self._decision(other, own)
+            if not leading.isdisjoint(other.upstreams):
+                source = _REGISTERED if other.instances or other.sidecars else ""
+            else:
+                source = _source(decision) if other.follows_intentions and other is not own else ""
+            if source:
+                found.append(self._shown(other, source, decision))
+        return found
+
+    def _add(self, row: ServiceRow) -> None:
+        if row.kind != SIDECAR:
+            self.service(row.name).instances.append(row)
+            return
+        proxy, service = row.proxy or {}, self.service(mesh_destination(row))
+        service.sidecars.append(row)
+        service.transparent.append(merged(proxy | {"upstreams": ()}, self._entries.get).get("mode") == "transparent")
+        service.upstreams.update(
+            one["destination_name"].lower()
+            for one in upstreams_of(proxy)
+            if one.get("destination_name")
+            and not is_query(one)
+            and one.get("datacenter") in (None, "", self._datacenter)
+        )
+
+    def _speaking(self, names: Iterable[str], protocol: str) -> list[str]:
+        return [name for name in names if protocol_of(name, self._entries.get)[0] == protocol]
+
+    def _is_routed(self, name: str) -> bool:
+        return any((kind, name) in self._entries for kind in _ROUTING)
+
+    def _targets(self, name: str) -> set[str]:
+        """The services to which routers, splitters and resolvers send the traffic for `name`."""
+        if self._is_routed(name):
+            with suppress(BadRequest):  # the caller may not read all entries of the chain
+                chain = compile_chain(name, self._entries.get, Options(self._datacenter)).chain
+                return {target["Service"].lower() for target in chain["Targets"].values()}
+        return set()
+
+    def _decision(self, source: _Service, destination: _Service) -> Json:
+        pairs = [(one, other) for one in (source.name, ANY) for other in (destination.name.lower(), ANY)]
+        rows = [self._intentions[pair] for pair in pairs if pair in self._intentions]
+        decision = decide(source.name, destination.name, rows, self._default_allow)
+        winner = next((row for row in rows if row is decision.winner), None)
+        return {
+            "Allowed": decision.allowed,
+            "HasPermissions": bool(winner and winner.permissions),
+            "HasExact": bool(winner and ANY not in (winner.source, winner.destination)),
+            "ExternalSource": winner.meta.get(EXTERNAL_SOURCE, "") if winner else "",
+            "DefaultAllow": self._default_allow,
+        }
+
+    def _shown(self, service: _Service, source: str, decision: Json) -> Json:
+        summary = Summary()
+        for row in service.instances:
+            summary.add(row, [])
+        owners = {(row.node, one) for row in (*service.instances, *service.sidecars) for one in ("", row.id)}
+        summary.checks.update(check.status for owner in owners for check in self._checks.get(owner, ()))
+        return summary.shown(service.name) | {
+            "Datacenter": self._datacenter,
+            "TransparentProxy": service.is_transparent,
+            "ConnectNative": service.is_native,
+            "Source": source,
+            "Intention": decision,
+        }
+
+
+def _source(decision: Json) -> str:
+    """Why intentions make an edge, or "" if they allow no request at all."""
+    if not decision["Allowed"] and not decision["HasPermissions"]:
+        return ""
+    if decision["HasExact"]:
+        return "specific-intention"
+    return "default-allow" if decision["DefaultAllow"] else "wildcard-intention"
+
+
+async def topology(request: Request, agent: Agent) -> Response:
+    """The upstreams and downstreams of a service. `kind` is required: empty, `ingress-gateway` or `api-gateway`."""
+    name, kind = request.require("service", "Missing service name"), request.query.get("kind")
+    if not request.query.has("kind"):
+        raise HttpError(400, "Missing service kind: add ?kind= for an ordinary service")
+    if kind not in ("", INGRESS, API):
+        raise HttpError(400, f'Unsupported service kind "{kind[:64]}": use {INGRESS}, {API} or an empty value')
+    found = await read_lists(request, agent, Services(), Checks(), Intentions(), *map(ConfigEntries, _KINDS))
+    instances, checks, intentions, *of_kinds = found.entries
+    mesh = _Mesh(agent, {key: entry for rows in of_kinds for key, entry in entries_in(rows.rows).items()})
+    await mesh.load(instances, checks, intentions)
+    own = mesh.service(name)
+    shown = {
+        "Protocol": mesh.protocol(own, kind),
+        "TransparentProxy": own.is_transparent,
+        "Upstreams": await mesh.upstreams(own),
+        "Downstreams": await mesh.downstreams(own),
+        "FilteredByACLs": bool(request.token) and any(rows.hides for rows in found.entries),
+    }
+    return Response(200, dump_json(shown), found.headers)
+
+
+def _reads_service(can: Authorizer, request: Request, agent: Agent) -> bool:
+    return can.service_read(request.params["service"])
+
+
+ROUTES = (
+    Route(
+        "GET", "/v1/internal/ui/service-topology/{service}", topology, _reads_service, query=read_parameters("kind ns")
+    ),
+)

@@ -1,0 +1,285 @@
+"""`/v1/txn`: up to 128 operations on keys, nodes, services and checks, all of them or none.
+
+Each verb is one part of a transaction of `server/state/txn.py`. What is wrong whatever the state is, is told here, by
+the same texts. Operations that only read are no command of the log: a server answers them, as new as the request asks.
+"""
+
+from __future__ import annotations
+
+import binascii
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from rostra.agent.api.catalog import CHECK_IN_CATALOG, SERVICE_IN_CATALOG, TENANCY, check_map, service_map
+from rostra.agent.api.kv import given_session, locking_session
+from rostra.agent.context import Agent
+from rostra.agent.definitions.fields import quoted, read
+from rostra.agent.definitions.location import locality_of
+from rostra.agent.definitions.schema import LOCALITY, Table, Type, fields
+from rostra.agent.definitions.unknown import drop_empty_unknown
+from rostra.agent.http.errors import HttpError, write
+from rostra.agent.http.parameters import note_unknown, parameters
+from rostra.agent.http.permissions import at_servers
+from rostra.agent.http.reads import read_options
+from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, load_json
+from rostra.agent.views.api_json import as_array, check_json, dump_kv, node_json, service_json
+from rostra.server.state.catalog import Deregister, Register
+from rostra.server.state.kv import DeleteKey, DeleteTree, SetKey
+from rostra.server.state.txn import LOOKS, PARTS_MAX, LookAtCatalog, LookAtKey, LookAtTree, transact
+from rostra.wire.codec import encode_value
+from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError, TooLarge
+
+Given = dict[str, Any]  # the fields of an operation, or of what it is about
+
+_VERSIONED = (*fields(Type.WHOLE, "modify_index"), *fields(Type.UNREAD, "create_index"))
+_ONE_NAMESPACE = fields(Type.NAMESPACE, "namespace")
+_KEY = Table(fields(Type.TEXT, "verb key value session"), fields(Type.WHOLE, "flags index"), _ONE_NAMESPACE)
+_NODE = Table(
+    fields(Type.TEXT, "id node address datacenter"),
+    fields(Type.TEXT_MAP, "tagged_addresses meta"),
+    fields(LOCALITY, "locality"),
+    TENANCY,
+    _VERSIONED,
+)
+_SERVICE = Table(
+    tuple(SERVICE_IN_CATALOG.in_bodies.values()), fields(Type.UNREAD, "content_hash"), _ONE_NAMESPACE, _VERSIONED
+)
+_CHECK = Table(tuple(CHECK_IN_CATALOG.in_bodies.values()), _ONE_NAMESPACE, _VERSIONED)
+_OPERATION = Table(
+    fields(_KEY, "kv"),
+    fields(Table(fields(Type.TEXT, "verb"), fields(_NODE, "node")), "node"),
+    fields(Table(fields(Type.TEXT, "verb node"), fields(_SERVICE, "service")), "service"),
+    fields(Table(fields(Type.TEXT, "verb"), fields(_CHECK, "check")), "check"),
+)
+
+
+async def transaction(request: Request, agent: Agent) -> Response:
+    """Applies up to 128 operations on keys, nodes, services and checks atomically.
+
+    Each operation needs the permission of its own route; see [acl.md](acl.md#transactions).
+
+    Better: a write is one entry in the Raft log, and each refused operation has its own reason.
+    """
+    operations = _operations(request, agent.config.kv_max_value_bytes)
+    parts: dict[int, Any] = {}  # by the position of the operation
+    invalid: list[tuple[int, str]] = []
+    for at, (what, given) in enumerate(operations):
+        try:
+            parts[at] = _PART_OF[what](given)
+        except HttpError as e:
+            invalid.append((at, e.message))
+    names, valid = [what for what, _ in operations], list(parts.values())
+    if invalid and all(map(_is_unconditional, valid)):  # nothing more to learn from the Raft log
+        denied = await _denied(request, agent, valid) if valid and agent.config.acl_enabled else ()
+        return _answer(names, _with_errors((denied, ()), list(parts), invalid))
+    if not all(isinstance(part, LOOKS) for part in valid):
+        outcome = await _write(request, agent, valid, is_aborted=bool(invalid))
+        return _answer(names, _with_errors(outcome, list(parts), invalid))
+    args = {"parts": tuple(map(encode_value, valid)), "mode": read_options(request, agent).mode}
+    answer = await agent.servers.act("txn.read", args, caller=request.caller)
+    if invalid:
+        return _answer(names, _with_errors(answer["outcome"], list(parts), invalid))
+    known, contact_ms = answer["known_leader"], answer["last_contact_ms"]
+    response = _answer(
+        names, answer["outcome"], Index=0, LastContact=contact_ms, KnownLeader=known, ConsistencyLevel=""
+    )
+    response.headers |= {
+        "X-Consul-KnownLeader": "true" if known else "false",
+        "X-Consul-LastContact": str(contact_ms),
+    }
+    if answer.get("filtered") and request.token:
+        response.headers["X-Consul-Results-Filtered-By-ACLs"] = "true"
+    return response
+
+
+async def _write(request: Request, agent: Agent, parts: list[Any], *, is_aborted: bool) -> Any:
+    """Send the parts to the Raft log and return the outcome. A missing permission is an error of its operation."""
+    try:
+        return await write(agent.servers, transact(parts, is_aborted=is_aborted), request.caller)
+    except Denied:
+        if errors := await _denied(request, agent, parts):
+            return errors, ()
+        raise
+    except Conflict:
+        if not is_aborted:
+            raise
+        return (), ()  # until all servers are upgraded, only the invalid operations are reported
+
+
+async def _denied(request: Request, agent: Agent, parts: list[Any]) -> Any:
+    """Return (position, message) for each part that the caller lacks a permission for."""
+    try:
+        return await agent.servers.act("txn.denied", {"parts": transact(parts).parts}, caller=request.caller)
+    except RostraError:  # the token is unknown, or the server is of an older version
+        return ()
+
+
+def _is_unconditional(part: Any) -> bool:
+    """Whether the part succeeds whatever is stored."""
+    if isinstance(part, SetKey):
+        return part.cas is None and part.acquire is None and part.release is None
+    return isinstance(part, DeleteTree) or (isinstance(part, DeleteKey) and part.cas is None)
+
+
+def _with_errors(outcome: Any, positions: list[int], invalid: list[tuple[int, str]]) -> Any:
+    """Merge the errors of the invalid operations with those of the valid ones, which were at `positions`."""
+    if not invalid:
+        return outcome
+    return sorted([*invalid, *((positions[at], why) for at, why in outcome[0] if at < len(positions))]), ()
+
+
+def _operations(request: Request, value_bytes_max: int) -> list[tuple[str, Given]]:
+    """(what it is about, its fields) of each. Raises BadRequest, TooLarge."""
+    try:
+        if not request.body.strip():
+            raise BadRequest("EOF")
+        body = load_json(request.body)
+        if not isinstance(body, list | None):
+            raise BadRequest("expected an array of operations")
+        if body and len(body) > PARTS_MAX:
+            raise TooLarge(f"Transaction contains too many operations ({len(body)} > {PARTS_MAX})")
+        unread = drop_empty_unknown(_OPERATION, body)
+        found = [read(_OPERATION, one, f"[{at}].", unread=unread) for at, one in enumerate(body or ())]
+        for at, one in enumerate(found):
+            if (key := one["kv"]) is not None:
+                key["value"] = value = _bytes(key["value"], f"[{at}].KV.Value")
+                if len(value) > value_bytes_max:
+                    size = f"{len(value)} > {value_bytes_max} bytes"
+                    raise TooLarge(f"Value for key {quoted(key['key'])} is too large ({size})")
+                if min(key["flags"], key["index"]) < 0:
+                    raise BadRequest(f"[{at}].KV: Flags and Index must not be negative")
+    except BadRequest as e:
+        raise BadRequest(f"Failed to parse body: {e.message.removeprefix('Request decode failed: ')}") from None
+    note_unknown(request, unread)
+    named = ([pair for pair in one.items() if pair[1] is not None] for one in found)
+    return [pairs[0] for pairs in named if pairs]  # one that is about nothing does not count
+
+
+def _bytes(text: str, where: str) -> bytes:
+    try:
+        return binascii.a2b_base64(text.replace("\r", "").replace("\n", ""), strict_mode=True)
+    except ValueError as e:
+        raise BadRequest(f"{where} must be base64: {str(e).lower()}") from None
+
+
+# -- from verbs to parts -----------------------------------------------------------------------------------------------
+
+
+def _of_key(given: Given) -> Any:
+    make = _KEY_VERBS.get(given["verb"])
+    if not given["key"] and given["verb"] != "delete-tree":
+        raise HttpError(409, "Must provide key")
+    if make is None:
+        raise HttpError(409, f'unknown KV verb "{given["verb"]}"')
+    return make(given["key"], given)
+
+
+def _set(key: str, given: Given, **how: Any) -> SetKey:
+    return SetKey(key, given["value"], given["flags"], **how)
+
+
+_KEY_VERBS: dict[str, Callable[[str, Given], Any]] = {
+    "set": _set,
+    "cas": lambda key, given: _set(key, given, cas=given["index"]),
+    "lock": lambda key, given: _set(key, given, acquire=locking_session(given["session"])),
+    "unlock": lambda key, given: _set(key, given, release=given_session(given["session"])),
+    "get": lambda key, given: LookAtKey(key),
+    "get-or-empty": lambda key, given: LookAtKey(key, or_empty=True),
+    "get-tree": lambda key, given: LookAtTree(key),
+    "check-index": lambda key, given: LookAtKey(key, index=given["index"]),
+    "check-session": lambda key, given: LookAtKey(key, session=given["session"].lower()),
+    "check-not-exists": lambda key, given: LookAtKey(key, is_absent=True),
+    "delete": lambda key, given: DeleteKey(key),
+    "delete-cas": lambda key, given: DeleteKey(key, given["index"]),
+    "delete-tree": lambda key, given: DeleteTree(key),
+}
+
+
+def _of_node(given: Given) -> Any:
+    node = given["node"] or read(_NODE, {})
+    if given["verb"] == "get":
+        return LookAtCatalog(node["node"], node["id"])
+    if not node["node"]:
+        raise HttpError(409, "Must provide node")
+    return _of_catalog("Node", given["verb"], node["node"], node["modify_index"], lambda: _registration(node))
+
+
+def _of_service(given: Given) -> Any:
+    service = given["service"] or read(_SERVICE, {})
+    if given["verb"] != "get" and service["id"] and not service["service"]:
+        raise HttpError(409, "Must provide service name with ID")
+    return _of_catalog(
+        "Service",
+        given["verb"],
+        given["node"],
+        service["modify_index"],
+        lambda: {"skip_node_update": True, "service": service_map(service)},
+        service_id=(service["id"], service["service"]),
+    )
+
+
+def _of_check(given: Given) -> Any:
+    check = given["check"] or read(_CHECK, {})
+    return _of_catalog(
+        "Check",
+        given["verb"],
+        check["node"],
+        check["modify_index"],
+        lambda: {"skip_node_update": True, "checks": (check_map(check),)},
+        check_id=(check["check_id"], check["name"]),
+    )
+
+
+def _of_catalog(
+    what: str, verb: str, node: str, version: int, registration: Callable[[], dict[str, Any]], **named: tuple[str, str]
+) -> Any:
+    """`named`: the id and name of a service or check on `node`; none: it is about the node."""
+    if verb == "get":
+        return LookAtCatalog(node, **{field: given_id for field, (given_id, _) in named.items()})
+    ids = {field: given_id or name for field, (given_id, name) in named.items()}
+    cas = version if verb.endswith("cas") else None
+    if verb in ("set", "cas"):
+        return Register(node, cas=cas, **registration())
+    if verb in ("delete", "delete-cas"):
+        if "" in ids.values():  # without it, the node would go
+            raise HttpError(409, f"Must provide {what.lower()} ID")
+        return Deregister(node, cas=cas, **ids)
+    raise HttpError(409, f'unknown {what} verb "{verb}"')
+
+
+def _registration(node: Given) -> dict[str, Any]:
+    return {
+        "address": node["address"],
+        "node_id": node["id"],
+        "tagged_addresses": node["tagged_addresses"],
+        "node_meta": node["meta"],
+        "locality": locality_of(node["locality"]),
+    }
+
+
+# -- from rows to the answer -------------------------------------------------------------------------------------------
+
+
+def _answer(names: Sequence[str], outcome: Any, **more: Any) -> Response:
+    errors, rows = outcome
+    shown = b"null" if errors else as_array([b'{"%s":%s}' % _SHOWN[names[at]](row) for at, row in rows])
+    told = dump_json([{"OpIndex": at, "What": why} for at, why in errors] or None)
+    rest = b"".join(b',"%s":%s' % (name.encode(), dump_json(value)) for name, value in more.items())
+    body = b'{"Results":%s,"Errors":%s%s}' % (shown, told, rest)
+    return Response(409 if errors else 200, body, {"Content-Type": JSON_TYPE})
+
+
+def _bare(shown: Given, *lists: str) -> bytes:
+    """Here, and nowhere else, lists that are empty are null."""
+    return dump_json(shown | {name: shown[name] or None for name in lists})
+
+
+_PART_OF = {"kv": _of_key, "node": _of_node, "service": _of_service, "check": _of_check}
+_SHOWN: dict[str, Callable[[Any], tuple[bytes, bytes]]] = {
+    "kv": lambda row: (b"KV", dump_kv("", row)),
+    "node": lambda row: (b"Node", dump_json(node_json(row))),
+    "service": lambda row: (b"Service", _bare(service_json(row), "Tags")),
+    "check": lambda row: (b"Check", _bare(check_json(row), "ServiceTags")),
+}
+
+ROUTES = (Route("PUT", "/v1/txn", transaction, at_servers, query=parameters("stale consistent")),)

@@ -1,0 +1,120 @@
+"""`/v1/internal/page/`: the endpoints of Rostra's web UI. The responses are compact, and may change with the UI.
+
+The UI watches the short list of failing checks, and requests the services again when that list changes.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from typing import Any
+
+import msgpack
+
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.context import Agent
+from rostra.agent.http.parameters import parameters, read_parameters
+from rostra.agent.http.permissions import at_servers, row_by_row
+from rostra.agent.http.reads import answer
+from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, json_response
+from rostra.agent.views.api_json import Shape, api_names, as_array
+from rostra.server.state.cluster import Members
+from rostra.server.state.health import AilingChecks
+from rostra.server.state.recent import Change
+from rostra.server.state.rows import CheckRow, MemberRow, flap_score, read_row
+from rostra.wire.turns import turns
+
+_OUTPUT_CHARS_MAX = 200
+
+
+def _problem(key: Key, row: Row) -> dict[str, Any]:
+    check = read_row(CheckRow, row)
+    shown: dict[str, Any] = {"Node": check.node, "ServiceID": check.service_id, "ServiceName": check.service_name}
+    if score := flap_score(check.definition):
+        shown["FlapScore"] = score
+    return shown | {"Name": check.name or check.id, "Status": check.status, "Output": check.output[:_OUTPUT_CHARS_MAX]}
+
+
+def _member(key: Key, row: Row) -> dict[str, Any]:
+    member = read_row(MemberRow, row)
+    shown = {"Node": member.name, "Role": member.role, "Status": member.status, "Version": member.version}
+    return shown | {"Key": member.key_hash, "Issuer": member.issuer}
+
+
+_PROBLEM, _MEMBER = Shape(_problem), Shape(_member)
+
+
+async def access(request: Request, agent: Agent) -> Response:
+    """Returns whether ACLs are enabled, and for each resource whether the caller may read all of it.
+
+    The response depends only on the caller's permissions, so it does not reveal whether anything is hidden.
+    """
+    can = request.can
+    reads_all = {
+        "service": can.service_read_all(""),
+        "node": can.node_read_all(""),
+        "intention": can.intention_read_all(""),
+        "key": can.key_read_all(""),
+        "mesh": can.mesh_read(),
+    }
+    return json_response({"ACLsEnabled": agent.config.acl_enabled, "ReadsAll": reads_all})
+
+
+async def services(request: Request, agent: Agent) -> Response:
+    """Lists the readable services: name, health (0 to 2), instances, passing instances, mesh, and up to 32 tags."""
+    return await _summed(request, agent, {})
+
+
+async def totals(request: Request, agent: Agent) -> Response:
+    """Counts the readable services, those with a problem, their instances, and the passing instances."""
+    return await _summed(request, agent, {"totals": True})
+
+
+async def _summed(request: Request, agent: Agent, asked: dict[str, Any]) -> Response:
+    lists, parts = msgpack.Unpacker(), []
+    async with agent.summing, aclosing(agent.servers.download("glance.services", asked, caller=request.caller)) as sent:
+        async for piece in sent:
+            lists.feed(piece)
+            for some in lists:
+                parts.append(dump_json(some)[1:-1])
+                await turns().turn()
+    return Response(200, as_array(parts), {"Content-Type": JSON_TYPE})
+
+
+async def problems(request: Request, agent: Agent) -> Response:
+    """Lists the checks that are not passing, with the start of their output."""
+    return await answer(request, agent, AilingChecks(), _PROBLEM.all)
+
+
+async def members(request: Request, agent: Agent) -> Response:
+    """Lists the nodes that have an agent, with its version, its key, and the CA of its certificate."""
+    return await answer(request, agent, Members(), _MEMBER.all)
+
+
+async def changes(request: Request, agent: Agent) -> Response:
+    """Lists the last hour's changes to readable nodes, instances, health and entries, at most 200."""
+    found = await agent.servers.act("glance.changes", {}, caller=request.caller)
+    return json_response([api_names(dict(zip(Change._fields, row))) for row in found])
+
+
+async def disks(request: Request, agent: Agent) -> Response:
+    """Returns the disk space of each responding server's data directory, by server ID. It needs `operator:read`."""
+    found = await agent.servers.act("glance.disks", {}, caller=request.caller)
+    return json_response({server: {"Size": disk[0], "Free": disk[1]} for server, disk in found.items()})
+
+
+async def certificate(request: Request, agent: Agent) -> Response:
+    """Returns when a node's current certificate expires. It needs `operator:read` and `node:read`."""
+    asked = {"node": request.require("node", "Missing node name")}
+    return json_response({"EndsMs": await agent.servers.act("glance.certificate", asked, caller=request.caller)})
+
+
+ROUTES = (
+    Route("GET", "/v1/internal/page/access", access, row_by_row, query=parameters()),
+    Route("GET", "/v1/internal/page/certificate/{node}", certificate, at_servers, query=parameters()),
+    Route("GET", "/v1/internal/page/services", services, at_servers, query=parameters()),
+    Route("GET", "/v1/internal/page/totals", totals, at_servers, query=parameters()),
+    Route("GET", "/v1/internal/page/problems", problems, at_servers, query=read_parameters()),
+    Route("GET", "/v1/internal/page/members", members, at_servers, query=read_parameters()),
+    Route("GET", "/v1/internal/page/changes", changes, at_servers, query=parameters()),
+    Route("GET", "/v1/internal/page/disks", disks, at_servers, query=parameters()),
+)

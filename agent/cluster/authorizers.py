@@ -1,0 +1,105 @@
+"""What a caller may do with what this agent answers by itself: its services and checks, its keys, its figures.
+
+The servers know tokens. The agent asks them once for each and remembers the answer until they say that rights have
+changed, which a barrier before each question finds out. While no server answers, `acl.down_policy` decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
+
+from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
+from rostra.acl.rights import Rights
+from rostra.acl.rules import Grant
+from rostra.agent.cluster.interface import Servers
+from rostra.server.state.acl import RIGHTS
+from rostra.server.state.watch_keys import granule_hash
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Denied, NoLeader, Timeout
+
+KNOWN_MAX = 4096
+#: How long a question waits for servers that do not answer: one whose answer is known, and another.
+FRESH_S, ASK_S = 0.2, 2.0
+_RIGHTS = granule_hash(RIGHTS)
+
+
+class Known(NamedTuple):
+    can: Authorizer
+    who: str  # as refusals call it
+
+
+class AgentRights:
+    def __init__(self, servers: Servers, down_policy: str = "extend-cache") -> None:
+        """`down_policy`: "deny" or "allow" all while no server answers; with others, what was known last holds."""
+        self._servers, self._down_policy = servers, down_policy
+        self._known: dict[str, Known] = {}  # by token
+        self._is_old = False  # they may be others by now
+        servers.on_touched(self._touched)
+
+    def _touched(self, index: int, hashes: frozenset[int] | None) -> None:
+        self._is_old |= hashes is None or _RIGHTS in hashes
+
+    async def __call__(self, caller: Caller) -> Known:
+        """Raises Denied for a token that does not exist, and NoLeader for a new one while no leader can confirm it."""
+        has_leader = True
+        is_cached = caller.token in self._known and self._down_policy not in ("deny", "allow")
+        try:
+            async with asyncio.timeout(FRESH_S if is_cached else ASK_S):
+                await self._servers.barrier("default")
+        except (NoLeader, TimeoutError):
+            has_leader = False
+            if self._down_policy == "deny":
+                raise Denied(f'{DENIED}: no server is reachable, and acl.down_policy is "deny"') from None
+            if self._down_policy == "allow":
+                return Known(EVERYTHING, "provided token")
+        if self._is_old:
+            self._is_old = False
+            self._known.clear()
+        known = self._known.get(caller.token)
+        if known is not None:
+            return known
+        try:
+            told = await self._servers.act("acl.rights", {}, caller=Caller(caller.token), timeout_s=ASK_S)
+        except Denied:
+            if has_leader:
+                raise
+            if is_cached:  # the barrier had only FRESH_S; now that the entry is gone, it gets ASK_S
+                return await self(caller)
+            # That server may lag behind, and a proxy or native service that gets 403 closes its connections.
+            raise NoLeader from None
+        if len(self._known) >= KNOWN_MAX:
+            self._known.clear()
+        grants = frozenset(Grant(*grant) for grant in told["grants"])
+        rights = Rights(grants, told["default_allow"], told["lists_keys"])
+        known = self._known[caller.token] = Known(rights, told["who"])
+        return known
+
+
+def with_recovery_token(
+    authorize: Callable[[Caller], Awaitable[Known]], node: str, token: Callable[[], str]
+) -> Callable[[Caller], Awaitable[Known]]:
+    """Grant `agent:write` on this node, and `node:read`, to `acl.tokens.agent_recovery` without the servers.
+
+    The servers are asked first, because many configurations give this key the secret of a management token, which must
+    keep its permissions.
+    """
+    grants = frozenset({Grant("agent", node, False, "write"), Grant("node", "", True, "read")})
+    recovery = Known(Rights(grants, False, False), "the agent recovery token")
+
+    async def check(caller: Caller) -> Known:
+        secret = token().encode("utf-8", "surrogatepass")
+        if not secret or not hmac.compare_digest(caller.token.encode("utf-8", "surrogatepass"), secret):
+            return await authorize(caller)
+        with suppress(Denied, NoLeader, Timeout):
+            known = await authorize(caller)
+            if known.can.agent_write(node) or not isinstance(known.can, Rights):
+                return known
+            return known._replace(can=replace(known.can, grants=known.can.grants | grants))
+        return recovery
+
+    return check

@@ -1,0 +1,137 @@
+"""What an agent's configuration means for its node: its data directory, what proves that it may enrol, its core."""
+
+from __future__ import annotations
+
+import base64
+from pathlib import Path
+from typing import Any
+
+from rostra import __version__
+from rostra.agent.cluster.known_servers import joined_servers
+from rostra.agent.settings.table import DEFAULTS, Config
+from rostra.runtime.identity import has_certificate
+from rostra.runtime.log_outputs import LogOutputs
+from rostra.runtime.secret import (
+    Secret,
+    generate_secret,
+    is_loopback,
+    local_secret,
+    local_secret_path,
+    parse_secret,
+    resolve_secrets,
+)
+from rostra.wire.address import host_port
+
+#: In the data directory of a first server: the secret that vouches for it until the cluster CA does.
+FOUNDING_KEY = "founding.key"
+
+
+def api_socket(directory: str) -> Path:
+    """Where an agent with this data directory serves its API for programs that bring tokens of this host."""
+    return Path(directory) / "agent.sock"
+
+
+def core_settings(config: Config) -> dict[str, Any]:
+    """What the core of this node is told; see `server/settings.py`."""
+    advertise = config.advertise_addr or config.bind_addr
+    joins = (*config.retry_join, *config.start_join)
+    proofs = secrets(config)
+
+    # A development server waits for nobody, so its clockwork may run as fast as the library allows.
+    scale = config.raft_multiplier
+    return {
+        "node_name": config.node_name,
+        "node_id": config.node_id,
+        "data_dir": data_dir(config),
+        "bind": config.bind_addr,
+        "advertise": advertise,
+        "datacenter": config.datacenter,
+        "rpc_port": config.server_port,
+        "serf_port": config.join_port,
+        "bootstrap_expect": 1 if config.dev or config.bootstrap else config.bootstrap_expect,
+        "non_voting_server": config.non_voting_server,
+        "candidates": [*(_with_port(host, config.server_port) for host in joins), *_joined(config)],
+        "secrets": [base64.b64encode(s.value).decode() for s in proofs],
+        "secrets_are_local": not config.encrypt.reveal(),
+        "dev": config.dev,
+        "retry_interval_s": config.retry_interval_s,
+        "heartbeat_s": 0.1 * scale,
+        "election_min_s": 0.4 * scale,
+        "election_max_s": 0.7 * scale,
+        "acl_enabled": config.acl_enabled,
+        "acl_default_allow": config.acl_default_policy == "allow",
+        "acl_lists_keys": config.acl_lists_keys,
+        "acl_seals_secrets": config.acl_token_secrets == "sealed",  # noqa: S105
+        "acl_management": config.token_management.reveal(),
+        "ca_config": config.ca_config.reveal(),
+        "token_dirs": [one.strip() for one in config.token_dirs.split(",") if one.strip()],
+        "trust_domain": config.trust_domain,
+        "mesh_enabled": config.mesh_enabled,
+        "allow_auto_encrypt": config.allow_auto_encrypt,
+        "node_networks": list(config.node_networks),
+        "first_autopilot": _first_autopilot(config),
+        "first_entries": config.first_entries.reveal(),
+        "log_level": config.log_level,
+        "log_json": config.log_json,
+        "log_outputs": log_outputs(config)._asdict(),
+        "version": __version__,
+    }
+
+
+def log_outputs(config: Config) -> LogOutputs:
+    facility = config.syslog_facility if config.enable_syslog else ""
+    return LogOutputs(config.log_file, config.log_rotate_bytes, config.log_rotate_s, config.log_max_files, facility)
+
+
+def _first_autopilot(config: Config) -> dict[str, Any] | None:
+    """The fields of `SetAutopilot`; None if they all have their defaults."""
+    if all(getattr(config, name) == default for name, default in DEFAULTS.items() if name.startswith("autopilot_")):
+        return None
+    return {
+        "cleanup_dead_servers": config.autopilot_cleanup,
+        "last_contact_threshold_ms": round(config.autopilot_contact_s * 1000),
+        "max_trailing_logs": config.autopilot_trailing,
+        "min_quorum": config.autopilot_min_quorum,
+        "server_stabilization_time_ms": round(config.autopilot_stable_s * 1000),
+    }
+
+
+def secrets(config: Config) -> tuple[Secret, ...]:
+    """What proves that this node may enrol. None are needed where the cluster has issued it a certificate before."""
+    encrypt = config.encrypt.reveal() or None
+    joins = (*config.retry_join, *config.start_join)
+    addresses = (config.bind_addr, config.advertise_addr or config.bind_addr)
+    is_local = all(map(is_loopback, [*addresses, *joins]))
+    if config.dev and encrypt is None and not joins and is_local:
+        return (parse_secret(generate_secret()),)  # nobody else joins it: it needs no file of this user's
+    # Where this user has a key, it goes on with it: new nodes on this machine can tell the cluster by nothing else.
+    founding_key = Path(data_dir(config)) / FOUNDING_KEY
+    has_own_key = bool(data_dir(config)) and founding_key.exists()  # `rostra init` creates one on loopback, too
+    goes_on = is_local and not has_own_key and local_secret_path().exists()
+    if encrypt is None and data_dir(config) and has_certificate(data_dir(config)) and not goes_on:
+        return ()
+    is_alone = config.server and (config.bootstrap or (config.bootstrap_expect == 1 and not joins))
+    if encrypt is None and data_dir(config) and is_alone and (has_own_key or not is_local):
+        # It founds a cluster that others enter with join tokens. Until its CA has vouched for it, it does so by itself.
+        return (local_secret(founding_key),)
+    return resolve_secrets(encrypt.split(",") if encrypt else None, [*addresses, *joins])
+
+
+def keeps_tokens(config: Config) -> bool:
+    """Whether tokens are in the data directory. A node that came by a join token got one then."""
+    return bool(data_dir(config)) and (config.keep_tokens or bool(config.join_token.reveal()))
+
+
+def _joined(config: Config) -> list[str]:
+    return joined_servers(Path(data_dir(config))) if data_dir(config) else []
+
+
+def data_dir(config: Config) -> str:
+    """Where state is kept; "" in development mode, which keeps none."""
+    return "" if config.dev else config.data_dir
+
+
+def _with_port(host: str, port: int) -> str:
+    """The RPC address on a join address's host. A port in it is the join port's, which the agent asks, not the core."""
+    bare = host.rpartition(":")[0] if host.count(":") == 1 else host
+    return host_port(bare, port)

@@ -1,0 +1,107 @@
+"""How a node with a join token becomes one of the cluster: one question to a server, before the agent starts.
+
+The node shows that it has the token by a certificate, and the server that it is of that cluster by its own. Then the
+node has a certificate of the cluster CA, the list of servers and a token for its agent, as if it had always been there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import ssl
+from pathlib import Path
+from typing import Any
+
+from rostra import __version__
+from rostra.agent.cluster.known_servers import FILE_NAME
+from rostra.agent.cluster.tokens import keep_agent_token
+from rostra.runtime.files import write_durably
+from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.join_token import JoinToken
+from rostra.runtime.tls import explain, peer_key_hash
+from rostra.wire.connection import FrameConnection
+from rostra.wire.errors import BadRequest, NoLeader, Timeout
+from rostra.wire.rpc import RpcClient, check_hello, hello
+
+ASK_S = 10.0
+#: Pauses before the next attempts: a server may not have heard of a new token yet, or be electing a leader.
+AGAIN_AFTER_S = (0.1, 0.3, 1.0)
+
+
+async def join(
+    token: JoinToken, data_dir: Path, node_name: str, *, node_id: str = "", datacenter: str = "", address: str = ""
+) -> dict[str, Any]:
+    """What the servers answered, once it is on the disk: {role, datacenter, servers, …}.
+
+    `datacenter` "" is that of the cluster. Raises NoLeader where no server could be asked, and else why this node is
+    not let in. The same node may try again with the same token.
+    """
+    identity = await asyncio.to_thread(NodeIdentity.joining, data_dir, node_name, token, node_id=node_id)
+    about = {
+        "name": node_name,
+        "node_id": identity.node_id,
+        "version": __version__,
+        **({"datacenter": datacenter} if datacenter else {}),
+        **({"address": address} if address else {}),
+    }
+    reasons: dict[str, str] = {}
+    for pause_s in (0.0, *AGAIN_AFTER_S):
+        await asyncio.sleep(pause_s)
+        for server, key in random.sample(token.servers, len(token.servers)):
+            try:
+                answer = await _ask(server, key, identity, about)
+            except (NoLeader, Timeout) as e:
+                reasons[server] = e.message
+                continue
+            await asyncio.to_thread(_install, identity, data_dir, answer)
+            return answer
+    told = "; ".join(f"{server}: {reason}" for server, reason in reasons.items())
+    raise NoLeader(f"no server accepted the join request: {told}")
+
+
+async def _ask(server: str, key: str, identity: NodeIdentity, about: dict[str, Any]) -> dict[str, Any]:
+    host, _, port = server.rpartition(":")
+    connection = FrameConnection()
+    first = connection.first_frame()
+    try:
+        async with asyncio.timeout(ASK_S):
+            shown = peer_key_hash(await connection.dial(host.strip("[]"), int(port), identity.client_context()))
+            if not shown.startswith(key):
+                raise NoLeader("the node at this address is not the server that the join token names")
+            connection.send(hello("join", **about))
+            client = RpcClient(connection, check_hello(await first))
+            connection.on_frame, connection.on_lost = client.on_frame, client.on_lost
+            answer = await client.call("join")
+    except ssl.SSLCertVerificationError:
+        reason = "it is not a server of the cluster that created the join token, or the cluster CA was rotated"
+        raise NoLeader(f"{reason}: create a new token") from None
+    except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:
+        raise NoLeader(_why(e)) from None
+    finally:
+        connection.close()
+    if not isinstance(answer, dict) or not {"cert_pem", "anchors_pem", "servers", "role"} <= set(answer):
+        raise BadRequest(f"{server} sent a response that this version cannot read")
+    return answer
+
+
+def _why(error: BaseException) -> str:
+    """A server that does not know the token ends the connection, and cannot say more. So does one that stops."""
+    is_ended = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
+    if is_ended or isinstance(error, ssl.SSLError):
+        return "it does not know the join token (revoked, expired, or from another cluster), or is still starting"
+    return explain(error)
+
+
+def _install(identity: NodeIdentity, data_dir: Path, answer: dict[str, Any]) -> None:
+    try:
+        servers = [{k: one[k] for k in ("host", "port", "key_hash")} for one in answer["servers"]]
+        write_durably(data_dir / FILE_NAME, json.dumps(servers).encode())
+        if answer.get("token"):
+            keep_agent_token(data_dir, str(answer["token"]))
+        pems = str(answer["cert_pem"]), str(answer["anchors_pem"])
+        identity.joined(*pems, trust_enrolment=answer.get("trusts_secret") is not False)  # last: then it is done
+    except OSError as e:
+        raise BadRequest(f"{e.filename or data_dir}: {e.strerror}") from None
+    except (TypeError, KeyError):
+        raise BadRequest("this version cannot read the servers' response") from None

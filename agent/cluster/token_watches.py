@@ -1,0 +1,170 @@
+"""Tells the agent when the servers refuse a token that it keeps something for, or change that token's permissions.
+
+Proxies, leaf certificates and blocking queries follow their token here. Each token has one watch, of a query that every
+token may ask. A server ends that watch when the token is deleted, and restarts it when the token's permissions change.
+The agent then asks what the token may do. Only an answer that a leader has vouched for becomes a `TokenState`, so
+neither an outage, a server that lags behind nor `acl.down_policy` is ever taken for a refusal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from rostra.acl.rights import Rights
+from rostra.acl.rules import Grant
+from rostra.agent.cluster.interface import Servers
+from rostra.runtime.service import Tasks, backoff
+from rostra.server.state.ca import Roots
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Denied, RostraError
+
+#: Beyond this many tokens, only those of proxies are watched: a server allows 8,192 watches for each agent.
+TOKENS_MAX = 2048
+#: A valid token stays watched this long after its last follower, because blocking queries are usually repeated.
+LINGER_S = 60.0
+#: The longest pause before a refused token is tried again. It may be created again, or come back with a snapshot.
+RETRY_MAX_S = 5.0
+ASK_S = 2.0
+_NOTHING = Rights(frozenset())
+
+
+class TokenState(NamedTuple):
+    """What the servers say about a token. `who` names it by its AccessorID, and is "" if they never knew it."""
+
+    can: Rights
+    who: str
+    exists: bool = True
+
+    def cannot_act_as(self, service: str) -> str:
+        """Why the token may not hold the key of `service`; "" if it may."""
+        if not self.exists:
+            return f"ACL not found: the {self.who or 'token'} was deleted or has expired"
+        return "" if self.can.service_write(service) else f"the {self.who} lacks service:write on {service}"
+
+    def cannot_proxy(self, service: str) -> str:
+        """Why the token may not be that of a proxy for `service`; "" if it may."""
+        if (reason := self.cannot_act_as(service)) or self.can.intention_read(service):
+            return reason
+        return f"the {self.who} may not read the intentions of {service}"
+
+
+Listener = Callable[[TokenState], None]
+
+
+@dataclass(eq=False)
+class _Watched:
+    task: asyncio.Task[None] | None = None
+    state: TokenState | None = None
+    listeners: dict[object, Listener] = field(default_factory=dict)
+    lingering: asyncio.TimerHandle | None = None
+
+
+class TokenWatches:
+    """Constructed without IO. `servers` is None if this agent has ACLs off: no token has a state until `enable`."""
+
+    def __init__(self, servers: Servers | None = None) -> None:
+        self._servers = servers
+        self._watched: dict[str, _Watched] = {}
+        self._tasks = Tasks("agent.tokens")
+
+    def __len__(self) -> int:
+        return len(self._watched)
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+
+    def enable(self, servers: Servers) -> None:
+        """Call when the servers have refused a token: they enforce ACLs, whatever this agent's configuration says."""
+        if self._servers is None:
+            self._servers = servers
+            for token, watched in self._watched.items():
+                self._start(token, watched)
+
+    def state(self, token: str) -> TokenState | None:
+        """The last answer about a token that is followed; None until the servers have given one."""
+        watched = self._watched.get(token)
+        return watched.state if watched is not None else None
+
+    def follow(self, token: str, listener: Listener, *, of_proxy: bool = False) -> Callable[[], None]:
+        """Call `listener` with each new answer, changed or not, until the returned function is called."""
+        watched = self._watched.get(token)
+        if watched is None:
+            if len(self._watched) >= TOKENS_MAX and not of_proxy:
+                return lambda: None
+            watched = self._watched[token] = _Watched()
+            self._start(token, watched)
+        if watched.lingering is not None:
+            watched.lingering.cancel()
+        handle = object()
+        watched.listeners[handle] = listener
+        return partial(self._unfollow, token, watched, handle)
+
+    @contextmanager
+    def following(self, token: str, listener: Listener, *, of_proxy: bool = False) -> Iterator[None]:
+        """As `follow`, for the duration of a block."""
+        unfollow = self.follow(token, listener, of_proxy=of_proxy)
+        try:
+            yield
+        finally:
+            unfollow()
+
+    async def ask(self, token: str) -> TokenState | None:
+        """The token's state now, whether it is followed or not. None if the servers cannot say."""
+        if self._servers is not None:
+            with suppress(RostraError):
+                return await self._ask(self._servers, token)
+        return None
+
+    def _start(self, token: str, watched: _Watched) -> None:
+        if self._servers is not None and not self._tasks.stopped:
+            watched.task = self._tasks.keep("watch a token", partial(self._watch, self._servers, token, watched))
+
+    async def _ask(self, servers: Servers, token: str) -> TokenState:
+        await servers.barrier("default")  # afterwards this agent's server knows every token that the leader knows
+        try:
+            told = await servers.act("acl.rights", {}, caller=Caller(token), timeout_s=ASK_S)
+        except Denied:
+            before = self.state(token)
+            return TokenState(_NOTHING, before.who if before else "", exists=False)
+        grants = frozenset(Grant(*grant) for grant in told["grants"])
+        return TokenState(Rights(grants, told["default_allow"], told["lists_keys"]), told["who"])
+
+    async def _watch(self, servers: Servers, token: str, watched: _Watched) -> None:
+        async def update() -> None:
+            state = watched.state = await self._ask(servers, token)
+            for handle, listener in list(watched.listeners.items()):
+                if handle in watched.listeners:
+                    listener(state)
+            if not state.exists and not watched.listeners:
+                self._forget(token, watched)
+
+        pauses = backoff(0.2, RETRY_MAX_S)
+        while True:
+            with suppress(RostraError):
+                try:
+                    async for delta in servers.watch(Roots(), token=token):
+                        if delta.full:
+                            await update()
+                            pauses = backoff(0.2, RETRY_MAX_S)
+                except Denied:
+                    await update()
+            await asyncio.sleep(next(pauses))
+
+    def _unfollow(self, token: str, watched: _Watched, handle: object) -> None:
+        if watched.listeners.pop(handle, None) is None or watched.listeners:
+            return
+        if watched.task is None or (watched.state is not None and not watched.state.exists):
+            self._forget(token, watched)
+        else:
+            watched.lingering = asyncio.get_running_loop().call_later(LINGER_S, self._forget, token, watched)
+
+    def _forget(self, token: str, watched: _Watched) -> None:
+        if self._watched.get(token) is watched:
+            del self._watched[token]
+            if watched.task is not None:
+                watched.task.cancel()

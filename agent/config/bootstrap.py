@@ -1,0 +1,89 @@
+"""Checks what a server's files say about the mesh's first state: `connect.ca_config` and `config_entries.bootstrap`.
+
+Both are validated as the API validates them, so that `rostra validate` names their errors. Both may hold keys, so they
+are kept as secrets, in JSON. `rules.py` imports this module only if one of them is given.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from rostra.agent.config.check_entries import read_entry
+from rostra.agent.config.problems import Found
+from rostra.agent.definitions.values import Secret
+from rostra.mesh.entries import key_of, title
+from rostra.mesh.fields import folded, nearest
+from rostra.wire.errors import BadRequest
+
+
+def settle_founding(found: Found) -> None:
+    v = found.values
+    if v["ca_config"] or v["ca_provider"] != "consul":
+        _settle_ca(found)
+    first_of_name: dict[tuple[str, str], dict[str, Any]] = {}
+    blocks = _blocks(v["first_entries"])
+    for n, block in enumerate(blocks):
+        entry, faults = read_entry(block)
+        for fault in faults:
+            found.complain("first_entries", f"{title(entry) if entry else f'entry {n + 1}'}: {fault}")
+        if not faults and first_of_name.setdefault(key_of(entry), block) is not block:
+            found.concern(*found.origin("first_entries"), f"{title(entry)} is given twice; only the first is written")
+    if len(first_of_name) < len(blocks):
+        v["first_entries"] = Secret(json.dumps(list(first_of_name.values())))
+
+
+def _settle_ca(found: Found) -> None:
+    """Turn `ca_config` into a body of `set-config`, and its `cluster_id` into the trust domain."""
+    from rostra.server.ca.settings import is_unencrypted, read_config, vault_credential
+
+    v = found.values
+    # By folded name, so that a later block replaces a key in any spelling.
+    given = {folded(name): (name, value) for block in _blocks(v["ca_config"]) for name, value in block.items()}
+    if (cluster_id := given.pop("clusterid", ("", None))[1]) is not None:
+        if not re.fullmatch(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}", str(cluster_id)):
+            found.complain("ca_config", "cluster_id was supplied but was not a valid UUID")
+        v["trust_domain"] = f"{cluster_id}.consul".lower()
+    config = {"Provider": v["ca_provider"], "Config": _usable_fields(found, given)}
+    v["ca_config"] = Secret(json.dumps(config))
+    try:
+        stored, handed = read_config(config)
+        if v["ca_provider"] == "vault":
+            vault_credential(stored, handed)
+        if stored.get("Config", {}).get("TLSSkipVerify"):
+            found.concern(*found.origin("ca_config"), "tls_skip_verify is set: Vault's certificate is not verified")
+        if is_unencrypted(stored):
+            found.exposure(
+                *found.origin("ca_config"),
+                "Vault is reached without TLS: the network sees its token and can replace the root; use https://",
+            )
+    except BadRequest as error:
+        for line in error.message.splitlines():
+            found.complain("ca_config", line)
+
+
+def _usable_fields(found: Found, given: dict[str, tuple[str, Any]]) -> dict[str, Any]:
+    """Leave out, each with a warning, the keys that Consul passes over or that only Consul acts on."""
+    from rostra.server.ca.settings import CONFIG, OF_A_VAULT
+
+    provider, origin = found.values["ca_provider"], found.origin("ca_config")
+    names = [field.name for field in CONFIG.fields]
+    of_other_provider = ("PrivateKey", "RootCert") if provider == "vault" else ("Token", *OF_A_VAULT)
+    fields = {}
+    for key, (name, value) in given.items():
+        if key in map(folded, of_other_provider):
+            found.concern(*origin, f'{name} is ignored, because connect.ca_provider is "{provider}"')
+        elif key == "privatekeybits" and value == 224:
+            found.concern(*origin, f"{name} = 224 is not supported by TLS 1.3; 256 applies")
+        elif key.startswith("csrmax") and isinstance(value, int | float) and value < 0:
+            continue  # no limit, as in Consul, and the default here
+        elif key in map(folded, names):
+            fields[name] = value
+        else:
+            found.concern(*origin, f"{name[:64]} is not supported, and is ignored{nearest(name, names)}")
+    return fields
+
+
+def _blocks(kept: Secret) -> list[dict[str, Any]]:
+    return list(json.loads(kept.reveal() or "[]"))

@@ -1,0 +1,80 @@
+"""Finds faults in the services and checks of configuration files, before anything is started with them.
+
+`agent/config/rules.py` calls it for `rostra agent` and `rostra validate` alike, with the rules of the running agent
+(`agent/definitions/definition.py`); so both say the same, and where.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.definitions.definition import Scripts, parse_check, parse_service
+from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
+from rostra.agent.registration.bounds import refuse_reserved, refuse_too_large, renamed
+from rostra.agent.registration.local_files import is_kept
+from rostra.wire.errors import NotFound, RostraError
+
+if TYPE_CHECKING:
+    from rostra.agent.settings.table import Definition
+
+
+def problems(
+    services: Iterable[Definition],
+    checks: Iterable[Definition],
+    *,
+    node: str,
+    scripts: Scripts,
+    data_dir: str,
+    is_server: bool = False,
+    bind_address: str = "",
+    warn: Callable[[str], object] = lambda text: None,
+) -> Iterator[tuple[str, str, str]]:
+    """(where, "service" or "check", what is wrong). `data_dir`: services that were registered over HTTP count too.
+
+    `warn` gets a line for each definition that is accepted in another form.
+    """
+    known: set[str] = set()
+
+    def service(definition: Definition) -> None:
+        wanted = parse_service(definition.value, node=node)
+        for part in (wanted, wanted.sidecar):
+            if part is not None:
+                known.add(part.row.id)
+                refuse_reserved(part.row.id, part.checks, is_server=is_server, from_file=True)
+                allow(part.checks, definition.where)
+                refuse_beyond_limits(part.row, bind_address=bind_address)
+                refuse_too_large(node, part.row, part.checks)
+
+    def check(definition: Definition) -> None:
+        spec = parse_check(definition.value, from_file=True)
+        refuse_reserved("", (spec,), is_server=is_server, from_file=True)
+        allow((spec,), definition.where)
+        refuse_too_large(node, None, (spec,))
+        if not spec.service_id or spec.service_id in known:
+            return
+        if not data_dir or not is_kept(Path(data_dir), "services", spec.service_id):
+            raise NotFound(f'ServiceID "{spec.service_id}" does not exist')
+
+    def allow(specs: Iterable[CheckSpec], where: str) -> None:
+        for spec in specs:
+            scripts.allow(spec, from_file=True)
+            renamed(spec, lambda text: warn(f"{where}: {text}"))
+
+    judges: tuple[tuple[str, Iterable[Definition], Callable[[Definition], None]], ...]
+    judges = (("service", services, service), ("check", checks, check))
+    for what, definitions, judge in judges:
+        for definition in definitions:
+            try:
+                judge(definition)
+            except RostraError as error:
+                yield definition.where, what, one_line(error.message)
+
+
+def one_line(message: str) -> str:
+    """Several problems in the shape of Consul's API, as one line of a log."""
+    lines = [line.strip() for line in message.splitlines() if line.strip()]
+    told = [line.removeprefix("* ") for line in lines if line.startswith("* ")]
+    return "; ".join(told or lines)

@@ -1,0 +1,121 @@
+"""What servers do not judge of a configuration entry, because it takes time: patterns, filters and certificates.
+
+`mesh/` judges all else, and the leader does that again. So whoever uses a pattern or a filter has to bear a faulty one.
+
+Rules that are stricter than an earlier release's belong here, too. Servers check the entries of a restored snapshot
+with `mesh/`, so a new rule there would make them refuse older snapshots.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+from urllib.parse import urlsplit
+
+from rostra.agent.views.api_json import INSTANCE_FIELDS
+from rostra.mesh.entries import Decoded, decode
+from rostra.mesh.fields import FAULTS_MAX, Fault, Findings, Json, Path
+from rostra.mesh.hosts import Host
+from rostra.runtime.filter import compiled
+from rostra.wire.errors import BadRequest
+from rostra.wire.turns import turns
+
+_RSA_BITS_MIN = 2048
+#: The members that a key of each type needs, one letter each (RFC 7518, 6).
+_OF_KEY = {"RSA": "ne", "EC": "xy", "OKP": "x", "oct": "k"}
+
+
+def read_entry(given: Any, ignored: list[Path] | None = None) -> Decoded:
+    """As `mesh.entries.decode`, with these faults, too. For `ignored`, see `Findings`."""
+    findings = Findings(ignored)
+    decoded = decode(given, findings)
+    for _ in _judge(decoded.entry, findings):
+        pass
+    return decoded
+
+
+async def read_entry_in_turns(given: Any, ignored: list[Path] | None = None) -> Decoded:
+    """The same on an agent's loop."""
+    findings = Findings(ignored)
+    decoded = decode(given, findings)
+    for _ in _judge(decoded.entry, findings):
+        await turns().turn()
+    return decoded
+
+
+def _judge(entry: Json, findings: Findings) -> Iterator[None]:
+    yield
+    if entry.get("Kind") == "inline-certificate" and not findings.faults:
+        findings.faults += _of_certificate(entry)
+    if entry.get("Kind") == "jwt-provider" and not findings.faults:
+        findings.faults += _of_keys(entry["JSONWebKeySet"])
+    if entry.get("Kind") == "ingress-gateway" and not findings.faults:
+        findings.faults += islice(_shared_hosts(entry), FAULTS_MAX)
+    yield from findings.compile_patterns()
+    for name, subset in entry.get("Subsets", {}).items():
+        yield
+        try:
+            if "Filter" in subset:
+                compiled(subset["Filter"], INSTANCE_FIELDS)
+        except BadRequest as error:
+            message = f'Filter for subset "{name}" is not a valid expression: {error.message}'
+            findings.faults.append(Fault(message, ("Subsets", name, "Filter")))
+
+
+def _shared_hosts(ingress: Json) -> Iterator[Fault]:
+    """Find hosts that two services of one listener spell differently, such as `a.example` and `a.example.`."""
+    for i, listener in enumerate(ingress.get("Listeners", ())):
+        rule = f"Hosts must be unique within a specific listener (listener on port {listener['Port']})"
+        first_use: dict[Host, tuple[str, str]] = {}
+        for j, service in enumerate(listener["Services"]):
+            for written in service.get("Hosts", ()):
+                owner, spelling = first_use.setdefault(host := Host.of(written), (service["Name"], written))
+                if owner != service["Name"]:
+                    both = f'{owner} (as "{spelling}") and of {service["Name"]} (as "{written}")'
+                    yield Fault(f"{rule}: {host} is a host of {both}", ("Listeners", i, "Services", j, "Hosts"))
+
+
+def _of_keys(keys: Json) -> list[Fault]:
+    """Envoy would refuse the listener of each service that names this provider."""
+    try:
+        if "Remote" in keys:
+            url = urlsplit(keys["Remote"]["URI"])
+            is_usable = bool(url.hostname) and url.port != 0
+        else:
+            found = json.loads(base64.b64decode(keys["Local"]["JWKS"]))["keys"] if "JWKS" in keys["Local"] else None
+            is_usable = found is None or any(all(map(key.get, _OF_KEY.get(key["kty"], "?"))) for key in found)
+    except (ValueError, AttributeError, LookupError, TypeError, RecursionError):
+        is_usable = False
+    why = (
+        "URI has no host, or no valid port"
+        if "Remote" in keys
+        else 'JWKS is no set of keys, {"keys": […]}, with a key in it'
+    )
+    return [] if is_usable else [Fault(why, ("JSONWebKeySet",))]
+
+
+def _of_certificate(entry: Json) -> list[Fault]:
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    if "PRIVATE KEY-----" in entry["Certificate"]:  # diffs and dumps hide only the field PrivateKey
+        return [Fault("Certificate holds a private key: give that in PrivateKey alone", ("Certificate",))]
+    try:
+        public = x509.load_pem_x509_certificate(entry["Certificate"].encode()).public_key()
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        return [Fault("failed to parse certificate PEM", ("Certificate",))]
+    try:
+        # Nothing is signed with it here, and to validate a large key of RSA takes seconds.
+        key = load_pem_private_key(entry["PrivateKey"].encode(), None, unsafe_skip_rsa_key_validation=True)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        return [Fault("failed to parse private key PEM; it must have no password", ("PrivateKey",))]
+    if key.public_key() != public:
+        return [Fault("the private key is not that of the certificate", ("PrivateKey",))]
+    if isinstance(public, RSAPublicKey) and public.key_size < _RSA_BITS_MIN:
+        return [Fault(f"key length must be at least {_RSA_BITS_MIN} bits", ("PrivateKey",))]
+    return []

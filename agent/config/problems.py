@@ -1,0 +1,174 @@
+"""What a load has found so far: values, where each was set, and all that is wrong.
+
+`loading.py` fills it from flags and files, `rules.py` settles what belongs together.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from rostra.agent.definitions.values import TOKEN, Kind
+from rostra.agent.settings.table import SETTINGS, Definition
+from rostra.agent.settings.tolerant import IGNORED_IF_MALFORMED, Unusable
+from rostra.agent.settings.writers import Writer
+
+BAD: Any = object()
+
+
+class Problem(NamedTuple):
+    """One thing that is wrong: `where` is `file:line:column`, `-flag` or empty; `key` is the dotted key or empty."""
+
+    where: str
+    key: str
+    message: str
+
+    def __str__(self) -> str:
+        return ": ".join(part for part in (self.where, self.key, self.message) if part)
+
+
+class ConfigErrors(Exception):
+    """All problems of a configuration; `str(e)` has one line for each."""
+
+    def __init__(self, problems: Sequence[Problem]) -> None:
+        super().__init__("\n".join(str(p) for p in problems))
+        self.problems = tuple(problems)
+
+
+class Given(NamedTuple):
+    """A value as one key or flag gave it. `key` is empty for a flag."""
+
+    value: Any
+    where: str
+    key: str
+
+
+class Found:
+    """Of one load."""
+
+    def __init__(self) -> None:
+        self.given: dict[str, Given] = {}  # by key; `choose` makes `values` of it
+        self.values: dict[str, Any] = {}
+        self.origins: dict[str, tuple[str, str]] = {}  # field → (where, key)
+        self.problems: list[Problem] = []
+        self.warnings: list[str] = []
+        self.concerns: list[str] = []
+        self.exposures: list[str] = []
+        self.ignored: dict[str, Given] = {}  # by the name in `ignored.py`
+        self.unused: dict[str, None] = {}  # for the one warning about harmless keys
+        self.sources: dict[str, object] = {}
+        self.writer: Writer | None = None  # secrets are read with this user's permissions, see `settings/writers.py`
+        self.is_reload = False
+        self.had_check_tls = False  # the agent that reloads has files for checks, and must not lose them
+        self.services: list[Definition] = []
+        self.checks: list[Definition] = []
+        self.watches: list[Definition] = []
+        self.is_incomplete = False  # something could not be read at all: what is missing is then no problem
+
+    def problem(self, where: str, key: str, message: str) -> None:
+        self.problems.append(Problem(where, key, message))
+
+    def concern(self, where: str, key: str, message: str) -> None:
+        """Add a warning that `rostra doctor` repeats: the agent starts, but does not do all that its files ask for."""
+        text = str(Problem(where, key, message))
+        if text not in self.concerns:
+            self.warnings.append(text)
+            self.concerns.append(text)
+
+    def exposure(self, where: str, key: str, message: str) -> None:
+        """Add a concern that makes `rostra doctor` fail: the node may be less protected than its files suggest."""
+        self.concern(where, key, message)
+        if (text := str(Problem(where, key, message))) not in self.exposures:
+            self.exposures.append(text)
+
+    def named(self, key: str) -> bool:
+        return any(p.key == key for p in self.problems)
+
+    def put(self, key: str, kind: Kind, given: Given) -> None:
+        """Record a value. It replaces an earlier one of the same key, or is joined with it."""
+        if kind.combine and key in self.given:
+            given = given._replace(value=kind.combine(self.given[key].value, given.value))
+        self.given[key] = given
+
+    def choose(self) -> None:
+        """Give each setting the value of its first key that was given, in whichever file and order."""
+        for name, setting in SETTINGS.items():
+            ranked = [self.given[key] for key in (*(setting.keys or [name]), *setting.inherits) if key in self.given]
+            if not ranked:
+                continue
+            chosen, *others = ranked
+            value = chosen.value
+            for other in others:
+                if setting.kind.combine:
+                    value = setting.kind.combine(other.value, value)
+                elif other.value != value and other.key in setting.keys and _is_alias(other.key, chosen.key):
+                    self.concern(other.where, other.key, f"overridden by {chosen.key} ({chosen.where}); remove one")
+            self.values[name], self.origins[name] = value, (chosen.where, chosen.key)
+
+    def watch(self, path: str) -> None:
+        """Note a file or directory for `auto_reload_config`. Call it before reading, so that no change is missed."""
+        self.sources.setdefault(path, stamp(path))
+
+    def convert(self, read: Callable[[Any], Any], kind: Kind, raw: Any, where: str, key: str) -> Any:
+        try:
+            return read(raw)
+        except Unusable as e:
+            self.concern(where, key, str(e))
+            return e.replacement
+        except TypeError:
+            shown = f'"{raw}"' if where.startswith("-") and not key and isinstance(raw, str) else describe(raw)
+            if kind is TOKEN and type(raw) in (int, float):
+                shown = "a number"
+            self.malformed(where, key, f"must be {kind.expects}, not {shown}")
+        except ValueError as e:
+            self.malformed(where, key, str(e))
+        return BAD
+
+    def malformed(self, where: str, key: str, message: str) -> None:
+        """Report a value that cannot be read. It is an error, except for the keys in `settings/tolerant.py`."""
+        if (key or where) in IGNORED_IF_MALFORMED:
+            self.concern(where, key, f"{message}; it is ignored")
+        else:
+            self.problem(where, key, message)
+
+    def complain(self, field_name: str, message: str) -> None:
+        """A problem with a setting's value, told where it was set."""
+        self.problem(*self.origin(field_name), message)
+
+    def origin(self, field_name: str) -> tuple[str, str]:
+        """Where a setting was given, and by which key."""
+        return self.origins.get(field_name, ("", SETTINGS[field_name].name))
+
+
+def _is_alias(key: str, other: str) -> bool:
+    """Whether two keys of a setting are its old and new name, as opposed to a default and an override for HTTPS."""
+    return ("https" in key) == ("https" in other)
+
+
+def is_hidden_or_backup(name: str) -> bool:
+    return name.startswith((".", "#")) or name.endswith("~")
+
+
+def stamp(path: str) -> object:
+    """Return a value that changes when a file is written or replaced, or a directory gains or loses an entry."""
+    try:
+        if os.path.isdir(path):
+            return sorted(name for name in os.listdir(path) if not is_hidden_or_backup(name))
+        about = os.stat(path)
+    except OSError:
+        return None
+    return about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns
+
+
+def describe(value: Any) -> str:
+    """What a value is, in words; not the value itself where it may be a secret or long."""
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if value is None:
+        return "null"
+    if isinstance(value, int | float):
+        return f"the number {value}"
+    if isinstance(value, str):
+        return "a string"
+    return "a list" if isinstance(value, list) else "a block"

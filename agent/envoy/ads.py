@@ -1,0 +1,372 @@
+"""Envoy's aggregated discovery service over gRPC, incremental and state-of-the-world.
+
+An Envoy that was started by hand names one proxy, and its token has to allow it to be that service for as long as the
+stream lasts. Envoy keeps its listeners when a stream ends, so one whose token the servers refuse is told to remove them
+first. The agent's own Envoys come by a socket that nobody else can reach. `ads_ports.py` imports this when the
+first one calls, so an agent without Envoy has neither gRPC nor protobuf in its memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import Context, ContextVar, copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from grpclib import GRPCError, Status
+from grpclib.const import Cardinality, Handler
+from grpclib.exceptions import StreamTerminatedError
+from grpclib.server import Server, Stream
+
+from rostra.acl.authorizer import DENIED
+from rostra.agent.cluster.authorizers import Known
+from rostra.agent.cluster.token_watches import TokenState
+from rostra.agent.envoy.instances import Envoys
+from rostra.agent.envoy.stream import Feed, closed_routes
+from rostra.agent.proxycfg.envoy_snapshots import Setting
+from rostra.agent.registration.proxy_choice import service_of
+from rostra.agent.xds import protos
+from rostra.agent.xds.bootstrap import SHARES_PORTS
+from rostra.agent.xds.resources import dump
+from rostra.agent.xds.session import Session, Update
+from rostra.agent.xds.shapes import LISTENERS, ROUTES
+from rostra.mesh.fields import Json
+from rostra.runtime import log as _log
+from rostra.wire.caller import Caller
+from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
+from rostra.wire.http2_frames import Frames
+from rostra.wire.turns import turns
+
+#: Connections that have shown no token yet; streams of one connection; Envoys of one proxy, with their successors.
+STRANGERS_MAX, STREAMS_MAX, OF_PROXY_MAX = 128, 4, 4
+HELLO_S, DUMP_S = 10.0, 10.0
+#: An Envoy whose token is refused has so long to name its listeners and routes, and so many routes are closed for it.
+CLOSING_S, CLOSED_ROUTES_MAX = 2.0, 1024
+#: Envoy's headers have some hundred bytes. A client's first frame comes after the preface.
+HEADERS_BYTES_MAX, _PREFACE_BYTES = 2048, 24
+#: grpclib holds a message of any size. So much may a connection send at once, and then each second.
+BURST_BYTES, BYTES_PER_S = 1 << 20, 64 << 10
+_SERVICE = "/envoy.service.discovery.v3.AggregatedDiscoveryService"
+_STATUSES = {Denied: Status.PERMISSION_DENIED, NotFound: Status.NOT_FOUND, BadRequest: Status.INVALID_ARGUMENT}
+
+#: Of the stream that is served.
+_connection: ContextVar[_Paced] = ContextVar("connection")
+_limited = _log.RateLimited(_log.get("agent.ads"), 60.0)
+
+
+class Ads(Server):
+    """For the connections of one kind of callers. `is_own`: they are Envoys that this agent has had started."""
+
+    def __init__(self, envoys: Envoys, is_own: bool) -> None:
+        self._envoys, self._is_own = envoys, is_own
+        self._connections: dict[_Paced, None] = {}
+        super().__init__([self])
+
+    def __mapping__(self) -> dict[str, Handler]:
+        return {
+            f"{_SERVICE}/{name}AggregatedResources": Handler(
+                partial(self._serve, is_delta),
+                Cardinality.STREAM_STREAM,
+                protos.REQUEST[is_delta],
+                protos.RESPONSE[is_delta],
+            )
+            for name, is_delta in (("Delta", True), ("Stream", False))
+        }
+
+    def protocol(self) -> asyncio.Protocol:
+        return _Paced(self._protocol_factory(), self._connections, self._is_own)
+
+    def hang_up(self) -> None:
+        for connection in list(self._connections):
+            connection.transport.abort()
+
+    async def _serve(self, is_delta: bool, stream: Stream[Any, Any]) -> None:
+        try:
+            async with asyncio.timeout(HELLO_S):
+                first = await stream.recv_message()
+            if first is not None:
+                await self._feed(is_delta, stream, first)
+        except Exception as raised:
+            error = raised.exceptions[0] if isinstance(raised, ExceptionGroup) else raised
+            if isinstance(error, StreamTerminatedError):  # Envoy has gone
+                raise asyncio.CancelledError from None
+            why = error.message if isinstance(error, RostraError) else repr(error)
+            _limited.warn("an Envoy is not served", key=type(error).__name__, reason=why)
+            raise GRPCError(_STATUSES.get(type(error), Status.UNAVAILABLE), why) from None  # type: ignore[arg-type]
+
+    async def _feed(self, is_delta: bool, stream: Stream[Any, Any], request: Any) -> None:
+        envoys, name, clock = self._envoys, request.node.id, asyncio.get_running_loop().time
+        if self._is_own:
+            shares_ports = SHARES_PORTS in request.node.metadata.fields
+            feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
+        else:
+            token = str(stream.metadata.get("x-consul-token", "")) if stream.metadata else ""
+            rights = _Rights(envoys, name, token)
+            try:
+                service = await rights.ask()
+            except Denied:
+                # It may have been served before its token was refused, or before this agent restarted.
+                was_served = request.initial_resource_versions if is_delta else request.version_info
+                if was_served and await rights.must_close():
+                    await _close_listeners(stream, Session(is_delta), is_delta, request)
+                raise
+            if [*envoys.feeds.values()].count(name) >= OF_PROXY_MAX:
+                raise Timeout(f"{OF_PROXY_MAX} Envoys are connected for {name}, which is the limit")
+            feed = _feed_of(envoys, partial(_still, envoys, name, service), is_delta, by_hand=True)
+            feed.process_token = rights.known
+        built = request.node.user_agent_build_version.version
+        feed.version = f"{built.major_number}.{built.minor_number}.{built.patch}"
+
+        async def send(update: Update) -> None:
+            await stream.send_message(protos.response(update, is_delta))
+
+        with _connected(envoys, feed, "" if self._is_own else name):
+            try:
+                async with asyncio.TaskGroup() as group:
+                    is_trusted = self._is_own or envoys.authorize is None
+                    works = [feed.run(send)] if is_trusted else [feed.run(send), rights.watch(feed)]
+                    tasks = [group.create_task(work) for work in works]
+                    while request is not None:
+                        asked = protos.asked(request, is_delta)
+                        if envoys.trace_push and (sent := feed.session.sent_as(asked.nonce)):
+                            envoys.trace_push(name, sent.kind, len(sent.names), clock() - sent.at, bool(asked.error))
+                        feed.session.hear(asked, clock())
+                        feed.wake()
+                        await turns().turn()  # one frame can hold thousands of requests
+                        request = await stream.recv_message()
+                    for task in tasks:
+                        task.cancel()
+            except* Denied:
+                await _close_listeners(stream, feed.session, is_delta)
+                raise
+
+
+async def _close_listeners(stream: Stream[Any, Any], session: Session, is_delta: bool, request: Any = None) -> None:
+    """Remove the listeners of an Envoy that is refused, and close the routes of their open connections.
+
+    The responses repeat the names that Envoy has sent, and contain nothing else.
+    """
+    clock, closed = asyncio.get_running_loop().time, set[str]()
+    session.withdraw_all(clock())
+    with suppress(TimeoutError):
+        async with asyncio.timeout(CLOSING_S):
+            while True:
+                if request is not None and (asked := protos.asked(request, is_delta)).kind in (LISTENERS, ROUTES):
+                    session.hear(asked, clock())
+                if names := sorted(session.routes_asked() - closed)[: CLOSED_ROUTES_MAX - len(closed)]:
+                    closed.update(names)
+                    session.want(await asyncio.to_thread(closed_routes, names), clock())
+                for update in list(session.updates(clock())):
+                    await stream.send_message(protos.response(update, is_delta))
+                await turns().turn()
+                if (request := await stream.recv_message()) is None:
+                    return
+
+
+@dataclass
+class _Rights:
+    """Of an Envoy that was started by hand. The agent gets leaves with the token of the registration, not with this."""
+
+    envoys: Envoys
+    proxy_id: str
+    token: str = field(repr=False)
+    known: Known = field(init=False)  # set by `ask`
+
+    async def ask(self) -> str:
+        """The service that it stands for. Raises Denied, also for a proxy that the token could not know of."""
+        envoys, shown = self.envoys, repr(self.proxy_id[:128])
+        self.known = await envoys.rights_of(Caller(self._in_force))
+        can, row = self.known.can, envoys.proxy(self.proxy_id)
+        if not (can.service_write(service_of(row)) if row else can.node_write(envoys.local.node)):
+            raise Denied(f"{DENIED}: the token is not that of a proxy {shown} of this agent")
+        if row is None:
+            raise NotFound(f"no sidecar or gateway {shown} is registered with this agent")
+        self._service = service_of(row)
+        envoys.configs.revocations.accepted(self.proxy_id, self._in_force)
+        return self._service
+
+    async def must_close(self) -> bool:
+        """Whether the servers themselves refuse its token, and not `acl.down_policy` in their absence."""
+        return await self.envoys.configs.revocations.must_close(self.proxy_id, self._in_force)
+
+    async def watch(self, feed: Feed) -> None:
+        """Keep `feed.process_token` current. Raises Denied as soon as the servers refuse the token."""
+        configs, changed = self.envoys.configs, asyncio.Event()
+        watches = configs.leaves.watches
+        configs.tokens.on_change.append(changed.set)
+        try:
+            while True:
+                token = self._in_force
+                with watches.following(token, lambda _: changed.set(), of_proxy=True):
+                    while token == self._in_force:
+                        changed.clear()
+                        # A state from before `ask` may be out of date, so the servers confirm it.
+                        if (state := watches.state(token)) and state.can != self.known.can:
+                            self._judge(token, await watches.ask(token) or state)
+                            feed.process_token = self.known
+                            feed.wake()
+                        await changed.wait()
+        finally:
+            configs.tokens.on_change.remove(changed.set)
+
+    def _judge(self, token: str, state: TokenState) -> None:
+        if token != self._in_force:
+            return  # the agent's default token was replaced while the servers were asked
+        self.known = Known(state.can, state.who)
+        if reason := state.cannot_act_as(self._service):
+            self.envoys.configs.revocations.refused(self.proxy_id, token, state)
+            raise Denied(f"{DENIED}: {reason}")
+
+    @property
+    def _in_force(self) -> str:
+        return self.token or self.envoys.configs.tokens.default
+
+
+async def resources_of(envoys: Envoys, proxy_id: str) -> Json:
+    """What its Envoy is told, or what one would be told that was started by hand now. Raises Timeout, NotFound."""
+    feed = envoys.feed_of(proxy_id)
+    if feed is None and (row := envoys.proxy(proxy_id)):
+        feed = _feed_of(envoys, partial(_still, envoys, proxy_id, service_of(row)), True, by_hand=True)
+        await feed.once(DUMP_S)
+    if feed is None:
+        raise NotFound(f"no sidecar or gateway {proxy_id} is registered with this agent")
+    if (made := feed.proxies[proxy_id].made) is None:
+        raise Timeout("; ".join(feed.refusals(proxy_id)))
+    return await asyncio.to_thread(dump, made)
+
+
+def _feed_of(
+    envoys: Envoys,
+    proxy_ids: Callable[[], list[str] | None],
+    is_delta: bool,
+    *,
+    by_hand: bool = False,
+    name: str = "",
+    shares_ports: bool = False,
+) -> Feed:
+    is_shared = envoys.is_shared(name)
+
+    def setting() -> Setting:
+        config = envoys.config()
+        takes_hatches = by_hand or (config.proxy_escape_hatches and not is_shared)
+        # Envoy refuses a listener whose log it cannot open.
+        ledger = f"../{name}.flows" if name in envoys.counted else ""
+        records = f"../{name}.records" if name in envoys.recorded else ""
+        address = config.advertise_addr or config.bind_addr
+        return Setting(
+            by_hand, takes_hatches, config.node_meta, envoys.loopbacks, ledger, records, address, shares_ports
+        )
+
+    return Feed(envoys.configs, Session(is_delta, envoys.updates.add), proxy_ids, setting, envoys.compiling, is_shared)
+
+
+def _still(envoys: Envoys, proxy_id: str, service: str) -> list[str]:
+    """Rights were asked for that service. An id that has gone to another one must not bring its key."""
+    if (row := envoys.proxy(proxy_id)) is None or service_of(row) != service:
+        raise NotFound(f"{proxy_id} is no longer a proxy of {service}")
+    return [proxy_id]
+
+
+@contextmanager
+def _connected(envoys: Envoys, feed: Feed, by_hand: str) -> Iterator[None]:
+    connection = _connection.get()
+    connection.feeds += 1
+    envoys.feeds[feed] = by_hand
+    envoys.started_by_hand(by_hand)
+    envoys.changed()
+    try:
+        yield
+    finally:
+        connection.feeds -= 1
+        del envoys.feeds[feed]
+        envoys.changed()
+
+
+class _Paced(asyncio.Protocol):
+    """Stands before grpclib's protocol, which bounds neither time nor memory."""
+
+    def __init__(self, inner: Any, open_ones: dict[_Paced, None], is_own: bool) -> None:
+        self._inner, self._open_ones, self._is_own = inner, open_ones, is_own
+        self._burst_bytes = BURST_BYTES * (64 if is_own else 1)
+        self._loop, self._turns = asyncio.get_running_loop(), turns()
+        self._frames, self._waiting = Frames(HEADERS_BYTES_MAX, _PREFACE_BYTES), memoryview(b"")
+        self._context = copy_context()  # the tasks of its streams inherit this one, not that of the turns
+        self._context.run(_connection.set, self)
+        self.feeds = 0
+        self._paid_until = 0.0
+        self._is_stuck = self._is_queued = False
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+        self._open_ones[self] = None
+        self._inner.connection_made(transport)
+        self._looking = self._loop.call_later(HELLO_S, self._look)
+        for oldest in [one for one in self._open_ones if not one.feeds][:-STRANGERS_MAX]:
+            oldest.transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        del self._open_ones[self]
+        self._looking.cancel()
+        self._inner.connection_lost(exc)
+        self._context = Context()
+
+    def pause_writing(self) -> None:
+        self._is_stuck = True
+        self._inner.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._is_stuck = False
+        self._inner.resume_writing()
+        if self._waiting and not self._is_queued:
+            self._queue()
+
+    def data_received(self, data: bytes) -> None:
+        now = self._loop.time()
+        self._paid_until = max(self._paid_until, now) + len(data) / BYTES_PER_S
+        if (self._paid_until - now) * BYTES_PER_S > self._burst_bytes:
+            self.transport.abort()
+        self._waiting = memoryview(bytes(self._waiting) + data)
+        if self._is_queued:
+            return
+        if self._turns.begin():
+            self._go_on()
+        else:
+            self._queue()
+
+    def _go_on(self) -> None:
+        self._is_queued = False
+        while self._waiting and not self.transport.is_closing():
+            if self._is_stuck:  # else each ping would add to what it does not read
+                self.transport.pause_reading()
+                return
+            self._handle_frame()
+            if self._waiting and not self._turns.room():
+                self._queue()
+                return
+        if not self.transport.is_closing():
+            self.transport.resume_reading()
+
+    def _handle_frame(self) -> None:
+        try:
+            piece, self._waiting = self._frames.cut(self._waiting)
+            self._context.run(self._inner.data_received, piece)
+            if len(self._inner.processor.streams) > STREAMS_MAX:
+                self.transport.abort()
+        except Exception:  # grpclib and h2 raise many kinds for what is no HTTP/2
+            self.transport.abort()
+
+    def _queue(self) -> None:
+        """A known Envoy does not wait behind the floods of strangers. BYTES_PER_S bounds what it can make of that."""
+        if not self.transport.is_closing():
+            self._is_queued = True
+            self.transport.pause_reading()
+            self._turns.queue(self._go_on, of_many=self._is_own or self.feeds > 0)
+
+    def _look(self) -> None:
+        """Only a stream that is served entitles it to its place."""
+        self._looking = self._loop.call_later(HELLO_S, self._look)
+        if not self.feeds:
+            self.transport.abort()

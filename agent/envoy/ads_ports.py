@@ -1,0 +1,92 @@
+"""The sockets at which Envoy asks this agent. They listen from the start; `ads.py` is loaded at the first call."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import os
+import socket
+import ssl
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from rostra.agent.envoy.admin import ADS_SOCKET, short_path
+from rostra.agent.envoy.instances import Envoys
+from rostra.agent.xds.program import user_ids
+from rostra.runtime.service import Tasks
+
+
+async def load_ads() -> Any:
+    """The module, which takes some tenths of a second and 15 MB."""
+    return await asyncio.to_thread(importlib.import_module, "rostra.agent.envoy.ads")
+
+
+class AdsPorts:
+    """Call on the loop."""
+
+    def __init__(self, envoys: Envoys) -> None:
+        self._envoys = envoys
+        self._sockets: list[socket.socket] = []
+        self._tasks = Tasks("agent.ads")
+        self._tasks.keep("ADS for this host's Envoys", self._serve_own)
+
+    def listen(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
+        """For Envoys that are started by hand. `host` may be unix://PATH. Raises OSError."""
+        if host.startswith("unix://"):
+            sock = _unix(host.removeprefix("unix://"), int(self._envoys.config().unix_mode, 8))
+        else:
+            sock = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        self._sockets.append(sock)
+        self._tasks.keep(f"ADS on {host}:{port}", partial(self._serve, sock, tls, is_own=False))
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+        for sock in self._sockets:
+            sock.close()
+
+    async def _serve_own(self) -> None:
+        await self._envoys.is_in_use.wait()
+        with short_path(self._envoys.directory / ADS_SOCKET) as path:
+            sock = _unix(path, 0o600)
+            if os.geteuid() == 0:
+                os.chown(path, *user_ids())
+        with sock:
+            await self._serve(sock, None, is_own=True)
+
+    async def _serve(self, sock: socket.socket, tls: ssl.SSLContext | None, *, is_own: bool) -> None:
+        loop, is_called = asyncio.get_running_loop(), asyncio.Event()
+        if not is_own:
+            loop.add_reader(sock, is_called.set)
+            try:
+                await is_called.wait()
+            finally:
+                loop.remove_reader(sock)
+        ads = (await load_ads()).Ads(self._envoys, is_own)
+        try:
+            if tls is not None:
+                from rostra.runtime import tls_port
+
+                await tls_port.serve(sock, tls, ads.protocol)
+            else:
+                # Also for Unix sockets. From Python 3.13 on, `create_unix_server` looks up the path that the socket
+                # was bound to, which is no longer valid after `short_path`, and removes the file when it is closed.
+                with closing(await loop.create_server(ads.protocol, sock=sock.dup())):
+                    await asyncio.Event().wait()
+        finally:
+            ads.hang_up()
+
+
+def _unix(path: str, mode: int) -> socket.socket:
+    if Path(path).is_socket():
+        os.unlink(path)
+    sock = socket.socket(socket.AF_UNIX)
+    try:
+        sock.bind(path)
+        os.chmod(path, mode)
+        sock.listen(128)
+    except OSError:
+        sock.close()
+        raise
+    return sock

@@ -1,0 +1,167 @@
+"""Reports to the leader what this host's Envoys have counted of requests to the subsets of services with a splitter.
+
+Callers count, so a request that never reached its instance is a failure too, and so is a try that was repeated.
+Denied requests say nothing about a subset, and are counted apart: all those of a caller that the intentions deny, and
+every response with status 403 or the gRPC status PERMISSION_DENIED.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from rostra.acl.intention import decide
+from rostra.acl.permission import HttpIntention
+from rostra.agent.cluster.interface import Servers
+from rostra.agent.envoy.admin import ask_admin
+from rostra.agent.envoy.instances import Envoys
+from rostra.mesh.rollout import BOUNDS_MS, CAUSES
+from rostra.server.state.intention import IntentionsFor
+from rostra.server.state.rows import IntentionRow, read_row
+from rostra.wire.errors import Denied, RostraError
+
+EVERY_S = 1.0
+ROWS_MAX = 256
+#: A destination may learn of an allow later than its caller's agent, so a caller counts as denied for more rounds.
+_DENIED_ROUNDS = 3
+#: Of gRPC, the statuses that blame the server, and 7, with which Envoy denies a request.
+_COUNTERS = (
+    r"(?:retry\.)?upstream_rq_(?:completed|5xx|403|50[0234])|upstream_rq_time|upstream_cx_none_healthy"
+    r"|upstream_cx_connect_fail|grpc\.(?:2|4|7|13|14|15)"
+)
+_COUNTER = re.compile(
+    r"^cluster\.(?:[^.]+~)?([^.~]+)\.([^~]+)\.default\.[^.]+\.internal\.[^.]+\.consul\.(?:source~([^.]+)\.)?"
+    rf"({_COUNTERS})$"
+)
+#: By the last part of a counter's name, or by the upper bound of a latency bucket.
+_Counts = Counter[str | float]
+
+
+class _Leg(NamedTuple):
+    """The requests of one calling service to one subset, in one Envoy."""
+
+    envoy: str
+    service: str
+    subset: str
+    source: str
+
+    @property
+    def stat_key(self) -> tuple[str, str, str]:
+        """As `counted` has it. Only a shared Envoy names the source: see `Own.stat`."""
+        return self.service, self.subset, re.sub(r"[^\w-]", "_", self.source)
+
+
+@dataclass
+class Tally:
+    """What has been counted of one leg since this agent first saw it."""
+
+    last: _Counts | None = None
+    total: _Counts = field(default_factory=Counter)
+    denied_rounds: int = 0
+
+    def take(self, now: _Counts, is_denied: bool) -> None:
+        """`now`: Envoy's counters. `is_denied`: the intentions allow this caller no request."""
+        last, self.last = now if self.last is None else self.last, now
+        rise = now if now["completed"] < last["completed"] else now - last  # a restart resets the counters
+        self.denied_rounds = _DENIED_ROUNDS if is_denied else max(0, self.denied_rounds - 1)
+        if self.denied_rounds:
+            self.total["denied"] += max(0, rise["completed"] - rise["retried"])
+            return
+        unhealthy = min(rise["503"], rise["healthy"])
+        unreached = min(rise["503"] - unhealthy, rise["fail"])
+        causes = rise["500"], rise["502"], rise["503"] - unhealthy - unreached, rise["504"], unhealthy, unreached
+        self.total.update(dict(zip(CAUSES, (*causes, rise["grpc"]), strict=True)))
+        self.total.update({bound: rise[bound] for bound in BOUNDS_MS})
+        self.total.update(requests=max(0, rise["completed"] - rise["403"]), denied=rise["403"])
+        self.total.update(failures=rise["5xx"] + rise["grpc"])
+
+
+async def tell_figures(envoys: Envoys, servers: Servers) -> None:
+    """For as long as the agent runs."""
+    await envoys.is_in_use.wait()
+    tallies: dict[_Leg, Tally] = {}
+    while True:
+        await asyncio.sleep(EVERY_S)
+        tokens = dict(_legs(envoys))
+        tallies = {leg: tallies.get(leg) or Tally() for leg in sorted(tokens)}
+        for name in sorted({leg.envoy for leg in tallies}):
+            with suppress(RostraError):
+                how = {"format": "json", "usedonly": "", "histogram_buckets": "cumulative", "filter": _COUNTER.pattern}
+                found = await asyncio.to_thread(counted, await ask_admin(envoys.directory / name, "stats", **how))
+                legs = [leg for leg in tallies if leg.envoy == name]
+                # After the counters, so that a deny is known by the time that its failures are.
+                pairs = {(leg.source, leg.service): tokens[leg] for leg in legs}
+                denied = {pair: await _is_denied(envoys, *pair, token) for pair, token in pairs.items()}
+                for leg in legs:
+                    key = leg.stat_key if envoys.is_shared(name) else (leg.service, leg.subset, "")
+                    tallies[leg].take(found.get(key, Counter()), denied[leg.source, leg.service])
+        with suppress(RostraError):  # `rostra traffic` says if it has no counts
+            if tallies:
+                await servers.act("traffic.report", {"rows": _rows(tallies)[:ROWS_MAX]})
+
+
+def counted(page: bytes) -> dict[tuple[str, ...], _Counts]:
+    """Envoy's counters by service, subset and source."""
+    found: dict[tuple[str, ...], _Counts] = {}
+    for stat in (each for one in json.loads(page)["stats"] for each in one.get("histograms", (one,))):
+        if match := _COUNTER.match(stat["name"]):
+            counts, name = found.setdefault((match[2].lower(), match[1], match[3] or ""), Counter()), match[4]
+            kind = "403" if name == "grpc.7" else "grpc" if name.startswith("grpc") else name.rpartition("_")[2]
+            counts[kind] += stat.get("value", 0)
+            if name == "retry.upstream_rq_completed":
+                counts["retried"] += stat["value"]
+            for bucket in stat.get("buckets", ()):
+                counts[bucket["upper_bound"]] += bucket["cumulative"]
+    return found
+
+
+def _rows(tallies: dict[_Leg, Tally]) -> list[tuple[str, str, str, list[int]]]:
+    """A row for each subset and Envoy, then one for each caller with failures or denials.
+
+    Agents of earlier releases leave out the second kind, which has another number of counters.
+    """
+    sums: dict[tuple[str, str, str], _Counts] = {}
+    of_callers = []
+    for leg, tally in tallies.items():
+        total = tally.total
+        sums.setdefault((leg.service, leg.subset, leg.envoy), Counter()).update(total)
+        if total["failures"] or total["denied"]:
+            counts = [total[name] for name in ("denied", "failures", *CAUSES)]
+            of_callers.append((leg.service, leg.subset, f"{leg.envoy}/{leg.source}"[:255], counts))
+    names: tuple[str | float, ...] = ("requests", "failures", *BOUNDS_MS)
+    return [*((*key, [total[name] for name in names]) for key, total in sums.items()), *of_callers]
+
+
+async def _is_denied(envoys: Envoys, source: str, destination: str, token: str) -> bool:
+    """Whether the destination refuses this source in the handshake, which the source sees as a 503."""
+    try:
+        entry = await envoys.configs.results.fetch(IntentionsFor(destination), token=token)
+    except Denied:  # then its failures count, which errs on the side of a rollback
+        return False
+    rows = (read_row(IntentionRow, row) for row in entry.rows.values())
+    rules = [HttpIntention(one.source, one.destination, one.action, one.permissions, one.jwt) for one in rows]
+    allows_by_default = envoys.configs.default_allow
+    decision = decide(source, destination, rules, allows_by_default)
+    if isinstance(winner := decision.winner, HttpIntention) and (winner.permissions or winner.jwt):
+        actions = {permission["Action"] for permission in winner.permissions}
+        return actions == {"deny"} and not allows_by_default
+    return not decision.allowed
+
+
+def _legs(envoys: Envoys) -> Iterator[tuple[_Leg, str]]:
+    """Each with the token of its proxy."""
+    for proxy_id, fed in [pair for feed in envoys.feeds for pair in feed.proxies.items()]:
+        name = envoys.name_of(proxy_id)
+        if fed.view is None or not name:
+            continue
+        for outbound in fed.view.traffic.outbound:
+            if any("Splits" in node for node in outbound.chain["Nodes"].values()):
+                for target in (one for one in outbound.chain["Targets"].values() if "ServiceSubset" in one):
+                    leg = _Leg(name, target["Service"].lower(), target["ServiceSubset"], fed.view.snapshot.service)
+                    yield leg, fed.followed.token

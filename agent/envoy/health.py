@@ -1,0 +1,140 @@
+"""How the proxies of this host fare with Envoy: for `rostra proxy status`, the log, and the health of their services.
+
+A problem shows as a check that passes: a warning would take the instance out of the mesh, and it still serves with
+what it has. The check is there only while the problem is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
+
+from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.envoy.admin import ADMIN_SOCKET
+from rostra.agent.envoy.instances import Envoys
+from rostra.agent.registration.proxy_choice import service_of
+from rostra.connect_proxy.snapshot import Leaf
+from rostra.mesh.fields import Json
+from rostra.runtime import log as _log
+from rostra.runtime.wall import show_time
+from rostra.server.state.rows import ServiceRow
+
+LOOK_S = 1.0
+#: What lasts for fewer looks is a start, a restart or a port that changes hands.
+LOOKS_MIN = 5
+ALARM_S = 14 * 86400
+_FILE_BYTES_MAX = 64 << 10
+_UNREADABLE = re.compile("unable to read file|Invalid path|unable to add filesystem watch")
+
+log = _log.get("agent.envoy")
+
+
+def status_of(envoys: Envoys, row: ServiceRow) -> Json:
+    """As `/v1/agent/connect/proxies` shows a proxy."""
+    feed, name = envoys.feed_of(row.id), envoys.name_of(row.id)
+    fed = feed.proxies[row.id] if feed else None
+    leaf = leaf_of(envoys, row.id)
+    view = envoys.view_of(row.id)
+    public = (view.snapshot.public if view else None) or envoys.configs.public_of(row.id)
+    problem = envoys.configs.revocations.problem_of(row.id)
+    engines = {
+        "builtin": envoys.runs_builtin(row.id),
+        "envoy": name,
+        "envoy (by hand)": row.id in envoys.feeds.values(),
+    }
+    return {
+        "ID": row.id,
+        "Kind": row.kind,
+        "Node": envoys.local.node,
+        "Service": service_of(row),
+        "Engines": [engine for engine, runs in engines.items() if runs],
+        "Envoy": {"Name": name, "Version": feed.version, "Current": feed.is_current(row.id)} if feed else None,
+        "PublicListener": {"Address": public.host, "Port": public.port} if public and public.port else None,
+        "LeafValidBefore": show_time(leaf.valid_before_ms / 1000) if leaf else None,
+        "TokenProblem": {"Reason": problem.reason, "Fix": problem.fix} if problem else None,
+        "Problems": list(problems_of(envoys, row.id)),
+        "Handovers": envoys.handover_notes(row.id),
+        "Notes": list(dict.fromkeys(fed.made.notes)) if fed and fed.made else [],
+    }
+
+
+def leaf_of(envoys: Envoys, proxy_id: str) -> Leaf | None:
+    """The one that a proxy was given last, whoever serves it."""
+    view = envoys.view_of(proxy_id)
+    return view.snapshot.leaf if view else envoys.configs.leaf_of(proxy_id)
+
+
+def certificate_ends(envoys: Envoys, proxy_id: str) -> Iterator[tuple[str, float]]:
+    """Of each certificate that a gateway shows to strangers: its entry, and its end in seconds since 1970."""
+    view = envoys.view_of(proxy_id)
+    for (kind, name), entry in view.traffic.own.entries.items() if view else ():
+        if kind.endswith("-certificate") and (ends := _end(kind, entry["Certificate"], int(time.monotonic() / 60))):
+            yield f"{kind}/{name}", ends
+
+
+async def tell_problems(envoys: Envoys) -> None:
+    """For as long as the agent runs."""
+    await envoys.is_needed.wait()
+    seen: dict[str, dict[str, int]] = {}
+    while True:
+        await asyncio.sleep(LOOK_S)
+        before, seen = seen, {}
+        for proxy_id in {*before, *(i for i, one in envoys.local.services.items() if one.row.kind)}:
+            await asyncio.sleep(0)
+            status = status_of(envoys, row) if (row := envoys.proxy(proxy_id)) else {"Problems": [], "Notes": []}
+            looks = {text: before.get(proxy_id, {}).get(text, 0) + 1 for text in status["Problems"] + status["Notes"]}
+            for text in (text for text, count in looks.items() if count == LOOKS_MIN):
+                log.warn("proxy configuration is not fully applied", proxy=proxy_id, problem=text)
+            seen |= {proxy_id: looks} if looks else {}
+            lasting = [text for text in status["Problems"] if looks[text] >= LOOKS_MIN]
+            envoys.local.remark_on_proxy(proxy_id, "\n".join(lasting))
+
+
+def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
+    """What an operator has to mend."""
+    if problem := envoys.configs.revocations.problem_of(proxy_id):
+        yield str(problem)
+    elif feed := envoys.feed_of(proxy_id):
+        yield from (_with_user(envoys, proxy_id, text) for text in feed.refusals(proxy_id))
+    elif envoys.needs_envoy(proxy_id) and envoys.lack:
+        relayed = "its requests are relayed as TCP, without routes, limits or permissions"
+        yield f"{envoys.lack}. Until then {relayed if envoys.runs_builtin(proxy_id) else 'it is closed'}"
+    elif envoys.needs_envoy(proxy_id):
+        yield "Envoy is not running or has not connected: see the log of the agent or of rostra-proxies.service"
+    elif (row := envoys.proxy(proxy_id)) and row.kind != SIDECAR:
+        yield "no Envoy has connected for this gateway: start one with `rostra connect envoy`"
+    if proxy_id in envoys.page_problems:
+        yield envoys.page_problems[proxy_id]
+    for name, ends in certificate_ends(envoys, proxy_id):
+        if ends - time.time() < ALARM_S:
+            yield f"{name} {'expired' if ends < time.time() else 'expires'} at {show_time(ends)}: replace it"
+
+
+def _with_user(envoys: Envoys, proxy_id: str, problem: str) -> str:
+    """If Envoy cannot read a file, add the user who needs access. Envoy's message names the file."""
+    if not _UNREADABLE.search(problem):
+        return problem
+    user = "the user that runs Envoy"
+    if name := envoys.name_of(proxy_id):
+        with suppress(OSError):
+            user = f"uid {(envoys.directory / name / ADMIN_SOCKET).lstat().st_uid}, which runs Envoy"
+    return f"{problem}. The file must exist and be readable by {user}; the read is retried"
+
+
+@lru_cache(maxsize=1024)
+def _end(kind: str, given: str, minute: int) -> float:
+    """0 for one that cannot be read: Envoy says why. A file is read once a minute."""
+    from cryptography import x509
+
+    with suppress(OSError, ValueError):
+        pem = given.encode()
+        if kind != "inline-certificate" and os.path.isfile(given):
+            with open(given, "rb") as file:
+                pem = file.read(_FILE_BYTES_MAX)
+        return x509.load_pem_x509_certificate(pem).not_valid_after_utc.timestamp()
+    return 0.0

@@ -1,0 +1,342 @@
+"""The Envoys of this host: which proxies need one, which processes that takes, and who is connected.
+
+Entries say what a service speaks, so a sidecar's division (`registration/proxy_choice.py`) is watched like its
+snapshot. Without a usable Envoy the built-in proxy has all listeners. While an Envoy that was started by hand serves a
+proxy, the agent runs nothing for that one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import socket
+import tempfile
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from hashlib import blake2b
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from rostra.acl.authorizer import EVERYTHING
+from rostra.agent.cluster.authorizers import Known
+from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
+from rostra.agent.envoy.admin import ADMIN_SOCKET, ADS_SOCKET
+from rostra.agent.envoy.handover import Handover
+from rostra.agent.proxycfg.placement import Placement, Step, wanted_by
+from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.proxycfg.upstreams import with_defaults
+from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.proxy_choice import Division, divide, service_of, settings_of, wants_supervision
+from rostra.agent.settings.table import Config
+from rostra.agent.xds.program import find_envoy, unusable
+from rostra.mesh.fields import Json
+from rostra.mesh.proxy_config import PAGE
+from rostra.runtime.metrics import Histogram, Metrics
+from rostra.runtime.service import Tasks
+from rostra.server.state.ca import Roots
+from rostra.server.state.rows import ServiceRow
+from rostra.wire.caller import Caller
+from rostra.wire.errors import RostraError
+
+if TYPE_CHECKING:
+    from rostra.agent.envoy.stream import Feed
+    from rostra.agent.proxycfg.envoy_snapshots import View
+
+#: The name of the Envoy that sidecars share, and the beginning of it where they have keys for the bootstrap.
+SHARED = "shared"
+LOOK_AGAIN_S = 5.0
+
+
+class _Divided:
+    """The division of one proxy, kept current. It stays as it is while the servers refuse."""
+
+    def __init__(self, owner: Envoys, row: ServiceRow, token: str, former: _Divided | None) -> None:
+        self._owner, self.row, self.token = owner, row, token
+        self.division: Division | None = former.division if former else None
+        self.handover: Handover = former.handover if former else Handover(owner, row.id, partial(owner.moved, row.id))
+        self.wanted: Placement = former.wanted if former else {}
+        self._watched = Watched(owner.configs.results, self._changed, token=token)
+        self._due: asyncio.Handle | None = None
+        self._changed()
+
+    def close(self) -> None:
+        self._watched.close()
+        if self._due is not None:
+            self._due.cancel()
+
+    def place(self) -> None:
+        """Without a usable Envoy, every listener is the built-in proxy's. They move once there is one.
+
+        An Envoy that was started by hand has all listeners whatever their protocol, so nothing is handed over.
+        """
+        lacks = bool(self._owner.lack)
+        at_once = lacks or self.row.id in self._owner.feeds.values()
+        self.handover.want(dict.fromkeys(self.wanted, Step.BUILTIN) if lacks else self.wanted, at_once=at_once)
+
+    def _changed(self) -> None:
+        self._due = self._due or asyncio.get_running_loop().call_soon(self._decide)
+
+    def _decide(self) -> None:
+        self._due, watched, given = None, self._watched, settings_of(self.row)
+        try:
+            proxy = (watched.gather(lambda: (watched.rows(Roots()), with_defaults(given, watched))) or (None, None))[1]
+        except RostraError:
+            proxy = None if self.division else given
+        if proxy is not None:
+            division = divide(self.row.kind, proxy, self._owner.config().proxy_escape_hatches, not self._owner.lack)
+            is_other, self.division = division != self.division, division
+            self.wanted = wanted_by(proxy) if self.row.kind == SIDECAR else {}
+            self.place()
+            if is_other:
+                self._owner.changed([self.row.id])
+
+
+@dataclass(eq=False)
+class Envoys:
+    """Constructed without IO. `feeds`: each with the id of its proxy where it was started by hand, else ""."""
+
+    local: LocalAgent
+    configs: ProxyConfigs
+    config: Callable[[], Config] = Config
+    authorize: Callable[[Caller], Awaitable[Known]] | None = None
+    feeds: dict[Feed, str] = field(default_factory=dict)
+    on_change: list[Callable[[], None]] = field(default_factory=list)
+    compiling: asyncio.Lock = field(default_factory=asyncio.Lock)
+    #: Set once a proxy needs Envoy or has one, and once this host is to run one.
+    is_needed: asyncio.Event = field(default_factory=asyncio.Event)
+    is_in_use: asyncio.Event = field(default_factory=asyncio.Event)
+    #: Why this host cannot run Envoy.
+    lack: str = ""
+    #: By proxy id: why the agent cannot listen for Prometheus.
+    page_problems: dict[str, str] = field(default_factory=dict)
+    #: Milliseconds until an Envoy has answered an update.
+    updates: Histogram = field(default_factory=Histogram)
+    #: The names of those whose flows the agent reads.
+    counted: set[str] = field(default_factory=set)
+    #: And of those whose spans and access logs it reads.
+    recorded: set[str] = field(default_factory=set)
+    #: Set while pushes are traced: see agent/telemetry/control_spans.py.
+    trace_push: Callable[[str, str, int, float, bool], None] | None = None
+    #: For callbacks of `on_change`: the IDs of the proxies that the change concerns, or None for all.
+    last_changed: Collection[str] | None = None
+    tasks: Tasks = field(default_factory=lambda: Tasks("agent.proxies"))
+    _is_tried: bool = False
+    _has_known_all: bool = False
+    _divided: dict[str, _Divided] = field(default_factory=dict)
+    _names: dict[str, str] = field(default_factory=dict)  # by proxy id: of the Envoy that this host runs for it
+    _pages: dict[str, str] = field(default_factory=dict)  # by ID of a supervised proxy that has one, see `pages`
+    _remover: Callable[[], None] | None = None
+
+    def start(self) -> None:
+        self.configs.placement_of = self._placement_of
+        self._found(unusable("") if not find_envoy() else "")
+        self._remover = self.local.on_change(lambda: self._compare(self.local.last_change.proxies))
+        self.configs.tokens.on_change.append(self._compare_all)
+        self.configs.revocations.on_change.append(self._wake_feeds)
+        self._compare_all()
+
+    async def stop(self) -> None:
+        if self._remover is not None:
+            self._remover()
+            self.configs.tokens.on_change.remove(self._compare_all)
+        for divided in self._divided.values():
+            divided.close()
+        await self.tasks.stop()
+        if self.config().dev and self.is_in_use.is_set():
+            shutil.rmtree(self.directory.parent, ignore_errors=True)
+
+    def measure(self, metrics: Metrics) -> None:
+        metrics.also_as("xds.server.update", self.updates)
+        metrics.gauge("xds.server.streams", lambda: len(self.feeds))
+        metrics.gauge("xds.server.refused", lambda: sum(len(feed.session.refused) for feed in self.feeds))
+
+    async def try_program(self) -> None:
+        """Returns once a proxy has needed Envoy, and there is one that will do."""
+        await self.is_needed.wait()
+        while True:
+            lack = await asyncio.to_thread(lambda: unusable(find_envoy()))
+            self._is_tried = True
+            self._found(lack)
+            self.changed()
+            if not lack:
+                return
+            await asyncio.sleep(LOOK_AGAIN_S)
+
+    def changed(self, proxy_ids: Collection[str] | None = None) -> None:
+        """Tell all who depend on divisions and feeds. `proxy_ids`: nothing has changed but these proxies."""
+        if proxy_ids is None or not self._has_known_all:
+            proxy_ids = None
+            self._names.clear()
+            self._pages.clear()
+        self.last_changed = proxy_ids
+        by_hand, can_run, is_needed = {*self.feeds.values()}, self._is_tried and not self.lack, False
+        for proxy_id in self._divided if proxy_ids is None else proxy_ids:
+            self._names.pop(proxy_id, None)
+            self._pages.pop(proxy_id, None)
+            if (division := self._division(proxy_id)) is None:
+                continue
+            has_envoy = division.has_envoy or self._divided[proxy_id].handover.needs_envoy
+            is_needed |= has_envoy
+            if has_envoy and can_run and proxy_id not in by_hand:
+                self._names[proxy_id] = self._name(proxy_id, division)
+            if PAGE in division.at_start:
+                self._pages[proxy_id] = division.at_start[PAGE]
+        if is_needed or self.feeds:
+            self.is_needed.set()
+        if not self._has_known_all:
+            is_divided = all(one.division for one in self._divided.values()) and (self._is_tried or not is_needed)
+            self._has_known_all = is_divided or bool(self.lack)
+        for tell in (*self.on_change, *(feed.wake for feed in self.feeds)):
+            tell()
+
+    def moved(self, proxy_id: str) -> None:
+        """A listener of this sidecar has another place, or is at another step of its handover."""
+        fed = (feed.proxies[proxy_id].followed for feed in self.feeds if proxy_id in feed.proxies)
+        for followed in filter(None, (self.configs.followed(proxy_id), *fed)):
+            followed.placement_changed()
+        self.changed([proxy_id])
+
+    def started_by_hand(self, proxy_id: str) -> None:
+        """End any handover of this sidecar: the agent stops both of the proxies that it runs for it."""
+        if proxy_id in self._divided:
+            self._divided[proxy_id].place()
+
+    def handover_notes(self, proxy_id: str) -> list[str]:
+        return self._divided[proxy_id].handover.notes() if proxy_id in self._divided else []
+
+    def _placement_of(self, proxy_id: str) -> Placement:
+        return self._divided[proxy_id].handover.placement if proxy_id in self._divided else {}
+
+    # -- what runs ------------------------------------------------------------------------------------------------
+
+    @property
+    def is_decided(self) -> bool:
+        """Until then, proxies that have outlived the agent's last run must stay as they are."""
+        return self._has_known_all
+
+    def needs_envoy(self, proxy_id: str) -> bool:
+        division = self._division(proxy_id)
+        return division is not None and division.has_envoy
+
+    def _division(self, proxy_id: str) -> Division | None:
+        one = self._divided.get(proxy_id)
+        return one.division if one is not None else None
+
+    def runs_builtin(self, proxy_id: str) -> bool:
+        one = self._divided.get(proxy_id)
+        if one is None or one.row.kind != SIDECAR or proxy_id in self.feeds.values():
+            return False
+        return bool(self.lack or (one.division and one.division.has_builtin) or one.handover.needs_builtin)
+
+    def name_of(self, proxy_id: str) -> str:
+        """Of the Envoy that this host runs for it; "" where there is none."""
+        return self._names.get(proxy_id, "")
+
+    @property
+    def names(self) -> set[str]:
+        return set(self._names.values())
+
+    def served_by(self, name: str) -> list[str] | None:
+        return [i for i, its in self._names.items() if its == name and self.proxy(i)] if self.is_decided else None
+
+    def is_shared(self, name: str) -> bool:
+        return name.startswith(SHARED)
+
+    def processes(self) -> dict[str, Json]:
+        """By name, what `process.py` needs."""
+        return {name: self._process(name, i) for name, i in {name: i for i, name in self._names.items()}.items()}
+
+    def pages(self) -> dict[str, str]:
+        """By proxy id: where the agent is to listen for Prometheus."""
+        others = {i: at for i, at in self.configs.pages().items() if at and self._division(i) is None}
+        return {i: at for i, at in (others | self._pages).items() if at and i not in self.feeds.values()}
+
+    def feed_of(self, proxy_id: str) -> Feed | None:
+        """The newest."""
+        return next((feed for feed in reversed(self.feeds) if proxy_id in feed.proxies), None)
+
+    def view_of(self, proxy_id: str) -> View | None:
+        feed = self.feed_of(proxy_id)
+        return feed.proxies[proxy_id].view if feed else None
+
+    def proxy(self, proxy_id: str) -> ServiceRow | None:
+        found = self.local.services.get(proxy_id)
+        return found.row if found is not None and found.row.kind in PROXIES else None
+
+    async def rights_of(self, caller: Caller) -> Known:
+        return await self.authorize(caller) if self.authorize else Known(EVERYTHING, "token")
+
+    @cached_property
+    def directory(self) -> Path:
+        """Envoy's user passes it on the way to the agent's socket. The directory above keeps all others out."""
+        config = self.config()
+        found = Path(tempfile.mkdtemp(prefix="rostra-envoy-") if config.dev else config.data_dir).absolute() / "envoy"
+        found.mkdir(exist_ok=True)
+        found.chmod(0o711)
+        self.is_in_use.set()
+        return found
+
+    @cached_property
+    def loopbacks(self) -> tuple[str, ...]:
+        with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+            return "127.0.0.1", "::1"
+        return ("127.0.0.1",)
+
+    def _name(self, proxy_id: str, division: Division) -> str:
+        """Sidecars share an Envoy with those that have the same keys for its bootstrap."""
+        is_apart = division.is_apart or self.config().proxy_shared is False
+        mark = blake2b((proxy_id if is_apart else json.dumps(division.at_start)).encode(), digest_size=10).hexdigest()
+        return f"own-{mark}" if is_apart else f"{SHARED}-{mark}" if division.at_start else SHARED
+
+    def _process(self, name: str, proxy_id: str) -> Json:
+        config, one = self.config(), self._divided[proxy_id]
+        service = "" if self.is_shared(name) else service_of(one.row)
+        given = one.division.at_start if one.division else {}
+        at_start = {key: value for key, value in given.items() if not key.endswith("_bind_addr")}  # those are resources
+        sockets = f"unix://../{ADS_SOCKET}", f"unix://{ADMIN_SOCKET}"
+        return {
+            "directory": str(self.directory / name),
+            "start": [name, service, config.datacenter, *sockets, at_start],
+            "threads": config.envoy_threads,
+            "memory_mb": config.envoy_memory_mb,
+        }
+
+    def _wake_feeds(self) -> None:
+        for feed in self.feeds:
+            feed.wake()
+
+    def _found(self, lack: str) -> None:
+        self.lack = lack
+        self.configs.divide(not lack)
+        for one in self._divided.values():
+            one.place()
+
+    def _compare_all(self) -> None:
+        self._compare(list(self.local.services))
+
+    def _compare(self, proxy_ids: Collection[str]) -> None:
+        """Follow the registrations of these IDs, which may have come, changed or gone."""
+        is_other = False
+        for proxy_id in proxy_ids:
+            service, before = self.local.services.get(proxy_id), self._divided.get(proxy_id)
+            if service is not None and wants_supervision(service):
+                token = self.configs.token_of(service)
+                if before is not None and (before.row, before.token) == (service.row, token):
+                    continue
+                self._divided[proxy_id] = _Divided(self, service.row, token, before)
+            elif before is None:
+                continue
+            else:
+                self._divided.pop(proxy_id).handover.close()
+            if before is not None:
+                before.close()
+            is_other = True
+        if is_other or not self._has_known_all:
+            self.changed(proxy_ids)
+        for feed in self.feeds if proxy_ids else ():
+            if any(proxy_id in feed.proxies for proxy_id in proxy_ids):
+                feed.look_at_registrations()

@@ -1,0 +1,112 @@
+"""Run one Envoy of this host, including its hot restarts. `proxies/supervisor.py` restarts it when it exits.
+
+A successor gets the very sockets of its predecessor, once it has all its resources. The predecessor tells its callers
+to reconnect, and ends after END_S.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import secrets
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from rostra.agent.envoy.admin import ask_admin, short_path
+from rostra.agent.xds.program import user_ids
+from rostra.runtime import log as _log
+from rostra.runtime.lifeline import Child, living
+from rostra.runtime.service import Ended
+from rostra.wire.errors import Timeout
+
+#: So long connections outlive their listener's settings, and their process its successor's start.
+DRAIN_S, END_S = 60, 90
+STOP_WITHIN_S, LOOK_S = 1.0, 0.25
+
+log = _log.get("agent.proxies")
+
+
+@dataclass(eq=False)
+class EnvoyProcess:
+    """`wanted` has its `directory`, `start`, `threads` and `memory_mb`. `python()`: of the version installed now."""
+
+    wanted: dict[str, Any]
+    python: Callable[[], str]
+    task: asyncio.Task[None] | None = None
+    is_stale: bool = field(default=False, init=False)
+
+    async def live(self) -> None:
+        """Raises how its newest process ended. All its processes have ended when this returns."""
+        directory, base_id = Path(self.wanted["directory"]), 1 + secrets.randbelow(1 << 27)
+        directory.mkdir(0o700, exist_ok=True)
+        async with AsyncExitStack() as lives:
+            lives.callback(Path(f"/dev/shm/envoy_shared_memory_{base_id}0").unlink, missing_ok=True)  # noqa: S108
+            # By epoch, those that may still be told to end. Envoy names their sockets by the epoch modulo 3.
+            formers: dict[int, Child] = {}
+
+            async def lives_on(child: Child) -> None:
+                for ended in [epoch for epoch, former in formers.items() if former.has_ended]:
+                    del formers[ended]
+                    lives.enter_context(_standing_in(directory / f"restart_parent_{base_id}{ended % 3}"))
+                await _lives_on(child)
+
+            for epoch in range(1 << 16):
+                self.is_stale = False
+                formers.pop(epoch - 3, None)
+                child = await lives.enter_async_context(self._process(directory, base_id, epoch))
+                log.info("Envoy started", envoy=directory.name, pid=child.pid, epoch=epoch)
+                if epoch:
+                    while not await _has_taken_over(directory, epoch):
+                        await lives_on(child)
+                    log.info("Envoy has taken over", envoy=directory.name, pid=child.pid)
+                while not (self.is_stale and await _has_taken_over(directory, epoch)):
+                    await lives_on(child)
+                formers[epoch] = child
+
+    @asynccontextmanager
+    async def _process(self, directory: Path, base_id: int, epoch: int) -> AsyncIterator[Child]:
+        wanted = self.wanted
+        with open(os.memfd_create("bootstrap"), "wb", buffering=0) as file:  # noqa: ASYNC230 - it is memory
+            file.write(json.dumps(wanted["start"]).encode())
+            program = ["-P", "-m", "rostra.connect_proxy.xds.program", str(directory), str(wanted["memory_mb"] << 20)]
+            flags = (
+                f"{file.fileno()} -l warning --skip-deprecated-logs --concurrency {wanted['threads']} "
+                f"--base-id {base_id} --restart-epoch {epoch} --socket-path ./restart --drain-strategy immediate "
+                f"--drain-time-s {DRAIN_S} --parent-shutdown-time-s {END_S} --skip-hot-restart-parent-stats "
+                "--file-flush-interval-msec 500"
+            )
+            for left in directory.glob("restart_*") if not epoch else ():
+                left.unlink()
+            async with living([self.python(), *program, *flags.split()], STOP_WITHIN_S, (file.fileno(),)) as child:
+                yield child
+
+
+def _standing_in(path: Path) -> socket.socket:
+    """Takes what is sent to an Envoy that has ended. A successor that cannot tell it to end stalls, and then aborts
+    (envoyproxy/envoy#7468)."""
+    deaf = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    with suppress(OSError), short_path(path) as short:  # at worst the successor is started again
+        path.unlink(missing_ok=True)
+        deaf.bind(short)
+        os.chown(path, *user_ids(), follow_symlinks=False)
+    return deaf
+
+
+async def _lives_on(child: Child) -> None:
+    """For LOOK_S. Raises how it ended."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(LOOK_S):
+            raise Ended(f"exit status {await child.wait()}")
+
+
+async def _has_taken_over(directory: Path, epoch: int) -> bool:
+    """Before that, a successor would end at once."""
+    with suppress(Timeout):
+        said = json.loads(await ask_admin(directory, "server_info"))
+        return bool(said["state"] == "LIVE" and said["command_line_options"]["restart_epoch"] == epoch)
+    return False

@@ -1,0 +1,240 @@
+"""What one Envoy is fed: the resources of each of its proxies, kept current, and what has become of them.
+
+Resources are compiled and encoded in a thread, one proxy of the host at a time: a listener takes milliseconds.
+
+A proxy whose token is refused loses its listeners. Envoy drains a removed listener for a minute or more, and goes on
+serving its open connections meanwhile, so the routes of such a listener are replaced by ones that refuse every request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from hashlib import blake2b
+
+from rostra.agent.cluster.authorizers import Known
+from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting, View
+from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.xds import protos, routes
+from rostra.agent.xds.resources import Compiler
+from rostra.agent.xds.session import Encoded, Session, Update
+from rostra.agent.xds.shapes import KINDS, ROUTES, SECRETS, Key, Made
+from rostra.mesh.gateways import TERMINATING
+from rostra.server.state.authority import Holder
+
+#: So long a shared Envoy's first answer waits for its slowest proxy: with that answer a successor takes over.
+ALL_KNOWN_S = 10.0
+AGAIN_S = 2.0
+#: An Envoy chooses the names that it asks for, and each closed route has to be encoded.
+CLOSED_ROUTES_MAX = 16_384
+#: So begin the names of such listeners and routes, of a sidecar and of a terminating gateway.
+_WITH_INTENTIONS = ("public_listener", "default:", "upstream.")
+
+
+def closed_routes(names: Iterable[str]) -> dict[Key, Encoded | None]:
+    """Routes with these names that refuse every request. For a thread."""
+    hosts = [routes.host("closed", [routes.refusal({"prefix": "/"}, 503, "proxy_closed")])]
+    return {(ROUTES, name): protos.encode(ROUTES, {"name": name, "virtual_hosts": hosts}) for name in names}
+
+
+@dataclass(eq=False)
+class Fed:
+    """One proxy of an Envoy. `made` is of `view`; `held`: what Envoy has acknowledged of the CA."""
+
+    scope: str
+    followed: EnvoyProxy
+    since: float
+    view: View | None = None
+    made: Made | None = None
+    held: Holder | None = None
+    is_behind: bool = False
+    unfit: dict[Key, str] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._compiler = Compiler(self.scope)
+
+    def compile(self, view: View) -> tuple[Made, dict[Key, Encoded | None]]:
+        """And what differs from `made`. For a thread."""
+        made = self._compiler.compile(view.snapshot, view.traffic, is_behind=self.is_behind)
+        before = self.made.resources if self.made else {}
+        changes: dict[Key, Encoded | None] = dict.fromkeys(before.keys() - made.resources.keys())
+        unfit = {key: why for key, why in self.unfit.items() if before.get(key) == made.resources.get(key)}
+        for key, body in made.resources.items():
+            if before.get(key) is not body and before.get(key) != body:
+                try:
+                    changes[key] = protos.encode(key[0], body)
+                except ValueError as error:
+                    unfit[key] = str(error)[:500]
+        self.unfit = unfit
+        return made, changes
+
+
+@dataclass(eq=False)
+class Feed:
+    """`proxy_ids()`: those that it is to serve, None while that is not known. Call `wake` when they may be others.
+
+    `process_token` describes the token of an Envoy that was started by hand. Call `wake` after changing it.
+    """
+
+    configs: ProxyConfigs
+    session: Session
+    proxy_ids: Callable[[], list[str] | None]
+    setting: Callable[[], Setting]
+    compiling: asyncio.Lock
+    is_shared: bool = False
+    version: str = ""
+    process_token: Known | None = None
+    proxies: dict[str, Fed] = field(default_factory=dict)
+    _closed_routes: set[str] = field(default_factory=set)
+    _woken: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def wake(self) -> None:
+        self._woken.set()
+
+    def look_at_registrations(self) -> None:
+        """After any change of this agent's services and checks, most of which are of others."""
+        if not all(fed.followed.is_of(self.configs.services.get(i)) for i, fed in self.proxies.items()):
+            self.wake()
+
+    async def once(self, within_s: float) -> None:
+        """Without an Envoy: until all its proxies are compiled, or the time is over."""
+        with closing(self), suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                while True:
+                    self._woken.clear()
+                    await self._refresh(asyncio.get_running_loop().time)
+                    if all(fed.made or fed.followed.closed for fed in self.proxies.values()):
+                        return
+                    await self._woken.wait()
+
+    def close(self) -> None:
+        for fed in self.proxies.values():
+            fed.followed.close()
+
+    async def run(self, send: Callable[[Update], Awaitable[None]]) -> None:
+        """Until it is cancelled. Raises what `send` and the session raise."""
+        clock, session = asyncio.get_running_loop().time, self.session
+        with closing(self):
+            while True:
+                self._woken.clear()
+                await self._refresh(clock)
+                now = clock()
+                for update in list(session.updates(now)):
+                    await send(update)
+                self._acknowledge()
+                is_waiting = session.unknown or any(fed.followed.closed for fed in self.proxies.values())
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(
+                        min(session.due_at(now) + 0.002, now + (AGAIN_S if is_waiting else 60))
+                    ):
+                        await self._woken.wait()
+
+    def is_current(self, proxy_id: str) -> bool:
+        """Whether Envoy has answered all that this agent knows."""
+        fed = self.proxies[proxy_id]
+        return fed.view is not None and fed.view is fed.followed.view and self.session.has_all(*KINDS)
+
+    def refusals(self, proxy_id: str) -> Iterator[str]:
+        """A sentence for all that is not in force."""
+        fed = self.proxies[proxy_id]
+        if problem := self.configs.revocations.closed.get(proxy_id):
+            yield str(problem)
+        elif fed.view is None or fed.followed.failure:
+            yield f"the proxy has no configuration: {fed.followed.why_not_yet()}"
+        for (kind, name), why in sorted(self._refused(fed).items()):
+            yield f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}"
+        yield from dict.fromkeys(fed.made.problems if fed.made else ())
+
+    def _refused(self, fed: Fed) -> dict[Key, str]:
+        own = fed.made.resources if fed.made else {}
+        return {key: one.reason for key, one in self.session.refused.items() if key in own} | fed.unfit
+
+    def _want(self, changes: dict[Key, Encoded | None], now: float) -> None:
+        """A page of counters stays while any proxy has it."""
+        self._closed_routes -= {name for (kind, name), one in changes.items() if kind == ROUTES and one}
+        others = [fed.made.resources for fed in self.proxies.values() if fed.made]
+        self.session.want({k: one for k, one in changes.items() if one or not any(k in its for its in others)}, now)
+
+    async def _refresh(self, clock: Callable[[], float]) -> None:
+        if (proxy_ids := self.proxy_ids()) is None:
+            return
+        self._follow(proxy_ids, clock())
+        closed = self.configs.revocations.closed
+        for proxy_id, fed in list(self.proxies.items()):
+            if proxy_id in closed:
+                self._close(fed, clock())
+                continue
+            is_behind = any(name.removeprefix(fed.scope).startswith(_WITH_INTENTIONS) for _, name in self._refused(fed))
+            if fed.followed.view is not None and (fed.followed.view is not fed.view or is_behind != fed.is_behind):
+                fed.is_behind = is_behind
+                async with self.compiling:
+                    view = fed.followed.view
+                    fed.made, changes = await asyncio.to_thread(fed.compile, view)
+                fed.view = view
+                self._want(changes, clock())
+                self.wake()  # what could not be encoded may have put it behind
+        await self._close_routes(clock)
+        late = [fed for proxy_id, fed in self.proxies.items() if fed.view is None and proxy_id not in closed]
+        is_early = any(clock() < fed.since + ALL_KNOWN_S and not fed.followed.closed for fed in late)
+        if "" not in self.session.unknown or not (is_early or len(late) == len(self.proxies)):
+            self.session.unknown = tuple(fed.scope for fed in late)
+
+    def _close(self, fed: Fed, now: float) -> None:
+        fed.followed.close()
+        made, fed.followed.view = fed.made, None
+        fed.view = fed.made = fed.held = None
+        fed.since, fed.unfit = now - AGAIN_S, {}  # so that it is followed again as soon as its token is accepted
+        self._want(dict.fromkeys(made.resources if made else ()), now)
+
+    async def _close_routes(self, clock: Callable[[], float]) -> None:
+        """Of closed proxies, and of services that a terminating gateway no longer serves.
+
+        This goes by the names that Envoy asks for: it may have got those routes before the agent restarted.
+        """
+        # A shared Envoy may have a closed proxy that it is no longer meant to serve: its protocol cannot be read.
+        closed = [i for i in self.configs.revocations.closed if self.is_shared or i in self.proxies]
+        scopes, asked = tuple(map(self._scope_of, closed)), self.session.routes_asked()
+        names = {name for name in asked if name.startswith(scopes)} if scopes else set()
+        for fed in self.proxies.values():
+            if fed.view is not None and fed.view.traffic.kind == TERMINATING:
+                ending = f".default.default.{fed.view.snapshot.datacenter}"
+                served = tuple(f".{one.inbound.service}{ending}" for one in fed.view.traffic.linked)
+                names |= {name for name in asked if not name.endswith(served)}
+        names = set(sorted(names)[:CLOSED_ROUTES_MAX])
+        before, self._closed_routes = self._closed_routes, names
+        self._want(dict.fromkeys((ROUTES, name) for name in before - names), clock())
+        if names - before:
+            self.session.want(await asyncio.to_thread(closed_routes, names - before), clock())
+
+    def _scope_of(self, proxy_id: str) -> str:
+        """So long that nobody finds an id whose resources take the place of another proxy's."""
+        return blake2b(proxy_id.encode(), digest_size=10).hexdigest() + "~" if self.is_shared else ""
+
+    def _follow(self, proxy_ids: list[str], now: float) -> None:
+        services, setting, token = self.configs.services, self.setting(), self.process_token
+        for proxy_id in self.proxies.keys() - proxy_ids:
+            gone = self.proxies.pop(proxy_id)
+            gone.followed.close()
+            self._want(dict.fromkeys(gone.made.resources if gone.made else ()), now)
+        for proxy_id in proxy_ids:
+            fed, service = self.proxies.get(proxy_id), services[proxy_id]
+            if fed is None:
+                followed = EnvoyProxy(self.configs, service, setting, self.wake, token)
+                self.proxies[proxy_id] = Fed(self._scope_of(proxy_id), followed, now)
+            elif proxy_id not in self.configs.revocations.closed and (
+                not fed.followed.is_of(service)
+                or fed.followed.has_other_permissions(token)
+                or fed.followed.setting != setting
+                or (fed.followed.closed and now > fed.since + AGAIN_S)
+            ):
+                with closing(fed.followed):  # afterwards, so that what both watch is not asked for again
+                    fed.followed, fed.since = EnvoyProxy(self.configs, service, setting, self.wake, token), now
+
+    def _acknowledge(self) -> None:
+        if self.session.has_all(SECRETS):
+            refused = [name for kind, name in self.session.refused if kind == SECRETS]
+            for fed in self.proxies.values():
+                if fed.view is not None and not any(name.startswith(fed.scope) for name in refused):
+                    fed.held = fed.view.holder

@@ -1,0 +1,209 @@
+"""The ledger as the agent's loop sees it: what proxies report goes to one thread, and so do all questions.
+
+A host that has never had a proxy has no thread, and no server asks it. Else it keeps a stream open, on which its server
+passes questions (`server/methods/flows.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing, suppress
+from functools import partial
+from itertools import islice, zip_longest
+from pathlib import Path
+from typing import Any, TypeVar
+
+from rostra.agent.cluster.interface import Servers
+from rostra.agent.definitions.proxy_kinds import PROXIES
+from rostra.agent.envoy.instances import Envoys
+from rostra.agent.flows.ledger import Answer, Ledger
+from rostra.agent.flows.lines import Lines, Served
+from rostra.agent.flows.pipes import Pipes
+from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, Counts, Flow, Question
+from rostra.runtime import log as logging
+from rostra.runtime.metrics import Metrics
+from rostra.runtime.service import Tasks
+from rostra.wire.blocks import blocks_of
+from rostra.wire.errors import BadRequest, RostraError, Timeout
+from rostra.wire.frames import RPC_FRAME_BYTES_MAX, unpack
+
+log = logging.get("agent.flows")
+T = TypeVar("T")
+
+#: What comes is gathered for so long: each batch wakes the thread.
+BATCH_S = 0.25
+#: A question may read files for so long. The server waits longer.
+READ_S = 5.0
+WAITING_BYTES_MAX, WAITING_CALLS_MAX, QUESTIONS_MAX = 16 << 20, 32_768, 32
+#: Of one batch, so many kinds of denied calls get a line. The ledger has all.
+_DENIALS_SAID_MAX = 16
+_AGAIN_S, _AGAIN_OF_OLD_SERVER_S = 1.0, 60.0
+
+
+class HostFlows:
+    """Constructed without IO."""
+
+    def __init__(self, servers: Servers, envoys: Envoys) -> None:
+        config = envoys.config()
+        directory = Path(config.data_dir, "flows") if config.data_dir and not config.dev else None
+        bytes_max = config.ledger_mb << 20
+        self._servers, self._envoys, self._directory, self._is_on = servers, envoys, directory, bytes_max > 0
+        self._ledger, self._lines = Ledger(directory, bytes_max, self._warn), Lines({})
+        self._thread = ThreadPoolExecutor(1, "ledger")
+        self._tasks, self._pipes = Tasks("agent.flows"), Pipes(self._heard)
+        self._warnings = logging.RateLimited(log, 60.0)
+        self._text, self._calls = bytearray(), list[tuple[Flow, Counts]]()
+        self._has_news = asyncio.Event()
+        self._dropped = self._questions = 0
+        self._is_begun = False
+
+    def start(self) -> None:
+        if self._is_on:
+            self._loop = asyncio.get_running_loop()
+            self._envoys.on_change.append(self._follow)
+            if self._directory and self._directory.exists():
+                self._begin()
+            self._follow()
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+        self._pipes.follow(set())
+        if self._is_begun:
+            await self._take()
+            await self._run(self._ledger.store, time.time())
+        self._thread.shutdown(wait=False, cancel_futures=True)
+
+    def report(self, calls: list[tuple[Flow, Counts]]) -> None:
+        """Of a built-in proxy."""
+        self._begin()
+        if len(self._calls) > WAITING_CALLS_MAX:
+            self._dropped += sum(counts[0] for _, counts in calls)
+        elif self._is_begun:
+            self._calls += calls
+            self._has_news.set()
+
+    async def answer(self, question: Question) -> Answer:
+        """For this host. Raises Timeout where too many wait."""
+        ends = time.monotonic() + READ_S
+        return await self._asked(lambda: self._ledger.answer(question, time.time(), lambda: time.monotonic() > ends))
+
+    async def metrics(self) -> Metrics:
+        """Nothing while the thread is held up, by a disk that hangs for example: the other numbers matter then."""
+        with suppress(Timeout, TimeoutError):
+            async with asyncio.timeout(READ_S):
+                return await self._asked(self._ledger.metrics)
+        return Metrics()
+
+    def _follow(self) -> None:
+        envoys = self._envoys
+        if not self._is_begun and any(one.row.kind in PROXIES for one in envoys.local.services.values()):
+            self._begin()
+        try:
+            if not self._tasks.stopped:
+                self._pipes.follow({envoys.directory / f"{name}.flows" for name in envoys.names})
+                envoys.counted = envoys.names
+        except OSError as error:
+            self._warn("cannot read Envoy's flows", error=str(error))
+
+    def _begin(self) -> None:
+        if self._is_on and not self._is_begun and not self._tasks.stopped:
+            self._is_begun = True
+            self._thread.submit(self._ledger.open)
+            self._tasks.keep("count flows", self._count)
+            self._tasks.keep("answer questions about flows", self._listen)
+
+    def _heard(self, lines: bytes) -> None:
+        if len(self._text) > WAITING_BYTES_MAX:
+            self._dropped += lines.count(b"\n")
+        else:
+            self._text += lines
+            self._has_news.set()
+
+    async def _count(self) -> None:
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(MINUTE - time.time() % MINUTE):
+                    await self._has_news.wait()
+            await asyncio.sleep(BATCH_S)
+            await self._take()
+
+    async def _take(self) -> None:
+        self._has_news.clear()
+        text, calls, self._text, self._calls = self._text, self._calls, bytearray(), []
+        services = dict(self._served()) if text else self._lines.services
+        denied, dropped, self._dropped = Counter[Flow](), self._dropped, 0
+
+        def noted(those: Iterable[tuple[Flow, Counts]]) -> Iterator[tuple[Flow, Counts]]:
+            for call in those:
+                if call[0].decision == DENIED:
+                    denied[call[0]] += 1
+                yield call
+
+        def work() -> None:
+            lines = self._lines = self._lines if services == self._lines.services else Lines(services)
+            self._ledger.take(calls, time.time())
+            self._ledger.take(noted(lines.calls(bytes(text))), time.time())
+            self._ledger.drop(dropped)
+            self._ledger.mishaps["dropped"] += lines.unreadable  # a restart of the agent cuts one
+            lines.unreadable = 0
+
+        await asyncio.shield(self._run(work))  # a stop must not take the batch back
+        for flow, n in islice(denied.items(), _DENIALS_SAID_MAX):
+            what = {"method": flow.method, "path": flow.route} if flow.method else {}
+            event = "request denied" if flow.method else "connection denied"
+            log.info(event, source=flow.source, destination=flow.destination, **what, rule=flow.rule, count=n)
+
+    def _served(self) -> Iterator[tuple[str, Served]]:
+        for view in (fed.view for feed in self._envoys.feeds for fed in feed.proxies.values() if fed.view):
+            for one in (view.traffic.own, *(linked.inbound for linked in view.traffic.linked)):
+                yield one.service.lower(), Served("tcp" if one.protocol == "tcp" else "http", one.intentions)
+
+    async def _listen(self) -> None:
+        while True:
+            try:
+                async with aclosing(self._servers.download("flows.questions", {})) as questions:
+                    async for packed in questions:
+                        self._tasks.start("answer about flows", self._tell(*unpack(packed)[:2]))
+            except RostraError as error:  # the answer to the operator names this host as silent
+                await asyncio.sleep(_AGAIN_OF_OLD_SERVER_S if isinstance(error, BadRequest) else 0)
+            await asyncio.sleep(_AGAIN_S)
+
+    async def _tell(self, number: int, fields: Any) -> None:
+        with suppress(RostraError):
+            told = await self._run(packed, await self.answer(Question.read(fields)))
+            await self._servers.act("flows.answer", told | {"id": number, "now_ms": int(time.time() * 1000)}, once=True)
+
+    async def _asked(self, work: Callable[[], T]) -> T:
+        if not self._is_begun:
+            return work()  # there is nothing to read
+        if self._questions >= QUESTIONS_MAX:
+            raise Timeout("too many flow queries are pending at this agent; try again")
+        self._questions += 1
+        try:
+            return await self._run(work)
+        finally:
+            self._questions -= 1
+
+    def _run(self, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        return asyncio.get_running_loop().run_in_executor(self._thread, work, *args)
+
+    def _warn(self, event: str, **fields: Any) -> None:
+        self._loop.call_soon_threadsafe(partial(self._warnings.warn, event, **fields))
+
+
+def packed(answer: Answer) -> dict[str, Any]:
+    """As much as one request to a server holds. Each service has its turn, so that none crowds the others out."""
+    of_service: dict[str, list[Any]] = {}
+    for row in answer.tallies.items():
+        of_service.setdefault(row[0].own, []).append(row)
+    rows = (row for turn in zip_longest(*of_service.values()) for row in turn if row)
+    blocks, room = [], RPC_FRAME_BYTES_MAX - (16 << 10)
+    for block in blocks_of(islice(rows, FLOWS_MAX)):
+        if (room := room - len(block)) < 0:
+            break
+        blocks.append(block)
+    return {"blocks": blocks, "is_partial": answer.is_partial or room < 0 or len(answer.tallies) > FLOWS_MAX}

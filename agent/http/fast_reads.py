@@ -1,0 +1,163 @@
+"""Hot reads: a GET whose very bytes have been answered before is answered without parsing it again.
+
+An answer is stored under the bytes that its own request, as aiohttp parsed it, has when it is written plainly. It does
+not matter when a connection received which bytes, and in what pieces. A request is hot when a connection that has
+nothing else to do and expects a request (`connection.py`) receives exactly such bytes. It waits for a barrier of its
+mode like every other read. If the entry is still valid then, the stored answer is written, else aiohttp gets the bytes.
+What came from a watch (`cached`) is valid while the watch is as it was and has its servers. It waits for a barrier only
+with ACLs, to learn of changed permissions, and is also written if that barrier fails.
+Tokens are part of the bytes; `index`, `near` and `hash` never get here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Literal, Protocol
+
+from aiohttp.web_request import BaseRequest
+
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.interface import Barrier, Mode
+from rostra.runtime.metrics import Metrics
+
+if TYPE_CHECKING:
+    from rostra.agent.http.reads import Hot
+
+#: Answers written per turn of the loop.
+BATCH = 128
+REQUEST_BYTES_MAX = 4096
+
+#: Lines of headers, plainly written, that say nothing of a body and keep the connection.
+PLAIN_LINES = (
+    rb"(?:(?!(?i:content-length|transfer-encoding|upgrade|expect|trailer|connection: (?!keep-alive\r)):?)"
+    rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+: (?:[!-~\x80-\xff](?:[\t -~\x80-\xff]*[!-~\x80-\xff])?)?\r\n)*"
+)
+#: What an answer may be stored under.
+_PLAIN_GET = re.compile(rb"GET /[!-~]* HTTP/1\.1\r\n" + PLAIN_LINES + rb"\r\n")
+
+
+def key_of(request: BaseRequest) -> bytes | None:
+    """The bytes that are this very request when they come alone; None where its answer must not be stored."""
+    if request.method != "GET" or request.can_read_body:
+        return None
+    lines = [b"GET %s HTTP/1.1" % request.raw_path.encode("utf-8", "surrogateescape")]
+    lines += [b"%s: %s" % header for header in request.raw_headers]
+    key = b"\r\n".join(lines) + b"\r\n\r\n"
+    return key if len(key) <= REQUEST_BYTES_MAX and _PLAIN_GET.fullmatch(key) else None
+
+
+class StoredAnswer:
+    """`before` and `after` the two values that each barrier brings; then the date; then the body."""
+
+    __slots__ = ("after", "before", "body", "cost", "mode", "source")
+
+    def __init__(self, hot: Hot, before: bytes, after: bytes, body: bytes, request_bytes: int) -> None:
+        self.source = hot.source
+        self.mode = hot.mode
+        self.before = before
+        self.after = after
+        self.body = body
+        self.cost = request_bytes + len(before) + len(after) + len(body) + 400
+
+
+class Asker(Protocol):
+    """A connection whose request is hot."""
+
+    client: str  # its address, "" for one on this host
+
+    @property
+    def transport(self) -> asyncio.BaseTransport | None: ...
+
+    def hot_answer(self, data: bytes) -> None: ...
+
+    def hot_decline(self, request: bytes) -> None: ...
+
+
+@dataclass(eq=False, repr=False)
+class HotReads:
+    """The stored answers, bounded by bytes, and the batches that wait for a barrier."""
+
+    _results: Results
+    _metrics: Metrics
+    _date: Callable[[], bytes]
+    bytes_max: int = 16 << 20
+    bytes_used: int = 0
+    enabled: bool = True
+    answers: dict[bytes, StoredAnswer] = field(default_factory=dict)  # oldest first
+    _waiting: dict[str | None, list[tuple[Asker, bytes, StoredAnswer]]] = field(default_factory=dict)
+    _asked: set[asyncio.Future[Barrier]] = field(default_factory=set)
+
+    def remember(self, request: bytes, answer: StoredAnswer) -> None:
+        if not self.enabled:
+            return
+        self.forget(request)
+        self.answers[request] = answer
+        self.bytes_used += answer.cost
+        while self.bytes_used > self.bytes_max:
+            self.forget(next(iter(self.answers)))
+
+    def forget(self, request: bytes) -> None:
+        old = self.answers.pop(request, None)
+        if old is not None:
+            self.bytes_used -= old.cost
+
+    def clear(self) -> None:
+        self.answers.clear()
+        self.bytes_used = 0
+
+    def join(self, connection: Asker, request: bytes, answer: StoredAnswer) -> None:
+        """Answer after a barrier that begins after now: requests of one turn of the loop share one."""
+        batch = self._waiting.get(answer.mode)
+        if batch is None:
+            batch = self._waiting[answer.mode] = []
+            asyncio.get_running_loop().call_soon(self._ask, answer.mode)
+        batch.append((connection, request, answer))
+
+    def _ask(self, mode: Mode | Literal["rights"] | None) -> None:
+        if mode is None:
+            self._write_some(self._results.last_barrier, self._waiting.pop(mode))
+            return
+        asked = asyncio.ensure_future(self._check_rights() if mode == "rights" else self._results.servers.barrier(mode))
+        self._asked.add(asked)
+        asked.add_done_callback(partial(self._answer, self._waiting.pop(mode)))
+
+    async def _check_rights(self) -> Barrier:
+        await self._results.check_rights()
+        return self._results.last_barrier
+
+    def _answer(self, batch: list[tuple[Asker, bytes, StoredAnswer]], asked: asyncio.Future[Barrier]) -> None:
+        self._asked.discard(asked)
+        if not asked.cancelled():
+            # Without a barrier, the ordinary way will meet the same and say it.
+            self._write_some(asked.result() if asked.exception() is None else None, batch)
+
+    def _write_some(self, barrier: Barrier | None, batch: list[tuple[Asker, bytes, StoredAnswer]]) -> None:
+        self._write(barrier, batch[:BATCH])
+        if len(batch) > BATCH:
+            asyncio.get_running_loop().call_soon(self._write_some, barrier, batch[BATCH:])
+
+    def _write(self, barrier: Barrier | None, batch: list[tuple[Asker, bytes, StoredAnswer]]) -> None:
+        between = b""
+        if barrier is not None:
+            known = b"true" if barrier.known_leader else b"false"
+            between = b"X-Consul-KnownLeader: %s\r\nX-Consul-LastContact: %d\r\n" % (known, barrier.last_contact_ms)
+        date = self._date()
+        written = 0
+        for connection, request, answer in batch:
+            if barrier is not None and answer.source.valid and connection.transport is not None:
+                connection.hot_answer(b"".join((answer.before, between, date, answer.after, answer.body)))
+                written += 1
+            else:
+                self.forget(request)
+                connection.hot_decline(request)
+        if written:
+            self._metrics.count("http.hot", written)
+
+    async def close(self) -> None:
+        for asked in list(self._asked):
+            asked.cancel()
+        await asyncio.gather(*self._asked, return_exceptions=True)

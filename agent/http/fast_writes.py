@@ -1,0 +1,131 @@
+"""Hot writes: a `PUT /v1/kv/KEY` whose headers have come before goes to the servers without being parsed again.
+
+What the headers mean is known from a request that aiohttp parsed and that was answered: how long the body is, who asks,
+and which headers the answer has. A write is hot when a connection that has nothing else to do and expects a request
+(`connection.py`) receives one at once, with just such headers, a plain key and a whole body. All else goes to aiohttp.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from aiohttp.web_request import BaseRequest
+
+from rostra.agent.cluster.interface import Servers
+from rostra.agent.http.fast_reads import PLAIN_LINES, Asker
+from rostra.runtime.metrics import Histogram
+from rostra.server.state.kv import SetKey
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Denied
+
+BEGINNING = b"PUT /v1/kv/"
+#: Headers that are remembered. Their lengths of bodies differ, and the oldest make room.
+FORMS_MAX, FORM_BYTES_MAX = 4096, 2048
+#: A longer body costs the same on either way.
+REQUEST_BYTES_MAX = 16 << 10
+KEY_BYTES_MAX = 512
+
+_LINE_END, _HEAD_END = b" HTTP/1.1\r\n", b"\r\n\r\n"
+#: Keys that stand for themselves: nothing to decode, no parameters, no path that has to be cleaned.
+_PLAIN_KEY = re.compile(rb"[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*(?:/[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*)*/?")
+_PLAIN_LINES = re.compile(PLAIN_LINES + rb"(?i:content-length): ([0-9]{1,9})\r\n" + PLAIN_LINES)
+
+
+@dataclass(slots=True, eq=False)
+class Form:
+    """What one set of headers means, from whichever address. `before` the date, and `after` it: the answer to a write
+    that was done."""
+
+    lines: bytes
+    body_bytes: int
+    caller: Caller
+    before: bytes
+    after: bytes
+
+
+@dataclass(eq=False, repr=False)
+class HotWrites:
+    """`refused(error, client)`: the whole answer to a write that was not done, or perhaps not."""
+
+    _servers: Servers
+    _date: Callable[[], bytes]
+    _refused: Callable[[Exception, str], bytes]
+    _durations: Histogram  # in ms
+    enabled: bool = True
+    _forms: dict[bytes, Form] = field(default_factory=dict)  # by the lines of headers, oldest first
+    under_way: int = 0
+
+    def remember(self, request: BaseRequest, caller: Caller, before: bytes, after: bytes) -> None:
+        """Writes with these headers may be hot from now on."""
+        if not self.enabled or caller.trace:  # the headers of a traced request do not come again
+            return
+        lines = b"".join(b"%s: %s\r\n" % header for header in request.raw_headers)
+        found = _PLAIN_LINES.fullmatch(lines) if len(lines) <= FORM_BYTES_MAX else None
+        if found is None:
+            return
+        if len(self._forms) >= FORMS_MAX:
+            del self._forms[next(iter(self._forms))]
+        self._forms[lines] = Form(lines, int(found[1]), replace(caller, address=""), before, after)
+
+    def begin(self, connection: Asker, data: bytes) -> bool:
+        """Whether `data` is a hot write: then the connection gets its answer by `hot_answer`."""
+        line_end = data.find(_LINE_END, len(BEGINNING), KEY_BYTES_MAX)
+        if line_end < 0 or len(data) > REQUEST_BYTES_MAX:
+            return False
+        head_end = data.find(_HEAD_END, line_end) + 2
+        form = self._forms.get(data[line_end + len(_LINE_END) : head_end])
+        if form is None or len(data) - head_end - 2 != form.body_bytes:
+            return False
+        key = data[len(BEGINNING) : line_end]
+        if not _PLAIN_KEY.fullmatch(key):
+            return False
+        command = {"key": key.decode(), "value": data[head_end + 2 :]}
+        caller = form.caller if not connection.client else replace(form.caller, address=connection.client)
+        if not self._servers.begin_write(SetKey.kind, command, caller, _Write(self, connection, form)):
+            return False
+        self.under_way += 1
+        return True
+
+    def clear(self) -> None:
+        self._forms.clear()
+
+    async def close(self, timeout_s: float) -> None:
+        """Begin no more, and wait for the answers to those that are on their way."""
+        self.enabled = False
+        self._forms.clear()
+        until = time.monotonic() + timeout_s
+        while self.under_way and time.monotonic() < until:
+            await asyncio.sleep(0.01)
+
+    def ended(self, connection: Asker, began: float, answer: bytes) -> None:
+        self.under_way -= 1
+        self._durations.add((time.perf_counter() - began) * 1000.0)
+        connection.hot_answer(answer)
+
+
+class _Write:
+    """One that is on its way."""
+
+    __slots__ = ("_began", "_connection", "_form", "_writes")
+
+    def __init__(self, writes: HotWrites, connection: Asker, form: Form) -> None:
+        self._writes, self._connection, self._form = writes, connection, form
+        self._began = time.perf_counter()
+
+    def done(self) -> bool:
+        return False
+
+    def set_result(self, result: Any) -> None:
+        form, writes = self._form, self._writes
+        writes.ended(self._connection, self._began, form.before + writes._date() + form.after)
+
+    def set_exception(self, error: Exception) -> None:
+        if isinstance(error, Denied):  # refusals take the other way, where they wait
+            self._writes._forms.pop(self._form.lines, None)
+        answer = self._writes._refused(error, self._connection.client)
+        self._writes.ended(self._connection, self._began, answer)

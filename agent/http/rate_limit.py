@@ -1,0 +1,140 @@
+"""What `limits {}` says about requests: the rates of a caller, the rate of all towards the servers, parked queries.
+
+Pure, with the clock given; `app.py` asks before a handler runs. So nothing is counted that the agent does by itself.
+While there are rates, no request takes the fast ways past them: `app.py` switches those off.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager
+
+from rostra.agent.http.access import READS
+from rostra.agent.http.errors import HttpError
+from rostra.agent.http.routing import Request
+
+#: So many seconds' worth may come at once.
+BURST_S = 2.0
+CALLERS_MAX = 16_384
+RETRY_AFTER_MAX_S = 3600
+
+#: The part of `limits.rpc_max_burst` that each kind leaves to those after it. A session that ends gives up its locks.
+LEFT_BY = {"lists": 0.5, "reads": 0.25, "writes": 0.1, "renewals": 0.0}
+#: Routes whose GET goes through all that there is of a kind. The instances of one service are a read.
+LISTS = frozenset(
+    f"/v1/{path}"
+    for path in """
+    acl/auth-methods acl/binding-rules acl/policies acl/roles acl/tokens acl/who-can catalog/nodes catalog/services
+    connect/connections connect/flows connect/intentions coordinate/nodes event/list health/state/{state}
+    internal/page/members internal/page/problems internal/page/services internal/ui/nodes internal/ui/services
+    internal/ui/catalog-overview internal/ui/gateway-intentions/{gateway} internal/ui/service-topology/{service}
+    operator/audit operator/usage query session/list snapshot
+    """.split()  # noqa: SIM905
+)
+
+
+class TooMany(HttpError):
+    """429, and after how many seconds the next one is taken."""
+
+    def __init__(self, wait_s: float, what: str, setting: str) -> None:
+        after = math.ceil(min(wait_s, RETRY_AFTER_MAX_S))
+        super().__init__(429, f"{what} ({setting}): try again in {after} s")
+        self.headers = {"Retry-After": str(after)}
+
+
+class Rates:
+    """`reads` and `writes` a second; 0 or less is no limit."""
+
+    def __init__(self, reads: float, writes: float, *, clock: Callable[[], float] = time.monotonic) -> None:
+        self._rates = (max(0, reads), max(0, writes))
+        self._clock = clock
+        self._due: dict[tuple[str, bool], float] = {}  # caller -> when its requests so far are worked off
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it lets all pass."""
+        return self._rates == (0, 0)
+
+    def check(self, method: str, address: str, token: str) -> None:
+        """Raises TooMany."""
+        is_write = method not in READS
+        rate = self._rates[is_write]
+        if not rate:
+            return
+        setting = f"limits.request_limits.{'write' if is_write else 'read'}_rate = {rate:g}"
+        now = self._clock()
+        for caller, whose in ((address, f"address {address}"), (token and f"token {token}", "this token")):
+            if not caller:
+                continue
+            due = max(now, self._due.pop((caller, is_write), 0.0))
+            if len(self._due) >= CALLERS_MAX:
+                del self._due[next(iter(self._due))]
+            wait_s = due - now - max(BURST_S, 1 / rate) + 1 / rate  # a rate below 1 still allows one request
+            self._due[caller, is_write] = due if wait_s > 0 else due + 1 / rate
+            if wait_s > 0:
+                raise TooMany(wait_s, f"too many requests by {whose}", setting)
+
+
+class RpcRate:
+    """Requests that are for the servers, of all callers together: `burst` at once, then `rate` a second.
+
+    A rate of 0 or less is no limit. Where more come, lists are refused first, then reads, writes, and renewals last.
+    """
+
+    def __init__(self, rate: float, burst: int, *, clock: Callable[[], float] = time.monotonic) -> None:
+        self.is_open = rate <= 0
+        self._rate, self._burst, self._clock = rate, burst, clock
+        self._left, self._at = float(burst), clock()
+
+    def check(self, request: Request, path: str) -> None:
+        """`path` is that of the request's route. Raises TooMany."""
+        if self.is_open or path.startswith("/v1/agent/"):
+            return
+        now, kind = self._clock(), kind_of(request, path)
+        self._left, self._at = min(self._burst, self._left + (now - self._at) * self._rate), now
+        lacking = 1 + int(self._burst * LEFT_BY[kind]) - self._left
+        if lacking > 0:
+            setting = f"limits.rpc_rate = {self._rate:g}"
+            raise TooMany(lacking / self._rate, f"RPC rate limit exceeded for {kind}", setting)
+        self._left -= 1
+
+
+def kind_of(request: Request, path: str) -> str:
+    """One of LEFT_BY."""
+    if request.method not in READS:
+        return "renewals" if path == "/v1/session/renew/{session}" else "writes"
+    if path == "/v1/kv/{key}":
+        is_list = request.query.has("recurse") or request.query.has("keys")
+    elif path == "/v1/config/{entry}":
+        is_list = "/" not in request.params["entry"].strip("/")
+    else:
+        is_list = path in LISTS
+    return "lists" if is_list else "reads"
+
+
+class Parked:
+    """The connections on which a blocking query waits, by token. `most` for each; 0 or less is no limit.
+
+    `give_up_one(connections)` ends one of them whose client has gone, and says whether there was one.
+    """
+
+    def __init__(self, give_up_one: Callable[[Container[object]], bool], most: int = 0) -> None:
+        self._give_up_one, self.most = give_up_one, most
+        self._of: dict[str, set[object]] = {}
+
+    @contextmanager
+    def place(self, token: str, connection: object) -> Iterator[None]:
+        """For as long as the query lasts. Raises TooMany."""
+        held = self._of.setdefault(token, set())
+        if 0 < self.most <= len(held) and not self._give_up_one(held):
+            whose = "by this token" if token else "without a token"
+            raise TooMany(1, f"too many blocking queries {whose}", f"limits.watches_per_token = {self.most}")
+        held.add(connection)
+        try:
+            yield
+        finally:
+            held.remove(connection)
+            if not held:
+                del self._of[token]

@@ -1,0 +1,69 @@
+"""The files of the page. They hold nothing of the cluster, so everybody may have them.
+
+The first request reads all of them. A path is only ever a key of that table, and never reaches the file system.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import hashlib
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from rostra.agent.http.compression import accepts_gzip
+from rostra.agent.http.routing import Response, text_response
+
+STATIC = Path(__file__).parents[1] / "ui/static"
+_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+#: A URL of Consul's UI. It may contain dots, in the name of a node or a key, and still names no file.
+_CONSUL_URL = re.compile(r"/ui/(?:[_~][^/]+/)*[^/.]+/(?:services|nodes|kv|intentions|acls|routing-config)/")
+_HEADERS = {
+    # With trusted types and no policy, the browser makes markup of no text at all.
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
+    " connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none';"
+    " require-trusted-types-for 'script'; trusted-types 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cache-Control": "no-cache",  # modules of two versions must not meet after an upgrade
+    "Vary": "Accept-Encoding",
+}
+
+
+class _File(NamedTuple):
+    plain: bytes
+    packed: bytes
+    headers: dict[str, str]
+
+
+class Page:
+    def __init__(self) -> None:
+        self._files: dict[str, _File] = {}
+        self._reading = asyncio.Lock()
+
+    async def answer(self, path: str, asked: Mapping[str, str]) -> Response:
+        """`path`: `/`, `/ui`, or one below that. `asked`: the headers of the request."""
+        if not path.startswith("/ui/"):
+            return Response(302, b"", {"Location": "/ui/"})
+        async with self._reading:
+            self._files = self._files or await asyncio.to_thread(_read)
+        is_view = "." not in path or _CONSUL_URL.match(path)
+        file = self._files.get("index.html" if is_view else path.removeprefix("/ui/"))
+        if file is None:
+            return text_response("the web UI has no such file", status=404)
+        if asked.get("If-None-Match") == file.headers["ETag"]:
+            return Response(304, b"", dict(file.headers))
+        if accepts_gzip(asked.get("Accept-Encoding", "")):
+            return Response(200, file.packed, file.headers | {"Content-Encoding": "gzip"})
+        return Response(200, file.plain, dict(file.headers))
+
+
+def _read() -> dict[str, _File]:
+    files = {}
+    for path in filter(Path.is_file, STATIC.rglob("*")):
+        plain, kind = path.read_bytes(), _TYPES.get(path.suffix, "text/plain")
+        own = {"Content-Type": f"{kind}; charset=utf-8", "ETag": f'W/"{hashlib.sha256(plain).hexdigest()[:16]}"'}
+        files[str(path.relative_to(STATIC))] = _File(plain, gzip.compress(plain), _HEADERS | own)
+    return files

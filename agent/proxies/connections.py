@@ -1,0 +1,118 @@
+"""The open connections of this host's built-in proxies: listed or ended, for a caller here or by order of a server.
+
+`server/methods/connections.py` passes the orders, and has asked for the caller's rights. `read_host` reads what another
+host has answered, and believes nothing of its form.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.registration.proxy_choice import service_of
+from rostra.runtime.service import Tasks
+from rostra.server.state.rows import ServiceRow
+from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
+from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.frames import pack, unpack, unpack_first
+
+if TYPE_CHECKING:
+    from rostra.agent.context import Agent
+
+_AGAIN_S, _AGAIN_OF_OLD_SERVER_S = 1.0, 60.0
+_ROWS_MAX = 1000
+_OF_REPORT = ("direction", "source", "destination", "peer", "open", "bytes_sent", "bytes_received")
+COLUMNS = ("Proxy", "Direction", "Source", "Destination", "Peer", "Open", "BytesSent", "BytesReceived")
+
+
+class Host(NamedTuple):
+    """`silent`: proxies that did not report. `of_envoy`: those of a service that is meant, whose Envoy cannot.
+
+    `open` also counts the connections for which `rows` has no room.
+    """
+
+    open: int
+    silent: tuple[str, ...]
+    of_envoy: tuple[str, ...]
+    rows: tuple[tuple[Any, ...], ...]
+
+
+def sidecars(agent: Agent) -> list[ServiceRow]:
+    return [one.row for _, one in sorted(agent.local.services.items()) if one.row.kind == SIDECAR]
+
+
+async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, may: Callable[[str], bool]) -> Host:
+    """Those of the services that `may` lets pass."""
+    envoys, named = agent.envoys, {source.lower(), destination.lower()} - {"", "*"}
+    proxies = [row for row in sidecars(agent) if may(service_of(row))]
+    ids = [row.id for row in proxies if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
+    of_envoy = [row.id for row in proxies if envoys.feed_of(row.id) and (not named or service_of(row).lower() in named)]
+
+    async def ask(proxy_id: str) -> list[dict[str, Any]] | None:
+        orders = agent.proxies.orders(proxy_id)
+        return await orders.give({"Source": source, "Destination": destination, "End": ends}) if orders else None
+
+    told = dict(zip(ids, await asyncio.gather(*map(ask, ids))))
+    rows = [(i, *(row[key] for key in _OF_REPORT)) for i in ids for one in told[i] or () for row in one["connections"]]
+    rows = [row for row in rows if _is_row(row)]
+    return Host(sum(row[5] for row in rows), tuple(i for i in ids if told[i] is None), tuple(of_envoy), tuple(rows))
+
+
+async def obey_servers(agent: Agent) -> None:
+    """For as long as the agent runs. A host that never has a sidecar keeps no stream open."""
+    has_sidecar, local = asyncio.Event(), agent.local
+
+    def look_at(service_ids: Iterable[str]) -> None:
+        if any(i in local.services and local.services[i].row.kind == SIDECAR for i in service_ids):
+            has_sidecar.set()
+
+    remove = local.on_change(lambda: look_at(local.last_change.proxies))
+    try:
+        look_at(local.services)
+        await has_sidecar.wait()
+    finally:
+        remove()
+    async with Tasks("agent.connections") as tasks:
+        while True:
+            try:
+                async with aclosing(agent.servers.download("connections.orders", {})) as orders:
+                    async for order in orders:
+                        tasks.start("obey an order about connections", _obey(agent, *unpack(order)[:5]))
+            except RostraError as error:  # the answer to the operator names this host as silent
+                await asyncio.sleep(_AGAIN_OF_OLD_SERVER_S if isinstance(error, BadRequest) else 0)
+            await asyncio.sleep(_AGAIN_S)
+
+
+async def _obey(agent: Agent, number: int, source: str, destination: str, ends: bool, services: list[str]) -> None:
+    host = await ask_proxies(agent, source, destination, ends, set(services).__contains__)
+    about_max, rows_max = CONNECTIONS_BYTES_MAX
+    about = pack((host.open, *(unpack(_as_fit(ids, about_max // 2 - 16)) for ids in (host.silent, host.of_envoy))))
+    with suppress(RostraError):
+        told = {"id": number, "about": about, "rows": _as_fit(host.rows[:_ROWS_MAX], rows_max)}
+        await agent.servers.act("connections.answer", told, once=True)
+
+
+def _as_fit(items: tuple[Any, ...], bytes_max: int) -> bytes:
+    while len(packed := pack(items)) > bytes_max:
+        items = items[: len(items) * 3 // 4]
+    return packed
+
+
+def read_host(about: bytes | None, rows: bytes | None) -> Host | None:
+    """None where it was silent, or has answered nonsense."""
+    with suppress(ValueError):
+        match unpack_first(about or b""), unpack_first(rows) if rows else ():
+            case [int(count), [*silent], [*of_envoy], *_], [*listed] if not count >> 48:
+                if all(type(one) is str for one in (*silent, *of_envoy)) and all(map(_is_row, listed)):
+                    return Host(count, tuple(silent), tuple(of_envoy), tuple(listed))
+    return None
+
+
+def _is_row(row: Any) -> bool:
+    match row:
+        case [str(), str(), str(), str(), str(), int(count), int(sent), int(received), *_]:
+            return not (count >> 24 or (sent | received) >> 63)
+    return False

@@ -1,0 +1,76 @@
+"""Which proxies this host runs: one for each sidecar that this agent registered itself, each with its service's token.
+
+A sidecar comes from `connect { sidecar_service }`; `proxy.config.supervise = false` leaves its process to the user.
+`envoy/instances.py` says what is Envoy's, and `supervisor.py` has the processes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from rostra.agent.cluster.tokens import Tokens
+from rostra.agent.config import Config
+from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.envoy.instances import Envoys
+from rostra.agent.proxies.supervisor import ProxiesUnit, ProxyProcesses, Wanted
+from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.proxy_choice import wants_supervision
+
+
+@dataclass(eq=False)
+class Sidecars:
+    """Constructed without IO. `http_addr` is where the proxies reach this agent, e.g. `http://127.0.0.1:8500`."""
+
+    local: LocalAgent
+    processes: ProxyProcesses | ProxiesUnit
+    http_addr: str
+    log_level: str = ""
+    tokens: Tokens = field(default_factory=Tokens)
+    is_shared: bool = False
+    envoys: Envoys | None = None
+    _builtin: dict[str, str] = field(default_factory=dict)  # by ID of a built-in proxy that runs here: its token
+    _remover: Callable[[], None] | None = None
+
+    def start(self) -> None:
+        """Call when HTTP answers: the first thing that a proxy does is to ask."""
+        self._remover = self.local.on_change(self._local_changed)
+        self.tokens.on_change.append(self._compare)
+        if self.envoys is not None:
+            self.envoys.on_change.append(self._envoys_changed)
+        self._compare()
+
+    def follow(self, config: Config) -> None:
+        """For the next processes."""
+        self.log_level = config.log_level
+        self._compare()
+
+    async def stop(self) -> None:
+        if self._remover is not None:
+            self._remover()
+            self.tokens.on_change.remove(self._compare)
+            if self.envoys is not None:
+                self.envoys.on_change.remove(self._envoys_changed)
+        await self.processes.stop()
+
+    def _local_changed(self) -> None:
+        if self.envoys is None and self.local.last_change.proxies:  # `envoys` reports the changes that matter
+            self._compare(self.local.last_change.proxies)
+
+    def _envoys_changed(self) -> None:
+        self._compare(self.envoys.last_changed if self.envoys else None)
+
+    def _compare(self, proxy_ids: Collection[str] | None = None) -> None:
+        """Look at these proxies again, or at all, and tell `processes` what is to run."""
+        envoys = self.envoys
+        if envoys is not None and not envoys.is_decided:
+            return
+        for proxy_id in [*self._builtin, *self.local.services] if proxy_ids is None else proxy_ids:
+            service = self.local.services.get(proxy_id)
+            is_sidecar = service is not None and service.row.kind == SIDECAR
+            if service and is_sidecar and (envoys.runs_builtin(proxy_id) if envoys else wants_supervision(service)):
+                self._builtin[proxy_id] = self.tokens.of_service(service.token, from_file=bool(service.from_file))
+            else:
+                self._builtin.pop(proxy_id, None)
+        of_envoy = envoys.processes() if envoys else {}
+        self.processes.follow(Wanted(self.http_addr, self.log_level, dict(self._builtin), self.is_shared, of_envoy))

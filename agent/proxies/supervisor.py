@@ -1,0 +1,296 @@
+"""The processes of this host's proxies: one for each that is wanted, started again with back-off when it ends.
+
+They are children of the agent, or of a unit of their own (`rostra connect proxies`), and then a restart of the agent
+ends no connection. The agent writes for that unit what is wanted: `<data dir>/proxies.json`, mode 0600, for the tokens
+are in it. Each process holds one end of a socket pair and dies with its parent. One that is wanted no longer is stopped
+in order within a second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from rostra.agent.config import Config, ConfigErrors, load
+from rostra.agent.envoy.process import EnvoyProcess
+from rostra.runtime import core_dumps, notify
+from rostra.runtime import log as _log
+from rostra.runtime.data_directory import DataDirectory, is_locked
+from rostra.runtime.escape import escape
+from rostra.runtime.files import write_durably
+from rostra.runtime.lifeline import Child, living
+from rostra.runtime.service import Ended, Tasks, cannot
+from rostra.wire.errors import BadRequest, RostraError
+
+STOP_WITHIN_S = 1.0
+LOOK_EVERY_S = 0.25
+LOCK, FILE = "proxies.lock", "proxies.json"
+#: In place of a proxy's id: the process that serves all. No service has an empty id.
+SHARED = ""
+
+log = _log.get("agent.proxies")
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """What runs. `http_addr` is where proxies reach their agent, e.g. `http://127.0.0.1:8500`."""
+
+    http_addr: str = ""
+    log_level: str = ""
+    tokens: dict[str, str] = field(default_factory=dict, repr=False)  # by proxy id
+    is_shared: bool = False
+    envoys: dict[str, dict[str, Any]] = field(default_factory=dict)  # by name, see envoy/process.py
+
+    def by_process(self) -> dict[str, str]:
+        """What each process reads in its file of secrets."""
+        return {SHARED: json.dumps(self.tokens)} if self.is_shared and self.tokens else self.tokens
+
+
+@dataclass(slots=True, eq=False)
+class _Running:
+    task: asyncio.Task[None] | None = None
+    child: Child | None = None
+    token_fd: int = -1
+    succeeds: _Running | None = None  # whose ports it takes over
+
+
+class ProxyProcesses:
+    """Constructed without IO."""
+
+    def __init__(
+        self,
+        command: Sequence[str] = (sys.executable, "-P", "-m", "rostra.connect_proxy"),
+        *,
+        first_delay_s: float = 0.1,
+        most_delay_s: float = 30.0,
+    ) -> None:
+        self.command = command
+        self._first_delay_s, self._most_delay_s = first_delay_s, most_delay_s
+        self._wanted = Wanted()
+        self._secrets: dict[str, str] = {}
+        self._running: dict[str, _Running] = {}
+        self._retired: dict[_Running, str] = {}  # until their last connection has ended
+        self._envoys: dict[str, EnvoyProcess] = {}
+        self._tasks = Tasks("agent.proxies")
+
+    def follow(self, wanted: Wanted) -> None:
+        """Address and log level count for the next processes, a token at once: who is refused reads it again."""
+        self._wanted, self._secrets = wanted, wanted.by_process()
+        for running, proxy_id in self._all():
+            if proxy_id in self._secrets:
+                self._tell_token(proxy_id, running)
+            elif running.task is not None:
+                running.task.cancel()
+        for proxy_id in self._running.keys() - self._secrets.keys():
+            del self._running[proxy_id]
+        for proxy_id in self._secrets.keys() - self._running.keys():
+            self._begin(proxy_id)
+        self._follow_envoys(wanted.envoys)
+
+    def _follow_envoys(self, wanted: dict[str, dict[str, Any]]) -> None:
+        for name in self._envoys.keys() - wanted.keys():
+            if task := self._envoys.pop(name).task:
+                task.cancel()
+        for name, how in wanted.items():
+            if name not in self._envoys:
+                envoy = self._envoys[name] = EnvoyProcess(how, lambda: self.command[0])
+                pauses = {"first_s": self._first_delay_s, "most_s": self._most_delay_s}
+                envoy.task = self._tasks.keep(f"Envoy {name}", envoy.live, **pauses)
+            elif how != self._envoys[name].wanted:
+                self._envoys[name].wanted, self._envoys[name].is_stale = how, True
+
+    def renew(self) -> None:
+        """Each process is followed by a new one, which takes its ports over; what goes through the old one goes on."""
+        for envoy in self._envoys.values():
+            envoy.is_stale = True
+        for proxy_id, running in list(self._running.items()):
+            if running.child is not None:  # else it begins anew by itself
+                self._retired[running] = proxy_id
+                self._begin(proxy_id, running)
+
+    def _begin(self, proxy_id: str, succeeds: _Running | None = None) -> None:
+        running = self._running[proxy_id] = _Running(succeeds=succeeds)
+        running.task = self._tasks.keep(
+            f"proxy {proxy_id or 'of all services'}",
+            partial(self._run, proxy_id, running),
+            first_s=self._first_delay_s,
+            most_s=self._most_delay_s,
+        )
+
+    def _all(self) -> list[tuple[_Running, str]]:
+        return [*self._retired.items(), *((running, proxy_id) for proxy_id, running in self._running.items())]
+
+    async def stop(self) -> None:
+        """Every process has ended when this returns."""
+        ending = [running.task for running, _ in self._all() if running.task is not None]
+        ending += [envoy.task for envoy in self._envoys.values() if envoy.task is not None]
+        self.follow(Wanted())
+        await asyncio.gather(*ending, return_exceptions=True)
+        await self._tasks.stop()
+
+    def pids(self) -> dict[str, int]:
+        """The processes that run now, by proxy id."""
+        return {i: running.child.pid for i, running in self._running.items() if running.child is not None}
+
+    def _tell_token(self, proxy_id: str, running: _Running) -> None:
+        if running.token_fd >= 0:
+            os.ftruncate(running.token_fd, 0)
+            os.pwrite(running.token_fd, self._secrets[proxy_id].encode(), 0)
+
+    async def _run(self, proxy_id: str, running: _Running) -> None:
+        """One life of the process: raises how it ended. When cancelled, the process is stopped before this returns."""
+        # In no directory, argument or environment: only the two of us can open it.
+        running.token_fd = os.memfd_create("token")
+        try:
+            self._tell_token(proxy_id, running)
+            which = ["-shared"] if proxy_id == SHARED else ["-proxy-id", proxy_id, "-token-file"]
+            argv = [*self.command, *which, f"/dev/fd/{running.token_fd}", "-http-addr", self._wanted.http_addr]
+            if self._wanted.log_level:
+                argv += ["-log-level", self._wanted.log_level]
+            if running.succeeds is not None and running.succeeds.child is not None:
+                argv += ["-succeeds", str(running.succeeds.child.pid)]
+            async with living(argv, STOP_WITHIN_S, (running.token_fd,)) as child:
+                running.child = child
+                log.info("sidecar proxy started", proxy=proxy_id or "all", pid=child.pid)
+                try:
+                    status = await child.wait()
+                finally:
+                    running.child = None
+                    is_retired = self._retired.pop(running, None) is not None
+            if not is_retired:
+                raise Ended(f"exit status {status}")
+            assert running.task is not None
+            running.task.cancel()  # nothing comes after it
+            await asyncio.sleep(0)
+        finally:
+            os.close(running.token_fd)
+            running.token_fd = -1
+
+
+# -- a unit of their own ---------------------------------------------------------------------------------------------
+
+
+class ProxiesUnit:
+    """What an agent knows of the unit that runs its proxies: it follows like `ProxyProcesses`, by a file."""
+
+    def __init__(self, directory: Path) -> None:
+        self._file = directory / FILE
+        self._wanted = Wanted()
+        self._is_other = asyncio.Event()
+        self._tasks = Tasks("agent.proxies")
+        self._tasks.keep("tell the unit of the proxies", self._write)
+
+    def follow(self, wanted: Wanted) -> None:
+        if wanted != self._wanted:
+            self._wanted = wanted
+            self._is_other.set()
+
+    async def stop(self) -> None:
+        """The proxies go on while the agent is away."""
+        await self._tasks.stop()
+
+    async def _write(self) -> None:
+        while await self._is_other.wait():
+            self._is_other.clear()
+            try:
+                await asyncio.to_thread(write_durably, self._file, json.dumps(asdict(self._wanted)).encode())
+            except OSError:
+                self._is_other.set()
+                raise
+
+
+def find_processes(data_dir: str) -> ProxyProcesses | ProxiesUnit:
+    """The unit where one runs on this data directory, else processes of our own. Call on the loop. Raises OSError."""
+    if not data_dir:
+        return ProxyProcesses()
+    directory = Path(data_dir)
+    if is_locked(directory, LOCK):
+        log.info("proxies are run by rostra connect proxies", directory=data_dir)
+        return ProxiesUnit(directory)
+    (directory / FILE).unlink(missing_ok=True)  # a unit that is started later must not run the same ones
+    return ProxyProcesses()
+
+
+def main(argv: Sequence[str]) -> int:
+    """`rostra connect proxies`, with the agent's flags. 0 after SIGINT or SIGTERM, 1 where it cannot start."""
+    core_dumps.switch_off()
+    try:
+        config = load(argv)
+        _log.configure(config.log_level, as_json=config.log_json)
+        if not config.data_dir:
+            raise BadRequest("it needs the agent's -data-dir: there the agent says which proxies there are")
+        with DataDirectory.lock(config.data_dir, LOCK):
+            asyncio.run(_serve(config))
+        return 0
+    except (ConfigErrors, RostraError, OSError) as e:
+        problems = (
+            e.problems if isinstance(e, ConfigErrors) else [e.message if isinstance(e, RostraError) else cannot(e)]
+        )
+        for problem in problems:
+            print(escape(f"rostra connect proxies: {problem}"), file=sys.stderr)
+        return 1
+
+
+async def _serve(config: Config) -> None:
+    stop, loop, processes = asyncio.Event(), asyncio.get_running_loop(), ProxyProcesses(_command())
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, stop.set)
+
+    def renew() -> None:
+        notify.reloading()
+        processes.command = _command()
+        processes.renew()
+        notify.ready()
+
+    loop.add_signal_handler(signal.SIGHUP, renew)
+    async with Tasks("agent.proxies") as tasks:
+        tasks.keep("follow the agent", partial(_follow, Path(config.data_dir) / FILE, processes.follow))
+        tasks.keep("tell systemd", notify.live)
+        notify.ready(f"proxies of {config.node_name}")
+        await stop.wait()
+        notify.stopping()
+    await processes.stop()
+
+
+def _command() -> tuple[str, ...]:
+    """Of the version that is installed now.
+
+    The unit starts this program by a link, which an upgrade turns. `sys.executable` stays that of the former version.
+    """
+    beside = Path(sys.argv[0]).resolve().with_name("python")
+    is_installed = (beside.parent.parent / "pyvenv.cfg").exists()
+    return str(beside) if is_installed else sys.executable, "-P", "-m", "rostra.connect_proxy"
+
+
+async def _follow(file: Path, use: Callable[[Wanted], None]) -> None:
+    """Looks at the file again and again: one `stat` costs less than a protocol between the two."""
+    seen: tuple[int, int] | None = None
+    while True:
+        with suppress(FileNotFoundError):
+            status = file.stat()
+            if (now := (status.st_mtime_ns, status.st_ino)) != seen:
+                use(read_wanted(file.read_bytes()))
+                seen = now
+        await asyncio.sleep(LOOK_EVERY_S)
+
+
+def read_wanted(data: bytes) -> Wanted:
+    """Without what a newer agent may say besides. Raises BadRequest."""
+    try:
+        found: dict[str, Any] = json.loads(data)
+        tokens = {str(proxy_id): str(token) for proxy_id, token in found["tokens"].items()}
+        is_shared, envoys = found.get("is_shared") is True, dict(found.get("envoys", {}))
+        return Wanted(str(found["http_addr"]), str(found["log_level"]), tokens, is_shared, envoys)
+    except (ValueError, KeyError, TypeError, AttributeError) as e:
+        raise BadRequest(
+            f"{FILE} in the data directory is damaged ({e!r}): restart the agent, which rewrites it"
+        ) from None

@@ -1,0 +1,69 @@
+"""Tells the servers which roots this host's agent and proxies trust, while the mesh has more than one.
+
+A rotation waits for that, see `server/ca/rotation.py`. A proxy holds what it has said to use, not what was sent to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from rostra.agent.context import Agent
+from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.registration.proxy_choice import wants_supervision
+from rostra.runtime import log as _log
+from rostra.server.state.authority import HOLDERS_MAX, Holder, edition_of
+from rostra.server.state.ca import Roots
+from rostra.server.state.rows import RootRow, read_row
+from rostra.wire.errors import RostraError
+
+log = _log.get("agent.bundles")
+
+LOOK_S = 1.0
+_IDLE_S = 60.0
+
+
+async def tell_bundles(agent: Agent) -> None:
+    """For as long as the agent runs."""
+    told: Any = None
+    while True:
+        try:
+            live = agent.results.live(Roots())
+            roots = {str(key): read_row(RootRow, row) for key, row in live.rows.items() if key}
+            if len(roots) < 2:
+                await live.wait_change(live.version, _IDLE_S)
+                continue
+            holders = [holder._asdict() for holder in some_of_each(_holders(agent, roots))]
+            report = {"edition": edition_of(roots), "holders": holders}
+            if told != (now := (report, live.version)):
+                await agent.servers.act("ca.bundles", report)
+                told = now
+        except RostraError as error:
+            log.debug("cannot say which roots this host trusts", error=error.message)
+        await asyncio.sleep(LOOK_S)
+
+
+def _holders(agent: Agent, roots: dict[str, RootRow]) -> Iterator[Holder]:
+    active_id = next((root.id for root in roots.values() if root.active), "")
+    yield Holder("", tuple(sorted(roots)), min(agent.leaves.root_ids() - {active_id}, default=active_id))
+    for service_id, service in sorted(agent.local.services.items()):
+        if service_id in agent.proxies.revocations.closed:
+            continue  # it has no connections, and gets the current roots when it reopens
+        feed = agent.envoys.feed_of(service_id)
+        if has_envoy := feed or agent.envoys.name_of(service_id):
+            yield ((feed and feed.proxies[service_id].held) or Holder(""))._replace(name=service_id[:128])
+        if agent.envoys.runs_builtin(service_id) if has_envoy else service.row.kind or service.row.native:
+            unheard = Holder("", can_say=service.row.kind == SIDECAR and wants_supervision(service))
+            yield (agent.proxies.held_by(service_id) or unheard)._replace(name=service_id[:128])
+
+
+def some_of_each(holders: Iterable[Holder]) -> list[Holder]:
+    """As many as a report may have. Each bundle is named once before any is named twice, so none is hidden."""
+    seen: Counter[tuple[Any, ...]] = Counter()
+    ranked = []
+    for holder in holders:
+        seen[holder[1:]] += 1
+        ranked.append((seen[holder[1:]], holder))
+    return [holder for _, holder in sorted(ranked)[:HOLDERS_MAX]]

@@ -1,0 +1,62 @@
+"""Closes a built-in proxy whose token is refused, by a snapshot without listeners that denies every source.
+
+A proxy treats 403 like any error: it reads its token file again, and goes on with the snapshot it has. So it first gets
+403, in case the file has a new token, and then this snapshot, which proxies of earlier releases obey as well. After
+that it gets 403 until its token is accepted again. The snapshot contains nothing of the cluster: its certificate is a
+self-signed placeholder, because a proxy rejects a snapshot without one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import cache
+
+from rostra.agent.proxycfg.revocation import Revocations
+from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot
+
+CLOSED_HASH = "closed"
+#: So long a process may take to find a new token: the unit and the shared process each poll a file four times a second.
+GRACE_S = 1.0
+#: Of processes in their grace period. If there are more, the next is closed without one.
+REFUSED_MAX, REFUSED_KEPT_S = 1024, 60.0
+
+
+@dataclass(eq=False, repr=False)
+class Closer:
+    revocations: Revocations
+    _refused_at: dict[bytes, float] = field(default_factory=dict)  # oldest first
+
+    async def is_due(self, proxy_id: str, token: str, known_hash: str) -> bool:
+        """Whether a process that was just refused, and has the snapshot `known_hash`, gets the closed snapshot."""
+        is_serving = known_hash not in ("", CLOSED_HASH)
+        if not is_serving and self.revocations.problem_of(proxy_id):
+            return False  # otherwise the servers are asked anyway, so that `rostra proxy status` can name the token
+        if not await self.revocations.must_close(proxy_id, token) or not is_serving:
+            return False
+        if self.revocations.is_closed_with(proxy_id, token):
+            return True  # no other token of the process would help
+        now, refused_at = time.monotonic(), self._refused_at
+        while refused_at and now - refused_at[oldest := next(iter(refused_at))] > REFUSED_KEPT_S:
+            del refused_at[oldest]
+        key = hashlib.sha256(repr((proxy_id, token, known_hash)).encode()).digest()
+        if key not in refused_at and len(refused_at) >= REFUSED_MAX:
+            return True
+        return now - refused_at.setdefault(key, now) >= GRACE_S
+
+
+@cache
+def closed_snapshot() -> bytes:
+    """The document, which is the same for every proxy."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    key, pem = ec.generate_private_key(ec.SECP256R1()), serialization.Encoding.PEM
+    name, long_ago = x509.Name.from_rfc4514_string("CN=closed proxy"), datetime(2000, 1, 1, tzinfo=UTC)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, long_ago, long_ago)
+    cert_pem = builder.sign(key, hashes.SHA256()).public_bytes(pem).decode()
+    key_pem = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode()
+    return ProxySnapshot("-", "-", "closed.invalid", "", Leaf(cert_pem, key_pem), (cert_pem,), is_closed=True).to_json()

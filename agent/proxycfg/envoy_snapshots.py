@@ -1,0 +1,457 @@
+"""A proxy's snapshot with its traffic (`agent/xds/traffic.py`), kept current for Envoy.
+
+It is `snapshots.py`'s proxy with further questions: whole chains, entries, and what lies behind a gateway. The two
+sides are gathered apart, so that a deny waits for no upstream.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+from rostra.acl.intention import decide
+from rostra.acl.permission import HttpIntention
+from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.cluster.authorizers import Known
+from rostra.agent.cluster.interface import Row
+from rostra.agent.definitions.definition import SIDECAR_SUFFIX, listener_address
+from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.proxycfg.locality import Located, in_tiers
+from rostra.agent.proxycfg.placement import Step, step_of
+from rostra.agent.proxycfg.snapshots import FollowedProxy, ProxyConfigs, Resolved, Served, as_given
+from rostra.agent.proxycfg.upstreams import (
+    Source,
+    Subset,
+    bind_of,
+    entries_in,
+    instances_of,
+    source_of,
+    upstreams_of,
+    variant_of,
+    whole_in,
+    with_defaults,
+)
+from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.registration.bounds import ports_of
+from rostra.agent.registration.proxy_choice import is_envoys, settings_of
+from rostra.agent.registration.registered import LocalService
+from rostra.agent.xds.clusters import targets_of
+from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Tiers, Traffic
+from rostra.connect_proxy.snapshot import UPSTREAMS_MAX, Address, Endpoint, ProxySnapshot
+from rostra.mesh import gateways, proxy_config
+from rostra.mesh.chain import Options, protocol_of
+from rostra.mesh.entries import GLOBAL
+from rostra.mesh.fields import Block, Json
+from rostra.mesh.kinds.parts import LIMITS, can_be_service
+from rostra.mesh.merge import snake
+from rostra.mesh.virtual import OUTBOUND_PORT, virtual_address
+from rostra.server.state.authority import Holder
+from rostra.server.state.catalog import BARE_SERVICE_NAMES
+from rostra.server.state.config_entry import ConfigEntries, ProxyEntries
+from rostra.server.state.health import ServiceInstances
+from rostra.server.state.intention import Intentions, IntentionsFor
+from rostra.server.state.rows import IntentionRow, read_row
+from rostra.wire.address import is_address
+from rostra.wire.durations import MILLISECOND
+from rostra.wire.errors import BadRequest, RostraError
+
+_LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+
+
+class Setting(NamedTuple):
+    """Of the Envoy that asks. `is_whole`: no built-in proxy runs beside it. `loopbacks`: those that its host has."""
+
+    is_whole: bool
+    takes_hatches: bool
+    node_meta: dict[str, str]
+    loopbacks: tuple[str, ...]
+    ledger: str = ""
+    records: str = ""
+    node_address: str = ""
+    shares_ports: bool = False
+
+
+class View(NamedTuple):
+    snapshot: ProxySnapshot
+    traffic: Traffic
+    holder: Holder
+
+
+def _intention(row: Row) -> HttpIntention:
+    one = read_row(IntentionRow, row)
+    return HttpIntention(one.source, one.destination, one.action, one.permissions, one.jwt)
+
+
+@dataclass(eq=False)
+class _Instances:
+    """The endpoints of one chain. They change most often, and then nothing else is made anew."""
+
+    watched: Watched
+    made_of: Any = None
+    found: dict[str, Tiers] | None = None
+
+
+class EnvoyProxy(FollowedProxy):
+    """`changed` is called when there is another `view`, or a `failure`.
+
+    `process_token` describes the token of an Envoy that was started by hand. A terminating gateway gets the key of a
+    service only if both that token and the one of its registration may have it.
+    """
+
+    def __init__(
+        self,
+        owner: ProxyConfigs,
+        service: LocalService,
+        setting: Setting,
+        changed: Callable[[], None],
+        process_token: Known | None = None,
+    ) -> None:
+        super().__init__(owner, service)
+        self._process_token = process_token
+        self.setting, self._tell = setting, changed
+        self.view: View | None = None
+        self._of_own = Watched(owner.results, self._changed, token=self.token)
+        self._own = Inbound(self._destination, {}, (), {})
+        self._problems: list[str] = []
+        self._chains: dict[tuple[str, str, Options], tuple[Source, Json]] = {}
+        self._linked: dict[str, Callable[[], None]] = {}  # by service: lets go of its leaf
+        self._instances: dict[tuple[str, Address | None], _Instances] = {}
+        self._whole: Traffic | None = None
+        self._hosts: list[str] | None = None
+        self._checks: list[CheckSpec] = []  # of its service, while they are exposed
+        self._unfollow_checks: Callable[[], None] | None = None
+        self._token_state = owner.leaves.watches.state(self.token)
+
+    def close(self) -> None:
+        super().close()
+        self._of_own.close()
+        self._stop_exposing()
+        self._follow_leaves(())
+        self._follow_instances(())
+
+    def has_other_permissions(self, process_token: Known | None) -> bool:
+        """Whether this is a terminating gateway whose tokens may now serve other services than when it was made."""
+        now = self._owner.leaves.watches.state(self.token), process_token
+        return self.row.kind == gateways.TERMINATING and now != (self._token_state, self._process_token)
+
+    def why_not_yet(self) -> str:
+        """While there is no view."""
+        of_leaf = self._owner.leaves.failure(self._destination, token=self.token)
+        error = self.failure or (of_leaf and self.named(of_leaf))
+        return error.message if error else "it waits for the servers"
+
+    def _fail(self, error: RostraError) -> None:
+        self.failure = error
+        self.close()
+        self._tell()
+
+    def _make(self) -> Served | None:
+        own = self._of_own.gather(lambda: self._inbound(self._destination, self._of_own))
+        if own is None:
+            return None
+        self._of_entries.is_stale |= own.entries != self._own.entries or bool(self._linked)
+        self._own = own
+        answers, leaf = self._ask(), self.leaf()
+        if answers is None or leaf is None:
+            return None
+        traffic = self._whole = self._with_endpoints(answers.resolved.traffic) or self._whole
+        if traffic is None:
+            return None
+        if traffic.kind == SIDECAR:  # the entries of a gateway name its upstreams, so they come together
+            traffic = traffic._replace(own=own._replace(config=traffic.own.config))
+        traffic = traffic._replace(telemetry=answers.resolved.telemetry, records=self.setting.records)
+        view = View(self._snapshot(answers, leaf), traffic, self._holder(answers, leaf))
+        if view != self.view:
+            self.view = view
+            self._tell()
+        return None
+
+    def _inbound(self, service: str, watched: Watched) -> Inbound:
+        intentions = watched.each(IntentionsFor(service), _intention)
+        asked = [jwt for one in intentions for jwt in (one.jwt, *(p.get("JWT") for p in one.permissions)) if jwt]
+        providers = sorted({provider["Name"].lower() for jwt in asked for provider in jwt["Providers"]})
+        entries = entries_in(watched.rows_if_supported(ProxyEntries(service, tuple(providers))))
+        return Inbound(service, {"protocol": protocol_of(service, entries.get)[0]}, intentions, entries)
+
+    def _resolve(self, trust_domain: str) -> Resolved:
+        self._problems = []
+        kind, here = self.row.kind, Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
+        proxy = with_defaults(settings_of(self.row), self._of_entries)
+        config = self._usable(proxy_config.PROXY, proxy)
+        traffic = Traffic(
+            kind, self._own._replace(config=config), has_pages=not self.setting.is_whole, ledger=self.setting.ledger
+        )
+        if kind == SIDECAR:
+            traffic = self._of_sidecar(traffic, proxy, here)
+        elif kind == gateways.TERMINATING:
+            traffic = traffic._replace(binds=self._binds(config), linked=tuple(self._of_terminating()))
+        else:
+            traffic = traffic._replace(binds=self._binds(config), outbound=self._outbound(self._of_ingress(), here))
+        if kind != SIDECAR and not self._own.entry(kind):
+            self._problems.append(f"it leads nowhere: write the entry {kind}/{self.row.name}")
+        return Resolved(config, [], True, traffic._replace(problems=tuple(self._problems)), self._telemetry())
+
+    def _usable(self, table: Block, holder: Json) -> Json:
+        config = proxy_config.usable(table, holder.get("config"))
+        for key in [] if self.setting.takes_hatches else list(filter(proxy_config.is_hatch, config)):
+            self._problems.append(f"{key} is ignored: it requires proxy.escape_hatches in the agent's configuration")
+            del config[key]
+        return config
+
+    # -- sidecars -------------------------------------------------------------------------------------------------
+
+    def _of_sidecar(self, traffic: Traffic, proxy: Json, here: Options) -> Traffic:
+        placement = self._owner.placement_of(self.row.id)
+
+        def step(listener: Json) -> Step:
+            return Step.ENVOY if self.setting.is_whole else step_of(placement, proxy, listener)
+
+        def is_leaving(listener: Json) -> bool:
+            return not self.setting.is_whole and not is_envoys(proxy, listener)
+
+        # A listener that moves to the built-in proxy keeps its protocol and chain. With new ones, Envoy's open
+        # connections would be left with routes that are no longer updated, and so with outdated intentions.
+        previous: Traffic = self._resolved.traffic if self._resolved else traffic
+        chains = {one.bind or one.drained: one for one in previous.outbound}
+        if is_leaving(proxy) and step(proxy).envoy_serves and previous.has_public:
+            protocol = {"protocol": previous.own.protocol}
+            traffic = traffic._replace(own=traffic.own._replace(config=traffic.own.config | protocol))
+        upstreams, kept = [], []
+        for one in (one for one in upstreams_of(proxy) if step(one).envoy_serves):
+            bind = bind_of(one)
+            if is_leaving(one) and bind in chains and chains[bind].name.lower() == one["destination_name"].lower():
+                kept.append(chains[bind]._replace(bind=bind, drained=None))
+            else:
+                upstreams.append(one)
+        new = {bind_of(one) for one in upstreams_of(proxy) if step(one).is_new_to_envoy}
+        drained = {bind_of(one) for one in upstreams_of(proxy) if not step(one).envoy_listens}
+        if proxy.get("mode") == "transparent":
+            port = whole_in(proxy.get("transparent_proxy"), "outbound_listener_port", most=65535) or OUTBOUND_PORT
+            traffic = traffic._replace(redirected=tuple(Address(host, port) for host in self.setting.loopbacks))
+            plain = [one for one in upstreams if not variant_of(one)]
+            upstreams = [*self._with_virtual(proxy, plain), *filter(variant_of, upstreams)]
+        return traffic._replace(
+            outbound=tuple(
+                one._replace(bind=None, drained=one.bind)
+                if one.bind and one.bind in drained
+                else one._replace(is_new=one.bind in new)
+                for one in (*self._outbound(upstreams, here), *kept)
+            ),
+            exposed=(*self._exposed(proxy), *self._exposed_checks(proxy)),
+            has_public=step(proxy).envoy_serves,
+            drains_public=step(proxy).envoy_serves and not step(proxy).envoy_listens,
+            shares_ports=self.setting.shares_ports,
+        )
+
+    def _exposed(self, proxy: Json) -> Iterator[Json]:
+        """Who may write an entry has no say about a host: it neither opens nor takes the ports of others there."""
+        is_registered = bool((self.row.proxy or {}).get("expose", {}).get("paths"))
+        for path in proxy.get("expose", {}).get("paths", ()):
+            port, rows = path.get("listener_port"), (one.row for one in self._owner.services.values())
+            if not port or "path" not in path:
+                self._problems.append("an exposed path needs a Path and a ListenerPort")
+            elif not is_registered and path.get("local_path_port") not in (None, proxy.get("local_service_port")):
+                self._problems.append(f"{path['path']} is not exposed: only a registration may name another local port")
+            elif not self.setting.is_whole and any(port == taken for row in rows for _, taken in ports_of(row)):
+                self._problems.append(f"{path['path']} is not exposed: a service of this host has the port {port}")
+            else:
+                yield path
+
+    def _exposed_checks(self, proxy: Json) -> list[Json]:
+        """The paths for `Expose.Checks`. Only this host may request them."""
+        local = self._owner.local
+        if not proxy.get("expose", {}).get("checks"):
+            self._stop_exposing()
+            return []
+        self._unfollow_checks = self._unfollow_checks or local.on_change(self._checks_changed)
+        self._checks = self._checks_of_service()
+        bound = listener_address(self.row._replace(proxy=proxy), self._owner.bind_address)
+        host = self.row.address or _LOOPBACK_OF[bound] if bound in _LOOPBACK_OF else bound
+        own = {"127.0.0.1", "::1", host, self._owner.bind_address, self.setting.node_address}
+        sources = tuple(sorted(one for one in own if is_address(one) and one not in _LOOPBACK_OF))
+        # The listener of an exposed path accepts every source address, and may not be bound yet.
+        proxies = (proxy, *(one.row.proxy or {} for one in local.services.values()))
+        reserved = {path.get("listener_port", 0) for one in proxies for path in one.get("expose", {}).get("paths", ())}
+        paths = local.exposed_checks.expose(self, host, self._checks, reserved, self._problems.append)
+        return [path | {"sources": sources} for path in paths]
+
+    def _checks_of_service(self) -> list[CheckSpec]:
+        """`service:write` on the proxy's service gives no say about the checks of another service."""
+        service_id = (self.row.proxy or {}).get("destination_service_id") or self._destination
+        checks = self._owner.local.checks_of(service_id)
+        return [one.spec for one in checks if one.spec and one.row.service_name.lower() == self._destination.lower()]
+
+    def _checks_changed(self) -> None:
+        if self._checks_of_service() != self._checks:
+            self._of_entries.is_stale = True
+            self._changed()
+
+    def _stop_exposing(self) -> None:
+        if self._unfollow_checks is not None:
+            self._unfollow_checks()
+            self._unfollow_checks = None
+            self._owner.local.exposed_checks.withdraw(self)
+
+    def _with_virtual(self, proxy: Json, upstreams: list[Json]) -> list[Json]:
+        """And each service of the mesh that intentions let this one call."""
+        own, watched = self._destination, self._of_entries
+        rules = [one for one in watched.each(Intentions(source=own), _intention) if one.source in (own, "*")]
+        rules = [one._replace(action="allow") if one.permissions or one.jwt else one for one in rules]
+        outside = entries_in(watched.rows_if_any(ConfigEntries(gateways.TERMINATING))).values()
+        others = [one.destination for one in rules] + [
+            one["Name"] for entry in outside for one in entry.get("Services", ())
+        ]
+        listed = {str(name).lower() for name in watched.rows(BARE_SERVICE_NAMES)}
+        known = {name.lower(): name for name in (*(one for one in others if one.lower() in listed), *self._meshed())}
+        allowed = [name for name in known.values() if decide(own, name, rules, self._owner.default_allow).allowed]
+        named = {one["destination_name"].lower() for one in upstreams}
+        more = tuple({"destination_name": name} for name in self._few(allowed) if name.lower() not in named)
+        found = [*upstreams, *with_defaults(proxy | {"upstreams": more}, watched)["upstreams"]]
+        taken = Counter(map(virtual_address, listed | named | known.keys()))
+        for i, one in enumerate(found):
+            if taken[address := virtual_address(one["destination_name"])] > 1:
+                self._problems.append(f"{one['destination_name']} shares {address} with another service: rename one")
+            elif one.get("datacenter") in (None, self._owner.datacenter):
+                found[i] = one | {"virtual": address}
+        return found
+
+    def _outbound(self, upstreams: Iterable[Json], here: Options) -> tuple[Outbound, ...]:
+        found, before, self._chains = [], self._chains, {}
+        for given in upstreams:
+            name, config = given["destination_name"], self._usable(proxy_config.UPSTREAM, given)
+            options = here._replace(
+                datacenter=given.get("datacenter") or here.datacenter,
+                protocol=config.get("protocol", ""),
+                connect_timeout_ns=config.get("connect_timeout_ms", 0) * MILLISECOND,
+            )
+            source, variant = source_of(given, self._of_entries), variant_of(given)
+            former, chain = before.get((name, variant, options), (None, {}))
+            try:
+                chain = chain if former == source else source.chain(options)
+            except BadRequest as error:
+                self._problems.append(f"the upstream {name} is closed: {error.message}")
+                continue
+            self._chains[name, variant, options] = source, chain
+            found.append(
+                Outbound(chain, config, {}, bind_of(given), given.get("virtual", ""), variant and name + variant)
+            )
+        return tuple(found)
+
+    def _with_endpoints(self, traffic: Traffic) -> Traffic | None:
+        """None while those of a target are not known."""
+        self._follow_instances({(one.name, one.bind or one.drained) for one in traffic.outbound})
+        general, whole = self._own.entries.get(GLOBAL, {}), []
+        for one in traffic.outbound:
+            its = self._instances[one.name, one.bind or one.drained]
+            if its.watched.is_stale or its.made_of != (one.chain, general):
+                its.made_of = one.chain, general
+                its.found = its.watched.gather(partial(self._endpoints, its.watched, *its.made_of))
+            if its.found is not None:
+                whole.append(one._replace(endpoints=its.found))
+        return traffic._replace(outbound=tuple(whole)) if len(whole) == len(traffic.outbound) else None
+
+    def _follow_instances(self, upstreams: Iterable[tuple[str, Address | None]]) -> None:
+        before, new = self._instances, partial(Watched, self._owner.results, self._changed, token=self.token)
+        self._instances = {key: before.pop(key) if key in before else _Instances(new()) for key in upstreams}
+        for gone in before.values():
+            gone.watched.close()
+
+    def _endpoints(self, watched: Watched, chain: Json, general: Json) -> dict[str, Tiers]:
+        found = {}
+        for node in (node for node in chain["Nodes"].values() if "Resolver" in node):
+            is_near = (general | node["Resolver"]).get("PrioritizeByLocality", {}).get("Mode") == "failover"
+            for target in map(chain["Targets"].get, targets_of(node)):
+                if target["Datacenter"] == self._owner.datacenter:
+                    query, subset = instances_of(target, watched)
+                    located = Located.near(subset, self.setting.node_meta | self.row.locality if is_near else {})
+                    found[target["ID"]] = in_tiers(watched.each(query, located))
+        return found
+
+    def _meshed(self) -> list[str]:
+        """The services whose sidecars have the usual name."""
+        names = map(str, self._of_entries.rows(BARE_SERVICE_NAMES))
+        return [name.removesuffix(SIDECAR_SUFFIX) for name in names if name.endswith(SIDECAR_SUFFIX)]
+
+    def _few(self, names: Iterable[str]) -> list[str]:
+        found = sorted(filter(can_be_service, names))
+        if len(found) > UPSTREAMS_MAX:
+            self._problems.append(f"it reaches only the first {UPSTREAMS_MAX} of {len(found)} services: name them")
+        return found[:UPSTREAMS_MAX]
+
+    # -- gateways -------------------------------------------------------------------------------------------------
+
+    def _binds(self, config: Json) -> tuple[Address, ...]:
+        row = self.row
+        given = [*config.get("envoy_gateway_bind_addresses", {}).values()]
+        given += row.tagged_addresses.values() if "envoy_gateway_bind_tagged_addresses" in config else ()
+        pairs = [(str(one.get("address")), whole_in(one, "port")) for one in map(snake, given) if isinstance(one, dict)]
+        if "envoy_gateway_no_default_bind" not in config:
+            host = listener_address(row._replace(proxy={"config": config}), self._owner.bind_address)
+            pairs.append((host, config.get("bind_port") or row.port))
+        return tuple(Address(*pair) for pair in dict.fromkeys(pairs))
+
+    def _of_ingress(self) -> Iterator[Json]:
+        """Its services as upstreams. Where one is named twice, its first limits count."""
+        entry = self._own.entry(self.row.kind)
+        routes = [route for key, route in sorted(self._own.entries.items()) if key[0] in gateways.ROUTES]
+        named = {one["Name"]: one for _, one in reversed(list(gateways.behind(entry, routes)))}
+        hosts, self._hosts = self._hosts, gateways.certificate_names(entry, self._owner.datacenter)
+        if hosts != self._hosts and self._hosts:
+            self._owner.leaves.renew(self._destination, token=self.token)
+        for name, one in self._expanded(named, self._meshed).items():
+            given = entry.get("Defaults", {}) | one.get("Limits", one)
+            limits = {field.name: given[field.name] for field in LIMITS if field.name in given}
+            config = {"limits": limits or None, "passive_health_check": given.get("PassiveHealthCheck")}
+            yield {"destination_name": name, "config": config}
+
+    def _of_terminating(self) -> Iterator[Linked]:
+        def outside() -> set[str]:
+            inside = {name + end for name in self._meshed() for end in ("", SIDECAR_SUFFIX)}
+            return {*map(str, self._of_entries.rows(BARE_SERVICE_NAMES))} - inside - {"consul", self.row.name}
+
+        named = {one["Name"]: one for one in self._own.entry(self.row.kind).get("Services", ())}
+        links, leaves = self._expanded(named, outside), self._owner.leaves
+        for name in list(links):
+            if reason := self._cannot_link(name):
+                self._problems.append(f"{name} is closed, because {reason}: grant the token that permission")
+                del links[name]
+        self._follow_leaves(links)
+        for name, link in links.items():
+            if (leaf := leaves.current(name, token=self.token)) is not None:
+                inbound = self._inbound(name, self._of_entries)
+                yield Linked(inbound, as_given(leaf), link, self._outside(inbound))
+            elif error := leaves.failure(name, token=self.token):
+                self._problems.append(
+                    f"{name} is closed because it has no leaf certificate: {self.named(error).message}"
+                )
+            elif self.view is None:  # an Envoy that has outlived the agent would lose that service meanwhile
+                self._of_entries.lacks()
+
+    def _cannot_link(self, service: str) -> str:
+        """Why this terminating gateway may not serve `service`; "" if it may."""
+        if self._process_token and not self._process_token.can.service_write(service):
+            return f"Envoy's {self._process_token.who} lacks service:write on {service}"
+        return self._token_state.cannot_proxy(service) if self._token_state else ""
+
+    def _outside(self, service: Inbound) -> dict[str, Tiers]:
+        if given := service.entry("service-defaults").get("Destination"):
+            return {"": (tuple(Endpoint(address, given["Port"]) for address in given["Addresses"]),)}
+        named = service.entry("service-resolver").get("Subsets", {})
+        subsets = {"": Subset()} | {name: Subset.of(given) for name, given in named.items()}
+        query = ServiceInstances(service.service)
+        return {name: in_tiers(self._of_entries.each(query, Located(subset))) for name, subset in subsets.items()}
+
+    def _expanded(self, named: dict[str, Any], all_names: Callable[[], Iterable[str]]) -> dict[str, Any]:
+        """With those in the place of `*`."""
+        others = dict.fromkeys(self._few(all_names()), named["*"]) if "*" in named else {}
+        spelled = {name.lower(): name for name in (*others, *named) if can_be_service(name)}
+        return {name: (others | named)[name] for name in spelled.values()}
+
+    def _follow_leaves(self, services: Iterable[str]) -> None:
+        for name in self._linked.keys() - services:
+            self._linked.pop(name)()
+        for name in {*services} - self._linked.keys():
+            self._linked[name] = self._owner.leaves.follow(name, self._changed, token=self.token)

@@ -1,0 +1,64 @@
+"""Near instances first: those of the caller's zone, of its region, then all others.
+
+An instance's region and zone are its own `Locality`, else its node's, else those keys of the node's metadata.
+
+A tier gets all requests while at least half of its instances are healthy. With fewer it shares them with the next.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from rostra.agent.cluster.interface import Row
+from rostra.agent.proxycfg.upstreams import Subset
+from rostra.agent.xds.traffic import Tiers
+from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, Endpoint
+from rostra.server.state.rows import NodeRow, ServiceRow
+
+_META = NodeRow._fields.index("meta")
+_OF_NODE, _OF_SERVICE = NodeRow._fields.index("locality"), ServiceRow._fields.index("locality")
+_PLACES = ("region", "zone")
+
+#: How far an instance is, and its endpoint while it is healthy.
+Placed = tuple[int, Endpoint | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Located:
+    """Places each row of a subset. `here`: the caller's region and zone, as far as it has them."""
+
+    subset: Subset
+    here: tuple[tuple[str, str], ...] = ()
+
+    @classmethod
+    def near(cls, subset: Subset, node_meta: Mapping[str, str]) -> Located:
+        return cls(subset, tuple((key, node_meta[key]) for key in _PLACES if key in node_meta))
+
+    def __call__(self, row: Row) -> Placed | None:
+        there = _locality(row) if self.here else {}
+        differing = (len(self.here) - i for i, (key, value) in enumerate(self.here) if there.get(key) != value)
+        return (next(differing, 0), self.subset.endpoint(row)) if self.subset.selects(row) else None
+
+
+def _locality(row: Row) -> dict[str, str]:
+    """Rows from older servers end before their locality."""
+    node, service, _ = row
+    found = dict(node[_META])
+    for locality in (*node[_OF_NODE : _OF_NODE + 1], *service[_OF_SERVICE : _OF_SERVICE + 1]):
+        found |= locality
+    return found
+
+
+def in_tiers(instances: Iterable[Placed]) -> Tiers:
+    """Those of weight 0 come last."""
+    at: dict[int, list[Endpoint | None]] = {}
+    for distance, endpoint in instances:
+        at.setdefault(len(_PLACES) + 1 if endpoint and not endpoint.weight else distance, []).append(endpoint)
+    tiers: list[list[Endpoint]] = []
+    spills = False
+    for distance, those in sorted(at.items()):
+        healthy = [one for one in those if one is not None]
+        tiers.append(tiers.pop() + healthy if spills and distance <= len(_PLACES) else healthy)
+        spills = 2 * len(healthy) < len(those)
+    return tuple(tuple(tier[:ENDPOINTS_MAX]) for tier in tiers if tier)

@@ -1,0 +1,95 @@
+"""Which proxy has each listener of a sidecar, and the steps by which a listener moves to the other one. Pure.
+
+The built-in proxy's snapshot and Envoy's resources are both made from this, so they agree at every moment.
+`envoy/handover.py` moves listeners from step to step.
+
+    to Envoy:                BUILTIN → OFFERED → ENVOY_JOINS → RELEASED → BUILTIN_DRAINS → (RECONNECTING →) ENVOY
+    to the built-in proxy:   ENVOY → BUILTIN_JOINS → ENVOY_DRAINS → BUILTIN
+    back while Envoy drains: ENVOY_DRAINS → REOFFERED → ENVOY_JOINS
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from rostra.agent.proxycfg.upstreams import bind_of, upstreams_of
+from rostra.agent.registration.proxy_choice import is_envoys
+from rostra.connect_proxy.succession import JOIN, RELEASE, SHARE
+from rostra.mesh.fields import Json
+
+#: The key of the public listener. That of an upstream is its address or socket path.
+PUBLIC = "public"
+
+
+class Step(Enum):
+    BUILTIN = "the built-in proxy has it"
+    OFFERED = "the built-in proxy allows Envoy to listen on its port"
+    ENVOY_JOINS = "Envoy is starting to listen"
+    RELEASED = "new connections go to Envoy"
+    BUILTIN_DRAINS = "the built-in proxy finishes its connections"
+    RECONNECTING = "Envoy has it, and reconnects often in case the upstream's instances are still being handed over"
+    ENVOY = "Envoy has it"
+    BUILTIN_JOINS = "the built-in proxy is starting to listen"
+    ENVOY_DRAINS = "Envoy finishes its connections"
+    REOFFERED = "the built-in proxy allows Envoy to listen on its port again"
+
+    @property
+    def is_settled(self) -> bool:
+        return self in (Step.BUILTIN, Step.ENVOY)
+
+    @property
+    def builtin_listens(self) -> bool:
+        return self not in (Step.BUILTIN_DRAINS, Step.RECONNECTING, Step.ENVOY)
+
+    @property
+    def envoy_serves(self) -> bool:
+        """Whether Envoy needs its routes and clusters. While Envoy drains, it has those without the listener."""
+        return self not in (Step.BUILTIN, Step.OFFERED)
+
+    @property
+    def envoy_listens(self) -> bool:
+        return self.envoy_serves and self not in (Step.ENVOY_DRAINS, Step.REOFFERED)
+
+    @property
+    def is_new_to_envoy(self) -> bool:
+        return self in (Step.ENVOY_JOINS, Step.RELEASED, Step.BUILTIN_DRAINS, Step.RECONNECTING)
+
+    @property
+    def order(self) -> str:
+        """What the built-in proxy does with its socket."""
+        return _ORDERS.get(self, "")
+
+
+_ORDERS = {
+    Step.OFFERED: SHARE,
+    Step.REOFFERED: SHARE,
+    Step.ENVOY_JOINS: SHARE,
+    Step.RELEASED: RELEASE,
+    Step.BUILTIN_JOINS: JOIN,
+}
+
+#: By the key of each listener.
+Placement = dict[str, Step]
+
+
+def key_of(proxy: Json, listener: Json) -> str:
+    """`listener`: an upstream of `proxy`, or `proxy` itself for the public one. "" for an upstream without address."""
+    if listener is proxy:
+        return PUBLIC
+    bind = bind_of(listener)
+    return "" if bind is None else bind.path or f"{bind.host}:{bind.port}"
+
+
+def wanted_by(proxy: Json) -> Placement:
+    """Where the listeners of a merged sidecar belong."""
+    keyed = ((key_of(proxy, listener), listener) for listener in (proxy, *upstreams_of(proxy)))
+    return {key: _wanted(proxy, listener) for key, listener in keyed if key}
+
+
+def step_of(placement: Placement, proxy: Json, listener: Json) -> Step:
+    """A listener that is new goes straight to where it belongs."""
+    return placement.get(key_of(proxy, listener)) or _wanted(proxy, listener)
+
+
+def _wanted(proxy: Json, listener: Json) -> Step:
+    return Step.ENVOY if is_envoys(proxy, listener) else Step.BUILTIN

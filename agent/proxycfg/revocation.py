@@ -1,0 +1,154 @@
+"""Which proxies of this host are closed because the servers refuse a token (ADR 32).
+
+A proxy learns of intentions through two tokens. The agent watches them with the token of the proxy's registration, and
+the proxy's process presents a token of its own to the agent. If either is refused, a later deny could not reach the
+proxy, so it is closed: `closed_snapshot.py` tells the built-in proxy, `envoy/stream.py` and `envoy/ads.py` tell Envoy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from rostra.agent.cluster.token_watches import TokenState, TokenWatches
+from rostra.agent.cluster.tokens import Tokens
+from rostra.agent.definitions.proxy_kinds import PROXIES
+from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.proxy_choice import service_of, wants_supervision
+from rostra.agent.registration.registered import LocalService
+from rostra.runtime import log as _log
+
+log = _log.get("agent.revocation")
+
+
+class TokenProblem(NamedTuple):
+    """Why a proxy is closed, and what reopens it. Neither contains a secret."""
+
+    reason: str
+    fix: str
+
+    def __str__(self) -> str:
+        return f"closed because {self.reason}. To reopen it, {self.fix}"
+
+
+def _or_grant(state: TokenState, fix: str) -> str:
+    """A token that still exists need not be replaced."""
+    return f"grant the token that permission, or {fix}" if state.exists else fix
+
+
+@dataclass(eq=False, repr=False)
+class Revocations:
+    """Follows the token of every registered proxy. `on_change` is called when the state of one of them changes."""
+
+    local: LocalAgent
+    tokens: Tokens
+    watches: TokenWatches
+    on_change: list[Callable[[], None]] = field(default_factory=list)
+    #: By proxy id: the problem with the token of its registration.
+    closed: dict[str, TokenProblem] = field(default_factory=dict)
+    _token_of: dict[str, str] = field(default_factory=dict)  # by proxy id
+    _unfollow: dict[str, Callable[[], None]] = field(default_factory=dict)  # by proxy id
+    _seen: dict[str, TokenState] = field(default_factory=dict)  # by proxy id
+    _process_tokens: dict[str, str] = field(default_factory=dict)  # by proxy id: the last one that was accepted
+    _process_problems: dict[str, TokenProblem] = field(default_factory=dict)
+
+    def compare(self, service_id: str) -> None:
+        """Call after a change of that registration, or of the agent's tokens."""
+        service = self.local.services.get(service_id)
+        if service is None or service.row.kind not in PROXIES:
+            if service_id in self._token_of:
+                self._unfollow.pop(service_id)()
+                for known in (self._token_of, self._seen, self._process_tokens, self._process_problems):
+                    known.pop(service_id, None)
+                self._set(service_id, None)
+            return
+        token = self.tokens.of_service(service.token, from_file=bool(service.from_file))
+        if self._token_of.get(service_id) != token:
+            unfollow = self.watches.follow(token, partial(self._told, service_id), of_proxy=True)
+            self._unfollow.pop(service_id, lambda: None)()
+            self._token_of[service_id], self._unfollow[service_id] = token, unfollow
+        self._set(service_id, self._problem(service, token))
+
+    def compare_all(self) -> None:
+        for service_id in {*self._token_of, *self.local.services}:
+            self.compare(service_id)
+
+    def problem_of(self, proxy_id: str) -> TokenProblem | None:
+        """The problem with the token of its registration, else with that of a process that the user runs for it."""
+        service = self.local.services.get(proxy_id)
+        is_users = service is not None and not wants_supervision(service)
+        return self.closed.get(proxy_id) or (self._process_problems.get(proxy_id) if is_users else None)
+
+    def accepted(self, proxy_id: str, token: str) -> None:
+        """Note that a process of this proxy was served with `token`."""
+        if proxy_id in self._token_of:
+            self._process_tokens[proxy_id] = token
+            self._process_problems.pop(proxy_id, None)
+
+    def is_closed_with(self, proxy_id: str, token: str) -> bool:
+        """Whether the registration's token is refused, and `token` is that one or the one of the proxy's process."""
+        return proxy_id in self.closed and token in (self._token_of[proxy_id], self._process_tokens.get(proxy_id))
+
+    async def must_close(self, proxy_id: str, token: str) -> bool:
+        """Whether the process that presents `token` must stop serving. False while the servers cannot say."""
+        if self.is_closed_with(proxy_id, token):
+            return True
+        if (state := await self.watches.ask(token)) is None:
+            return False
+        if proxy_id not in self._token_of:
+            # Schedulers deregister a proxy first and let it drain afterwards. That needs a service's token, no more.
+            writes = (grant.resource == "service" and grant.level == "write" for grant in state.can.grants)
+            return not (state.can.default_allow or any(writes))
+        return self.refused(proxy_id, token, state) or proxy_id in self.closed
+
+    def refused(self, proxy_id: str, token: str, state: TokenState) -> bool:
+        """Whether a process of that proxy may not use `token`. If so, `problem_of` reports it."""
+        if (proxy := self.local.services.get(proxy_id)) is None:
+            return False
+        service = service_of(proxy.row)
+        reason = state.cannot_act_as(service)
+        # Anyone can present a bad token. That is no problem of a proxy whose process was served with another one.
+        if reason and self._process_tokens.get(proxy_id, token) == token:
+            fix = _or_grant(state, f"restart its process with a token that has service:write on {service}")
+            problem = TokenProblem(f"the servers refuse the token of its process: {reason}", fix)
+            self._process_problems.setdefault(proxy_id, problem)
+        return bool(reason)
+
+    def _told(self, proxy_id: str, state: TokenState) -> None:
+        if state != self._seen.get(proxy_id):
+            self._seen[proxy_id] = state
+            self.compare(proxy_id)
+            self._tell()  # a terminating gateway may have lost or gained one of its services
+
+    def _problem(self, proxy: LocalService, token: str) -> TokenProblem | None:
+        service, state = service_of(proxy.row), self.watches.state(token)
+        if state is None or not (reason := state.cannot_proxy(service)):
+            return None
+        fix = f"register the service again with a token that has service:write on {service} and may read its intentions"
+        fix = _or_grant(state, fix)
+        if proxy.token:
+            return TokenProblem(f"the servers refuse the token of its registration: {reason}", fix)
+        reason = f"the servers refuse its token ({self.tokens.slot_of(token)}): {reason}"
+        return TokenProblem(reason, f"{fix}, or give the agent such a token with `rostra acl set-agent-token`")
+
+    def _set(self, proxy_id: str, problem: TokenProblem | None) -> None:
+        if problem == self.closed.get(proxy_id):
+            return
+        if problem is not None:
+            self.closed[proxy_id] = problem
+            log.warn("proxy closed", proxy=proxy_id, reason=problem.reason, fix=problem.fix)
+        else:
+            del self.closed[proxy_id]
+            if proxy_id in self._token_of:
+                log.info("proxy reopens: its token is no longer refused", proxy=proxy_id)
+        # Callers must not choose a closed proxy, and its token cannot report a failed check. Later in this turn of the
+        # loop, because a change of the registration may be being announced.
+        asyncio.get_running_loop().call_soon(lambda: self.local.withhold(proxy_id, proxy_id in self.closed))
+        self._tell()
+
+    def _tell(self) -> None:
+        for tell in self.on_change:
+            tell()

@@ -1,0 +1,499 @@
+"""A proxy's snapshot (`connect_proxy/snapshot.py`), kept current and served with its hash.
+
+Made from watches that the whole host shares: roots, the intentions of the destination, what `upstreams.py` asks for,
+and the leaf of `agent/proxycfg/leaf.py`. A change of any of them makes a new snapshot in the same turn of the loop, so
+a denied source is known to the proxy at once. A proxy whose token is refused has no snapshot: see `revocation.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import orjson
+
+from rostra.acl.authorizer import DENIED
+from rostra.acl.intention import precedence
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.cluster.tokens import Tokens
+from rostra.agent.definitions.definition import listener_address
+from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.proxycfg.closed_snapshot import Closer
+from rostra.agent.proxycfg.leaf import Leaf as OwnLeaf
+from rostra.agent.proxycfg.leaf import Leaves
+from rostra.agent.proxycfg.placement import Placement, Step, step_of
+from rostra.agent.proxycfg.proxy_commands import Orders
+from rostra.agent.proxycfg.revocation import Revocations
+from rostra.agent.proxycfg.upstreams import Instance, entries_in, resolve, upstreams_of, whole_in, with_defaults
+from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.proxy_choice import service_of, wants_supervision
+from rostra.agent.registration.registered import LocalService
+from rostra.agent.xds.program import user_ids
+from rostra.connect_proxy.snapshot import (
+    CONNECT_TIMEOUT_MS,
+    CONNECT_TIMEOUT_MS_MAX,
+    NAME_CHARS_MAX,
+    UPSTREAMS_MAX,
+    Address,
+    Leaf,
+    NamedPort,
+    Part,
+    ProxySnapshot,
+    Rule,
+    SnapshotError,
+    Upstream,
+    port_server_name,
+    write,
+)
+from rostra.mesh.chain import Options
+from rostra.mesh.kinds.telemetry import Policy, policy_of
+from rostra.mesh.proxy_config import PAGE, PROXY, TAGS, usable
+from rostra.runtime import log as _log
+from rostra.server.state.authority import Holder
+from rostra.server.state.ca import Roots
+from rostra.server.state.config_entry import ConfigEntries
+from rostra.server.state.intention import IntentionsFor
+from rostra.server.state.rows import IntentionRow, RootRow, read_row
+from rostra.wire.errors import BadRequest, Denied, Internal, NotFound, RostraError, Timeout
+from rostra.wire.targets import Targets
+
+if TYPE_CHECKING:
+    from rostra.agent.cluster.cache import Results
+
+log = _log.get("agent.proxycfg")
+
+
+def rule_of(row: Row) -> Rule | None:
+    """An intention, as a proxy gets it; None for a source that no certificate can name.
+
+    Whoever may write one intention must not keep all others from the proxies.
+    """
+    i = read_row(IntentionRow, row)
+    if len(i.source) > NAME_CHARS_MAX or not i.source.isprintable():
+        return None
+    return Rule(
+        i.source, i.action, precedence(i.source, i.destination), i.id[:NAME_CHARS_MAX], i.destination, i.drain_ms
+    )
+
+
+def in_order(rules: Iterable[Rule | None]) -> tuple[Rule, ...]:
+    """Highest precedence first, a deny before an allow; without None."""
+    return tuple(sorted(filter(None, rules), key=lambda r: (-r.precedence, r.action == "allow", r.source)))
+
+
+class Served(NamedTuple):
+    """A snapshot, as HTTP sends it."""
+
+    snapshot: ProxySnapshot
+    encoded: bytes
+    hash: str
+    holder: Holder  # what a proxy holds that uses it
+    placement: Placement = {}  # of the listeners, from which it was made
+
+
+def as_given(leaf: OwnLeaf) -> Leaf:
+    """As a proxy gets it."""
+    return Leaf(leaf.cert_pem, leaf.key_pem, leaf.serial, leaf.valid_after_ms, leaf.valid_before_ms)
+
+
+class Resolved(NamedTuple):
+    """What entries make of a proxy. `config` has the central defaults; `traffic` is Envoy's, see envoy_snapshots.py."""
+
+    config: dict[str, Any]
+    upstreams: list[tuple[Upstream, tuple[Instance, ...]]]
+    has_public: bool = True
+    traffic: Any = None
+    telemetry: Policy = Policy()
+    placement: Placement = {}
+    public_handover: str = ""
+
+
+class _Answers(NamedTuple):
+    """What the servers say about a proxy."""
+
+    roots: dict[Key, Row]
+    rules: tuple[Rule, ...]
+    resolved: Resolved
+
+
+class FollowedProxy:
+    """The snapshot of one proxy, and what it is made from."""
+
+    def __init__(self, owner: ProxyConfigs, service: LocalService) -> None:
+        self._owner = owner
+        self.row = service.row
+        self.token = owner.token_of(service)
+        #: Makes a refusal say where that token is from.
+        self.named = partial(owner.tokens.named, token=self.token, of=service.row.id if service.token else "")
+        self.targets = owner.targets
+        self.served: Served | None = None
+        self.failure: RostraError | None = None  # why it was closed, if not for a change of the registration
+        self.closed = False
+        self.of_page: dict[str, Any] = {}  # the keys of its config about the page for Prometheus
+        self._destination = service_of(self.row)
+        self._is_divided = owner.has_envoy and wants_supervision(service)
+        self._watched = Watched(owner.results, self._changed, token=self.token)
+        self._of_entries = Watched(owner.results, self._changed, token=self.token)
+        self._resolved: Resolved | None = None
+        self._trust_domain = ""
+        self._leave_leaf = owner.leaves.follow(self._destination, self._changed, token=self.token)
+        self._woken = asyncio.Event()  # another one after each change
+        self.orders = Orders(self._wake)
+        self._is_due = False
+        self._changed()
+
+    def close(self) -> None:
+        self.closed = True
+        self._leave_leaf()
+        self._watched.close()
+        self._of_entries.close()
+        self._show({})
+        self._wake()
+
+    async def wait(self, known_hash: str | None, deadline: float, last_order: str | None) -> None:
+        """Until the hash differs from `known_hash`, there is an order, the proxy is gone, or the time is over."""
+        while not self.closed and (
+            self.served is None or (self.served.hash == known_hash and not self.orders.is_due(last_order))
+        ):
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await self._woken.wait()
+            except TimeoutError:
+                return
+
+    def placement_changed(self) -> None:
+        self._of_entries.is_stale = True
+        self._changed()
+
+    def leaf(self) -> OwnLeaf | None:
+        return self._owner.leaves.current(self._destination, token=self.token)
+
+    @property
+    def telemetry(self) -> Policy:
+        return self._resolved.telemetry if self._resolved else Policy()
+
+    def is_of(self, service: LocalService | None) -> bool:
+        """Whether it is still registered as it was."""
+        now = (service.row, self._owner.token_of(service), self._owner.targets) if service is not None else None
+        return now == (self.row, self.token, self.targets)
+
+    def _fail(self, error: RostraError) -> None:
+        self._owner.failed(self, error)
+
+    def _wake(self) -> None:
+        self._woken.set()
+        self._woken = asyncio.Event()
+
+    def _changed(self) -> None:
+        """One build per turn of the loop, whatever changed in it."""
+        if not self._is_due and not self.closed:
+            self._is_due = True
+            asyncio.get_running_loop().call_soon(self._build)
+
+    def _build(self) -> None:
+        self._is_due = False
+        if self.closed:
+            return
+        try:
+            served = self._make()
+        except RostraError as error:
+            if isinstance(error, Denied):
+                self._owner.leaves.watches.enable(self._owner.leaves.servers)
+            self._fail(self.named(error))
+        except ValueError as error:  # SnapshotError is one
+            self._fail(BadRequest(f"no snapshot can be made for {self.row.id}: {error}"))
+        except Exception as error:
+            self._fail(Internal(repr(error)))
+        else:
+            if served is not None and (self.served is None or served.hash != self.served.hash):
+                self.served = served
+                self._wake()
+            elif served is not None and self.served is not None:
+                self.served = self.served._replace(placement=served.placement)
+            config = self._resolved.config if self._resolved else {}
+            given = {key: config[key] for key in (PAGE, TAGS) if key in config}
+            self._show(usable(PROXY, given) if given else {})
+
+    def _show(self, of_page: dict[str, Any]) -> None:
+        if of_page != self.of_page:
+            self.of_page = of_page
+            (self._owner.with_page.add if of_page else self._owner.with_page.discard)(self)
+            for tell in self._owner.on_page:
+                tell()
+
+    def _ask(self) -> _Answers | None:
+        """None while an answer is missing. A deny waits for no upstream: these stay until all are known anew."""
+        watched, query = self._watched, IntentionsFor(self._destination)
+        own = watched.gather(lambda: (watched.rows(Roots()), watched.each(query, rule_of)))
+        if own is None or "" not in own[0]:
+            return None
+        trust_domain = own[0][""][0]
+        if self._of_entries.is_stale or trust_domain != self._trust_domain:
+            self._trust_domain = trust_domain
+            self._resolved = self._of_entries.gather(lambda: self._resolve(trust_domain)) or self._resolved
+        return _Answers(*own, self._resolved) if self._resolved else None
+
+    def _resolve(self, trust_domain: str) -> Resolved:
+        """Names in one answer may lead to the next question."""
+        # Only a proxy that an earlier release stored can have more. Refuse it before a watch is opened for each.
+        if not self._is_divided and (count := len(upstreams_of(self.row.proxy or {}))) > UPSTREAMS_MAX:
+            raise SnapshotError(f"has {count} entries; the limit is {UPSTREAMS_MAX}", "Upstreams")
+        proxy = with_defaults(self.row.proxy or {}, self._of_entries)
+        here = Options(self._owner.datacenter, trust_domain, self._owner.datacenter)
+        placement, resolved = self._owner.placement_of(self.row.id), []
+
+        def step(listener: dict[str, Any]) -> Step:
+            return step_of(placement, proxy, listener) if self._is_divided else Step.BUILTIN
+
+        for given in upstreams_of(proxy):
+            if (its := step(given)).builtin_listens and (found := resolve(given, self._of_entries, here)):
+                resolved.append((replace(found[0], handover=its.order), found[1]) if its.order else found)
+        config, public = proxy.get("config") or {}, step(proxy)
+        return Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
+
+    def _telemetry(self) -> Policy:
+        rows = self._of_entries.rows_if_any
+        return policy_of(self._destination, lambda key: next(iter(entries_in(rows(ConfigEntries(*key))).values()), {}))
+
+    def _make(self) -> Served | None:
+        """None while an answer, the CA or the leaf is missing: the next change brings it."""
+        answers = self._ask()
+        leaf = self.leaf()
+        if answers is None or leaf is None:
+            return None
+        snapshot = self._snapshot(answers, leaf)
+        instances = {id(upstream): those for upstream, those in answers.resolved.upstreams}
+
+        def written(part: Part) -> dict[str, Any]:
+            document = write(part)
+            if isinstance(part, Upstream) and part.endpoints:
+                document["Endpoints"] = [instance.encoded for instance in instances[id(part)]]
+            return document
+
+        encoded = orjson.dumps(snapshot, written, orjson.OPT_PASSTHROUGH_DATACLASS)
+        digest = hashlib.blake2b(encoded, digest_size=8).hexdigest()
+        return Served(snapshot, encoded, digest, self._holder(answers, leaf), answers.resolved.placement)
+
+    def _holder(self, answers: _Answers, leaf: OwnLeaf) -> Holder:
+        return Holder(self.row.id, tuple(sorted(str(key) for key in answers.roots if key)), leaf.root_id)
+
+    def _snapshot(self, answers: _Answers, leaf: OwnLeaf) -> ProxySnapshot:
+        owner, row, merged = self._owner, self.row, answers.resolved.config
+        proxy = row.proxy or {}
+        config = proxy.get("config") or {}
+        named_ports = proxy.get("local_service_ports", ()) if row.kind == SIDECAR else ()
+        trust_domain = answers.roots[""][0]
+        roots = [read_row(RootRow, root) for key, root in sorted(answers.roots.items()) if key != ""]
+        address = listener_address(row._replace(proxy={"config": merged}), owner.bind_address)
+        local_ms = whole_in(merged, "local_connect_timeout_ms", most=CONNECT_TIMEOUT_MS_MAX)
+        return ProxySnapshot(
+            proxy_id=row.id,
+            service=self._destination,
+            trust_domain=trust_domain,
+            datacenter=owner.datacenter,
+            leaf=as_given(leaf),
+            roots=tuple(root.cert_pem for root in sorted(roots, key=lambda r: not r.active)),
+            public=Address(address, int(config.get("bind_port") or row.port)) if answers.resolved.has_public else None,
+            local=Address(
+                proxy.get("local_service_address") or "127.0.0.1",
+                int(proxy.get("local_service_port") or 0),
+                proxy.get("local_service_socket_path", ""),
+            ),
+            ports=tuple(NamedPort(port_server_name(one["name"]), one["port"]) for one in named_ports),
+            default_allow=owner.default_allow,
+            intentions=in_order(answers.rules),
+            upstreams=tuple(upstream for upstream, _ in answers.resolved.upstreams),
+            targets=self.targets.networks,
+            node=row.node,
+            inbound_connections_max=whole_in(merged, "max_inbound_connections"),
+            local_connect_timeout_ms=local_ms or CONNECT_TIMEOUT_MS,
+            requires_sni=merged.get("require_sni") in (True, "true"),
+            counts_flows=owner.counts_flows,
+            records_ppm=max(round(part["Sampling"] * 10_000) if part else -1 for part in answers.resolved.telemetry),
+            public_handover=answers.resolved.public_handover,
+            envoy_user_id=user_ids()[0] if any(step.order for step in answers.resolved.placement.values()) else 0,
+        )
+
+
+@dataclass(eq=False, repr=False)
+class ProxyConfigs:
+    """The snapshots of this agent's proxies. A proxy's watches start with the first question about it."""
+
+    _local: LocalAgent
+    leaves: Leaves
+    results: Results
+    datacenter: str
+    bind_address: str
+    default_allow: bool = True
+    tokens: Tokens = field(default_factory=Tokens)
+    has_envoy: bool = False
+    counts_flows: bool = False
+    on_page: list[Callable[[], None]] = field(default_factory=list)
+    with_page: set[FollowedProxy] = field(default_factory=set)  # those whose `of_page` is not empty
+    #: Which proxy has each listener of a supervised sidecar. `envoy/instances.py` sets it.
+    placement_of: Callable[[str], Placement] = field(default=lambda proxy_id: {})
+    _proxies: dict[str, FollowedProxy] = field(default_factory=dict)
+    _used: dict[str, tuple[str, Placement]] = field(default_factory=dict)  # by proxy: its acknowledged snapshot
+    _sent: dict[str, deque[tuple[str, Holder, Placement]]] = field(default_factory=dict)  # by proxy: its last few
+    _held: dict[str, Holder] = field(default_factory=dict)
+    _remover: Callable[[], None] | None = None
+    _stopped: bool = False
+
+    def __post_init__(self) -> None:
+        self.revocations = Revocations(self._local, self.tokens, self.leaves.watches)
+        self.closer = Closer(self.revocations)
+
+    async def start(self) -> None:
+        self._remover = self._local.on_change(lambda: self._compare(self._local.last_change.proxies))
+        self.tokens.on_change.append(lambda: self._compare(list(self._local.services)))
+        self.revocations.on_change.append(self._end_closed)
+        self.revocations.compare_all()
+
+    async def stop(self) -> None:
+        self._stopped = True
+        if self._remover is not None:
+            self._remover()
+        for proxy in self._proxies.values():
+            proxy.close()
+        self._proxies.clear()
+
+    @property
+    def targets(self) -> Targets:
+        return self._local.targets
+
+    @property
+    def local(self) -> LocalAgent:
+        return self._local
+
+    @property
+    def services(self) -> dict[str, LocalService]:
+        return self._local.services
+
+    def divide(self, has_envoy: bool) -> None:
+        """With Envoy, a snapshot lacks the listeners that are Envoy's: see registration/proxy_choice.py."""
+        if has_envoy != self.has_envoy:
+            self.has_envoy = has_envoy
+            for proxy_id in list(self._proxies):
+                self._end(proxy_id)
+
+    def token_of(self, proxy: LocalService) -> str:
+        return self.tokens.of_service(proxy.token, from_file=bool(proxy.from_file))
+
+    async def wait(
+        self, proxy_id: str, known_hash: str | None = None, timeout_s: float = 10.0, last_order: str | None = None
+    ) -> Served:
+        """The snapshot once its hash differs from `known_hash`, or as it is after `timeout_s` or at a new order.
+
+        Raises NotFound, BadRequest, Timeout, or why there is no leaf or no answer.
+        """
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        while True:
+            proxy = self._of(proxy_id)
+            if proxy.served is None:  # the reason why there is no leaf is better than silence
+                try:
+                    await self.leaves.get(str((proxy.row.proxy or {})["destination_service_name"]), token=proxy.token)
+                except RostraError as error:
+                    raise proxy.named(error) from None
+            await proxy.wait(known_hash, deadline, last_order)
+            if proxy.failure is not None:
+                raise proxy.failure
+            if proxy.closed:
+                continue  # registered anew meanwhile, or gone: then this raises
+            if proxy.served is None:
+                raise Timeout(f"the configuration of {proxy_id} is not complete yet")
+            served = proxy.served
+            self._sent.setdefault(proxy_id, deque(maxlen=8)).append((served.hash, served.holder, served.placement))
+            return served
+
+    def acknowledge(self, proxy_id: str, used_hash: str) -> None:
+        """A proxy says which snapshot it uses."""
+        for sent_hash, holder, placement in self._sent.get(proxy_id, ()):
+            if sent_hash == used_hash:
+                self._held[proxy_id], self._used[proxy_id] = holder, (used_hash, placement)
+
+    def uses_placement(self, proxy_id: str) -> bool:
+        """Whether the built-in proxy has acknowledged a snapshot that was made from the present placement."""
+        proxy, (used_hash, placement) = self._proxies.get(proxy_id), self._used.get(proxy_id, ("", {}))
+        if proxy is not None and proxy.served is not None and proxy.served.hash == used_hash:
+            placement = proxy.served.placement  # not every step changes the snapshot
+        return placement == self.placement_of(proxy_id)
+
+    def held_by(self, proxy_id: str) -> Holder | None:
+        """What it has acknowledged last; None where no process has got a snapshot of it."""
+        if (proxy := self._proxies.get(proxy_id)) and proxy.leaf() is None:
+            return Holder(proxy_id)
+        return self._held.get(proxy_id, Holder(proxy_id) if proxy_id in self._sent else None)
+
+    def followed(self, proxy_id: str) -> FollowedProxy | None:
+        return self._proxies.get(proxy_id)
+
+    def pages(self) -> dict[str, str]:
+        return {one.row.id: one.of_page.get(PAGE, "") for one in self.with_page if self.followed(one.row.id) is one}
+
+    def orders(self, proxy_id: str) -> Orders | None:
+        """None where no process has asked for this proxy's snapshot."""
+        proxy = self._proxies.get(proxy_id)
+        return proxy.orders if proxy is not None else None
+
+    def telemetry_of(self, proxy_id: str) -> tuple[str, Policy]:
+        """And its service. Raises KeyError where no process has asked for its snapshot."""
+        proxy = self._proxies[proxy_id]
+        return service_of(proxy.row), proxy.telemetry
+
+    def leaf_of(self, proxy_id: str) -> Leaf | None:
+        """The one that a proxy was given last; None while it has no configuration."""
+        proxy = self._proxies.get(proxy_id)
+        return proxy.served.snapshot.leaf if proxy is not None and proxy.served is not None else None
+
+    def public_of(self, proxy_id: str) -> Address | None:
+        """Return where the built-in proxy was last told to listen for callers, if it serves that listener."""
+        proxy = self._proxies.get(proxy_id)
+        return proxy.served.snapshot.public if proxy is not None and proxy.served is not None else None
+
+    def failed(self, proxy: FollowedProxy, error: RostraError) -> None:
+        """There is no snapshot: those who wait are told, and the next question starts anew."""
+        log.warn("cannot build the proxy's configuration", proxy=proxy.row.id, error=error.message)
+        proxy.failure = error
+        self._end(proxy.row.id)
+
+    def _of(self, proxy_id: str) -> FollowedProxy:
+        if self._stopped:  # a proxy that waited is told so; it asks again, and goes on with what it has
+            raise Timeout("this agent is stopping")
+        service = self._local.services.get(proxy_id)
+        if service is None:
+            raise NotFound(f"unknown service ID: {proxy_id}")
+        if service.row.kind != "connect-proxy":
+            raise BadRequest(f"{proxy_id} is not a connect-proxy")
+        if problem := self.revocations.closed.get(proxy_id):
+            raise Denied(f"{DENIED}: {proxy_id} is {problem}")
+        proxy = self._proxies.get(proxy_id)
+        if proxy is None:
+            proxy = self._proxies[proxy_id] = FollowedProxy(self, service)
+        return proxy
+
+    def _compare(self, proxy_ids: Iterable[str]) -> None:
+        """Those of these proxies that are gone or were registered differently lose their watches."""
+        for proxy_id in proxy_ids:
+            self.revocations.compare(proxy_id)
+            service = self._local.services.get(proxy_id)
+            if service is None:
+                self._sent.pop(proxy_id, None)
+                self._held.pop(proxy_id, None)
+                self._used.pop(proxy_id, None)
+            if (proxy := self._proxies.get(proxy_id)) is not None and not proxy.is_of(service):
+                self._end(proxy_id)
+
+    def _end_closed(self) -> None:
+        for proxy_id in self.revocations.closed:
+            self._end(proxy_id)
+
+    def _end(self, proxy_id: str) -> None:
+        proxy = self._proxies.pop(proxy_id, None)
+        if proxy is not None:
+            proxy.close()

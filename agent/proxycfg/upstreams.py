@@ -1,0 +1,299 @@
+"""From an upstream to the endpoints that its proxy dials: central defaults, the chain, subsets, failover.
+
+The built-in proxy relays TCP, so its chains are compiled without routers and splitters. The agent fails over, by the
+health in the catalog: the proxy gets the first target that has an instance. Entries of an upstream are written by its
+owner, so nothing in them may keep a snapshot from being made.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+import orjson
+
+from rostra.acl.identity import BadIdentity, ServiceIdentity
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.views.api_json import INSTANCE_FIELDS, instance_json
+from rostra.agent.views.prepared_query import Definitions, chooser
+from rostra.connect_proxy.snapshot import (
+    CONNECT_TIMEOUT_MS_MAX,
+    ENDPOINTS_MAX,
+    NAME_CHARS_MAX,
+    NO_HOST,
+    SOCKET_MODE,
+    WEIGHT_MAX,
+    Address,
+    Balancing,
+    Ejection,
+    Endpoint,
+    SnapshotError,
+    Upstream,
+    port_server_name,
+    write,
+)
+from rostra.mesh.chain import Options, compile_chain
+from rostra.mesh.entries import GLOBAL, EntryKey, key_of
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.parts import can_be_service
+from rostra.mesh.kinds.routing import HASHING
+from rostra.mesh.merge import has_listener, merged
+from rostra.runtime import log as _log
+from rostra.runtime.filter import compiled
+from rostra.server.state.config_entry import ChainEntries, ConfigEntries
+from rostra.server.state.gateway import GatewayInstances
+from rostra.server.state.health import ConnectInstances
+from rostra.server.state.prepared_query import QueriesToRun, QueryRow
+from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow, read_row
+from rostra.wire.durations import MILLISECOND, parse_duration
+from rostra.wire.errors import BadRequest
+
+# By position: a thousand instances have thousands of rows.
+_STATUS = CheckRow._fields.index("status")
+_CHECK_ID = CheckRow._fields.index("id")
+_PROXY = ServiceRow._fields.index("proxy")
+_PORT = ServiceRow._fields.index("port")
+_WEIGHT = ServiceRow._fields.index("weight_passing")
+_WARNING_WEIGHT = ServiceRow._fields.index("weight_warning")
+_SERVICE_ADDRESS = ServiceRow._fields.index("address")
+_NODE_ADDRESS = NodeRow._fields.index("address")
+
+_limited = _log.RateLimited(_log.get("agent.proxycfg"), 60.0)
+
+
+class Instance(NamedTuple):
+    """An endpoint, and its JSON: there are many, and after a change most of them are as they were."""
+
+    endpoint: Endpoint
+    encoded: orjson.Fragment
+
+
+@dataclass(frozen=True, slots=True)
+class Subset:
+    """Makes an instance of each row that belongs to it. `port`: only proxies that serve this named port belong."""
+
+    filter: str = ""
+    only_passing: bool = True
+    port: str = ""
+    ignored_checks: tuple[str, ...] = ()
+    #: Of a prepared query: its text, which makes equal subsets compare equal, and its test of a row.
+    query: str = ""
+    chooses: Callable[[Row], bool] | None = field(default=None, compare=False)
+
+    @classmethod
+    def of_query(cls, query: QueryRow | None, port: str) -> Subset:
+        """The instances that a prepared query chooses; none if there is no query."""
+        if query is None:
+            return cls(query="none", chooses=lambda row: False)
+        return cls("", query.only_passing, port, tuple(query.ignore_check_ids or ()), repr(query), chooser(query))
+
+    @classmethod
+    def of(cls, given: Json) -> Subset:
+        """One of a resolver's `Subsets`."""
+        return cls(given.get("Filter", ""), "OnlyPassing" in given)
+
+    def __call__(self, row: Row) -> Instance | None:
+        found = self.endpoint(row)
+        return Instance(found, orjson.Fragment(orjson.dumps(write(found)))) if found and self.selects(row) else None
+
+    def endpoint(self, row: Row) -> Endpoint | None:
+        if self.ignored_checks:
+            row = (row[0], row[1], [check for check in row[2] if check[_CHECK_ID] not in self.ignored_checks])
+        return endpoint_of(row, self.only_passing)
+
+    def selects(self, row: Row) -> bool:
+        try:
+            ports = (row[1][_PROXY] or {}).get("local_service_ports", ()) if self.port else ()
+            if self.port and not any(one["name"].lower() == self.port for one in ports):
+                return False
+            if self.chooses is not None:
+                return self.chooses(row)
+            return not self.filter or compiled(self.filter, INSTANCE_FIELDS)(instance_json(row))
+        except Exception as error:  # a hostile agent can register a row of any shape
+            _limited.warn(
+                "subset filter failed; it selects no instances", key="filter", filter=self.filter, why=repr(error)
+            )
+            return False
+
+
+def endpoint_of(row: Row, only_passing: bool = True) -> Endpoint | None:
+    """Where an instance of an upstream listens; None while its checks speak against it."""
+    node, service, checks = row
+    weight = service[_WEIGHT]
+    for check in checks:
+        if check[_STATUS] != "passing":
+            if only_passing or check[_STATUS] != "warning":
+                return None
+            weight = service[_WARNING_WEIGHT]
+    try:
+        return Endpoint(service[_SERVICE_ADDRESS] or node[_NODE_ADDRESS], service[_PORT], min(weight, WEIGHT_MAX))
+    except SnapshotError:
+        return None  # nobody could dial it
+
+
+class Source(NamedTuple):
+    """The service of an upstream with its entries, and the named port and prepared query that narrow it.
+
+    Entries do not apply to a prepared query, as in Consul. `query` is None while no query has that name.
+    """
+
+    service: str
+    entries: dict[EntryKey, Json]
+    port: str = ""
+    is_query: bool = False
+    query: QueryRow | None = None
+
+    def chain(self, options: Options) -> Json:
+        """Compile the chain, whose targets then carry what `instances_of` needs. Raises BadRequest."""
+        chain = compile_chain(self.service, self.entries.get, options).chain
+        more: Json = {"Query": self.query} if self.is_query else {}
+        more |= {"Port": self.port, "SNI": port_server_name(self.port)} if self.port else {}
+        return chain | {"Targets": {key: one | more for key, one in chain["Targets"].items()}} if more else chain
+
+
+def entries_in(rows: Mapping[Key, Row]) -> dict[EntryKey, Json]:
+    """Those of an answer."""
+    entries = (read_row(ConfigEntryRow, row).entry for row in rows.values())
+    return {key_of(entry): entry for entry in entries}
+
+
+def upstreams_of(proxy: Json) -> list[Json]:
+    """Its upstreams, without those that only repeat central settings."""
+    return [u for u in proxy.get("upstreams") or () if has_listener(u) or not u.get("centrally_configured")]
+
+
+def is_query(upstream: Json) -> bool:
+    return upstream.get("destination_type") == "prepared_query"
+
+
+def variant_of(upstream: Json) -> str:
+    """What tells an upstream from the plain one to the same name; "" for that one."""
+    return ("?query" if is_query(upstream) else "") + (f"?port={port}" if (port := _port_of(upstream)) else "")
+
+
+def _port_of(upstream: Json) -> str:
+    return str(upstream.get("destination_port", "")).lower()
+
+
+def bind_of(upstream: Json) -> Address | None:
+    """Where the application connects; None if only transparently."""
+    if path := upstream.get("local_bind_socket_path"):
+        mode = upstream.get("local_bind_socket_mode")
+        return Address(NO_HOST, 0, path, int(mode, 8) if mode else SOCKET_MODE)
+    port = upstream.get("local_bind_port")
+    return Address(upstream.get("local_bind_address") or "127.0.0.1", port) if port else None
+
+
+def source_of(upstream: Json, watched: Watched) -> Source:
+    """What the chain of an upstream is compiled from. For functions that `watched.gather` calls."""
+    name, port = upstream["destination_name"], _port_of(upstream)
+    if not is_query(upstream):
+        return Source(name, entries_in(watched.rows_if_any(ChainEntries(name))), port)
+    try:
+        query = Definitions(watched.rows_if_any(QueriesToRun())).find(name)
+    except BadRequest:  # the ID of a template
+        query = None
+    if query is None or not can_be_service(query.service):
+        return Source(name if can_be_service(name) else "unknown", {}, port, True)
+    return Source(query.service, {}, port, True, query)
+
+
+def with_defaults(proxy: Json, watched: Watched) -> Json:
+    """The `proxy` of a registration, merged with the entries. For functions that `watched.gather` calls."""
+    chains = [ChainEntries(upstream["destination_name"]) for upstream in upstreams_of(proxy) if not is_query(upstream)]
+    whole = [ConfigEntries(*GLOBAL), ConfigEntries("service-defaults", proxy["destination_service_name"])]
+    entries: dict[EntryKey, Json] = {}
+    for query in (*chains, *whole):
+        entries |= entries_in(watched.rows_if_any(query))
+    return merged(proxy, entries.get)
+
+
+def resolve(given: Json, watched: Watched, here: Options) -> tuple[Upstream, tuple[Instance, ...]] | None:
+    """One merged upstream as its proxy gets it; None where it cannot be dialled. For what `watched.gather` calls."""
+    name, config = given["destination_name"], given.get("config") or {}
+    options = here._replace(
+        datacenter=given.get("datacenter") or here.datacenter,
+        protocol="tcp",
+        connect_timeout_ns=whole_in(config, "connect_timeout_ms") * MILLISECOND,
+    )
+    try:
+        chain = source_of(given, watched).chain(options)
+        node = chain["Nodes"][chain["StartNode"]]
+        resolver = node["Resolver"]
+        targets = [chain["Targets"][t] for t in (resolver["Target"], *resolver.get("Failover", {}).get("Targets", ()))]
+        healthy = ((t, found) for t in targets if t["Datacenter"] == here.datacenter if (found := _of(t, watched)))
+        target, instances = next(healthy, (targets[0], ()))
+        identity = ServiceIdentity(here.trust_domain, target["Datacenter"], target["Service"]).uri
+    except (BadIdentity, BadRequest) as error:
+        _limited.warn("upstream is not a valid mesh service", key=name, upstream=name, error=str(error))
+        return None
+    timeout_ms = parse_duration(resolver["ConnectTimeout"]) // MILLISECOND
+    if (bind := bind_of(given)) is None:
+        return None
+    upstream = Upstream(
+        name=(name + variant_of(given))[:NAME_CHARS_MAX],
+        bind_address=bind.host,
+        bind_port=bind.port,
+        bind_path=bind.path,
+        bind_mode=bind.mode,
+        datacenter=options.datacenter,
+        identity=identity,
+        endpoints=tuple(instance.endpoint for instance in instances),
+        connect_timeout_ms=max(1, min(timeout_ms, CONNECT_TIMEOUT_MS_MAX)),
+        server_name=target["SNI"][:NAME_CHARS_MAX],
+        balancing=_balancing(node["LoadBalancer"]) if "LoadBalancer" in node else None,
+        ejection=_ejection(config["passive_health_check"]) if "passive_health_check" in config else None,
+        connections_max=whole_in(config.get("limits"), "max_connections"),
+    )
+    return upstream, instances
+
+
+def instances_of(target: Json, watched: Watched) -> tuple[Any, Subset]:
+    """The query for a target of a chain, and which of its rows count.
+
+    Terminating gateways stand for a service of which the mesh has no instance. They apply its subsets themselves.
+    """
+    own, outside = ConnectInstances(target["Service"]), GatewayInstances(target["Service"])
+    port = target.get("Port", "")
+    if "Query" in target:
+        return own, Subset.of_query(target["Query"], port)
+    if not port and watched.is_empty(own) and watched.rows_if_any(outside):
+        return outside, Subset()
+    return own, replace(Subset.of(target["Subset"]) if "ServiceSubset" in target else Subset(), port=port)
+
+
+def whole_in(config: Any, key: str, default: int = 0, most: int = 2**32 - 1) -> int:
+    """A number of an opaque configuration, in which anything may stand."""
+    value = _value(config, key)
+    return int(min(value, most)) if type(value) in (int, float) and value >= 0 else default
+
+
+def _value(config: Any, key: str) -> Any:
+    return config.get(key) if isinstance(config, dict) else None
+
+
+def _of(target: Json, watched: Watched) -> tuple[Instance, ...]:
+    return watched.each(*instances_of(target, watched))[:ENDPOINTS_MAX]
+
+
+def _balancing(given: Json) -> Balancing:
+    policy = given.get("Policy", "least_request")
+    if policy in HASHING:  # a connection has nothing else that could be hashed
+        policy = "source_hash" if any("SourceIP" in one for one in given.get("HashPolicies", ())) else "random"
+    return Balancing(policy, given.get("LeastRequestConfig", {}).get("ChoiceCount", 2))
+
+
+def _ejection(given: Any) -> Ejection:
+    usual, time = Ejection(), _value(given, "base_ejection_time")
+    try:
+        ns = parse_duration(time) if isinstance(time, str) else whole_in(given, "base_ejection_time", most=2**63)
+    except ValueError:
+        ns = 0
+    return Ejection(
+        failures=whole_in(given, "max_failures") or usual.failures,
+        chance_percent=whole_in(given, "enforcing_consecutive_5xx", usual.chance_percent, 100),
+        share_percent_max=whole_in(given, "max_ejection_percent", usual.share_percent_max, 100),
+        first_ms=max(ns, 0) // MILLISECOND or usual.first_ms,
+    )

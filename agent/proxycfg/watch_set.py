@@ -1,0 +1,154 @@
+"""The servers' answers that one value is made of: as many as it needs at the moment, all of them or none.
+
+Whoever makes the value asks for the answers each time, and what one of them says may lead to another question. Each is
+a watch that the whole host shares (`agent/cluster/cache.py`). A watch that was not asked for this time ends. While
+one of them has no answer yet there is no value, so that nothing is made half of old answers and half of new ones.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from rostra.agent.cluster.interface import Key, Row
+from rostra.wire.errors import BadRequest, Denied
+
+if TYPE_CHECKING:
+    from rostra.agent.cluster.cache import Live, Results
+
+#: For one value. A proxy needs one for the chain of each of its 256 upstreams, two for each of 17 targets, and a few.
+WATCHES_MAX: Final = 10_000
+#: Of new rows in one turn of the loop: a first answer can have thousands.
+ROWS_MAX: Final = 250
+#: And so much processor time: the filter of a subset is a stranger's.
+ROWS_S: Final = 0.005
+
+T = TypeVar("T")
+
+
+class Watched:
+    """`changed` is called when there may be another value."""
+
+    def __init__(self, results: Results, changed: Callable[[], None], *, token: str = "") -> None:
+        self._results = results
+        self._tell = changed
+        #: Whether an answer has changed since the last `gather`.
+        self.is_stale = True
+        self._token = token
+        self._held: dict[Any, _Watch] = {}
+        self._asked: set[Any] = set()
+        self._room, self._left_s = 0, 0.0
+        self._is_lacking = False
+
+    def __len__(self) -> int:
+        return len(self._held)
+
+    def gather(self, ask: Callable[[], T]) -> T | None:
+        """What `ask` returns; None while something that it asked for has no answer. Raises why there will be none."""
+        self._asked, self._room, self._left_s = set(), ROWS_MAX, ROWS_S
+        self._is_lacking = self.is_stale = False
+        found = ask()
+        for query in self._held.keys() - self._asked:
+            self._held.pop(query).end()
+        if not self._room:
+            self._changed()  # the rest in another turn
+            return None
+        is_whole = all(watch.live.is_ready or watch.is_refused for watch in self._held.values())
+        return found if is_whole and not self._is_lacking else None
+
+    def lacks(self) -> None:
+        """Something is missing that is no answer of the servers. For functions that `gather` calls."""
+        self._is_lacking = True
+
+    def is_empty(self, query: Any) -> bool:
+        """Whether its answer has come, and has no rows."""
+        live = self._watch(query).live
+        return live.is_ready and not live.rows
+
+    def rows(self, query: Any) -> dict[Key, Row]:
+        """The answer to `query`, empty while there is none. For functions that `gather` calls."""
+        return self._watch(query).live.rows
+
+    def rows_if_any(self, query: Any) -> dict[Key, Row]:
+        """As `rows`, but empty where the servers are too old for the question, or the token may not ask it."""
+        return self._watch(query, is_optional=True).live.rows
+
+    def rows_if_supported(self, query: Any) -> dict[Key, Row]:
+        """As `rows`, but empty if the servers are too old for the query."""
+        live = self._watch(query, is_optional=True).live
+        if live.refusal is not None:
+            raise live.refusal
+        return live.rows
+
+    def each(self, query: Any, make: Callable[[Row], T | None]) -> tuple[T, ...]:
+        """What `make` gives of the answer's rows, without None, in the order of their keys.
+
+        A row that stays as it is is not made anew; while all of them stay, the tuple is the same object. That
+        holds for an equal `make`.
+        """
+        watch = self._watch(query, make)
+        began = time.thread_time()
+        self._room = watch.make(make, self._room, began + self._left_s)
+        self._left_s -= time.thread_time() - began
+        return watch.made
+
+    def close(self) -> None:
+        """End all watches."""
+        for watch in self._held.values():
+            watch.end()
+        self._held.clear()
+
+    def _changed(self) -> None:
+        self.is_stale = True
+        self._tell()
+
+    def _watch(self, query: Any, make: Any = None, *, is_optional: bool = False) -> _Watch:
+        self._asked.add((query, make))
+        if len(self._asked) > WATCHES_MAX:
+            raise BadRequest(f"it needs more than {WATCHES_MAX} watches, which is the limit")
+        watch = self._held.get((query, make))
+        if watch is None:
+            live = self._results.live(query, token=self._token)
+            watch = self._held[query, make] = _Watch(live, live.on_change(self._changed))
+        if watch.live.error is not None and not watch.live.is_ready and not (is_optional and watch.is_refused):
+            raise watch.live.error
+        if watch.live.refusal is not None and not is_optional:
+            raise watch.live.refusal  # its rows are no longer updated
+        return watch
+
+
+class _Watch:
+    """A watch, and what was made of its rows."""
+
+    __slots__ = ("_of", "_version", "end", "live", "made")
+
+    def __init__(self, live: Live, end: Callable[[], None]) -> None:
+        self.live = live
+        self.end = end
+        self._version = -1
+        self._of: dict[Key, tuple[Row, Any]] = {}
+        self.made: tuple[Any, ...] = ()
+
+    @property
+    def is_refused(self) -> bool:
+        return isinstance(self.live.error, BadRequest | Denied)
+
+    def make(self, make: Callable[[Row], Any], room: int, until: float) -> int:
+        """Makes up to `room` rows that are new, and returns how much room is left. Where it is none, some may lack."""
+        live = self.live
+        if self._version == live.version:
+            return room
+        rows, before = live.rows, self._of
+        self._of = {}
+        for key in live.keys:
+            row, known = rows[key], before.get(key)
+            if known is not None and known[0] is row:
+                self._of[key] = known
+            elif room:
+                self._of[key] = (row, make(row))
+                room = room - 1 if time.thread_time() < until else 0
+        if room:
+            self.made = tuple(made for _, made in self._of.values() if made is not None)
+            self._version = live.version
+        return room

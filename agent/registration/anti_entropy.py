@@ -1,0 +1,702 @@
+"""Anti-entropy: makes the catalog's picture of this node agree with the agent's.
+
+`plan` is pure: what is here, what the catalog says, and out come commands. `Sync` runs it at once after a change here,
+when the servers come back, and fully every minute. A watch tells it within a moment when this node's rows in the
+catalog change: a service that somebody deregisters there comes back. A caller that changed something here waits with
+`settled` until a round that began after the change is through. Rounds follow each other, and each takes all that has
+come meanwhile. The node itself is registered along with its services. `serfHealth` belongs to the leader and the
+service `consul` to the servers: neither is ever touched here.
+
+A round compares only the services and checks that changed since the last one, here or in the watches: its *scope*. So
+its cost does not depend on how many others there are. Everything is compared in a *full* round (at the start, every
+minute, after an error or a reconnection, and to retry refusals), and whenever the watches contradict a recent write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import random as _random
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from rostra.agent.cluster.interface import Key, Row, Servers
+from rostra.agent.cluster.tokens import Tokens
+from rostra.agent.definitions.fields import frozen
+from rostra.agent.registration.bounds import SERVERS_SERVICE, check_fields, in_commands, service_fields
+from rostra.agent.registration.inventory import Index
+from rostra.runtime import log as _log
+from rostra.runtime.metrics import Histogram, Metrics
+from rostra.runtime.service import Tasks
+from rostra.server.state.catalog import SERF_HEALTH, Deregister, NodeServices, Register
+from rostra.server.state.health import NodeChecks
+from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
+from rostra.wire.caller import Caller
+from rostra.wire.errors import Conflict, Denied, RostraError
+
+if TYPE_CHECKING:
+    from rostra.agent.cluster.cache import Live, Results
+    from rostra.agent.registration.local import LocalAgent
+    from rostra.agent.registration.registered import LocalService
+
+FULL_EVERY_S = 60.0
+RETRY_S = 15.0
+BEHIND_TELL_S = 10.0  # while there is no leader, it is tried again every second
+#: How long a change waits for the catalog, and all changes together once it cannot be reached.
+SETTLE_WITHIN_S = 2.0
+#: For so long after a write the watches may still show what was before it. Where they do longer, the catalog is read.
+WATCH_LAG_S = 0.5
+_AT_ONCE = 16  # writes on their way at the same time
+#: Where `create_index` and `modify_index` stand in each kind of row.
+_INDEXES_AT: dict[type, int] = {row: row._fields.index("create_index") for row in (NodeRow, ServiceRow, CheckRow)}
+
+log = _log.get("agent.sync")
+
+
+@dataclass(frozen=True, slots=True)
+class NodeIdentity:
+    """What the agent says about its node."""
+
+    name: str
+    id: str
+    address: str
+    datacenter: str
+    tagged_addresses: Mapping[str, str] = field(default_factory=dict)
+    meta: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Picture:
+    """The services and checks of one node, as somebody sees them. `node` is None where it is not registered."""
+
+    node: NodeRow | None
+    services: Mapping[str, ServiceRow]
+    checks: Mapping[str, CheckRow]
+
+    @classmethod
+    def of(cls, node_rows: Mapping[Key, Row], check_rows: Mapping[Key, Row]) -> Picture:
+        """From the answers of `catalog.node` and `health.node`."""
+        node = node_rows.get(("",))
+        services = (read_row(ServiceRow, row) for key, row in node_rows.items() if key[0] == "s")
+        checks = (read_row(CheckRow, row) for row in check_rows.values())
+        return cls(
+            read_row(NodeRow, node) if node is not None else None,
+            {s.id: s for s in services},
+            {c.id: c for c in checks},
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One command, and whose token it needs: that of a service or check, or with "" the agent's own."""
+
+    command: Register | Deregister
+    token_of: str = ""
+    what: str = ""
+    stage: int = 1  # those of one stage are written together; a later one builds on it
+    removed_checks: tuple[str, ...] = ()  # IDs, including those that go with a removed service
+
+    @property
+    def check_ids(self) -> tuple[str, ...]:
+        """The checks that the command writes or removes."""
+        if isinstance(self.command, Register):
+            return tuple(check["id"] for check in self.command.checks)
+        return self.removed_checks
+
+
+@dataclass(slots=True)
+class Scope:
+    """The IDs, in lower case, of the services and checks that a round compares."""
+
+    services: set[str] = field(default_factory=set)
+    checks: set[str] = field(default_factory=set)
+
+    def __len__(self) -> int:
+        return len(self.services) + len(self.checks)
+
+    def add(self, services: Iterable[str] = (), checks: Iterable[str] = ()) -> None:
+        self.services.update(map(str.lower, services))
+        self.checks.update(map(str.lower, checks))
+
+
+def plan(
+    identity: NodeIdentity,
+    services: Mapping[str, ServiceRow],
+    checks: Mapping[str, CheckRow],
+    catalog: Picture,
+    *,
+    is_server: bool = False,
+    deferred: frozenset[str] = frozenset(),
+) -> list[Step]:
+    """The commands that make `catalog` agree. A check in `deferred` is not sent for its output alone."""
+    services, checks = _of_each_id(services, checks)
+    node_is_known = catalog.node is not None and _same_node(identity, catalog.node)
+    due: dict[str, list[CheckRow]] = {}  # by service
+    for check_id, row in checks.items():
+        if not _same_check(row, catalog.checks.get(check_id), ignore_output=check_id in deferred):
+            due.setdefault(row.service_id, []).append(row)
+    steps: list[Step] = []
+    if not node_is_known:
+        steps.append(Step(_register(identity, False), what="node", stage=0))
+    for service_id, service in services.items():
+        commands = in_commands(due.get(service_id, ()))
+        if not _same_service(service, catalog.services.get(service_id)):
+            first = _register(identity, True, service, next(commands, ()))
+            steps.append(Step(first, service_id, f"service {service_id}"))
+        for some in commands:
+            steps.append(Step(_register(identity, True, None, some), service_id, f"checks of {service_id}", 2))
+    for some in in_commands(due.get("", ())):
+        steps.append(Step(_register(identity, True, None, some), "", "checks of the node"))
+    return [*steps, *_removals(identity, services, checks, catalog, is_server)]
+
+
+def _of_each_id(
+    services: Mapping[str, ServiceRow], checks: Mapping[str, CheckRow]
+) -> tuple[Mapping[str, ServiceRow], Mapping[str, CheckRow]]:
+    """Of ids that differ by case only the one that came last, as in the catalog: both would be written for ever."""
+    last, last_check = ({i.lower(): i for i in ids} for ids in (services, checks))
+    if len(last) < len(services):
+        services = {i: services[i] for i in last.values()}
+    if len(last_check) < len(checks):
+        checks = {i: checks[i] for i in last_check.values()}
+    respelled = {
+        i: row._replace(service_id=last[row.service_id.lower()])
+        for i, row in checks.items()
+        if row.service_id not in services and row.service_id.lower() in last
+    }
+    return services, {**checks, **respelled} if respelled else checks
+
+
+def tags_to_adopt(services: Mapping[str, ServiceRow], catalog: Picture) -> dict[str, tuple[str, ...]]:
+    """Tags that others gave to services which allow it (EnableTagOverride): the catalog's are the truth for those."""
+    return {
+        service_id: catalog.services[service_id].tags
+        for service_id, service in services.items()
+        if service.enable_tag_override
+        and service_id in catalog.services
+        and tuple(catalog.services[service_id].tags) != service.tags
+    }
+
+
+def _removals(
+    identity: NodeIdentity,
+    services: Mapping[str, ServiceRow],
+    checks: Mapping[str, CheckRow],
+    catalog: Picture,
+    is_server: bool,
+) -> Iterable[Step]:
+    # A service that is here in another spelling is registered in it, and the catalog takes that over.
+    ids, check_ids = {i.lower() for i in services}, {i.lower() for i in checks}
+    gone: dict[str, list[str]] = {  # service ID -> its checks
+        i: [] for i in catalog.services if i.lower() not in ids and not (is_server and i == SERVERS_SERVICE)
+    }
+    stray: list[CheckRow] = []
+    for check_id, check in catalog.checks.items():
+        is_ours = check_id != SERF_HEALTH and not (is_server and check.service_id == SERVERS_SERVICE)
+        if check.service_id in gone:
+            gone[check.service_id].append(check_id)
+        elif is_ours and check_id.lower() not in check_ids:
+            stray.append(check)
+    for service_id, its_checks in gone.items():
+        command = Deregister(identity.name, service_id=service_id)
+        yield Step(command, service_id, f"service {service_id}", removed_checks=tuple(its_checks))
+    for check in stray:
+        command = Deregister(identity.name, check_id=check.id)
+        yield Step(command, check.service_id, f"check {check.id}", removed_checks=(check.id,))
+
+
+def _register(
+    identity: NodeIdentity, node_is_known: bool, service: ServiceRow | None = None, checks: tuple[CheckRow, ...] = ()
+) -> Register:
+    return Register(
+        node=identity.name,
+        address=identity.address,
+        node_id=identity.id,
+        datacenter=identity.datacenter,
+        tagged_addresses=dict(identity.tagged_addresses),
+        node_meta=dict(identity.meta),
+        skip_node_update=node_is_known,
+        service=service_fields(service) if service is not None else None,
+        checks=tuple(check_fields(check) for check in checks),
+    )
+
+
+def _same_node(identity: NodeIdentity, row: NodeRow) -> bool:
+    return (
+        row.id == identity.id
+        and row.address == identity.address
+        and dict(row.tagged_addresses) == dict(identity.tagged_addresses)
+        and dict(row.meta) == dict(identity.meta)
+    )
+
+
+def _same_service(ours: ServiceRow, theirs: ServiceRow | None) -> bool:
+    return theirs is not None and _same_but_for_indexes(ours, theirs)
+
+
+def _same_but_for_indexes(ours: tuple[Any, ...], theirs: tuple[Any, ...]) -> bool:
+    ours, theirs = _without_indexes(ours), _without_indexes(theirs)
+    return ours == theirs or bool(frozen(ours) == frozen(theirs))
+
+
+def _without_indexes(row: Any) -> tuple[Any, ...]:
+    at = _INDEXES_AT[type(row)]
+    return tuple(row[:at] + row[at + 2 :])
+
+
+def _same_check(ours: CheckRow, theirs: CheckRow | None, *, ignore_output: bool) -> bool:
+    if theirs is None:
+        return False
+    if ignore_output:
+        theirs = theirs._replace(output=ours.output)
+    return _without_indexes(ours) == _without_indexes(theirs)
+
+
+class _Watches:
+    """This node's rows in the catalog, as its two watches show them. `changed(service IDs, check IDs)` reports news."""
+
+    def __init__(self, services: Live, checks: Live, changed: Callable[[list[str], list[str]], None]) -> None:
+        self._services, self._checks, self._changed = services, checks, changed
+        self._service_ids: Index[str] = Index()  # by ID in lower case
+        self._check_ids: Index[str] = Index()
+        self._index(services.rows, checks.rows)
+        self._removers = (
+            services.on_change(lambda: self._index(services.changed_keys, ())),
+            checks.on_change(lambda: self._index((), checks.changed_keys)),
+        )
+
+    def close(self) -> None:
+        for remove in self._removers:
+            remove()
+
+    async def ready(self, timeout_s: float) -> bool:
+        return await self._services.ready(timeout_s) and await self._checks.ready(timeout_s)
+
+    def picture(self, scope: Scope) -> Picture:
+        """The node, and the services and checks in `scope`."""
+        node_rows, check_rows = self._services.rows, self._checks.rows
+        keys = [("",), *(("s", i) for folded in scope.services for i in self._service_ids[folded])]
+        return Picture.of(
+            {key: node_rows[key] for key in keys if key in node_rows},
+            {i: check_rows[i] for folded in scope.checks for i in self._check_ids[folded]},
+        )
+
+    def _index(self, node_keys: Iterable[Key], check_keys: Iterable[Key]) -> None:
+        service_ids, check_ids = [key[1] for key in node_keys if key[0] == "s"], list(map(str, check_keys))
+        for i in service_ids:
+            (self._service_ids.add if ("s", i) in self._services.rows else self._service_ids.discard)(i.lower(), i)
+        for i in check_ids:
+            (self._check_ids.add if i in self._checks.rows else self._check_ids.discard)(i.lower(), i)
+        self._changed(service_ids, check_ids)
+
+
+class _Write(NamedTuple):
+    """A row that was written (None: removed), and until when it is trusted over the watches."""
+
+    id: str
+    row: Any
+    until: float
+
+
+class _Written:
+    """Rows that were written of late, laid over those of the watches, which may be older."""
+
+    def __init__(self) -> None:
+        self._rows: dict[tuple[str, str], _Write] = {}  # by "node", "service" or "check", and the ID in lower case
+        self._due: list[tuple[float, tuple[str, str]]] = []  # a heap; an entry is stale if its row has another time
+
+    def note(self, step: Step, ours: Picture) -> None:
+        """`ours` is what the command was made of."""
+        command = step.command
+        if isinstance(command, Register):
+            if not command.skip_node_update:
+                node = NodeRow(
+                    command.node,
+                    command.node_id,
+                    command.address,
+                    command.datacenter,
+                    command.tagged_addresses,
+                    command.node_meta,
+                )
+                self._put("node", "", node, WATCH_LAG_S)
+            if command.service is not None:
+                self._put("service", command.service["id"], ours.services[command.service["id"]], WATCH_LAG_S)
+        elif command.service_id:
+            self._put("service", command.service_id, None, WATCH_LAG_S)
+        for check_id in step.check_ids:
+            self._put("check", check_id, ours.checks[check_id] if isinstance(command, Register) else None, WATCH_LAG_S)
+
+    def _put(self, what: str, row_id: str, row: Any, trusted_s: float) -> None:
+        key, until = (what, row_id.lower()), time.monotonic() + trusted_s
+        before = self._rows.get(key)
+        if before is not None and before.until >= until and row is not None:
+            until = before.until  # hidden from the agent's token: the watches will not show this write either
+        else:
+            heapq.heappush(self._due, (until, key))
+        self._rows[key] = _Write(row_id, row, until)
+
+    def expire(self, watches: _Watches) -> bool:
+        """Forget the writes whose time is over. False if the watches do not show one of them: then only a read tells
+        whether the watches are late or somebody else wrote, and `confirm` must follow."""
+        now = time.monotonic()
+        while self._due and self._due[0][0] <= now:
+            until, key = self._due[0]
+            if (write := self._rows.get(key)) is not None and write.until == until:
+                what, folded = key
+                scope = Scope(checks={folded}) if what == "check" else Scope(services={folded})
+                if not _shows(_by_folded_id(watches.picture(scope)).get(key), write.row):
+                    return False
+                del self._rows[key]
+            heapq.heappop(self._due)
+        return True
+
+    def laid_over(self, seen: Picture, scope: Scope | None = None) -> Picture:
+        """`seen`, corrected by the writes in `scope`, or by all."""
+        if scope is None:
+            scope = Scope(*({i for its, i in self._rows if its == what} for what in ("service", "check")))
+
+        def corrected(what: str, rows: Mapping[str, Any], ids: set[str]) -> dict[str, Any]:
+            writes = {i: self._rows[what, i] for i in ids if (what, i) in self._rows}
+            others = {i: row for i, row in rows.items() if i.lower() not in writes}
+            return others | {write.id: write.row for write in writes.values() if write.row is not None}
+
+        node = self._rows.get(("node", ""))
+        return Picture(
+            node.row if node is not None else seen.node,
+            corrected("service", seen.services, scope.services),
+            corrected("check", seen.checks, scope.checks),
+        )
+
+    def confirm(self, read: Picture, hidden_s: float | None) -> None:
+        """The watches get more time for what a read has shown. The rest holds no longer.
+
+        `hidden_s`: the read has left out rows that the token may not see. A missing one counts as there for so long.
+        """
+        rows, self._rows, self._due = self._rows, {}, []
+        shown = _by_folded_id(read)
+        for (what, folded), (row_id, row, _) in rows.items():
+            if _shows(shown.get((what, folded)), row):
+                self._put(what, row_id, row, WATCH_LAG_S)
+            elif hidden_s is not None and (what, folded) not in shown:
+                self._put(what, row_id, row, hidden_s)
+
+    def due_at(self) -> float | None:
+        """When `expire` should be called next, by the monotonic clock."""
+        return self._due[0][0] if self._due else None
+
+
+def _by_folded_id(picture: Picture) -> dict[tuple[str, str], Any]:
+    """The rows, keyed as `_Written` keys them: a write hides a row in any other spelling, too."""
+    rows: dict[tuple[str, str], Any] = {("node", ""): picture.node} if picture.node is not None else {}
+    rows |= {("service", i.lower()): row for i, row in picture.services.items()}
+    return rows | {("check", i.lower()): row for i, row in picture.checks.items()}
+
+
+def _shows(there: Any, row: Any) -> bool:
+    if row is None or there is None:
+        return row is there
+    return _same_but_for_indexes(row, there)
+
+
+@dataclass(eq=False, repr=False)
+class Sync:
+    """Runs `plan` whenever it may have something to say, and writes what it says."""
+
+    local: LocalAgent
+    servers: Servers
+    results: Results
+    identity: NodeIdentity
+    is_server: bool = False
+    tokens: Tokens = field(default_factory=Tokens)
+    full_every_s: float = FULL_EVERY_S
+    retry_s: float = RETRY_S
+    random: Callable[[], float] = _random.random
+
+    def __post_init__(self) -> None:
+        #: Held while a round writes. Who holds it keeps this node's rows as they are.
+        self.writing = asyncio.Lock()
+        self._wake = asyncio.Event()
+        self._full_due = True
+        self._changes = 0  # of what is here, so far
+        self._through = -1  # the changes that the last round that was done began after
+        self._scope = Scope()  # of the next round
+        #: By service ID in lower case ("": the node): the steps that were refused when it was last compared, and why.
+        self._refusals: dict[str, list[tuple[Step, str]]] = {}
+        #: Set when `refused_services` may have changed.
+        self.refusals_changed = asyncio.Event()
+        self._retry_at: float | None = None  # monotonic; set while there are refusals
+        self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change that has to be through
+        self._failing_since: float | None = None
+        self._failure = ""
+        self._omits_locality = False  # until the next full round, see `_send`
+        self._written = _Written()
+        self._rounds = Histogram()
+        self._tasks = Tasks("agent.sync")
+        self._unfollow = self.local.on_change(self._local_changed)
+        self._refused: dict[str, str] = {}  # step -> the refusal that was logged
+        self._behind = _log.RateLimited(log, BEHIND_TELL_S)
+        self.tokens.on_change.append(self.trigger)
+
+    def measure(self, metrics: Metrics) -> None:
+        metrics.also_as("sync.round", self._rounds)
+        metrics.gauge("sync.refused", lambda: len(self._refusals))
+        metrics.gauge(
+            "sync.failing_seconds", lambda: time.monotonic() - self._failing_since if self._failing_since else 0
+        )
+
+    async def start(self) -> None:
+        self._tasks.keep("sync", self._run)
+        self._tasks.keep("full sync", self._full_timer)
+
+    async def stop(self) -> None:
+        self._unfollow()
+        await self._tasks.stop()
+
+    def trigger(self) -> None:
+        """Compare all services and checks soon. Many calls in one turn of the loop are one comparison."""
+        self._changes += 1
+        self._compare_soon([*self.local.services, *self._refusals], self.local.checks)
+
+    def _local_changed(self) -> None:
+        self._changes += 1
+        self._compare_soon(self.local.last_change.services, self.local.last_change.checks)
+
+    def _compare_soon(self, service_ids: Iterable[str], check_ids: Iterable[str]) -> None:
+        if not self._full_due:  # else the scope would grow without limit while there are no servers
+            self._scope.add(service_ids, check_ids)
+        self._wake.set()
+
+    async def settled(self, *service_ids: str, within_s: float = SETTLE_WITHIN_S) -> str:
+        """Wait until the catalog has what is here now. "", or why it has not got these ("" is the node itself).
+
+        Once the catalog could not be reached for `within_s` nobody waits for it, until a round is through again.
+        """
+        if self._through < self._changes:
+            began = time.monotonic()
+            if self._failing_since is not None:
+                within_s += self._failing_since - began
+            if within_s <= 0 or not await self._wait_through(self._changes, within_s):
+                if self._failing_since is None:
+                    self._failing_since = began
+                return self._failure or "the servers did not answer in time"
+        return next((why for i in service_ids for _, why in self._refusals.get(i.lower(), ())), "")
+
+    def refused_services(self) -> list[tuple[ServiceRow, str]]:
+        """Return this node's services whose registration the servers refused last time, each with the reason."""
+        return [
+            (service.row, why)
+            for folded, refused in sorted(self._refusals.items())
+            for step, why in refused[:1]
+            if isinstance(step.command, Register)
+            for service in self.local.inventory.services_like(folded)
+        ]
+
+    async def _wait_through(self, change: int, within_s: float) -> bool:
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting[waiter] = change
+        try:
+            async with asyncio.timeout(within_s):
+                await waiter
+        except TimeoutError:
+            return False
+        finally:
+            self._waiting.pop(waiter, None)
+        return True
+
+    async def _run(self) -> None:
+        while True:
+            # Watches hold rows of this one node only; they also tell when a reconnection brought another picture.
+            token, self._full_due = self.tokens.agent, True
+            services = self.results.live(NodeServices(self.identity.name), token=token)
+            checks = self.results.live(NodeChecks(self.identity.name), token=token)
+            with closing(_Watches(services, checks, self._compare_soon)) as watches:
+                await self._run_with(token, watches)
+
+    async def _run_with(self, token: str, watches: _Watches) -> None:
+        """For as long as that is the agent's token."""
+        while token == self.tokens.agent:
+            try:
+                if await watches.ready(60.0):
+                    async with self.writing:
+                        self._wake.clear()
+                        began = time.monotonic()
+                        await self._round(watches)
+                        self._rounds.add((time.monotonic() - began) * 1000)
+                    due = [at for at in (self._written.due_at(), self._retry_at) if at is not None]
+                    await self._sleep(min(due) - time.monotonic() if due else None)
+            except RostraError as error:
+                why = self.tokens.named(error, token).message
+                self._fail(why)
+                self._wake.clear()  # a watch that is refused wakes as one that has an answer does
+                self._behind.warn("cannot update the catalog; retrying", error=why)
+                await self._sleep(min(1.0, self._retry_pause_s()))
+
+    async def _round(self, watches: _Watches) -> None:
+        is_retry = self._retry_at is not None and self._retry_at <= time.monotonic()
+        is_full, self._full_due = self._full_due or is_retry, False
+        scope, self._scope = self._scope, Scope()
+        if is_full or not self._written.expire(watches):
+            catalog, inventory = await self._read(is_full), self.local.inventory
+            scope.add([*inventory.services, *catalog.services, *self._refusals], inventory.checks)
+        else:
+            catalog = self._complete(scope, watches)
+        if await self._compare(catalog, scope=scope, is_full=is_full):
+            self._retry_at = None
+        elif is_full or self._retry_at is None:
+            self._retry_at = time.monotonic() + self._retry_pause_s()
+
+    def _complete(self, scope: Scope, watches: _Watches) -> Picture:
+        """Add to `scope` what `plan` needs beside the changed rows, and return the catalog's rows for all of it.
+
+        That is the node, the checks of each changed service, and the service of each check. Checks that were refused
+        are added with their service, because a round replaces all refusals of the services in its scope.
+        """
+        inventory = self.local.inventory
+        services = [service for folded in scope.services for service in inventory.services_like(folded)]
+        scope.add([""], [check.row.id for service in services for check in inventory.checks_of(service.row.id)])
+        while True:
+            scope.add(check.row.service_id for folded in scope.checks for check in inventory.checks_like(folded))
+            catalog, size = self._written.laid_over(watches.picture(scope), scope), len(scope)
+            refused = [step for folded in scope.services for step, _ in self._refusals.get(folded, ())]
+            scope.add(
+                (row.service_id for row in catalog.checks.values()), (i for one in refused for i in one.check_ids)
+            )
+            if len(scope) == size:
+                return catalog
+
+    def _fail(self, why: str) -> None:
+        self._full_due = True
+        self._failure = why
+        if self._failing_since is None:
+            self._failing_since = time.monotonic()
+
+    def _settle(self, change: int) -> None:
+        """A round is through that began after `change`."""
+        self._through = change
+        self._failing_since, self._failure = None, ""
+        for waiter, awaited in self._waiting.items():
+            if awaited <= change and not waiter.done():
+                waiter.set_result(None)
+
+    async def _read(self, is_full: bool) -> Picture:
+        """Only a full round writes again what the token may not see. Soon after it, a round removes what has to go."""
+        token = self.tokens.agent
+        services = await self.results.fetch(NodeServices(self.identity.name), token=token)
+        checks = await self.results.fetch(NodeChecks(self.identity.name), token=token)
+        read, hidden_s = Picture.of(services.rows, checks.rows), WATCH_LAG_S if is_full else self.full_every_s
+        self._written.confirm(read, hidden_s if services.hides or checks.hides else None)
+        return read if is_full else self._written.laid_over(read)
+
+    async def _compare(self, catalog: Picture, *, scope: Scope, is_full: bool) -> bool:
+        """Write the differences within `scope`. False while anything is refused: others must not wait for that."""
+        local = self.local
+        services = {one.row.id: one for i in sorted(scope.services) for one in local.inventory.services_like(i)}
+        checks = {one.row.id: one for i in sorted(scope.checks) for one in local.inventory.checks_like(i)}
+        services = {i: service for i, service in services.items() if i not in local.withheld}
+        checks = {i: check for i, check in checks.items() if check.row.service_id not in local.withheld}
+        new = [service for service in services.values() if service.is_new]
+        for service_id, tags in tags_to_adopt(_rows(services), catalog).items():
+            if is_full or not services[service_id].is_new:
+                local.adopt_tags(service_id, tags)
+        change = self._changes
+        ours = Picture(catalog.node, _rows(services), _rows(checks))
+        self._omits_locality &= not is_full
+        if self._omits_locality:
+            ours = replace(ours, services={i: row._replace(locality={}) for i, row in ours.services.items()})
+        deferred = local.deferred_outputs(checks)
+        steps = plan(self.identity, ours.services, ours.checks, catalog, is_server=self.is_server, deferred=deferred)
+        refusals: dict[str, list[tuple[Step, str]]] = {}
+
+        async def write(step: Step) -> None:
+            if refusal := await self._write(step):
+                refusals.setdefault(step.token_of.lower(), []).append((step, refusal))
+            else:
+                self._written.note(step, ours)
+
+        for stage in sorted({step.stage for step in steps}):
+            of_stage = [step for step in steps if step.stage == stage]
+            for start in range(0, len(of_stage), _AT_ONCE):
+                # All of them end before the next round begins: a write that is late must not undo what came after it.
+                done = await asyncio.gather(*map(write, of_stage[start : start + _AT_ONCE]), return_exceptions=True)
+                for error in done:
+                    if error is not None:
+                        raise error
+        before = {step.what for i in scope.services for step, _ in self._refusals.pop(i, ())}
+        for what in before - {step.what for refused in refusals.values() for step, _ in refused}:
+            self._refused.pop(what, None)  # it is wanted no longer
+        self._refusals |= refusals
+        if before or refusals:
+            self.refusals_changed.set()
+        for service in new:
+            service.is_new = service.row.id.lower() in refusals
+        self._settle(change)
+        return not self._refusals
+
+    async def _write(self, step: Step) -> str:
+        """What the servers refused it with, or "". A lost leader is raised: then nothing else would pass either."""
+        service = None if step.token_of in self.local.withheld else self.local.services.get(step.token_of)
+        token = self._token_for(service)
+        try:
+            await self._send(step.command, Caller(token))
+        except RostraError as error:
+            if error.code in ("no_leader", "timeout"):
+                raise
+            why = self.tokens.named(error, token, of=step.token_of if service and service.token else "").message
+            if self._refused.get(step.what) != why:
+                self._refused[step.what] = why
+                write = log.warn if isinstance(error, Denied) else log.err
+                write("the servers refuse a registration", what=step.what, error=why)
+            return why or error.code
+        except Exception as error:  # a row that cannot even be sent must not keep the others from the catalog
+            log.err("a registration cannot be written", what=step.what, exc_info=error)
+            return "it cannot be written, see the agent's log"
+        log.debug("wrote to the catalog", what=step.what)
+        if self._refused.pop(step.what, None) is not None:
+            log.info("the servers accept a registration that they refused before", what=step.what)
+        return ""
+
+    async def _send(self, command: Register | Deregister, caller: Caller) -> None:
+        """Write one command. Earlier releases accepted and dropped a service's locality, so during an upgrade a
+        service is registered without it rather than refused."""
+        try:
+            await self.servers.write(command, caller=caller)
+        except Conflict:
+            if not isinstance(command, Register) or not command.service or "locality" not in command.service:
+                raise
+            service = {name: value for name, value in command.service.items() if name != "locality"}
+            await self.servers.write(replace(command, service=service), caller=caller)
+            self._omits_locality = True
+
+    def _token_for(self, service: LocalService | None) -> str:
+        if service is None:  # the node itself, or a service that is gone or withheld: the agent may write its node
+            return self.tokens.agent
+        return self.tokens.of_service(service.token, from_file=bool(service.from_file))
+
+    def _retry_pause_s(self) -> float:
+        return self.retry_s * (1.0 + self.random())
+
+    async def _sleep(self, seconds: float | None) -> None:
+        """Until somebody triggers, or `seconds` are over."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._wake.wait()
+
+    async def _full_timer(self) -> None:
+        """Every minute; and whenever the session with the servers was lost and is back."""
+        loop = asyncio.get_running_loop()
+        due, was_connected = loop.time() + self.full_every_s * (1.0 + self.random()), self.servers.connected
+        while True:
+            await asyncio.sleep(min(1.0, self.full_every_s))
+            is_connected = self.servers.connected
+            if loop.time() >= due or (is_connected and not was_connected):
+                due = loop.time() + self.full_every_s * (1.0 + self.random())
+                self._full_due = True
+                self._wake.set()
+            was_connected = is_connected
+
+
+def _rows(local: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value.row for key, value in local.items()}

@@ -1,0 +1,78 @@
+"""Who serves which listener of a proxy: Envoy those that speak HTTP, the built-in proxy all others. Pure.
+
+So a sidecar may have both, and another protocol for one upstream ends no connection to the others. A gateway and a
+transparent proxy are Envoy's as a whole. `proxy.config.engine` gives all of a sidecar to one of the two.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.registration.registered import LocalService
+from rostra.mesh.fields import Json
+from rostra.mesh.gateways import GATEWAYS
+from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
+from rostra.mesh.proxy_config import AT_START, PROXY, is_hatch, usable
+from rostra.server.state.rows import ServiceRow
+
+#: Begins the ID of each service that Nomad registers.
+NOMAD_PREFIX = "_nomad-"
+
+
+class Division(NamedTuple):
+    """`is_apart`: it cannot share an Envoy. `at_start`: its keys for the bootstrap."""
+
+    has_builtin: bool = True
+    has_envoy: bool = False
+    is_apart: bool = False
+    at_start: Json = {}
+
+
+def wants_supervision(service: LocalService) -> bool:
+    """Whether the agent runs this proxy's processes. Nomad runs those of its tasks."""
+    row = service.row
+    is_ours = (row.kind in GATEWAYS or (row.kind == SIDECAR and service.sidecar_of)) and not row.id.startswith(
+        NOMAD_PREFIX
+    )
+    return bool(is_ours) and _config(row.proxy or {}).get("supervise", True) not in (False, "false")
+
+
+def service_of(proxy: ServiceRow) -> str:
+    """Whose leaf it shows. A gateway is itself, whatever its registration says besides."""
+    return str((proxy.proxy or {}).get("destination_service_name", "")) if proxy.kind == SIDECAR else proxy.name
+
+
+def settings_of(proxy: ServiceRow) -> Json:
+    """Its `proxy`, to be merged with central defaults."""
+    given = proxy.proxy or {}
+    return given if proxy.kind == SIDECAR else {"destination_service_name": proxy.name, "config": _config(given)}
+
+
+def is_envoys(proxy: Json, listener: Json) -> bool:
+    """`proxy` is merged. `listener`: one of its upstreams, or itself for the public one."""
+    if (engine := _config(proxy).get("engine")) in ("builtin", "envoy"):
+        return bool(engine == "envoy")
+    return proxy.get("mode") == "transparent" or str(_config(listener).get("protocol")).lower() in HTTP_PROTOCOLS
+
+
+def divide(kind: str, proxy: Json, takes_hatches: bool, can_run_envoy: bool = True) -> Division:
+    """An escape hatch needs the names that Consul gives, and strangers can overload a gateway: both stay apart.
+
+    `Expose.Checks` does not require Envoy: on a host without it, checks connect directly.
+    """
+    listeners = (proxy, *(proxy.get("upstreams") or ()))
+    envoys = [kind != SIDECAR or is_envoys(proxy, listener) for listener in listeners]
+    expose = proxy.get("expose", {})
+    exposes = (
+        bool(expose.get("paths") or (expose.get("checks") and can_run_envoy))
+        and _config(proxy).get("engine") != "builtin"
+    )
+    has_hatch = takes_hatches and any(is_hatch(key) for listener in listeners for key in _config(listener))
+    config = usable(PROXY, _config(proxy))
+    at_start = {key: config[key] for key in sorted(AT_START & config.keys()) if takes_hatches or not is_hatch(key)}
+    return Division(not all(envoys), any(envoys) or exposes, kind != SIDECAR or has_hatch, at_start)
+
+
+def _config(holder: Json) -> Json:
+    return holder.get("config") or {}

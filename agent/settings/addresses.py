@@ -1,0 +1,99 @@
+"""Kinds of values for addresses, each of which may be a go-sockaddr template.
+
+A template is evaluated whenever the configuration is read. The modules for that are imported only if there is one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from rostra.agent.definitions import values
+from rostra.agent.definitions.values import TEXTS, Kind
+from rostra.agent.settings.tolerant import Unusable
+
+
+def expand_address(text: str, *, only_one: bool = False) -> str:
+    """Return the output of a template, or the text itself if it is none.
+
+    Raises ValueError if the template is wrong, gives no address, or gives several despite `only_one`.
+    """
+    if "{{" not in text:
+        return text
+    from rostra.agent.settings.interfaces import interface_addresses
+    from rostra.agent.settings.sockaddr import SHOWN_MAX, describe, expand
+
+    try:
+        seen = interface_addresses()
+    except OSError as e:
+        raise ValueError(f"cannot list the network interfaces for the template: {e.strerror or e}") from None
+    try:
+        words = list(dict.fromkeys(expand(text, seen).split()))
+    except ValueError as e:
+        raise ValueError(f"cannot evaluate the template: {e}; interfaces: {describe(seen)}") from None
+    # All that is left of "{{ ... }}:53" without a match is the port.
+    words = [word for word in words if not word.removeprefix("[]").removeprefix(":").isdecimal()]
+    if not words:
+        raise ValueError(f"the template matches no address; interfaces: {describe(seen)}")
+    if only_one and len(words) > 1:
+        raise ValueError(
+            f"the template matches several addresses ({', '.join(words[:SHOWN_MAX])}), but only one is"
+            f' possible: narrow it, or end it with | attr "address"; interfaces: {describe(seen)}'
+        )
+    return " ".join(words)
+
+
+def _templated(kind: Kind, *, only_one: bool = False) -> Kind:
+    def read(value: Any) -> Any:
+        return kind.read(expand_address(value, only_one=only_one) if isinstance(value, str) else value)
+
+    return kind._replace(read=read, parse=read)
+
+
+def _with_fallback(kind: Kind, replacement: Any, consequence: str) -> Kind:
+    """Replace a template that fails, because earlier releases started with any template in these settings."""
+
+    def read(value: Any) -> Any:
+        try:
+            return kind.read(value)
+        except ValueError as e:
+            if "{{" not in value:
+                raise
+            raise Unusable(f"{e}; {consequence}", replacement) from None
+
+    return kind._replace(read=read, parse=read)
+
+
+def advertised(version: int = 0) -> Kind:
+    """An address that others can connect to, of this IP version if one is given."""
+
+    def read(value: Any) -> str:
+        address: str = ADDRESS.read(value)
+        if address in values.ANY_ADDRESS:
+            raise ValueError("cannot be 0.0.0.0, :: or [::]")
+        if address and version and version != (6 if ":" in address else 4):
+            raise ValueError(f"{address} is not an IPv{version} address")
+        return address
+
+    return ADDRESS._replace(read=read, parse=read)
+
+
+def list_of(read_one: Callable[[str], list[Any]]) -> Kind:
+    """A list of strings, each of which stands for any number of items."""
+
+    def read(value: Any) -> tuple[Any, ...]:
+        return tuple(item for text in TEXTS.read(value) for item in read_one(text))
+
+    return TEXTS._replace(read=read, parse=lambda text: read([text]))
+
+
+def expand_hosts(text: str) -> list[str]:
+    return expand_address(text).split() if "{{" in text else [text]
+
+
+ADDRESS = _templated(values.ADDRESS, only_one=True)
+ADDRESSES = _templated(values.ADDRESSES)
+#: Loopback and not `client_addr`, which may be wider than what the template selects.
+LISTEN_ADDRESSES = _with_fallback(ADDRESSES, ("127.0.0.1",), "this port listens on 127.0.0.1 only")
+JOIN_ADDRESS = _with_fallback(ADDRESS, "", "the join port listens on bind_addr")
+HOSTS = list_of(expand_hosts)

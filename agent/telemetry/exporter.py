@@ -1,0 +1,149 @@
+"""What runs for the entry telemetry/global: the queues to its collector, and the agent's own spans, metrics and logs.
+
+The queues outlive a change of the entry, unless it names another backend.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from itertools import islice
+
+import orjson
+
+from rostra.agent.cluster.server_link import ServerLink
+from rostra.agent.context import Agent
+from rostra.agent.telemetry import formats
+from rostra.agent.telemetry.control_spans import ControlPlane
+from rostra.agent.telemetry.formats import ROSTRA, Batch, Dialect, Span
+from rostra.agent.telemetry.gauges import as_prometheus
+from rostra.agent.telemetry.outbox import Collector, Outbox, PartialSuccess, Refused
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.telemetry import tracing_of
+from rostra.runtime import log as _log
+from rostra.runtime.log_lines import follow_log
+from rostra.runtime.service import Tasks
+from rostra.wire.durations import SECOND
+from rostra.wire.turns import turns
+
+#: So long an agent that stops tries to deliver what waits.
+LAST_S = 0.5
+#: Of one turn of the loop.
+_LINES_MAX, _SERIES_MAX = 16, 200
+
+
+class Sending:
+    """`since_ns`: when the agent began to count."""
+
+    def __init__(self, agent: Agent, link: ServerLink, since_ns: int) -> None:
+        self._agent, self._link, self._since_ns = agent, link, since_ns
+        node = agent.node_name
+        self._host = {"host.name": node, "service.instance.id": node, "rostra.datacenter": agent.datacenter}
+        self._backend: Json = {}
+        self._collector: Collector | None = None
+        self._tracer = ""  # a key of formats.TRACES
+        self._control: ControlPlane | None = None
+        self._of_backend, self._of_entry = Tasks("agent.telemetry"), Tasks("agent.telemetry")
+        self._running: object = None  # what `_of_entry` was started for
+        limited = _log.RateLimited(_log.get("agent.telemetry"), 60.0)
+        self._boxes = {
+            signal: Outbox(signal, partial(self._deliver, dialect), agent.metrics, limited)
+            for signal, dialect in (("traces", None), ("logs", formats.LOGS), ("metrics", formats.METRICS))
+        }
+
+    async def follow(self, entry: Json) -> None:
+        if entry.get("Backend", {}) != self._backend:
+            await self._change_backend(entry.get("Backend", {}))
+        tracing, metrics, logs = tracing_of(entry, {}), entry.get("Metrics", {}), entry.get("Logs", {})
+        control = self._control = ControlPlane(tracing, self.span) if tracing else None
+        self._link.trace_write = control.write if control else None
+        self._agent.envoys.trace_push = control.pushed if control else None
+        level = logs.get("Level", "info") if "Enabled" in logs else ""
+        if (wanted := (bool(tracing), metrics, level)) == self._running:
+            return
+        await self._of_entry.stop()
+        self._running, self._of_entry = wanted, Tasks("agent.telemetry")
+        if "Enabled" in metrics:
+            self._of_entry.keep("push metrics", partial(self._push, metrics.get("Interval", 30 * SECOND) / SECOND))
+        if level:
+            self._of_entry.keep("send the log", partial(self._send_log, level))
+        if self._agent.core is not None and (level or tracing):
+            self._of_entry.keep("telemetry of the core", partial(self._follow_core, level))
+
+    async def stop(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LAST_S):
+                await asyncio.gather(*(box.flush() for box in self._boxes.values()))
+        await self.follow({})
+
+    def span(self, span: Span) -> None:
+        if self._tracer:
+            self._boxes["traces"].add(span.service, orjson.dumps(formats.TRACES[self._tracer][1](span, self._host)))
+
+    def line(self, service: str, record: Json) -> None:
+        if "OTLP" in self._backend:
+            self._boxes["logs"].add(service, orjson.dumps(record))
+
+    async def _change_backend(self, backend: Json) -> None:
+        await self._of_backend.stop()
+        if self._collector is not None:
+            await self._collector.close()
+        self._backend, self._of_backend = backend, Tasks("agent.telemetry")
+        self._tracer = next((name for name in formats.TRACES if name in backend), "")
+        self._collector = Collector(lambda: self._agent.local.targets, backend.get("CACert", "")) if backend else None
+        for signal, box in self._boxes.items():
+            box.reset()
+            if backend:
+                self._of_backend.keep(f"send {signal}", box.run)
+
+    async def _deliver(self, dialect: Dialect | None, batch: Batch) -> PartialSuccess | None:
+        url = self._backend.get("OTLP" if dialect else self._tracer)
+        if not url or self._collector is None:
+            raise Refused("telemetry/global names no collector for it")
+        path, body = dialect or formats.TRACES[self._tracer][0]
+        return await self._collector.post(url.rstrip("/").removesuffix(path) + path, body(batch, self._host))
+
+    async def _push(self, every_s: float) -> None:
+        """A page can be larger than the queue, so it is delivered as it is made. The next one makes up for a loss."""
+        box = self._boxes["metrics"]
+        while True:
+            series = formats.otlp_metrics(await as_prometheus(self._agent), self._since_ns, time.time_ns())
+            while some := await asyncio.to_thread(lambda: [*map(orjson.dumps, islice(series, _SERIES_MAX))]):  # noqa: B023
+                for item in some:
+                    box.add(ROSTRA, item)
+                if not await box.flush():
+                    box.clear()
+                    break
+            await asyncio.sleep(every_s)
+
+    async def _send_log(self, level: str) -> None:
+        with follow_log(level, as_json=True) as lines:
+            while True:
+                await _each(await lines.take(), partial(self._heard, "agent"))
+
+    async def _follow_core(self, level: str) -> None:
+        begun = b""
+        async for data in self._link.download("server.telemetry", {"level": level}):
+            whole, _, begun = (begun + data).rpartition(b"\n")
+            await _each(whole, partial(self._heard, "server"))
+
+    def _heard(self, process: str, line: bytes) -> None:
+        told = orjson.loads(line)
+        if isinstance(told, dict):
+            at_ns = round(datetime.fromisoformat(told.pop("@timestamp")).timestamp() * 1000) * 10**6
+            about = {"rostra.process": process, "rostra.module": told.pop("@module")}
+            self.line(ROSTRA, formats.otlp_line(at_ns, told.pop("@level"), told.pop("@message"), told | about))
+        elif self._control is not None:
+            self._control.applied(*told)
+
+
+async def _each(lines: bytes, take: Callable[[bytes], None]) -> None:
+    for i, line in enumerate(lines.splitlines()):
+        if not i % _LINES_MAX:
+            await turns().turn()
+        with suppress(orjson.JSONDecodeError):  # NaN, or half of a character
+            take(line)

@@ -1,0 +1,146 @@
+"""What is counted only when somebody asks for `/v1/agent/metrics`: checks, proxies and the disk of this host, and the
+numbers of its core under the names that dashboards made for Consul ask for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from rostra.agent.context import Agent
+from rostra.agent.definitions.proxy_kinds import PROXIES
+from rostra.agent.envoy.health import certificate_ends, leaf_of, problems_of
+from rostra.mesh.fields import Json
+from rostra.runtime.metrics import BUCKETS_S, Histogram, Metrics
+from rostra.wire.errors import RostraError
+from rostra.wire.turns import turns
+
+T = TypeVar("T")
+
+#: How long a page about this agent waits for what only a server knows.
+ASK_SERVERS_S = 1.0
+#: The core is not asked for its numbers more often, however many ask for metrics.
+CORE_METRICS_EVERY_S = 0.5
+#: Those of the core's numbers that only grow, and all that lies below `counts`.
+COUNTERS = frozenset(
+    """
+    counts elections leaderships step_downs pre_votes transfers pauses read_rounds dropped_messages link_ups proposals
+    batches snapshots_taken snapshots_sent snapshots_installed
+    """.split()  # noqa: SIM905
+)
+#: What a core says in other forms than the rest, see `server/methods/metrics.py`.
+APART = frozenset({"consul", "autopilot"})
+#: As dashboards colour them.
+STATUSES = {"passing": 0, "warning": 1, "critical": 2}
+
+
+async def as_prometheus(agent: Agent) -> str:
+    """All numbers of this host, in the text format."""
+    of_mesh, own = await _of_ledger(agent), await seen_now(agent)
+    return await asyncio.to_thread(lambda: own.to_prometheus() + of_mesh.to_prometheus())
+
+
+async def as_json(agent: Agent) -> Json:
+    of_mesh, own = await _of_ledger(agent), await seen_now(agent)
+    found, more = await asyncio.to_thread(lambda: (own.to_json(), of_mesh.to_json()))
+    return found | {kind: found[kind] + more[kind] for kind in ("Gauges", "Counters", "Samples")}
+
+
+async def seen_now(agent: Agent) -> Metrics:
+    """All that was counted, and what nobody counts until somebody asks. A thread may show it."""
+    config, core = agent.config, await core_numbers(agent)
+    found = Metrics(config.metrics_prefix, config.metrics_filter, config.metrics_filter_default)
+    found.take("server", {name: core[name] for name in core if name not in APART}, counters=COUNTERS)
+    measure_core(core, agent.core_numbers.timers, found)
+    await measure_host(agent, found)
+    found.include(agent.metrics)
+    return found
+
+
+async def core_numbers(agent: Agent) -> Json:
+    """Those of the core on this host; another host's would be shown in the wrong place."""
+    if agent.core is None and not (agent.config.server or agent.config.dev):
+        return {}
+    now = time.monotonic()
+    core = agent.core_numbers
+    if now - core.asked_at >= CORE_METRICS_EVERY_S:
+        core.numbers = await ask_servers(agent, "server.metrics", {})
+        core.asked_at = now
+    return core.numbers
+
+
+async def ask_servers(agent: Agent, what: str, default: Any) -> Any:
+    """What they say, or `default`: a page about this agent must not fail for want of a server."""
+    try:
+        return await agent.servers.act(what, {}, timeout_s=ASK_SERVERS_S) or default
+    except (RostraError, TimeoutError):
+        return default
+
+
+async def measure_host(agent: Agent, found: Metrics) -> None:
+    async for check in _in_turns(agent.local.checks.values()):
+        labels = {"check": check.row.id, "service": check.row.service_name}
+        found.gauge("check.status", STATUSES.get(check.row.status, 2), labels)
+        found.count("check.changes", check.changes, labels)
+        if score := round(check.flaps.score(asyncio.get_running_loop().time()), 1):
+            found.gauge("check.flap_score", score, labels)
+    async for service in _in_turns(agent.local.services.values()):
+        if service.row.kind in PROXIES:
+            labels, leaf = {"proxy": service.row.id}, leaf_of(agent.envoys, service.row.id)
+            found.gauge("mesh.proxy.problems", len(list(problems_of(agent.envoys, service.row.id))), labels)
+            for name, ends in certificate_ends(agent.envoys, service.row.id):
+                found.gauge("mesh.gateway.cert.expiry", ends - time.time(), labels | {"certificate": name})
+            found.gauge("mesh.proxy.configured", int(leaf is not None), labels)
+            if leaf is not None:
+                left_ms, life_ms = leaf.valid_before_ms - time.time() * 1000, leaf.valid_before_ms - leaf.valid_after_ms
+                found.gauge("mesh.proxy.leaf.expiry", left_ms / 1000, labels)
+                found.gauge("mesh.proxy.leaf.life_left", left_ms / max(1, life_ms), labels)
+    if place := agent.config.data_dir:
+        with suppress(OSError):
+            disk = os.statvfs(place)
+            found.gauge("host.disk.size", disk.f_blocks * disk.f_frsize, {"path": place})
+            found.gauge("host.disk.available", disk.f_bavail * disk.f_frsize, {"path": place})
+
+
+def measure_core(core: Mapping[str, Any], timers: dict[str, Histogram], found: Metrics) -> None:
+    def timer(name: str) -> Histogram:
+        found.also_as(name, timers.setdefault(name, Histogram(tuple(1000 * bound for bound in BUCKETS_S))))
+        return timers[name]
+
+    if consul := core.get("consul"):
+        for name, value in consul["gauges"].items():
+            found.gauge(name, value)
+        for name, value in consul["counters"].items():
+            found.count(name, value)
+        for name, kinds in consul.get("by_kind", {}).items():
+            for kind, value in kinds.items():
+                found.gauge(name, value, {"kind": kind})
+    raft = core.get("raft", {})
+    of_raft = {"raft.commitTime": raft.get("commit"), "raft.leader.dispatchLog": raft.get("sync")}
+    for name, told in (of_raft | core.get("consul", {}).get("timers", {})).items():
+        if told:
+            timer(name).follow(told, times=1000)
+    if autopilot := core.get("autopilot"):
+        found.gauge("autopilot.healthy", int(autopilot["healthy"]))
+        found.gauge("autopilot.failure_tolerance", autopilot["failure_tolerance"])
+        contacts_ms = [about["last_contact_ms"] for about in autopilot["servers"].values()]
+        timer("raft.leader.lastContact").add(max(contacts_ms, default=0))
+        for server, about in autopilot["servers"].items():
+            for name, value in about.items():
+                found.gauge(f"autopilot.server.{name}", int(value), {"server": server})
+
+
+async def _of_ledger(agent: Agent) -> Metrics:
+    return await agent.flows.metrics() if agent.flows else Metrics()
+
+
+async def _in_turns(many: Iterable[T]) -> AsyncIterator[T]:
+    """A host may have thousands."""
+    for i, one in enumerate(list(many), 1):
+        if i % 64 == 0:
+            await turns().turn()
+        yield one

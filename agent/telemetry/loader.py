@@ -1,0 +1,73 @@
+"""All that an agent has of telemetry until an entry asks for some: one watch, and a FIFO for each Envoy.
+
+The FIFOs are open from the start. Else a restarted agent would tell Envoy other listeners first, and so drain them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import time
+from contextlib import AsyncExitStack
+
+from rostra.agent.cluster.server_link import ServerLink
+from rostra.agent.context import Agent
+from rostra.agent.flows.pipes import Pipes
+from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.mesh.kinds.telemetry import OF_ALL
+from rostra.runtime import log as _log
+from rostra.runtime.service import Tasks
+from rostra.server.state.config_entry import ConfigEntries
+from rostra.wire.turns import turns
+
+
+class Telemetry:
+    """It runs at once. Make it before the Envoys start."""
+
+    def __init__(self, agent: Agent, link: ServerLink) -> None:
+        self._agent, self._link, self._since_ns = agent, link, time.time_ns()
+        self._tasks, self._pipes = Tasks("agent.telemetry"), Pipes(agent.telemetry.hear)
+        self._limited = _log.RateLimited(_log.get("agent.telemetry"), 60.0)
+        agent.envoys.on_change.append(self._follow_envoys)
+        self._tasks.keep("telemetry", self._run)
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+        self._pipes.follow(set())
+
+    def _follow_envoys(self) -> None:
+        envoys = self._agent.envoys
+        try:
+            if not self._tasks.stopped:
+                self._pipes.follow({envoys.directory / f"{name}.records" for name in envoys.names})
+                envoys.recorded = envoys.names
+        except OSError as error:
+            self._limited.warn("the spans and access logs of Envoy cannot be read", error=str(error))
+
+    async def _run(self) -> None:
+        inbox = self._agent.telemetry
+        async with AsyncExitStack() as ends:
+            live, version = self._agent.results.live(ConfigEntries(*OF_ALL)), -1
+            ends.callback(live.on_change(inbox.has_news.set))
+            while not (live.rows or inbox.waiting):
+                await inbox.news()
+            loaded = await asyncio.to_thread(importlib.import_module, "rostra.agent.telemetry.proxies")
+            sending = loaded.Sending(self._agent, self._link, self._since_ns)
+            proxies = loaded.Proxies(self._agent, sending)
+            ends.push_async_callback(sending.stop)
+            ends.push_async_callback(proxies.lines.flush)
+            (await ends.enter_async_context(Tasks("agent.telemetry"))).keep("write access logs", proxies.lines.run)
+            while True:
+                if live.version != version:
+                    version = live.version
+                    await sending.follow(entries_in(live.rows).get(OF_ALL, {}))
+                elif inbox.waiting:
+                    await turns().turn()
+                    self._lose(inbox.give_some(proxies.take))
+                else:
+                    await inbox.news()
+
+    def _lose(self, records: int) -> None:
+        self._agent.metrics.count("telemetry.dropped", records, {"signal": "records"})
+        if records:
+            self._limited.warn("spans or access logs of proxies are lost", hint="if it lasts, lower their Sampling")

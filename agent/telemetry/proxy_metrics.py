@@ -1,0 +1,145 @@
+"""Asks this host's proxies for their numbers, and serves them at each `envoy_prometheus_bind_addr`.
+
+The agent listens there and not the proxy: a sidecar may be two processes, and many sidecars may name one address.
+As with Consul, that page takes no token. It shows only the proxies that name it. See ADR 28.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterable
+from contextlib import suppress
+
+from rostra.agent.envoy.admin import ask_admin
+from rostra.agent.envoy.instances import Envoys
+from rostra.agent.registration.proxy_choice import service_of
+from rostra.agent.telemetry.envoy_names import Page
+from rostra.mesh.proxy_config import PAGE, TAGS
+from rostra.runtime.service import Tasks
+from rostra.wire.errors import RostraError
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+#: However many strangers ask, the proxies are asked no more often.
+KEPT_S = 0.5
+AGAIN_S, CONNECTION_S = 2.0, 15.0
+CONNECTIONS_MAX, HEAD_BYTES_MAX, _PIECE_BYTES = 16, 8192, 256 << 10
+
+
+async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
+    """Of an Envoy that was started by hand the agent knows no admin: that one serves its page itself."""
+    page, adding, served = Page(), asyncio.Lock(), dict[str, set[str]]()
+    rows = [row for one in proxy_ids if (row := envoys.proxy(one)) and one not in envoys.feeds.values()]
+    for row in rows:
+        served.setdefault(envoys.name_of(row.id), set()).add(service_of(row))
+
+    async def of_envoy(name: str) -> None:
+        text = b""
+        with suppress(RostraError):
+            text = await ask_admin(envoys.directory / name, "stats/prometheus")
+        async with adding:
+            await asyncio.to_thread(page.add_envoy, name, text, sorted(served[name]) if envoys.is_shared(name) else ())
+
+    async def of_builtin(proxy_id: str) -> None:
+        proxy = envoys.configs.followed(proxy_id)
+        if proxy and proxy.served and (envoys.runs_builtin(proxy_id) or not envoys.name_of(proxy_id)):
+            reports = [one["numbers"] for one in await proxy.orders.give({"Numbers": True, "End": False}) or ()]
+            async with adding:
+                await asyncio.to_thread(page.add_builtin, proxy.served.snapshot, proxy.of_page.get(TAGS, ()), reports)
+
+    await asyncio.gather(*map(of_envoy, filter(None, served)), *(of_builtin(row.id) for row in rows))
+    return await asyncio.to_thread(page.text)
+
+
+async def serve_pages(envoys: Envoys) -> None:
+    """For as long as the agent runs."""
+    changed, ports = asyncio.Event(), dict[str, _Port]()
+    tellers = envoys.on_change, envoys.configs.on_page
+    for teller in tellers:
+        teller.append(changed.set)
+    try:
+        while True:
+            changed.clear()
+            wanted, problems = _wanted(envoys), dict[str, str]()
+            for address in ports.keys() - wanted.keys():
+                await ports.pop(address).close()
+            for address in wanted.keys() - ports.keys():
+                try:
+                    ports[address] = await _Port(envoys, address).open()
+                except OSError as error:
+                    problems |= dict.fromkeys(wanted[address], f"{error.strerror}: change {PAGE}")
+                    envoys.is_needed.set()  # only then are problems told
+            envoys.page_problems = problems
+            with suppress(TimeoutError):
+                async with asyncio.timeout(AGAIN_S if problems else None):
+                    await changed.wait()
+    finally:
+        for teller in tellers:
+            teller.remove(changed.set)
+        for port in ports.values():
+            await port.close()
+
+
+def _wanted(envoys: Envoys) -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
+    for proxy_id, address in envoys.pages().items():
+        found.setdefault(address, []).append(proxy_id)
+    return found
+
+
+class _Port:
+    """One request for each connection. The oldest connection gives way to a new one."""
+
+    def __init__(self, envoys: Envoys, address: str) -> None:
+        self._envoys, self._address = envoys, address
+        self._tasks = Tasks("agent.pages")
+        self._connections: dict[asyncio.StreamWriter, asyncio.Task[None]] = {}
+        self._text: asyncio.Task[bytes] | None = None
+
+    async def open(self) -> _Port:
+        host, _, port = self._address.replace("localhost", "127.0.0.1").rpartition(":")
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        listener = socket.create_server((host.strip("[]"), int(port)), family=family)
+        # An Envoy that is started by hand binds it before the agent hears of that Envoy.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, True)
+        self._server = await asyncio.start_server(self._accepted, sock=listener, limit=HEAD_BYTES_MAX)
+        return self
+
+    async def close(self) -> None:
+        self._server.close()
+        await self._tasks.stop()
+
+    def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        def ended(_: object) -> None:
+            self._connections.pop(writer, None)
+            writer.transport.abort()
+
+        if self._tasks.stopped:
+            return ended(None)
+        if len(self._connections) >= CONNECTIONS_MAX:
+            self._connections.pop(next(iter(self._connections))).cancel()
+        self._connections[writer] = self._tasks.start("answer", self._answer(reader, writer))
+        return self._connections[writer].add_done_callback(ended)
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # RuntimeError: uvloop says so of a connection that is gone.
+        with suppress(OSError, EOFError, RuntimeError, asyncio.LimitOverrunError):
+            async with asyncio.timeout(CONNECTION_S):
+                status, body = "404 Not Found", b"there is /metrics\n"
+                if (await reader.readuntil(b"\r\n\r\n")).startswith((b"GET /metrics ", b"GET /metrics?")):
+                    self._text = self._text or self._tasks.start("ask the proxies", self._gather())
+                    status, body = "200 OK", await asyncio.shield(self._text)
+                head = f"Content-Type: {CONTENT_TYPE}\r\nContent-Length: {len(body)}\r\nConnection: close"
+                writer.write(f"HTTP/1.1 {status}\r\n{head}\r\n\r\n".encode())
+                for at in range(0, len(body), _PIECE_BYTES):
+                    writer.write(body[at : at + _PIECE_BYTES])
+                    await writer.drain()
+                    await asyncio.sleep(0)
+                writer.close()
+                await writer.wait_closed()
+
+    async def _gather(self) -> bytes:
+        try:
+            return await text_of(self._envoys, _wanted(self._envoys).get(self._address, ()))
+        finally:
+            asyncio.get_running_loop().call_later(KEPT_S, setattr, self, "_text", None)

@@ -1,0 +1,522 @@
+"""Rows of the state as the JSON objects of the API: the one place that knows Consul's field names and null habits.
+
+Functions take row tuples as they came over the wire. Empty is `null` for a node's maps and an instance's Meta, `{}` in
+the flat catalog form, `[]` for tags; Weights, Proxy and Connect are always there. Measured against Consul 1.8.7.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from binascii import b2a_base64
+from collections.abc import Callable, Hashable
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import Any
+
+import orjson
+
+from rostra.agent.cluster.cache import Rendering
+from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.definitions.schema import api_name
+from rostra.agent.views.row_filters import Rule, guarded, keep_by
+from rostra.mesh.kinds.intentions import open_connections
+from rostra.runtime.filter import ByName, Each, Fields, Kind, Test
+from rostra.server.state.rows import (
+    BESIDE_DEFINITION,
+    FLAP_SCORE,
+    GUARDED,
+    CheckRow,
+    IntentionRow,
+    KVRow,
+    NodeRow,
+    RootRow,
+    ServiceRow,
+    flap_score,
+    guarded_status,
+    read_row,
+    session_row,
+)
+from rostra.wire.durations import format_duration
+
+Json = dict[str, Any]
+
+# What `?filter=` may ask for. What is not here cannot be asked for in Consul either: indexes, times, users' own data.
+TEXT, WHOLE, SWITCH, TEXTS = Kind.TEXT, Kind.WHOLE, Kind.SWITCH, Kind.TEXTS
+_ADDRESSES = ByName(Fields(Address=TEXT, Port=WHOLE))
+_WEIGHTS = Fields(Passing=WHOLE, Warning=WHOLE)
+_CONNECT = Fields(Native=SWITCH)
+_PORTS = Each(Fields(Name=TEXT, Port=WHOLE, Default=SWITCH))
+#: Current Consul has these on nodes, services and checks. They are always empty here, as in its community edition.
+_TENANCY = Fields(Namespace=TEXT, Partition=TEXT, PeerName=TEXT)
+_LOCALITY = Fields(Region=TEXT, Zone=TEXT)
+_GATEWAY = Fields(Mode=TEXT)
+_UPSTREAM = Fields(
+    DestinationType=TEXT,
+    DestinationNamespace=TEXT,
+    DestinationPartition=TEXT,
+    DestinationPeer=TEXT,
+    DestinationName=TEXT,
+    Datacenter=TEXT,
+    LocalBindAddress=TEXT,
+    LocalBindPort=WHOLE,
+    LocalBindSocketPath=TEXT,
+    LocalBindSocketMode=TEXT,
+    MeshGateway=_GATEWAY,
+)
+_EXPOSED = Fields(ListenerPort=WHOLE, Path=TEXT, LocalPathPort=WHOLE, Protocol=TEXT, ParsedFromCheck=SWITCH)
+_PROXY = Fields(
+    DestinationServiceName=TEXT,
+    DestinationServiceID=TEXT,
+    LocalServiceAddress=TEXT,
+    LocalServicePort=WHOLE,
+    Mode=TEXT,
+    TransparentProxy=Fields(OutboundListenerPort=WHOLE, DialedDirectly=SWITCH),
+    LocalServiceSocketPath=TEXT,
+    Upstreams=Each(_UPSTREAM),
+    MeshGateway=_GATEWAY,
+    Expose=Fields(Checks=SWITCH, Paths=Each(_EXPOSED)),
+)
+NODE_FIELDS = _TENANCY | Fields(
+    Locality=_LOCALITY,
+    ID=TEXT,
+    Node=TEXT,
+    Address=TEXT,
+    Datacenter=TEXT,
+    TaggedAddresses=ByName(TEXT),
+    Meta=ByName(TEXT),
+)
+SERVICE_FIELDS = _TENANCY | Fields(
+    Locality=_LOCALITY,
+    Kind=TEXT,
+    ID=TEXT,
+    Service=TEXT,
+    Tags=TEXTS,
+    Address=TEXT,
+    TaggedAddresses=_ADDRESSES,
+    Meta=ByName(TEXT),
+    Port=WHOLE,
+    Ports=_PORTS,
+    SocketPath=TEXT,
+    Weights=_WEIGHTS,
+    EnableTagOverride=SWITCH,
+    Proxy=_PROXY,
+    Connect=_CONNECT,
+)
+CATALOG_SERVICE_FIELDS = _TENANCY | Fields(
+    ServiceLocality=_LOCALITY,
+    ID=TEXT,
+    Node=TEXT,
+    Address=TEXT,
+    Datacenter=TEXT,
+    TaggedAddresses=ByName(TEXT),
+    NodeMeta=ByName(TEXT),
+    ServiceKind=TEXT,
+    ServiceID=TEXT,
+    ServiceName=TEXT,
+    ServiceTags=TEXTS,
+    ServiceAddress=TEXT,
+    ServiceTaggedAddresses=_ADDRESSES,
+    ServiceWeights=_WEIGHTS,
+    ServiceMeta=ByName(TEXT),
+    ServicePort=WHOLE,
+    ServicePorts=_PORTS,
+    ServiceSocketPath=TEXT,
+    ServiceEnableTagOverride=SWITCH,
+    ServiceProxy=_PROXY,
+    ServiceConnect=_CONNECT,
+)
+CHECK_FIELDS = _TENANCY | Fields(
+    Interval=TEXT,
+    Timeout=TEXT,
+    ExposedPort=WHOLE,
+    Node=TEXT,
+    CheckID=TEXT,
+    Name=TEXT,
+    Status=TEXT,
+    Notes=TEXT,
+    Output=TEXT,
+    ServiceID=TEXT,
+    ServiceName=TEXT,
+    ServiceTags=TEXTS,
+    Type=TEXT,
+)
+INSTANCE_FIELDS = Fields(Node=NODE_FIELDS, Service=SERVICE_FIELDS, Checks=Each(CHECK_FIELDS))
+INTENTION_FIELDS = Fields(
+    ID=TEXT,
+    Description=TEXT,
+    SourcePeer=TEXT,
+    SourcePartition=TEXT,
+    DestinationPartition=TEXT,
+    SourceNS=TEXT,
+    SourceName=TEXT,
+    DestinationNS=TEXT,
+    DestinationName=TEXT,
+    SourceType=TEXT,
+    Action=TEXT,
+    DefaultAddr=TEXT,
+    DefaultPort=WHOLE,
+    Meta=ByName(TEXT),
+    Precedence=WHOLE,
+)
+
+_NOT_OF_DEFINITION = frozenset((FLAP_SCORE, GUARDED, *BESIDE_DEFINITION.values()))
+#: Keys of users' own data below these are never renamed.
+_OPAQUE = frozenset({"config", "Config", "meta", "Meta"})
+
+
+def node_json(row: Row) -> Json:
+    n = read_row(NodeRow, row)
+    return {
+        "ID": n.id,
+        "Node": n.name,
+        "Address": n.address,
+        "Datacenter": n.datacenter,
+        "TaggedAddresses": n.tagged_addresses or None,
+        "Meta": n.meta or None,
+        "CreateIndex": n.create_index,
+        "ModifyIndex": n.modify_index,
+    } | ({"Locality": _locality_json(n.locality)} if n.locality else {})
+
+
+def location_json(service: ServiceRow, prefix: str = "") -> Json:
+    """The named ports, socket and locality of an instance, as far as it has them."""
+    out: Json = {}
+    if service.ports:
+        out[prefix + "Ports"] = api_names(service.ports)
+    if service.socket_path:
+        out[prefix + "SocketPath"] = service.socket_path
+    if service.locality:
+        out[prefix + "Locality"] = _locality_json(service.locality)
+    return out
+
+
+def _locality_json(locality: dict[str, str]) -> Json:
+    return {"Region": locality.get("region", ""), "Zone": locality.get("zone", "")}
+
+
+def service_json(row: Row) -> Json:
+    """An instance as in `health/service` and `catalog/node`."""
+    s = read_row(ServiceRow, row)
+    out: Json = {"Kind": s.kind} if s.kind else {}
+    out |= {"ID": s.id, "Service": s.name, "Tags": s.tags, "Address": s.address}
+    if s.tagged_addresses:
+        out["TaggedAddresses"] = tagged_json(s.tagged_addresses)
+    out |= {
+        "Meta": s.meta or None,
+        "Port": s.port,
+        **location_json(s),
+        "Weights": {"Passing": s.weight_passing, "Warning": s.weight_warning},
+        "EnableTagOverride": s.enable_tag_override,
+        "Proxy": proxy_json(s.proxy),
+        "Connect": {"Native": True} if s.native else {},
+        "CreateIndex": s.create_index,
+        "ModifyIndex": s.modify_index,
+    }
+    return out
+
+
+def catalog_service_json(node_row: Row, service_row: Row) -> Json:
+    """The flat form of `catalog/service`."""
+    n, s = read_row(NodeRow, node_row), read_row(ServiceRow, service_row)
+    out: Json = {
+        "ID": n.id,
+        "Node": n.name,
+        "Address": n.address,
+        "Datacenter": n.datacenter,
+        "TaggedAddresses": n.tagged_addresses or None,
+        "NodeMeta": n.meta or None,
+        "ServiceKind": s.kind,
+        "ServiceID": s.id,
+        "ServiceName": s.name,
+        "ServiceTags": s.tags,
+        "ServiceAddress": s.address,
+    }
+    if s.tagged_addresses:
+        out["ServiceTaggedAddresses"] = tagged_json(s.tagged_addresses)
+    out |= {
+        "ServiceWeights": {"Passing": s.weight_passing, "Warning": s.weight_warning},
+        "ServiceMeta": s.meta,
+        "ServicePort": s.port,
+        **location_json(s, "Service"),
+        "ServiceEnableTagOverride": s.enable_tag_override,
+        "ServiceProxy": proxy_json(s.proxy),
+        "ServiceConnect": {"Native": True} if s.native else {},
+        "CreateIndex": s.create_index,
+        "ModifyIndex": s.modify_index,
+    }
+    return out
+
+
+def check_json(row: Row) -> Json:
+    c = read_row(CheckRow, row)
+    shown = {
+        "Node": c.node,
+        "CheckID": c.id,
+        "Name": c.name,
+        "Status": c.status,
+        "Notes": c.notes,
+        "Output": c.output,
+        "ServiceID": c.service_id,
+        "ServiceName": c.service_name,
+        "ServiceTags": c.service_tags,
+        "Type": c.type,
+        "ExposedPort": 0,
+        "Definition": c.definition,
+        "CreateIndex": c.create_index,
+        "ModifyIndex": c.modify_index,
+    }
+    if c.definition:  # Consul has no such fields, so only a check that is held has them
+        shown["Definition"] = {key: value for key, value in c.definition.items() if key not in _NOT_OF_DEFINITION}
+        shown |= {name: c.definition[key] for name, key in BESIDE_DEFINITION.items() if key in c.definition}
+        marks = {"FlapScore": flap_score(c.definition), "GuardedStatus": guarded_status(c.definition)}
+        shown |= {name: value for name, value in marks.items() if value}
+    return shown
+
+
+def instance_json(row: Row) -> Json:
+    """A row of `health.service`: node, service and its checks."""
+    node, service, checks = row
+    shown = {"Node": node_json(node), "Service": service_json(service), "Checks": [check_json(c) for c in checks]}
+    return {**shown, "Guarded": True} if guarded(checks) else shown
+
+
+def guard_header(body: bytes) -> dict[str, str]:
+    """Of an answer that has instances."""
+    return {"X-Rostra-Guarded": "true"} if _has_guarded(body) else {}
+
+
+@lru_cache(4)  # all who wait for one change get the same body, and it is searched once
+def _has_guarded(body: bytes) -> bool:
+    return b'"Guarded":true' in body
+
+
+def tagged_json(addresses: dict[str, dict[str, Any]]) -> Json:
+    return {
+        name: {"Address": a.get("address", a.get("Address", "")), "Port": a.get("port", a.get("Port", 0))}
+        for name, a in addresses.items()
+    }
+
+
+def proxy_json(proxy: dict[str, Any] | None) -> Json:
+    """The stored snake_case proxy map in the API's names. Consul always shows MeshGateway and Expose."""
+    out: Json = api_names(proxy) if proxy else {}
+    for upstream in out.get("Upstreams") or ():
+        for name, default in _UPSTREAM_DEFAULTS.items():
+            upstream.setdefault(name, default() if callable(default) else default)
+    out.setdefault("MeshGateway", {})
+    out["Expose"] = _expose_json(out.get("Expose") or {})
+    return out
+
+
+def _expose_json(given: Json) -> Json:
+    """Shows only fields that are set, and always where a path came from."""
+    out: Json = {"Checks": True} if given.get("Checks") else {}
+    if given.get("Paths"):
+        out["Paths"] = [
+            {name: path[name] for name in _PATH_FIELDS if path.get(name)}
+            | {"ParsedFromCheck": bool(path.get("ParsedFromCheck"))}
+            for path in given["Paths"]
+        ]
+    return out
+
+
+_PATH_FIELDS = ("ListenerPort", "Path", "LocalPathPort", "Protocol")
+
+
+_UPSTREAM_DEFAULTS: dict[str, Any] = {
+    "DestinationType": "",
+    "DestinationName": "",
+    "Datacenter": "",
+    "LocalBindPort": 0,
+    "Config": None,
+    "MeshGateway": dict,
+}
+
+
+def api_names(value: Any) -> Any:
+    """Maps with their keys in CamelCase; users' own maps are left alone."""
+    if isinstance(value, dict):
+        return {_api_name(k): (v if k in _OPAQUE else api_names(v)) for k, v in value.items()}
+    return [api_names(v) for v in value] if isinstance(value, (list, tuple)) else value
+
+
+@lru_cache(4096)
+def _api_name(key: str) -> str:
+    return api_name(key) if key and (key[0].islower() or "_" in key) else key
+
+
+def dump_kv(key: Key, row: Row) -> bytes:
+    """An entry, which nobody filters, written by hand: its value may be large, and is copied once."""
+    kv = read_row(KVRow, row)
+    value, quote = (b2a_base64(kv.value, newline=False), b'"') if kv.value else (b"null", b"")
+    session = b',"Session":%s' % orjson.dumps(kv.session) if kv.session else b""
+    return b'{"LockIndex":%d,"Key":%s,"Flags":%d,"Value":%s%s%s%s,"CreateIndex":%d,"ModifyIndex":%d}' % (
+        kv.lock_index,
+        orjson.dumps(kv.key),
+        kv.flags,
+        quote,
+        value,
+        quote,
+        session,
+        kv.create_index,
+        kv.modify_index,
+    )
+
+
+def session_json(row: Row) -> Json:
+    s = session_row(*row)
+    shown = {
+        "ID": s.id,
+        "Name": s.name,
+        "Node": s.node,
+        "LockDelay": s.lock_delay_ms * 1_000_000 if s.lock_delay_ns < 0 else s.lock_delay_ns,
+        "Behavior": s.behavior,
+        "TTL": s.ttl or ttl_text(s.ttl_ms),
+        "NodeChecks": s.node_checks,
+        "ServiceChecks": [{"ID": c, "Namespace": ""} for c in s.service_checks] or None,
+    }
+    if s.checks:
+        shown["Checks"] = s.checks
+    return shown | {"CreateIndex": s.create_index, "ModifyIndex": s.modify_index}
+
+
+def ttl_text(ms: int) -> str:
+    """A TTL as it is shown where the row does not say how it was given."""
+    if not ms:
+        return ""
+    return f"{ms // 1000}s" if ms % 1000 == 0 else format_duration(ms * 1_000_000)
+
+
+def intention_json(row: Row) -> Json:
+    i = read_row(IntentionRow, row)
+    digest = hashlib.sha256(repr((i.source, i.destination, i.action, i.description, sorted(i.meta.items()))).encode())
+    newer = {"Permissions": i.permissions, "JWT": i.jwt, "OpenConnections": open_connections(i.drain_ms)}
+    if newer := {name: value for name, value in newer.items() if value}:
+        digest.update(orjson.dumps(newer))
+    return {
+        "ID": i.id,
+        "Description": i.description,
+        "SourceNS": "default",
+        "SourceName": i.source,
+        "DestinationNS": "default",
+        "DestinationName": i.destination,
+        "SourceType": "consul",
+        "Action": "" if i.permissions or i.jwt else i.action,  # an older client must not read "allow" here
+        **newer,
+        "DefaultAddr": "",
+        "DefaultPort": 0,
+        "Meta": i.meta,
+        "Precedence": i.precedence,
+        "CreatedAt": rfc3339(i.created_at_ms),
+        "UpdatedAt": rfc3339(i.updated_at_ms),
+        "Hash": base64.b64encode(digest.digest()).decode(),
+        "CreateIndex": i.create_index,
+        "ModifyIndex": i.modify_index,
+    }
+
+
+def root_json(row: Row) -> Json:
+    r = read_row(RootRow, row)
+    return {
+        "ID": r.id,
+        "Name": r.name,
+        "SerialNumber": r.serial,
+        "SigningKeyID": r.signing_key_id,
+        "ExternalTrustDomain": r.trust_domain.removesuffix(".consul"),
+        "NotBefore": rfc3339(r.not_before_ms),
+        "NotAfter": rfc3339(r.not_after_ms),
+        "RootCert": r.cert_pem,
+        "IntermediateCerts": r.intermediates_pem or None,
+        "Active": r.active,
+        "PrivateKeyType": r.key_type,
+        "PrivateKeyBits": r.key_bits,
+        "CreateIndex": r.create_index,
+        "ModifyIndex": r.modify_index,
+    }
+
+
+def rfc3339(ms: int) -> str:
+    at = datetime.fromtimestamp(ms / 1000, UTC)
+    fraction = f".{ms % 1000:03d}".rstrip("0") if ms % 1000 else ""
+    return at.strftime("%Y-%m-%dT%H:%M:%S") + fraction + "Z"
+
+
+#: Of the row that is no item of its list: the node before its services.
+WHOLE_KEY = ("",)
+
+
+# -- from rows to bodies -----------------------------------------------------------------------------------------------
+
+
+class Shape:
+    """One way to show rows: `show(key, row)` is a plain object, for a filter to look at; here bytes are made of it.
+
+    A row is shown once per shape and change, whatever the filters. Shapes have no names, so that none can be confused.
+    `dump(key, object)`: where the bytes are not just its JSON; a row without any is in no body. `all`: with every row.
+    `fields`: what `?filter=` may ask of the object, or of each one where `show` gives a list. None: it takes no filter.
+    `named(key, row, object)`: which one that is, for `?explain`. None: it takes none.
+    """
+
+    def __init__(
+        self,
+        show: Callable[[Key, Row], Any],
+        *,
+        dump: Callable[[Key, Any], bytes] | None = None,
+        join: Callable[[list[bytes]], bytes] | None = None,
+        fields: Fields | None = None,
+        named: Callable[[Key, Row, Any], Json] | None = None,
+    ) -> None:
+        self.show, self.fields, self.named = show, fields, named
+        self._join = join or as_array
+        self.dump = dump or (lambda key, shown: orjson.dumps(shown))
+        self._encode = (
+            (lambda key, row: dump(key, show(key, row))) if dump else lambda key, row: orjson.dumps(show(key, row))
+        )
+        self.all = self.view()
+
+    def view(
+        self,
+        *told: Hashable,
+        keep: Callable[[Key, Row], bool] | None = None,
+        join: Callable[[list[bytes]], bytes] | None = None,
+        rules: tuple[Rule, ...] = (),
+    ) -> Rendering:
+        """Of the rows that `keep(key, row)`, or else `rules`, leave. `told`: all that these and `join` depend on."""
+        return Rendering(self, (self, *told), self._encode, join or self._join, keep or keep_by(rules), rules)
+
+
+def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
+    """`view` without the objects that the expression, which `is_meant` tests, leaves out."""
+    shape = view.shape
+    show = shape.show
+    dump: Callable[[Key, Any], bytes] = shape.dump
+
+    def encode(key: Key, row: Row) -> bytes:
+        shown = show(key, row)
+        if type(shown) is list:
+            return dump(key, [one for one in shown if is_meant(one)])
+        return dump(key, shown) if key == WHOLE_KEY or is_meant(shown) else b""
+
+    return Rendering(None, (view.key, expression), encode, view.join, view.keep)
+
+
+def member(name: Any, shown: Any) -> bytes:
+    """`"name":value`, for `as_object`."""
+    return orjson.dumps(name) + b":" + orjson.dumps(shown)
+
+
+def as_array(parts: list[bytes]) -> bytes:
+    """`[a,b,c]`. The brackets are added to the outer fragments, so that a megabyte is copied once, not twice."""
+    if not parts:
+        return b"[]"
+    if len(parts) == 1:
+        return b"[" + parts[0] + b"]"
+    parts[0] = b"[" + parts[0]
+    parts[-1] += b"]"
+    return b",".join(parts)
+
+
+def as_object(parts: list[bytes]) -> bytes:
+    """`{…}` of fragments that are `"name":value` each."""
+    return b"{" + b",".join(parts) + b"}"

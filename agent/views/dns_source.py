@@ -1,0 +1,429 @@
+"""The catalog as DNS sees it: `dns.source.Source` on the agent's shared watches.
+
+One watch tells which services exist, and one per service asked for its instances. Others begin with the first question
+that needs them: nodes, the addresses of instances, prepared queries, coordinates. Rows that did not change are not
+converted again, and the first conversion of a large service is done in slices.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import random
+import socket
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from rostra.agent.definitions.definition import SIDECAR_SUFFIX
+from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, Nearness
+from rostra.agent.views.prepared_query import chooser, definitions_in
+from rostra.dns.answer import DnsConfig
+from rostra.dns.message import Subnet
+from rostra.dns.source import AddressesView, Instance, Node, PreparedQuery, QueriesView, Status
+from rostra.mesh.virtual import virtual_address
+from rostra.server.state.catalog import BARE_SERVICE_NAMES, Nodes, ServiceAddresses
+from rostra.server.state.coordinate import Coordinates
+from rostra.server.state.gateway import GatewayInstances
+from rostra.server.state.health import ConnectInstances, ServiceInstances
+from rostra.server.state.prepared_query import QueriesToRun, QueryRow
+from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
+from rostra.wire.address import pack_address
+from rostra.wire.durations import SECOND, parse_duration
+from rostra.wire.errors import BadRequest, Denied, RostraError
+
+if TYPE_CHECKING:
+    from rostra.agent.cluster.cache import Live, Results
+    from rostra.agent.settings.table import Config
+
+SLICE_ROWS = 100
+#: Nodes from which distances are remembered.
+ORIGINS_MAX = 256
+#: Where each of N agents watches all nodes, a start of all costs the servers N² rows.
+NODES_AHEAD_MAX = 300
+
+
+def dns_config(config: Config) -> DnsConfig:
+    """What the agent's configuration says of DNS."""
+    return DnsConfig(
+        domain=config.domain,
+        alt_domain=config.alt_domain,
+        datacenter=config.datacenter,
+        only_passing=config.dns_only_passing,
+        node_ttl_s=int(config.dns_node_ttl_s),
+        service_ttl_s={k: int(v) for k, v in config.dns_service_ttl_s.items()},
+        soa_refresh_s=config.dns_soa_refresh_s,
+        soa_retry_s=config.dns_soa_retry_s,
+        soa_expire_s=config.dns_soa_expire_s,
+        soa_min_ttl_s=config.dns_soa_min_ttl_s,
+        a_record_limit=config.dns_a_record_limit,
+        udp_answer_limit=config.dns_udp_answer_limit,
+        recursors=config.recursors,
+        recursor_timeout_s=config.dns_recursor_timeout_s,
+        is_recursor_random=config.dns_recursor_strategy == "random",
+        trusted_networks=config.dns_trusted_networks,
+        rate_limit=config.dns_rate_limit,
+        truncation_flag="always" if config.dns_enable_truncate else "size",
+    )
+
+
+class CatalogSource:
+    """Watches from the start, until `close()`. `token` is the agent's DNS token, `node` its node."""
+
+    def __init__(self, results: Results, *, node: str = "", datacenter: str = "dc1", token: str = "") -> None:
+        self._results = results
+        self._node = node
+        self._datacenter = datacenter
+        self._token = token
+        self.prepare: Callable[[str, Sequence[Instance]], None] = _nothing
+        self._names = results.live(BARE_SERVICE_NAMES, token=token)
+        self._spelling = _Spelling(self._names)
+        self._nodes: _Nodes | None = None
+        self._removers = [self._names.on_change(_nothing)]  # held: it is always in use
+
+    @property
+    def nodes(self) -> _Nodes:
+        return self._nodes or self._watch_nodes()
+
+    def _watch_nodes(self) -> _Nodes:
+        self._nodes = _Nodes(self._results.live(Nodes(), token=self._token), self._datacenter)
+        self._removers.append(self._nodes.on_change(_nothing))
+        return self._nodes
+
+    def expect(self, fleet: int) -> None:
+        """There are so many nodes. Few are watched before anybody asks: their names then outlast the servers."""
+        if self._nodes is None and fleet <= NODES_AHEAD_MAX:
+            self._watch_nodes()
+
+    async def ready(self, timeout_s: float) -> bool:
+        """Whether the names of services have come in time."""
+        return await _Watched(self._names).ready(timeout_s)
+
+    def close(self) -> None:
+        for remove in self._removers:
+            remove()
+        self._removers.clear()
+
+    @property
+    def is_ready(self) -> bool:
+        return _counts(self._names)
+
+    def on_refusal(self, tell: Callable[[Denied], object]) -> None:
+        """`tell` is called when the servers refuse the token, maybe many times."""
+
+        def look() -> None:
+            if self._names.refusal:
+                tell(self._names.refusal)
+
+        self._removers.append(self._names.on_change(look))
+        look()
+
+    @property
+    def age_s(self) -> float:
+        return self._names.age_s
+
+    @property
+    def addresses(self) -> AddressesView:
+        return _Addresses(self._results.live(ServiceAddresses(), token=self._token))
+
+    @property
+    def queries(self) -> QueriesView:
+        return _Queries(self._results, self._node, self._token, lambda: self.nodes)
+
+    def connect(self, name: str) -> _Service | None:
+        return self._of_mesh(name, ConnectInstances(name))
+
+    def ingress(self, name: str) -> _Service | None:
+        return self._of_mesh(name, GatewayInstances(name, is_ingress=True))
+
+    def virtual(self, name: str) -> bytes:
+        return pack_address(virtual_address(name)) if self._is_listed(name) else b""
+
+    def _of_mesh(self, name: str, query: Any) -> _Service | None:
+        return (
+            _Service(self._results.live(query, token=self._token), self._datacenter) if self._is_listed(name) else None
+        )
+
+    def _is_listed(self, name: str) -> bool:
+        """A service that is reached through a proxy is in the catalog itself, or its sidecar under its usual name."""
+        return bool(self._spelling.all_of(name) or self._spelling.all_of(name + SIDECAR_SUFFIX))
+
+    def service(self, name: str) -> _Service | None:
+        if not self._spelling.all_of(name):
+            return None
+        # The query pays no regard to case either, so one watch covers every spelling.
+        live = self._results.live(ServiceInstances(name), token=self._token)
+        return _Service(live, self._datacenter, lambda instances: self.prepare(name, instances))
+
+
+def _counts(live: Live) -> bool:
+    """What was learnt with a token that is refused now is told to nobody: it would never change again."""
+    return live.is_ready and live.refusal is None
+
+
+def _nothing(*_: object) -> None:
+    pass
+
+
+class _Spelling:
+    """The keys of a watch by their lower-case form. Nearly all keys are lower case, so only the others are kept."""
+
+    def __init__(self, live: Live) -> None:
+        self._live = live
+        self._version = -1
+        self._known: set[Any] = set()
+        self._others: dict[str, list[str]] = {}
+
+    def all_of(self, lower: str) -> list[str]:
+        live = self._live
+        if self._version != live.version:
+            self._update()
+        exact = [lower] if lower in live.rows else []
+        return exact + self._others[lower] if lower in self._others else exact
+
+    def _update(self) -> None:
+        keys = self._live.rows.keys()
+        if any(_is_other(key) for key in keys ^ self._known):
+            self._others = {}
+            for key in filter(_is_other, keys):
+                self._others.setdefault(str(key).lower(), []).append(str(key))
+        self._known = set(keys)
+        self._version = self._live.version
+
+
+def _is_other(key: Any) -> bool:
+    return bool(key != key.lower())
+
+
+class _Watched:
+    """What all views have of the watch that they show."""
+
+    def __init__(self, live: Live) -> None:
+        self._live = live
+        self._version = -1  # of the watch, as it was looked at last
+
+    @property
+    def is_ready(self) -> bool:
+        return _counts(self._live)
+
+    async def ready(self, timeout_s: float) -> bool:
+        """Whether it arrived in time; a refusal (a token without the right) counts as not."""
+        try:
+            return await self._live.ready(timeout_s) and _counts(self._live)
+        except RostraError:
+            return _counts(self._live)
+
+    def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
+        return self._live.on_change(callback)
+
+
+class _Nodes(_Watched):
+    def __init__(self, live: Live, datacenter: str) -> None:
+        super().__init__(live)
+        self._datacenter = datacenter
+        self._spelling = _Spelling(live)
+        self._by_address: dict[bytes, str] = {}
+        self._addresses: list[tuple[int, bytes]] = []  # with their sizes, in order; made when it is asked for
+        self._above: set[str] = set()  # "b.c" for a node "a.b.c"
+
+    def get(self, name: str) -> Node | None:
+        found = self._spelling.all_of(name)
+        if not found:
+            return None
+        row = read_row(NodeRow, self._live.rows[found[0]])
+        return Node(row.name, row.datacenter or self._datacenter, row.address, row.meta, row.tagged_addresses)
+
+    def has_below(self, name: str) -> bool:
+        self._update()
+        return name in self._above
+
+    def _update(self) -> None:
+        if self._version == self._live.version:
+            return
+        rows = [read_row(NodeRow, row) for row in self._live.rows.values()]
+        self._by_address = {pack_address(row.address): row.name.lower() for row in rows}
+        self._addresses, self._above = [], set()
+        for name in (row.name.lower() for row in rows if "." in row.name):
+            while "." in name:
+                name = name.partition(".")[2]
+                self._above.add(name)
+        self._version = self._live.version
+
+    def by_address(self, ip: bytes) -> Node | None:
+        self._update()
+        name = self._by_address.get(ip)
+        return self.get(name) if name else None
+
+    def within(self, subnet: Subnet) -> str:
+        """The name of the node with the lowest address there; "" where there is none."""
+        self._update()
+        addresses = self._addresses = self._addresses or sorted((len(ip), ip) for ip in self._by_address)
+        size = len(subnet.ip)
+        number, rest = int.from_bytes(subnet.ip, "big"), (1 << 8 * size - subnet.bits) - 1
+        at = bisect_left(addresses, (size, (number & ~rest).to_bytes(size, "big")))
+        is_there = at < len(addresses) and addresses[at] <= (size, (number | rest).to_bytes(size, "big"))
+        return self._by_address[addresses[at][1]] if is_there else ""
+
+
+class _Addresses(_Watched):
+    """Which service an address of its own belongs to: of several, the one whose name comes first."""
+
+    def __init__(self, live: Live) -> None:
+        super().__init__(live)
+        self._by_address: dict[bytes | str, str] = {}  # version 6 packed, version 4 as it is written
+
+    def service_at(self, ip: bytes) -> str:
+        if self._version != self._live.version:
+            found: dict[bytes | str, str] = {}
+            for address, name in self._live.rows.values():
+                key = pack_address(address) if ":" in address else address
+                if key not in found or name < found[key]:
+                    found[key] = name
+            self._by_address = found
+            self._version = self._live.version
+        return self._by_address.get(ip if len(ip) == 16 else socket.inet_ntoa(ip), "").lower()
+
+
+class _Queries(_Watched):
+    """All prepared queries."""
+
+    def __init__(self, results: Results, node: str, token: str, nodes: Callable[[], _Nodes]) -> None:
+        super().__init__(results.live(QueriesToRun(), token=token))
+        self._results, self._node, self._token, self._nodes = results, node, token, nodes
+        self._distances_of, self._distances = -1, dict[str, Nearness]()
+
+    def find(self, name: str, client: Subnet | None = None) -> PreparedQuery | None:
+        try:
+            row = definitions_in(self._live).find(name)
+        except BadRequest:  # the id of a template
+            return None
+        return None if row is None else _Query(row, lambda node: self._nearness(node, client))
+
+    def _nearness(self, node: str, client: Subnet | None) -> Nearness:
+        """A client is at a node of its subnet; without one it is here. A first answer may precede what it needs."""
+        coordinates = self._results.live(Coordinates(), token=self._token)
+        if self._distances_of != (version := coordinates.version) or len(self._distances) >= ORIGINS_MAX:
+            self._distances_of, self._distances = version, {}
+        if node == CLIENTS_NODE and client is not None and not ipaddress.ip_address(client.ip).is_loopback:
+            node = self._nodes().within(client)
+        elif node in (OWN_NODE, CLIENTS_NODE):
+            node = self._node
+        near = self._distances.get(node) or Nearness(node, coordinates.rows)
+        if near:  # it remembers each distance, which takes longer than all else of an answer
+            self._distances[node] = near
+        return near
+
+
+class _Query:
+    """One prepared query, filled in."""
+
+    def __init__(self, row: QueryRow, nearness: Callable[[str], Nearness]) -> None:
+        self.service, self.is_connect, self.is_ordered = row.service.lower(), row.connect, bool(row.near)
+        self.is_for_client = row.near == CLIENTS_NODE
+        self.ttl_s = _ttl_s(row.dns_ttl)
+        self._row, self._nearness = row, nearness
+
+    def choose(self, instances: Sequence[Instance]) -> Sequence[Instance]:
+        chooses = chooser(self._row)
+        chosen = [instance for instance in instances if chooses(instance.row)]
+        if self.is_ordered:
+            random.shuffle(chosen)
+            if near := self._nearness(self._row.near):
+                chosen.sort(key=lambda instance: near.to_s(instance.node))
+        return chosen
+
+
+def _ttl_s(text: str) -> int | None:
+    """None where it says nothing, as another client may have written it."""
+    try:
+        return min(max(0, parse_duration(text) // SECOND), 2**31 - 1) if text else None
+    except ValueError:
+        return None
+
+
+class _Service(_Watched):
+    """The instances of one service."""
+
+    def __init__(self, live: Live, datacenter: str, prepare: Callable[[Sequence[Instance]], None] = _nothing) -> None:
+        super().__init__(live)
+        self._datacenter = datacenter
+        self._prepare = prepare
+        self._made: dict[Any, tuple[Any, Instance]] = {}
+        self._instances: list[Instance] = []
+        self._is_sliced = False
+
+    @property
+    def is_ready(self) -> bool:
+        return _counts(self._live) and (self._is_sliced or len(self._live.rows) <= SLICE_ROWS)
+
+    async def ready(self, timeout_s: float) -> bool:
+        if not await super().ready(timeout_s):
+            return False
+        rows = list(self._live.rows.items())
+        for at in range(0, len(rows), SLICE_ROWS):
+            part = rows[at : at + SLICE_ROWS]
+            for key, row in part:
+                self._convert(key, row)
+            self._prepare([self._made[key][1] for key, _ in part])
+            await asyncio.sleep(0)
+        self._is_sliced = True
+        return True
+
+    def instances(self) -> Sequence[Instance]:
+        live = self._live
+        if self._version != live.version or not self._is_sliced:
+            old, self._made = self._made, {}
+            for key, row in live.rows.items():
+                known = old.get(key)
+                if known is not None and known[0] is row:
+                    self._made[key] = known
+                else:
+                    self._convert(key, row)
+            self._instances = [instance for _, instance in self._made.values()]
+            self._version = live.version
+            self._is_sliced = True
+        return self._instances
+
+    def _convert(self, key: Any, row: Any) -> None:
+        self._made[key] = (row, make_instance(row, self._datacenter))
+
+
+def make_instance(row: Any, datacenter: str) -> Instance:
+    """An instance from a row of `health.service`: (node, service, checks of both)."""
+    node, service = read_row(NodeRow, row[0]), read_row(ServiceRow, row[1])
+    tagged: dict[str, Any] = node.tagged_addresses
+    if service.address:
+        tagged = {name: one.get("address") for name, one in service.tagged_addresses.items() if type(one) is dict}
+    return Instance(
+        node.name,
+        node.datacenter or datacenter,
+        node.address,
+        address=service.address,
+        port=service.port,
+        ports=_named_ports(service) if service.ports else _NO_PORTS,
+        tags=service.tags,
+        status=worst_status(row[2]),
+        weight_passing=service.weight_passing,
+        weight_warning=service.weight_warning,
+        row=row,
+        ipv4=tagged.get("lan_ipv4"),
+        ipv6=tagged.get("lan_ipv6"),
+    )
+
+
+def _named_ports(service: ServiceRow) -> dict[str, int]:
+    """Servers store any map that an agent sends, so only valid ports are taken."""
+    pairs = ((one.get("name"), one.get("port")) for one in service.ports)
+    return {name.lower(): port for name, port in pairs if type(name) is str and type(port) is int and 0 < port <= 65535}
+
+
+_NO_PORTS: dict[str, int] = {}
+_STATUS_AT = CheckRow._fields.index("status")
+
+
+def worst_status(checks: Sequence[Sequence[Any]]) -> Status:
+    """Critical if any check is, else warning if any is, else passing. An unknown status counts as critical."""
+    found = {check[_STATUS_AT] for check in checks}
+    if found <= {"passing"}:
+        return "passing"
+    return "warning" if found <= {"passing", "warning"} else "critical"

@@ -1,0 +1,102 @@
+"""`near`: lists begin with what is nearest to a node. Servers have the coordinates; who asks makes the order.
+
+Without coordinates, or for an unknown node, a list keeps its order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from rostra.agent.cluster.cache import Rendering, Results
+from rostra.agent.cluster.interface import Key, Row
+from rostra.server.state.catalog import Nodes
+from rostra.server.state.coordinate import Coordinates
+from rostra.server.state.health import Checks, ConnectInstances, ServiceInstances
+from rostra.wire.coordinate import Coordinate, round_trip_s
+from rostra.wire.errors import RostraError
+
+#: This agent's own node.
+OWN_NODE = "_agent"
+#: The node that has the address from which the client asks. For prepared queries only.
+CLIENTS_NODE = "_ip"
+#: Queries whose rows have a node, with which their keys begin.
+OF_NODES = (Nodes, Checks, ServiceInstances, ConnectInstances)
+SLICE_ROWS = 500
+#: How long the first answer waits for the coordinates.
+_READY_S = 2.0
+
+
+class Nearness:
+    """How far all nodes are from one of them. `rows`: {node in lower case: the fields of CoordinateRow}."""
+
+    __slots__ = ("_here", "_known", "_rows")
+
+    def __init__(self, node: str, rows: Mapping[Any, Row]) -> None:
+        self._rows = rows
+        self._here = self._coordinate(node)
+        self._known: dict[str, float] = {}
+
+    def __bool__(self) -> bool:
+        """Whether there is an order at all."""
+        return self._here is not None
+
+    def to_s(self, node: str) -> float:
+        """Seconds there and back; infinite for a node without a coordinate, which so comes last."""
+        found = self._known.get(node)
+        if found is None:
+            there = self._coordinate(node)
+            found = math.inf if there is None or self._here is None else round_trip_s(self._here, there)
+            self._known[node] = found
+        return found
+
+    def _coordinate(self, node: str) -> Coordinate | None:
+        row = self._rows.get(node.lower())
+        return None if row is None else Coordinate(*row[1:5])
+
+
+async def nearness(results: Results, node: str, *, own: str, token: str) -> Nearness:
+    """From `node`, which may be OWN_NODE: the agent's, called `own`."""
+    live = results.live(Coordinates(), token=token)
+    try:
+        await live.ready(_READY_S)
+    except RostraError:
+        pass  # none are known: an order is no reason to refuse an answer
+    return Nearness(own if node == OWN_NODE else node, live.rows)
+
+
+# -- bodies in an order of their own ---------------------------------------------------------------------------------
+
+
+def apart(view: Rendering) -> Rendering:
+    """The view in pieces, which `pieces_in` takes from its body: they are encoded once, whoever is near to whom."""
+
+    def encode(key: Key, row: Row) -> bytes:
+        piece = view.encode(key, row)
+        return piece and node_of(key).replace("\0", "").encode() + b"\0" + piece
+
+    return Rendering(None, (view.key, "apart"), encode, b"\0".join, view.keep)
+
+
+def pieces_in(body: bytes) -> list[tuple[str, bytes]]:
+    """(node, its piece) in the order of keys, from the body of a view that is `apart`. JSON has no zero bytes."""
+    parts = iter(body.split(b"\0") if body else ())
+    return [(node.decode(), piece) for node, piece in zip(parts, parts, strict=True)]
+
+
+async def nearest_first(pieces: list[tuple[str, bytes]], near: Nearness | None) -> list[bytes]:
+    """The pieces in the order of `near`, else in their own. Long lists take several turns of the loop."""
+    if near:
+        for at in range(0, len(pieces), SLICE_ROWS):
+            if at:
+                await asyncio.sleep(0)
+            for node, _ in pieces[at : at + SLICE_ROWS]:
+                near.to_s(node)  # which is remembered
+        pieces = sorted(pieces, key=lambda piece: near.to_s(piece[0]))
+    return [piece for _, piece in pieces]
+
+
+def node_of(key: Key) -> str:
+    return key if isinstance(key, str) else key[0]

@@ -1,0 +1,227 @@
+"""How a prepared query is run: which definition a name finds, filled in, and which instances that chooses. Pure.
+
+A definition is found by its id or name, a template by each name that begins with its own; the longest is taken. In the
+texts of a template `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${match(N)}` and `${agent.segment}` stand for
+what was asked, and `$$` for `$`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from rostra.agent.cluster.cache import RowSet
+from rostra.agent.cluster.interface import Row
+from rostra.agent.definitions.definition import meta_problem
+from rostra.server.state.prepared_query import TEMPLATE, QueryRow
+from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row
+from rostra.wire.durations import parse_duration
+from rostra.wire.errors import BadRequest
+from rostra.wire.pattern import groups
+
+#: No query is called more, and no longer name finds one: DNS has room for 253.
+NAME_CHARS_MAX = 255
+ONLY_BY_NAME = "prepared query templates can only be resolved up by name, not by ID"
+
+_NAME, _TEMPLATE = QueryRow._fields.index("name"), QueryRow._fields.index("template")
+_CHECK_ID, _STATUS = CheckRow._fields.index("id"), CheckRow._fields.index("status")
+_TAGS, _SERVICE_META = ServiceRow._fields.index("tags"), ServiceRow._fields.index("meta")
+_NODE_META = NodeRow._fields.index("meta")
+
+#: `$$`; what stands between `${` and `}`; a `${` without an end.
+_PART = re.compile(r"\$\$|\$\{([^}]*)\}|\$\{")
+_MATCH = re.compile(r"match\s*\(\s*(-?[0-9]{1,9})\s*\)")
+_VARIABLE = re.compile(r"[A-Za-z_][\w.]*")
+_VARIABLES = ("name.full", "name.prefix", "name.suffix", "agent.segment")
+
+
+class Definitions:
+    """All prepared queries at one moment."""
+
+    def __init__(self, rows: Mapping[Any, Row]) -> None:
+        self._rows = rows
+        self._named = {row[_NAME].lower(): row for row in rows.values() if row[_NAME] or row[_TEMPLATE]}
+        templates = {len(name) for name, row in self._named.items() if row[_TEMPLATE]}
+        self._prefix_sizes = sorted(templates, reverse=True)
+
+    def find(self, name: str) -> QueryRow | None:
+        """The query of this id or name, filled in. Raises BadRequest for the id of a template."""
+        folded = name.lower()
+        if not name or len(name) > NAME_CHARS_MAX:
+            return None
+        row = self._rows.get(folded)
+        if row is not None:
+            if row[_TEMPLATE]:
+                raise BadRequest(ONLY_BY_NAME)
+            return read_row(QueryRow, row)
+        row = self._named.get(folded) or self._template_for(folded)
+        return None if row is None else fill_in(read_row(QueryRow, row), name)
+
+    def _template_for(self, name: str) -> Row | None:
+        for size in self._prefix_sizes:
+            if size <= len(name) and (row := self._named.get(name[:size])) is not None and row[_TEMPLATE]:
+                return row
+        return None
+
+
+_made: WeakKeyDictionary[RowSet, tuple[int, Definitions]] = WeakKeyDictionary()
+
+
+def definitions_in(rows: RowSet) -> Definitions:
+    """Of an answer to `QueriesToRun` or `Queries`; made once per change."""
+    version, definitions = _made.get(rows, (-1, None))
+    if definitions is None or version != rows.version:
+        definitions = Definitions(dict(rows.rows))
+        _made[rows] = rows.version, definitions
+    return definitions
+
+
+# -- what a definition may say -----------------------------------------------------------------------------------------
+
+
+def check(query: QueryRow) -> None:
+    """Raises BadRequest with the texts that clients know. The state looks after names and sessions."""
+    problem = _problem(query)
+    if problem:
+        raise BadRequest(f"Invalid prepared query: {problem}")
+    if query.session and len(query.session) != 36:
+        raise BadRequest("invalid session: index error: UUID must be 36 characters")
+    if query.template:
+        try:
+            _check_template(query)
+        except ValueError as error:
+            raise BadRequest(f"failed compiling template: {error}") from None
+
+
+def _problem(query: QueryRow) -> str:
+    if not (query.name or query.template or query.session):
+        return "Must be bound to a session"
+    if len(query.name) > NAME_CHARS_MAX:
+        return f"Name has more than {NAME_CHARS_MAX} characters, which is too long to be queried"
+    if not query.service:
+        return "Must provide a Service name to query"
+    if query.nearest_datacenters < 0:
+        return f"Bad NearestN '{query.nearest_datacenters}', must be >= 0"
+    if problem := meta_problem(query.node_meta or {}, has_consuls=True):
+        return problem
+    if query.dns_ttl:
+        try:
+            ttl_ns = parse_duration(query.dns_ttl)
+        except ValueError as error:
+            return f"Bad DNS TTL '{query.dns_ttl}': {error}"
+        if ttl_ns < 0:
+            return f"DNS TTL '{ttl_ns}', must be >=0"
+    return ""
+
+
+def _check_template(query: QueryRow) -> None:
+    """Raises ValueError where its pattern or one of its texts says nothing that can be filled in."""
+    if query.template != TEMPLATE:
+        raise ValueError(f"Bad Template.Type '{query.template}'")
+    if query.regexp:
+        try:
+            groups(query.regexp)
+        except BadRequest as error:
+            raise ValueError(f"Bad Regexp: {error.message}") from None
+
+    def check_text(where: str, text: str) -> str:
+        for part in _PART.finditer(text):
+            inside = (part[1] or "").strip()
+            if part[0] == "$$" or inside in _VARIABLES or _MATCH.fullmatch(inside):
+                continue
+            if _VARIABLE.fullmatch(inside):
+                place = f"1:{text.index(inside, part.start()) + 1}"
+                raise ValueError(
+                    f"Bad evaluation for '{text}' in {where}: {place}: unknown variable accessed: {inside}"
+                )
+            known = ", ".join(f"${{{name}}}" for name in (*_VARIABLES, "match(N)"))
+            raise ValueError(f"Bad format '{text}' in {where}: parse error: syntax error; there are {known}")
+        return text
+
+    _with_texts(query, check_text)
+
+
+# -- templates ---------------------------------------------------------------------------------------------------------
+
+
+def fill_in(query: QueryRow, name: str) -> QueryRow:
+    """The query that a template makes of `name`; any other query is as it is."""
+    if not query.template:
+        return query
+    found = _groups_in(query.regexp, name)
+    values = {
+        "name.full": name,
+        "name.prefix": query.name,
+        "name.suffix": name.removeprefix(query.name),
+        "agent.segment": "",
+    }
+
+    def value(part: re.Match[str]) -> str:
+        if part[0] == "$$":
+            return "$"
+        inside = (part[1] or "").strip()
+        number = _MATCH.fullmatch(inside)
+        if number is None:
+            return values.get(inside, "")
+        return found[int(number[1])] if 0 <= int(number[1]) < len(found) else ""
+
+    filled = _with_texts(query, lambda where, text: _PART.sub(value, text))
+    if query.remove_empty_tags and filled.tags:
+        filled = filled._replace(tags=tuple(filter(None, filled.tags)))
+    return filled
+
+
+def _groups_in(regexp: str, name: str) -> tuple[str, ...]:
+    """A query that another client wrote may have a pattern that is none: it fits nothing."""
+    try:
+        return groups(regexp)(name) if regexp else ()
+    except BadRequest:
+        return ()
+
+
+def _with_texts(query: QueryRow, change: Callable[[str, str], str]) -> QueryRow:
+    """The query with `change(its path, the text)` for each text that may have variables."""
+
+    def listed(where: str, texts: Sequence[str] | None) -> tuple[str, ...] | None:
+        return None if texts is None else tuple(change(f"{where}[{at}]", text) for at, text in enumerate(texts))
+
+    def mapped(where: str, texts: Mapping[str, str] | None) -> dict[str, str] | None:
+        return None if texts is None else {name: change(f"{where}[{name}]", text) for name, text in texts.items()}
+
+    return query._replace(
+        service=change("Service.Service", query.service),
+        near=change("Service.Near", query.near),
+        tags=listed("Service.Tags", query.tags),
+        ignore_check_ids=listed("Service.IgnoreCheckIDs", query.ignore_check_ids),
+        datacenters=listed("Service.Failover.Datacenters", query.datacenters),
+        node_meta=mapped("Service.NodeMeta", query.node_meta),
+        service_meta=mapped("Service.ServiceMeta", query.service_meta),
+    )
+
+
+# -- instances ---------------------------------------------------------------------------------------------------------
+
+
+def chooser(query: QueryRow) -> Callable[[Row], bool]:
+    """Whether a row of `health.service` or `health.connect` is among the answers."""
+    tags = [tag.lower() for tag in query.tags or ()]
+    wanted = {tag for tag in tags if not tag.startswith("!")}
+    unwanted = {tag[1:] for tag in tags if tag.startswith("!")}
+    node_meta, service_meta = (query.node_meta or {}).items(), (query.service_meta or {}).items()
+    is_well = ("passing",) if query.only_passing else ("passing", "warning")
+    ignored = query.ignore_check_ids or ()
+
+    def chooses(row: Row) -> bool:
+        node, service, checks = row
+        found = {tag.lower() for tag in service[_TAGS]} if tags else wanted
+        return (
+            all(check[_STATUS] in is_well or check[_CHECK_ID] in ignored for check in checks)
+            and wanted <= found
+            and not unwanted & found
+            and node_meta <= node[_NODE_META].items()
+            and service_meta <= service[_SERVICE_META].items()
+        )
+
+    return chooses

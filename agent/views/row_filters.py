@@ -1,0 +1,222 @@
+"""What a request asks of rows: rules that decide which of them are in its answer, and say why.
+
+`against` finds what speaks against a row; where that is nothing, the row is in. Answers are filtered by it, and
+`?explain` puts the same finds into words. So the two cannot differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from rostra.agent.cluster.interface import Key, Row
+from rostra.server.state.catalog import SERF_HEALTH
+from rostra.server.state.rows import (
+    GUARDED,
+    CheckRow,
+    NodeRow,
+    ServiceRow,
+    flap_score,
+    guarded_status,
+    is_maintenance,
+    read_row,
+)
+
+#: Of a check's output, whose first line says what is wrong.
+OUTPUT_CHARS_SHOWN = 200
+
+_STATUS, _DEFINITION = CheckRow._fields.index("status"), CheckRow._fields.index("definition")
+_SERVICE_TAGS, _NODE_META = ServiceRow._fields.index("tags"), NodeRow._fields.index("meta")
+
+
+class Reason(NamedTuple):
+    """`rule` is for programs, and stays as it is; `text` is for people."""
+
+    rule: str
+    text: str
+
+
+class Rule(Protocol):
+    def against(self, key: Key, row: Row) -> Collection[Any]:
+        """What speaks against the row."""
+
+    def objection(self, found: Any) -> Reason:
+        """One of these in words."""
+
+    def consent(self, row: Row) -> Reason:
+        """What is said of a row against which nothing speaks."""
+
+
+def keep_by(rules: Sequence[Rule]) -> Callable[[Key, Row], bool] | None:
+    """The test of rows that all rules make together; None where there is no rule."""
+    tests = [rule.against for rule in rules]
+    if not tests:
+        return None
+    if len(tests) == 1:
+        (against,) = tests
+        return lambda key, row: not against(key, row)
+    return lambda key, row: not any(against(key, row) for against in tests)
+
+
+def rules_for(*, passing: bool = False, tags: Sequence[str] = (), metas: Sequence[str] = ()) -> tuple[Rule, ...]:
+    """Of instances: those that `?passing`, `?tag` and `?node-meta` ask for."""
+    rules: list[Rule] = []
+    if passing:
+        rules.append(Passing())
+    if tags:
+        rules.append(Tagged(tuple(dict.fromkeys(tag.lower() for tag in tags))))
+    if metas:
+        rules.append(OnNode(pairs(metas)))
+    return tuple(rules)
+
+
+def pairs(metas: Sequence[str]) -> tuple[tuple[str, str], ...]:
+    """(name, value) of each `name:value`."""
+    return tuple((name, value) for name, _, value in (meta.partition(":") for meta in metas))
+
+
+# -- rules of instances: (node, service, checks) -----------------------------------------------------------------------
+
+
+class Passing(NamedTuple):
+    """All checks of the instance and of its node pass."""
+
+    def against(self, key: Key, row: Row) -> Collection[Row]:
+        return [check for check in row[2] if check[_STATUS] != "passing"]
+
+    def objection(self, found: Row) -> Reason:
+        return about_check(found)
+
+    def consent(self, row: Row) -> Reason:
+        if held := guarded(row[2]):
+            check = read_row(CheckRow, held[0])
+            failing = about_check(check._replace(status=check.definition[GUARDED])).text
+            return Reason(
+                "guard",
+                f"the health guard keeps it in results because too many instances failed at once, but {failing}",
+            )
+        many = len(row[2])
+        return Reason("passing", f"its {many} checks pass" if many > 1 else "its check passes" if many else "no checks")
+
+
+def guarded(checks: Sequence[Row]) -> list[Row]:
+    """Those of an instance's checks that fail, and that the guard shows as passing."""
+    return [check for check in checks if check[_DEFINITION] and guarded_status(check[_DEFINITION])]
+
+
+def about_check(row: Row) -> Reason:
+    """Why a check that does not pass keeps an instance out."""
+    check = read_row(CheckRow, row)
+    if is_maintenance(check.id):
+        whose = f"service {check.service_id}" if check.service_id else f"node {check.node}"
+        return Reason("maintenance", f"{whose} is in maintenance: {_first_line(check.notes)}")
+    said = f": {line}" if (line := _first_line(check.output)) else ""
+    if check.id == SERF_HEALTH and not check.service_id:
+        return Reason("node", f"node {check.node} has failed{said}")
+    whose = "" if check.service_id else f" of node {check.node}"
+    if score := flap_score(check.definition):
+        held = f"is held {check.status} until it is stable"
+        return Reason("flapping", f"check {check.id}{whose} flaps (score {score}), and {held}{said}")
+    return Reason("check", f"check {check.id}{whose} is {check.status}{said}")
+
+
+def _first_line(text: str) -> str:
+    line = next(iter(text.strip().splitlines()), "")
+    return line if len(line) <= OUTPUT_CHARS_SHOWN else line[:OUTPUT_CHARS_SHOWN] + "…"
+
+
+class Tagged(NamedTuple):
+    """It has every tag, whatever its case."""
+
+    tags: tuple[str, ...]  # in lower case
+
+    def against(self, key: Key, row: Row) -> Collection[str]:
+        has = {tag.lower() for tag in row[1][_SERVICE_TAGS]}
+        return [tag for tag in self.tags if tag not in has]
+
+    def objection(self, found: str) -> Reason:
+        return Reason("tag", f"it lacks the tag {found}")
+
+    def consent(self, row: Row) -> Reason:
+        return Reason("tag", f"it has the tag {', '.join(self.tags)}")
+
+
+class OnNode(NamedTuple):
+    """Its node has all of these in its Meta."""
+
+    metas: tuple[tuple[str, str], ...]
+
+    def against(self, key: Key, row: Row) -> Collection[tuple[str, str, str | None]]:
+        return self.lacking(row[0])
+
+    def lacking(self, node: Row) -> list[tuple[str, str, str | None]]:
+        """(name, what is asked for, what is there) of what is not so."""
+        there = node[_NODE_META]
+        return [(name, value, there.get(name)) for name, value in self.metas if there.get(name) != value]
+
+    def objection(self, found: tuple[str, str, str | None]) -> Reason:
+        name, value, there = found
+        has = f"no {name}" if there is None else f"{name}:{there}"
+        return Reason("node-meta", f"the node has {has}, and {name}:{value} is asked for")
+
+    def consent(self, row: Row) -> Reason:
+        return Reason("node-meta", f"the node has {', '.join(map(':'.join, self.metas))}")
+
+
+# -- rules of other rows -----------------------------------------------------------------------------------------------
+
+
+class NodeWith(OnNode):
+    """As OnNode, where the row is the node itself."""
+
+    __slots__ = ()
+
+    def against(self, key: Key, row: Row) -> Collection[tuple[str, str, str | None]]:
+        return self.lacking(row)
+
+
+class InState(NamedTuple):
+    """A check that has this status."""
+
+    status: str
+
+    def against(self, key: Key, row: Row) -> Collection[str]:
+        return () if row[_STATUS] == self.status else (row[_STATUS],)
+
+    def objection(self, found: str) -> Reason:
+        return Reason("state", f"the check is {found}")
+
+    def consent(self, row: Row) -> Reason:
+        return Reason("state", f"the check is {self.status}")
+
+
+class Matching(NamedTuple):
+    """A service with an instance that the filter `expression` matches. `names` are those services."""
+
+    names: frozenset[str]
+    expression: str
+
+    def against(self, key: Key, row: Row) -> Collection[str]:
+        return () if key in self.names else (self.expression,)
+
+    def objection(self, found: str) -> Reason:
+        return Reason("filter", f"{found} is true of none of its instances")
+
+    def consent(self, row: Row) -> Reason:
+        return Reason("filter", f"{self.expression} is true of one of its instances")
+
+
+class Among(NamedTuple):
+    """A check or service on a node with this in its Meta. Rows do not say that: `names` are the nodes or services."""
+
+    names: frozenset[str]
+    metas: tuple[str, ...]
+
+    def against(self, key: Key, row: Row) -> Collection[str]:
+        return () if (key if isinstance(key, str) else key[0]) in self.names else (", ".join(self.metas),)
+
+    def objection(self, found: str) -> Reason:
+        return Reason("node-meta", f"it is on no node with {found}")
+
+    def consent(self, row: Row) -> Reason:
+        return Reason("node-meta", f"it is on a node with {', '.join(self.metas)}")

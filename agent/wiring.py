@@ -1,0 +1,706 @@
+"""All parts of one agent: which there are, who is told of whom, and their start and end.
+
+    HTTP  →  session with a server  →  local state, sync, DNS, join port  →  sidecars
+
+Parts stop in the reverse order; a stop takes less than two seconds. Nothing here decides anything about the catalog.
+Imported when the core of this node, which takes longer to start, has been spawned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import gc
+import os
+import resource
+import signal
+import ssl
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from rostra import __version__
+from rostra.agent.api.agent.dns import in_lines
+from rostra.agent.auto_encrypt import AutoEncrypt
+from rostra.agent.checks.tls import AgentTls, use_agent_tls
+from rostra.agent.cluster.authorizers import AgentRights, with_recovery_token
+from rostra.agent.cluster.cache import Results
+from rostra.agent.cluster.coordinate import Place
+from rostra.agent.cluster.discovery import Discovery
+from rostra.agent.cluster.enrolment import Certificate, follow_core, follow_trust_of_core
+from rostra.agent.cluster.indirect_probe import witness
+from rostra.agent.cluster.join import AgentInfo, JoinListener, ServerHint, discover
+from rostra.agent.cluster.known_servers import EVERY_AT_SERVER_S, EVERY_S, FILE_NAME, KnownServers
+from rostra.agent.cluster.node_settings import api_socket, data_dir, keeps_tokens, secrets
+from rostra.agent.cluster.server_link import ServerAddress, ServerLink
+from rostra.agent.cluster.server_order import go_to_replicas, in_order
+from rostra.agent.cluster.server_process import CoreProcess
+from rostra.agent.cluster.token_watches import TokenWatches
+from rostra.agent.cluster.tokens import Tokens
+from rostra.agent.config import Config
+from rostra.agent.config.tls import GRPC, HTTPS, Listener
+from rostra.agent.context import Agent, InForce
+from rostra.agent.definitions.definition import Scripts
+from rostra.agent.envoy.ads_ports import AdsPorts
+from rostra.agent.envoy.canary_stats import tell_figures
+from rostra.agent.envoy.health import tell_problems
+from rostra.agent.envoy.instances import Envoys
+from rostra.agent.flows.collector import HostFlows
+from rostra.agent.handlers import Handlers
+from rostra.agent.http.app import HttpServer
+from rostra.agent.listener_tls import ListenerTls
+from rostra.agent.proxies.connections import obey_servers
+from rostra.agent.proxies.sidecars import Sidecars
+from rostra.agent.proxies.supervisor import find_processes
+from rostra.agent.proxies.trust_report import tell_bundles
+from rostra.agent.proxycfg.leaf import Leaves
+from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.registration.anti_entropy import NodeIdentity as AboutNode
+from rostra.agent.registration.anti_entropy import Sync
+from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.refusals import report_refusals
+from rostra.agent.reload import Reload
+from rostra.agent.routes import all_routes
+from rostra.agent.settings.table import GRPC_PORT
+from rostra.agent.telemetry.loader import Telemetry
+from rostra.agent.telemetry.proxy_metrics import serve_pages
+from rostra.agent.telemetry.statsd import push_to_statsd
+from rostra.agent.views.dns_source import CatalogSource, dns_config
+from rostra.dns.serve import DnsServer
+from rostra.runtime import log as logging
+from rostra.runtime import notify
+from rostra.runtime.consul_version import node_meta
+from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.metrics import Metrics
+from rostra.runtime.service import Tasks
+from rostra.runtime.steps import LoopSteps
+from rostra.runtime.tls import peer_key_hash
+from rostra.runtime.wall import Wall
+from rostra.wire.address import host_port
+from rostra.wire.errors import Conflict, NoLeader, RostraError
+from rostra.wire.spread import search_pause_s
+from rostra.wire.targets import Targets
+
+log = logging.get("agent")
+
+T = TypeVar("T")
+
+#: How often a server's agent asks its core whether the join addresses are to be asked again.
+LOOK_AGAIN_S = 5.0
+#: A server that leaves hands leadership over first, and is taken out of the list of servers.
+LEAVE_S = 20.0
+#: A restart waits no longer for the leader to hear of it.
+ANNOUNCE_S = 2.0
+#: So long questions that came during a restart wait for a server, at most.
+AWAITED_S = 3.0
+#: Addresses that were joined by hand and are remembered.
+JOINED_MAX = 16
+
+
+class RunningAgent:
+    """All parts of one agent. `start` raises RostraError for what an operator has to mend."""
+
+    def __init__(
+        self,
+        config: Config,
+        core: CoreProcess | None,
+        give_up: Callable[[], None],
+        *,
+        read: Callable[[Config], Config],
+        hang_up: asyncio.Event,
+    ) -> None:
+        """`give_up` ends this agent. `read`: see `Reload`, which is asked whenever `hang_up` is set."""
+        self.config, self._core = config, core
+        self._give_up, self._read, self._hang_up = give_up, read, hang_up
+        self._sync: Sync | None = None
+        self._joined: tuple[str, ...] = ()  # addresses that somebody named since the start
+        self.status = 0  # the process's exit status, once it stops
+        self._joining_since: float | None = None
+        self._found: list[ServerHint] = []  # by the last search
+        self._search_at = 0.0
+        self._tasks = Tasks("agent")
+        self._discovery = Discovery(self._tasks, config.retry_interval_s)
+        self._wall = Wall()
+        self._automatic = (
+            AutoEncrypt(config, self._wall) if config.auto_encrypt and core is None and not config.dev else None
+        )
+        self._ends: list[tuple[str, Callable[[], Awaitable[Any]]]] = []
+        self._identity: NodeIdentity | None = None
+        self._unreachable = logging.RateLimited(log, config.retry_interval_s)
+
+    async def start(self) -> None:
+        config, metrics = self.config, Metrics()
+        LoopSteps(metrics.histogram("loop.step")).start()
+        node_id = await self._open_identity()
+        if config.start_join:
+            await self._join_now()
+        session = self._session = self._session_of(node_id)
+        is_server = self._core is not None
+        remembered = Path(config.data_dir) / FILE_NAME if config.data_dir and not is_server else None
+        self._known = KnownServers(session, remembered, every_s=EVERY_AT_SERVER_S if is_server else EVERY_S)
+        agent, reload = self._agent(node_id, metrics)
+        reload.parts.append(partial(self._follow, agent))
+        http_url, own_url = await self._serve_http(agent, reload)
+        self._meet_the_cluster(agent.tokens)
+        local, sync = agent.local, agent.sync
+        assert sync is not None
+        _use_check_tls(config)
+        await local.start()
+        self._ends.append(("local state", local.stop))
+        await reload.begin()
+        await local.forget_orphans()
+        await sync.start()
+        self._sync = sync
+        self._ends.append(("sync", sync.stop))
+        self._tasks.keep("report refused registrations", partial(report_refusals, sync))
+        dns_port = await self._serve_dns(agent, reload)
+        await self._serve_mesh(agent, reload, own_url)
+        handlers = Handlers(http_url or own_url)
+        handlers.follow(config)
+        self._ends.append(("handlers", handlers.stop))
+        reload.parts.append(handlers.follow)
+        if is_server and not config.dev:
+            self._tasks.keep("tell the core where to join", self._tell_core_where)
+        if self._automatic is not None and max(config.https_port, config.grpc_tls_port) >= 0:
+            self._tasks.keep("auto_encrypt", partial(self._automatic.keep, session, agent.results))
+        self._tasks.keep("reload at SIGHUP", partial(reload.at_each, self._hang_up))
+        self._tasks.keep("reload when files change", reload.when_files_change)
+        self._tasks.keep("push to statsd", partial(push_to_statsd, agent))
+        self._tasks.keep("tell systemd", notify.live)
+        gc.collect()
+        gc.freeze()
+        log.info("agent is running", node=config.node_name, http=http_url, dns=dns_port, server=is_server)
+
+    # -- the parts ------------------------------------------------------------------------------------------------
+
+    def _session_of(self, node_id: str) -> ServerLink:
+        config = self.config
+        return ServerLink(
+            addresses=self._addresses,
+            context=self._context,
+            about=lambda: {
+                "name": config.node_name,
+                "node_id": node_id,
+                "role": "server" if self._core is not None else "client",
+                "address": config.advertise_addr or config.bind_addr,
+                "serf_port": config.join_port,
+                "datacenter": config.datacenter,
+                "version": __version__,
+            },
+            key_of=peer_key_hash,
+            spawn=self._spawn,
+        )
+
+    def _agent(self, node_id: str, metrics: Metrics) -> tuple[Agent, Reload]:
+        config, session = self.config, self._session
+        results = Results(session)
+        local = LocalAgent(
+            node=config.node_name,
+            is_server=self._core is not None,
+            data_dir=Path(data_dir(config)) if data_dir(config) else None,
+            bind_address=config.bind_addr,
+            scripts=Scripts(
+                remote=config.enable_script_checks,
+                local=config.enable_local_script_checks,
+            ),
+            targets=Targets(config.check_targets),
+            results=results,
+            sidecar_ports=(config.sidecar_min_port, config.sidecar_max_port),
+            expose_ports=(config.expose_min_port, config.expose_max_port),
+            socket_dirs=config.proxy_socket_dirs,
+            check_update_interval_s=config.check_update_interval_s,
+            output_bytes_max=config.check_output_bytes_max,
+            discard_output=config.discard_check_output,
+            disable_flap_damping=config.disable_flap_damping,
+        )
+        address = config.advertise_addr or config.bind_addr
+        about = AboutNode(
+            name=config.node_name,
+            id=node_id,
+            address=address,
+            datacenter=config.datacenter,
+            tagged_addresses=config.node_addresses,
+            meta=node_meta(config.consul_api, config.node_meta),
+        )
+        tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
+        tokens.follow(config)
+        sync = Sync(local, session, results, about, is_server=self._core is not None, tokens=tokens)
+        session.on_connected.append(sync.trigger)
+        token_watches = TokenWatches(session if config.acl_enabled else None)
+        leaves = Leaves(session, results, datacenter=config.datacenter, wall=self._wall, watches=token_watches)
+        proxies = ProxyConfigs(
+            local,
+            leaves,
+            results,
+            datacenter=config.datacenter,
+            bind_address=config.bind_addr,
+            default_allow=config.intentions_default_allow,
+            counts_flows=config.ledger_mb > 0,
+            tokens=tokens,
+        )
+        in_force = InForce(config)
+        reload = Reload(local, in_force, self._read)
+        authorize = None
+        if config.acl_enabled:
+            rights = AgentRights(session, config.acl_down_policy)
+            authorize = with_recovery_token(rights, config.node_name, lambda: tokens.recovery)
+        envoys = Envoys(local, proxies, lambda: in_force.config, authorize)
+        agent = Agent(
+            servers=session,
+            results=results,
+            metrics=metrics,
+            node_name=config.node_name,
+            node_id=node_id,
+            datacenter=config.datacenter,
+            in_force=in_force,
+            local=local,
+            leaves=leaves,
+            proxies=proxies,
+            envoys=envoys,
+            flows=HostFlows(session, envoys),
+            sync=sync,
+            core=self._core,
+            tokens=tokens,
+            token_watches=token_watches,
+            join=self._join_at,
+            leave=lambda: self._to_its_end("leave", self._leave(sync)),
+            force_leave=lambda node, prune, caller: session.act(
+                "member.force-leave", {"name": node, "prune": prune}, caller=caller
+            ),
+            reload=lambda: self._to_its_end("reload", reload()),
+            authorize=authorize,
+        )
+        self._gauges(metrics, session, results, sync, leaves, agent.envoys)
+        return agent, reload
+
+    async def _serve_http(self, agent: Agent, reload: Reload) -> tuple[str, str]:
+        """The URLs under which programs of this host reach the API, and those that bring the agent's own tokens."""
+        http = HttpServer(agent, routes=all_routes())
+        reload.parts.append(http.follow)
+        await http.start()
+        # After HTTP and before the core, so that nobody looks for a core that was told to end.
+        self._ends.append(("background tasks", lambda: self._tasks.stop(0.5)))
+        self._ends.append(("http", lambda: http.close(0.3)))
+        url = await self._listen_http(http)
+        own = await self._listen_for_this_host(http) or url
+        if self.config.https_port >= 0:
+            await self._listen_https(http, reload)
+        if not self.config.dev:
+            await self._open_join_port()
+        return url, own
+
+    async def _serve_mesh(self, agent: Agent, reload: Reload, own_url: str) -> None:
+        config, envoys = self.config, agent.envoys
+        agent.flows.start()
+        self._ends.append(("telemetry", Telemetry(agent, self._session).stop))
+        envoys.start()
+        await agent.proxies.start()
+        ports = AdsPorts(envoys)
+        self._ends.append(("token watches", agent.token_watches.stop))
+        self._ends += [("proxy snapshots", agent.proxies.stop), ("leaves", agent.leaves.stop)]
+        self._ends += [("envoys", envoys.stop), ("flows", agent.flows.stop), ("ads", ports.stop)]
+        await self._listen_grpc(ports, reload)
+        self._tasks.start("try Envoy", envoys.try_program())
+        self._tasks.keep("problems of Envoy", partial(tell_problems, envoys))
+        self._tasks.keep("figures of Envoy", partial(tell_figures, envoys, agent.servers))
+        self._tasks.keep("pages of the proxies", partial(serve_pages, envoys))
+        self._tasks.keep("bundles of the mesh", lambda: tell_bundles(agent))
+        self._tasks.keep("orders about connections", partial(obey_servers, agent))
+        processes, is_shared = find_processes(data_dir(config)), bool(config.proxy_shared)
+        sidecars = Sidecars(agent.local, processes, own_url, config.log_level, agent.tokens, is_shared, envoys)
+        sidecars.start()
+        self._ends.append(("sidecars", sidecars.stop))
+        reload.parts += [sidecars.follow, lambda config: envoys.changed()]
+
+    async def _listen_grpc(self, ports: AdsPorts, reload: Reload) -> None:
+        config = self.config
+        for name, hosts, port in (
+            ("grpc", config.grpc_addrs, config.grpc_port),
+            ("grpc_tls", config.grpc_tls_addrs, config.grpc_tls_port),
+        ):
+            for host in hosts if port >= 0 else ():
+                try:
+                    ports.listen(host, port, await self._tls(reload, GRPC) if name == "grpc_tls" else None)
+                except OSError as e:
+                    why = f"{host}:{port}: {_in_the_way(e, f'ports.{name}', f'addresses.{name}')}"
+                    if not (config.dev and port == GRPC_PORT):  # nobody has asked for that one
+                        raise Conflict(f"cannot listen for gRPC on {why}") from None
+                    log.info("the xDS port for manually started Envoys is not available", reason=why)
+
+    def _meet_the_cluster(self, tokens: Tokens) -> None:
+        session = self._session
+        if self._core is not None:
+            self._tasks.keep("core", self._core.live)
+        self._tasks.keep("session with a server", session.run)
+        session.on_connected.append(self._connected)
+        session.fleet = lambda: self._known.fleet
+        self._tasks.keep("follow the servers", self._known.keep)
+        if not self.config.disable_coordinates:
+            self._tasks.keep("place among the nodes", Place(self.config.node_name, session, self._known, tokens).keep)
+        if self._core is None:
+            self._tasks.keep("go to replicas", partial(go_to_replicas, session, self._known, self.config.node_name))
+            assert self._identity is not None
+            certificate = Certificate(self._identity, session, wall=self._wall, prove=session.prove)
+            session.on_connected.append(certificate.kick)
+            session.on_refused.append(certificate.refused)
+            self._tasks.keep("node certificate", certificate.keep)
+            self._tasks.keep("cluster CA", certificate.follow_trust)
+
+    @staticmethod
+    def _dns_source(agent: Agent) -> CatalogSource:
+        """With a token of the agent's, as whoever asks over DNS has none."""
+        token, seldom = agent.tokens.dns, logging.RateLimited(log, 60.0)
+        source = CatalogSource(agent.results, node=agent.node_name, datacenter=agent.datacenter, token=token)
+        source.on_refusal(lambda e: seldom.warn("DNS answers SERVFAIL", error=agent.tokens.named(e, token).message))
+        return source
+
+    async def _serve_dns(self, agent: Agent, reload: Reload) -> int:
+        """The port."""
+        config = self.config
+        if config.dns_port < 0:
+            return config.dns_port
+        tokens = agent.tokens
+        source, token = self._dns_source(agent), tokens.dns
+        hosts = config.dns_addrs or config.client_addrs
+        count, explain = agent.metrics.count, partial(in_lines, agent)
+        dns = DnsServer(dns_config(config), source, hosts=hosts, port=config.dns_port, count=count, explain=explain)
+        dns.measure(agent.metrics)
+
+        def follow_fleet() -> None:
+            if self._known:
+                source.expect(self._known.fleet)
+
+        def follow_token() -> None:
+            nonlocal source, token
+            if tokens.dns != token:
+                before, source, token = source, self._dns_source(agent), tokens.dns
+                dns.resolver.ask(source)
+                before.close()
+                follow_fleet()
+
+        follow_fleet()
+        self._known.on_learnt.append(follow_fleet)
+        tokens.on_change.append(follow_token)
+        if notify.IS_AWAITED:
+            await source.ready(AWAITED_S)
+        await dns.start()
+        self._ends.append(("dns", dns.stop))
+        reload.parts.append(lambda config: dns.follow(dns_config(config)))
+        return dns.port
+
+    def _follow(self, agent: Agent, config: Config) -> None:
+        """Take over what a reload has changed, but for HTTP and DNS."""
+        before, self.config = self.config, config
+        agent.tokens.follow(config)
+        _use_check_tls(config)
+        local, sync = agent.local, agent.sync
+        local.check_update_interval_s = config.check_update_interval_s
+        local.disable_flap_damping = config.disable_flap_damping
+        local.limit(Targets(config.check_targets))
+        local.output_bytes_max, local.discard_output = config.check_output_bytes_max, config.discard_check_output
+        assert sync is not None
+        sync.identity = replace(sync.identity, meta=node_meta(config.consul_api, config.node_meta))
+        sync.trigger()
+        if (before.log_level, before.log_json) != (config.log_level, config.log_json):
+            logging.configure(config.log_level, as_json=config.log_json)
+            if self._core is not None:
+                self._tasks.start(
+                    "log level of the core", self._core.log_as(config.log_level, config.log_json, self._session)
+                )
+
+    async def stop(self) -> None:
+        for name, end in reversed(self._ends):
+            try:
+                await end()
+            except Exception as e:  # one part's failure must not keep the others alive
+                log.err("part did not stop cleanly", part=name, error=repr(e))
+        await self._tasks.stop(0.5)
+
+    def _spawn(self, coro: Any) -> asyncio.Task[Any]:
+        return self._tasks.start(getattr(coro, "__qualname__", "task"), coro)
+
+    # -- who and where ----------------------------------------------------------------------------------------
+
+    async def _open_identity(self) -> str:
+        """The node's id. An agent of a server has it from its core, and needs its own key later."""
+        if self._core is not None:
+            await self._core.ready()
+            self._ends.append(("core", self._core.stop))
+            return self._core.node_id
+        return (await self._own_identity()).node_id
+
+    async def _own_identity(self) -> NodeIdentity:
+        if self._identity is None:
+            self._identity = await asyncio.to_thread(self._read_identity)
+        return self._identity
+
+    def _read_identity(self) -> NodeIdentity:
+        config = self.config
+        node_id = config.node_id if self._core is None else ""  # a server's is its core's business
+        return NodeIdentity.open(Path(config.data_dir), config.node_name, secrets(config), node_id=node_id)
+
+    def _context(self) -> Any:
+        assert self._identity is not None
+        return self._identity.client_context()
+
+    async def _addresses(self) -> list[ServerAddress]:
+        if self._core is not None:
+            return [ServerAddress(path=self._core.socket_path)] if self._core.socket_path else []
+        known = in_order(self._known.remembered(), self.config.node_name)
+        pause_s = search_pause_s(self._known.fleet)
+        if known and not self._session.last_error:
+            self._found, self._search_at = [], time.monotonic() + pause_s
+        elif time.monotonic() >= self._search_at:
+            self._found, self._search_at = await self._search(), time.monotonic() + pause_s
+            self._count_attempts(bool(self._found or known))
+        # Servers whose keys are known come first: what others say of new ones is hearsay.
+        seen = {(k.host, k.port, key) for k in known for key in (k.key_hash, "")}
+        addresses = [ServerAddress(host=s.host, port=s.port, key_hash=s.key_hash) for s in self._found]
+        return known + [a for a in addresses if (a.host, a.port, a.key_hash) not in seen]
+
+    async def _search(self) -> list[ServerHint]:
+        config, identity = self.config, await self._own_identity()
+        joins = [*config.retry_join, *config.start_join, *self._joined]
+        joins += await self._discovery.addresses(config.join_sources)
+        return await discover(joins, identity, port=config.join_port, on_failure=self._not_joined)
+
+    def _count_attempts(self, joined: bool) -> None:
+        """End the agent where `retry_max` says so; an attempt is what fits into a retry interval."""
+        config, now = self.config, time.monotonic()
+        if joined or not config.retry_max:
+            self._joining_since = None
+        elif self._joining_since is None:
+            self._joining_since = now
+        elif now - self._joining_since >= config.retry_max * config.retry_interval_s:
+            log.err("cannot join any server; giving up", attempts=config.retry_max, change="-retry-max")
+            self.status = 1
+            self._give_up()
+
+    async def _join_now(self) -> None:
+        """`-join`: somebody has to answer now. Raises NoLeader with what each address said."""
+        answered: list[str] = []
+        reasons: list[str] = []
+        await discover(
+            self.config.start_join,
+            await self._own_identity(),
+            port=self.config.join_port,
+            on_agent=lambda address, info: answered.append(address),
+            on_failure=lambda address, reason: reasons.append(f"{address}: {reason}"),
+        )
+        if not answered:
+            raise NoLeader(f"cannot join: {'; '.join(reasons)} (-retry-join would keep trying)")
+
+    def _not_joined(self, address: str, reason: str) -> None:
+        self._unreachable.warn("cannot join; retrying", key=address, address=address, reason=reason)
+
+    def _connected(self) -> None:
+        self._tasks.start("learn the servers", self._known.learn())
+
+    async def _open_join_port(self) -> None:
+        """Answer probes and joins on 8301. Raises Conflict: a node that cannot be probed would be declared failed."""
+        config, identity = self.config, await self._own_identity()
+        is_server = self._core is not None
+        if is_server:
+            self._tasks.keep("node certificate", partial(follow_core, identity, self._wall))
+            self._tasks.keep("cluster CA", partial(follow_trust_of_core, identity, self._session))
+        info = AgentInfo(
+            node_id=identity.node_id,
+            name=config.node_name,
+            role="server" if is_server else "client",
+            datacenter=config.datacenter,
+            version=__version__,
+            rpc_address=(config.advertise_addr or config.bind_addr) if is_server else "",
+            rpc_port=config.server_port if is_server else 0,
+            key_hash=identity.key_hash,
+        )
+        listener = JoinListener(
+            identity,
+            lambda: info,
+            lambda: [ServerHint(s.host, s.port, s.key_hash) for s in self._known.now],
+            networks=config.node_networks,
+        )
+        host, flag = (config.join_addr, "serf_lan") if config.join_addr else (config.bind_addr, "-bind")
+        try:
+            await listener.start(host, config.join_port)
+        except OSError as e:
+            raise Conflict(
+                f"cannot listen for joins and probes on {host}:{config.join_port}: "
+                f"{_in_the_way(e, '-serf-lan-port or ports.serf_lan', flag)}"
+            ) from None
+        self._ends.append(("join port", listener.stop))
+        self._tasks.keep("probe for the leader", partial(witness, self._session, identity))
+
+    async def _join_at(self, address: str) -> None:
+        """Ask that agent for servers now, and later as if it were in `retry_join`. Raises Conflict, NoLeader."""
+        if self.config.dev:
+            raise Conflict("a development server cannot join others: start the agent without -dev")
+        reasons: list[str] = []
+        found = await discover(
+            [address],
+            await self._own_identity(),
+            port=self.config.join_port,
+            on_failure=lambda address, reason: reasons.append(reason),
+        )
+        if reasons:
+            raise NoLeader("; ".join(reasons))
+        own = {server.key_hash for server in self._known.now}
+        if found and own and self._session.connected and own.isdisjoint(server.key_hash for server in found):
+            raise Conflict("it belongs to another cluster: this agent must leave its own first (rostra leave)")
+        self._search_at = 0.0
+        if address not in self._joined:
+            self._joined = (*self._joined, address)[-JOINED_MAX:]
+
+    async def _leave(self, sync: Sync) -> None:
+        """Take this node out of the cluster, and end the agent. Raises what stands against it; then all goes on."""
+        await sync.writing.acquire()  # else it would register the node again
+        try:
+            await self._session.act("member.leave", {}, timeout_s=LEAVE_S)
+        except BaseException:
+            sync.writing.release()
+            raise
+        if self.config.leave_drain_s:
+            log.info("left the cluster; draining requests", seconds=self.config.leave_drain_s)
+            await asyncio.sleep(self.config.leave_drain_s)
+        log.info("left the cluster; exiting")
+        self._give_up()
+
+    def leaves_at(self, signals: set[int]) -> bool:
+        """Whether the node leaves the cluster when these signals stop it."""
+        is_asked = (signal.SIGTERM in signals and self.config.leave_on_terminate) or (
+            signal.SIGINT in signals and not self.config.skip_leave_on_interrupt
+        )
+        return is_asked and not self.config.dev and self._sync is not None
+
+    async def leave_at_the_end(self) -> None:
+        """Take this node out of the cluster, because it is terminated. Says why where that cannot be."""
+        assert self._sync is not None
+        try:
+            await self._leave(self._sync)
+        except RostraError as e:
+            log.warn("stopping without having left the cluster", reason=e.message)
+
+    async def announce_restart(self) -> None:
+        """Ask the leader to wait for this node. Says why where that cannot be."""
+        if self._sync is None:
+            return
+        try:
+            await self._session.act("member.restart", {}, timeout_s=ANNOUNCE_S)
+        except RostraError as e:
+            log.warn(
+                "cannot announce this restart to the servers: the node fails if the restart is slow", reason=e.message
+            )
+
+    async def _to_its_end(self, name: str, work: Coroutine[Any, Any, T]) -> T:
+        """Its result or refusal; it is done whole, also where the client that asks for it goes away."""
+
+        async def told() -> T | RostraError:
+            try:
+                return await work
+            except RostraError as e:
+                return e
+
+        outcome: T | RostraError = await asyncio.shield(self._tasks.start(name, told()))
+        if isinstance(outcome, RostraError):
+            raise outcome
+        return outcome
+
+    async def _tell_core_where(self) -> None:
+        found: list[Any] = []
+        while True:
+            is_searching = True
+            with contextlib.suppress(RostraError):  # without a core there is nobody to tell
+                is_searching = await self._session.act("join.found", {"addresses": [str(s) for s in found]}) is True
+            # All servers may have moved since it was configured: as long as its core misses one, names are resolved
+            # again and all addresses are asked again.
+            found = await self._search() if is_searching else []
+            if not self._known:
+                await self._known.learn()
+            await asyncio.sleep(min(LOOK_AGAIN_S if self._known else 1.0, self.config.retry_interval_s))
+
+    async def _listen_http(self, http: Any) -> str:
+        """Open every HTTP address; the URL under which this host's own proxies reach the API."""
+        config, own = self.config, ""
+        for host in config.http_addrs or config.client_addrs:
+            try:
+                if host.startswith("unix://"):
+                    owner = (config.unix_user, config.unix_group)
+                    await http.listen_unix(host.removeprefix("unix://"), mode=int(config.unix_mode, 8), owner=owner)
+                    own = own or host
+                elif config.http_port >= 0:
+                    bound, port = await http.listen_tcp(host, config.http_port)
+                    reach = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bound, bound)
+                    own = own or f"http://{host_port(reach, port)}"
+            except OSError as e:
+                place = host if host.startswith("unix://") else f"{host}:{config.http_port}"
+                flags = (
+                    ("addresses.http", "addresses.http") if host == place else ("-http-port or ports.http", "-client")
+                )
+                raise Conflict(f"cannot listen for HTTP on {place}: {_in_the_way(e, *flags)}") from None
+        return own
+
+    async def _listen_for_this_host(self, http: HttpServer) -> str:
+        """A socket in the data directory: who asks there knows that it is this agent. "" where there can be none.
+
+        While the agent is away, anybody on the host could listen at its port, and would be sent tokens.
+        """
+        directory = data_dir(self.config)
+        if not directory:
+            return ""
+        path = api_socket(directory)
+        try:
+            await http.listen_unix(str(path), mode=0o600)
+        except OSError as e:  # the path may be too long for a socket
+            log.warn(
+                "cannot open the local socket; proxies and plays must use the HTTP port", socket=str(path), error=str(e)
+            )
+            return ""
+        return f"unix://{path}"
+
+    async def _tls(self, reload: Reload, listener: Listener) -> ssl.SSLContext:
+        identity = None if self.config.dev else await self._own_identity()
+        tls = ListenerTls(listener, self.config, identity, self._automatic)
+        reload.parts.append(tls.follow)
+        return tls.context
+
+    async def _listen_https(self, http: HttpServer, reload: Reload) -> None:
+        config, context = self.config, await self._tls(reload, HTTPS)
+        for host in config.https_addrs:
+            try:
+                await http.listen_tcp(host, config.https_port, tls=context, handshake_s=config.https_handshake_s)
+            except OSError as e:
+                why = _in_the_way(e, "-https-port or ports.https", "addresses.https")
+                raise Conflict(f"cannot listen for HTTPS on {host}:{config.https_port}: {why}") from None
+
+    def _gauges(self, metrics: Any, session: Any, *parts: Any) -> None:
+        for part in (session, *parts):
+            part.measure(metrics)
+        if (core := self._core) is not None:
+            metrics.gauge("core.up", lambda: int(session.connected if core.attached else core.is_up))
+        for name in ("runtime.rss_bytes", "runtime.alloc_bytes", "runtime.sys_bytes"):  # the last two are Consul's
+            metrics.gauge(name, _rss_bytes)
+        metrics.gauge("agent.tls.cert.expiry", self._certificate_ends_in_s)
+        metrics.gauge("version", 1, {"version": __version__})
+
+    def _certificate_ends_in_s(self) -> float:
+        """Raises where there is none: then nobody is shown a number."""
+        assert self._identity is not None
+        return self._identity.ends_at - self._wall.now()
+
+
+def _use_check_tls(config: Config) -> None:
+    use_agent_tls(AgentTls(config.check_anchors, config.check_certificate.reveal()))
+
+
+def _in_the_way(error: OSError, port_flag: str, address_flag: str) -> str:
+    """Why an address cannot be listened on, and what changes that."""
+    reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
+    return f"{reason}; change it with {address_flag if error.errno == errno.EADDRNOTAVAIL else port_flag}"
+
+
+def _rss_bytes() -> float:
+    with open("/proc/self/statm", encoding="ascii") as file:
+        return int(file.read().split()[1]) * resource.getpagesize()

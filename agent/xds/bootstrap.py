@@ -1,0 +1,175 @@
+"""What Envoy reads at its start: who it is, where its agent is, and how its counters are tagged.
+
+The tags have Consul's names, so that dashboards made for Consul work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from rostra.agent.xds import clusters, routes, tls
+from rostra.agent.xds.shapes import BY_ADS, LISTENERS, Made, address, duration, extension, some
+from rostra.mesh.fields import Json
+from rostra.mesh.proxy_config import PAGE
+from rostra.wire.address import is_address
+
+#: In the node's metadata. An Envoy that an earlier release started would reject a change of its socket options.
+SHARES_PORTS = "rostra_shares_ports"
+_LABEL = r"[^.~]+"
+#: The name of a cluster, part by part. Each tag takes its part out of the counter's name.
+_OF_CLUSTER = {
+    "custom_hash": "(?:<[^.]+>~)?",
+    "service_subset": rf"(?:<{_LABEL}>\.)?",
+    "service": rf"<{_LABEL}>\.",
+    "namespace": r"<default>\.",
+    "datacenter": rf"<{_LABEL}>\.",
+    "routing_type": r"<internal>\.",
+    "trust_domain": rf"<{_LABEL}>\.consul\.",
+}
+_OF_UPSTREAM = dict.fromkeys(("service", "namespace", "partition", "datacenter"), rf"<{_LABEL}>\.")
+_CONNECTIONS = extension(
+    "resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig", max_active_downstream_connections=50_000
+) | {"name": "envoy.resource_monitors.global_downstream_max_connections"}
+
+
+class Start(NamedTuple):
+    """Addresses are `host:port` or `unix://PATH`. Without a `service`, Envoy serves all of its host."""
+
+    proxy_id: str
+    service: str
+    datacenter: str
+    agent: str
+    admin: str
+    config: Json = {}
+    token: str = ""
+    agent_roots: str = ""  # as PEM; with them the agent is asked over TLS
+    agent_name: str = ""  # in its certificate
+    ready: str = ""
+    scrape_path: str = "/metrics"
+    features: tuple[str, ...] = ()  # switches of this very Envoy
+    shares_ports: bool = False
+
+
+def bootstrap(start: Start) -> Json:
+    """It holds the token. Raises ValueError for an address that is none."""
+    config = start.config
+    agent = _cluster("local_agent", start.agent) | clusters.speaking("http2")
+    agent |= tls.to_outside({"inline_string": start.agent_roots}, start.agent_name) if start.agent_roots else {}
+    again = {"retry_back_off": {"base_interval": "0.100s", "max_interval": "1s"}}
+    service: Json = {"envoy_grpc": {"cluster_name": "local_agent", "retry_policy": again}}
+    service |= some(initial_metadata=start.token and [{"key": "x-consul-token", "value": start.token}])
+    # A successor must not take over without listeners because the agent is away.
+    patient = BY_ADS | {"initial_fetch_timeout": "0s"}
+    ads = {"api_type": "DELTA_GRPC", "transport_api_version": "V3", "set_node_on_first_message_only": True}
+    pages = _pages(config, start.scrape_path, start.ready)
+    sinks = [*_sinks(config), *config.get("envoy_extra_stats_sinks_json", ())]
+    static = [agent, _cluster("self_admin", start.admin)]
+    runtime = {"re2.max_program_size.error_level": 1 << 20} | dict.fromkeys(start.features, True)
+    flush = "envoy_stats_flush_interval" in config and duration(config["envoy_stats_flush_interval"])
+    metadata = {"namespace": "default"} | some(**{SHARES_PORTS: start.shares_ports})
+    return some(
+        admin={"address": _address(start.admin)},
+        node={"id": start.proxy_id, "cluster": start.service or "rostra", "metadata": metadata},
+        layered_runtime={"layers": [{"name": "base", "static_layer": runtime}]},
+        static_resources=some(
+            clusters=[*static, *config.get("envoy_extra_static_clusters_json", ())],
+            listeners=[*pages, *config.get("envoy_extra_static_listeners_json", ())],
+        ),
+        dynamic_resources={
+            "lds_config": patient,
+            "cds_config": patient,
+            "ads_config": ads | {"grpc_services": [service]},
+        },
+        stats_config=config.get("envoy_stats_config_json", ({"stats_tags": _tags(start)},))[0],
+        overload_manager={"resource_monitors": [_CONNECTIONS]},
+        stats_sinks=sinks,
+        stats_flush_interval=flush,
+        stats_flush_on_admin=not sinks and not flush,
+        tracing=config.get("envoy_tracing_json", (None,))[0],
+    )
+
+
+def add_pages(made: Made, config: Json) -> None:
+    """For the agent's own Envoys. In a bootstrap, a port that is taken would keep Envoy from starting.
+
+    They have no scope: all proxies of one Envoy have the same. The agent itself serves the page for Prometheus.
+    """
+    pages = _pages(config | {PAGE: ""})
+    made.resources |= {(LISTENERS, page["name"]): page | {"enable_reuse_port": False} for page in pages}
+
+
+def _address(text: str) -> Json:
+    if text.startswith("unix://"):
+        return {"pipe": {"path": text.removeprefix("unix://")}}
+    url = urlsplit(text if "://" in text else f"//{text}")
+    if url.port is None:
+        raise ValueError(f'"{text}" is neither host:port nor unix://PATH')
+    return address(url.hostname or "0.0.0.0", url.port)
+
+
+def _cluster(name: str, at: str) -> Json:
+    where = _address(at)
+    is_static = "pipe" in where or is_address(where["socket_address"]["address"])
+    only = {"cluster_name": name, "endpoints": [{"lb_endpoints": [{"endpoint": {"address": where}}]}]}
+    return {
+        "name": name,
+        "type": "STATIC" if is_static else "STRICT_DNS",
+        "connect_timeout": "5s",
+        "load_assignment": only,
+    }
+
+
+def _pages(config: Json, scrape_path: str = "/metrics", ready: str = "") -> Iterator[Json]:
+    """Listeners that each show one page of the admin's, and nothing else of it."""
+    for name, at, path, page in (
+        (
+            "envoy_prometheus_metrics",
+            config.get(PAGE),
+            scrape_path,
+            "/stats/prometheus",
+        ),
+        ("envoy_metrics", config.get("envoy_stats_bind_addr"), "/stats", "/stats"),
+        ("envoy_ready", ready, "/ready", "/ready"),
+    ):
+        route = {"match": {"path": path}, "route": {"cluster": "self_admin", "prefix_rewrite": page}}
+        only = extension(
+            "filters.network.http_connection_manager.v3.HttpConnectionManager",
+            stat_prefix=name,
+            route_config={"virtual_hosts": [routes.host("self_admin", [route])]},
+            http_filters=[extension("filters.http.router.v3.Router")],
+        )
+        if at:
+            yield {"name": f"{name}_listener", "address": _address(at), "filter_chains": [{"filters": [only]}]}
+
+
+def _sinks(config: Json) -> Iterator[Json]:
+    for key, name, message in (("statsd", "statsd", "StatsdSink"), ("dogstatsd", "dog_statsd", "DogStatsdSink")):
+        if url := config.get(f"envoy_{key}_url"):
+            sink = {"@type": f"type.googleapis.com/envoy.config.metrics.v3.{message}", "address": _address(url)}
+            yield {"name": f"envoy.stat_sinks.{name}", "typed_config": sink}
+
+
+def _tags(start: Start) -> list[Json]:
+    found = {f"consul.destination.{name}": rf"^cluster\.({_taking(_OF_CLUSTER, name)})" for name in _OF_CLUSTER}
+    parts = [_taking({"": part}, "none") for part in _OF_CLUSTER.values()]
+    for name, end in (("target", 5), ("full_target", 7)):
+        taken = "".join(parts[:end]).removesuffix(r"\.").removesuffix(r"\.consul")
+        found[f"consul.destination.{name}"] = rf"^cluster\.(({taken}){''.join(parts).removeprefix(taken)})"
+    for name in _OF_UPSTREAM:
+        found[f"consul.upstream.{name}"] = rf"^(?:tcp|http)\.upstream\.({_taking(_OF_UPSTREAM, name)})"
+    fixed = {"consul.source.namespace": "default", "consul.source.datacenter": start.datacenter}
+    for name in ("local_cluster", "consul.source.service"):
+        (fixed if start.service else found)[name] = start.service or r"\.(source~([^.]+)\.)"
+    for name, _, value in (tag.partition("=") for tag in start.config.get("envoy_stats_tags", ())):
+        fixed[name.lower()] = value or "1"
+    tags = [{"tag_name": name, "regex": pattern} for name, pattern in found.items() if name not in fixed]
+    return tags + [{"tag_name": name, "fixed_value": value} for name, value in fixed.items() if name]
+
+
+def _taking(parts: dict[str, str], wanted: str) -> str:
+    """A pattern for all parts, with a group around the value of one."""
+    return "".join(
+        part.replace("<", "(" * (name == wanted)).replace(">", ")" * (name == wanted)) for name, part in parts.items()
+    )

@@ -1,0 +1,195 @@
+"""Clusters and their endpoints: one for each resolver of a chain, with its balancing, limits, ejection and failover."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from hashlib import blake2b
+
+from rostra.acl.identity import ServiceIdentity
+from rostra.agent.xds import flows, tls
+from rostra.agent.xds.shapes import BY_ADS, CLUSTERS, ENDPOINTS, Made, address, duration, extension, some, typed
+from rostra.agent.xds.traffic import Outbound, Tiers
+from rostra.connect_proxy.snapshot import Endpoint
+from rostra.connect_proxy.succession import DRAIN_S
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.routing import ring_sizes
+from rostra.wire.address import is_address
+from rostra.wire.durations import SECOND, parse_duration
+from rostra.wire.targets import Targets
+
+_UNLIMITED = 2**32 - 1
+#: A pooled connection may lead to a built-in proxy that has since handed its listener over to Envoy. It must be
+#: replaced before that proxy closes it, which would fail the request in flight. Right after a change of protocol it is
+#: replaced sooner, because its requests bypass the destination's Envoy.
+_POOLED_S, _POOLED_AT_FIRST_S = int(DRAIN_S * 3 / 4), 1
+#: So many retries may always be under way. With fewer, one instance that hangs would fail a quiet caller's requests.
+_RETRIES_MIN = 32
+#: Without an entry. With Envoy's 2, one of three instances that hangs would still get every ninth request.
+#: With these it gets one in 59,000.
+CHOICES = 10
+#: Envoy turns to the next tier or target only when this one has nobody left.
+_UNTIL_THE_LAST = {"overprovisioning_factor": 100_000}
+_LIMITS = {
+    "max_connections": "max_connections",
+    "max_pending_requests": "max_pending_requests",
+    "max_concurrent_requests": "max_requests",
+}
+_EJECTION = {
+    "max_failures": "consecutive_5xx",
+    "consecutive_5xx": "consecutive_5xx",
+    "enforcing_consecutive_5xx": "enforcing_consecutive_5xx",
+    "max_ejection_percent": "max_ejection_percent",
+    "consecutive_gateway_failure": "consecutive_gateway_failure",
+    "enforcing_consecutive_gateway_failure": "enforcing_consecutive_gateway_failure",
+}
+
+
+def targets_of(node: Json) -> list[str]:
+    """Of a resolver: its own, then those of its failover."""
+    return [node["Resolver"]["Target"], *node["Resolver"].get("Failover", {}).get("Targets", ())]
+
+
+def healthy(outbound: Outbound, resolver: str) -> int:
+    """How many endpoints that node of the chain has."""
+    targets = targets_of(outbound.chain["Nodes"][resolver])
+    return sum(len(tier) for target in targets for tier in outbound.endpoints.get(target, ()))
+
+
+def add_resolver(made: Made, outbound: Outbound, resolver: str) -> str:
+    """The name of the cluster for that node of the chain."""
+    node = outbound.chain["Nodes"][resolver]
+    targets = [outbound.chain["Targets"][target] for target in targets_of(node)]
+    name: str = _customized(outbound, targets[0]) + targets[0]["Name"]
+    if (CLUSTERS, made.own.scope + name) in made.resources:
+        return made.own.scope + name
+    for hatch in outbound.config.get("envoy_cluster_json", ()):
+        if len(outbound.chain["Targets"]) == 1:
+            return made.add(CLUSTERS, hatch.get("name", name), hatch | _to_target(made, targets[0]))
+        made.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets")
+    settings: Json = {"connect_timeout": duration(parse_duration(node["Resolver"]["ConnectTimeout"]))}
+    settings |= _breakers(outbound.config.get("limits", {})) | flows.of_target(made.own, targets[0])
+    each = settings | speaking(outbound.chain["Protocol"], _POOLED_AT_FIRST_S if outbound.is_new else _POOLED_S)
+    each |= balancing(node.get("LoadBalancer", {}), outbound.config)
+    if len(targets) > 1:  # the next target is better than an instance that fails
+        if "max_ejection_percent" not in outbound.config.get("passive_health_check", ()):
+            each["outlier_detection"]["max_ejection_percent"] = 100
+        each["common_lb_config"] = {"healthy_panic_threshold": {}, "update_merge_window": "0s"}
+    members = [
+        add_cluster(
+            made,
+            f"failover-target~{i}~{name}" if len(targets) > 1 else name,
+            outbound.endpoints.get(target["ID"], ()),
+            each | _to_target(made, target) | (_last_one_stays() if _is_last(outbound, targets[i:]) else {}),
+        )
+        for i, target in enumerate(targets)
+    ]
+    if len(members) == 1:
+        return members[0]
+    whole = extension("clusters.aggregate.v3.ClusterConfig", clusters=members)
+    settings |= {"cluster_type": whole, "lb_policy": "CLUSTER_PROVIDED", "alt_stat_name": made.own.stat(name)}
+    return made.add(CLUSTERS, name, settings)
+
+
+def add_cluster(made: Made, name: str, tiers: Tiers, settings: Json) -> str:
+    """Its endpoints are a resource of their own, unless some have host names: Envoy resolves those only inline."""
+    targets = Targets(made.own.targets)
+    kept = [[one for one in tier if _may_dial(made, targets, one.address)] for tier in tiers]
+    endpoints = assignment(filter(None, kept))
+    if all(is_address(one.address) for tier in kept for one in tier):
+        made.add(ENDPOINTS, name, endpoints)
+        found: Json = {"type": "EDS", "eds_cluster_config": {"eds_config": BY_ADS}}
+    else:
+        found = {"type": "STRICT_DNS", "load_assignment": endpoints | {"cluster_name": name}}
+        found |= {"dns_lookup_family": "V4_PREFERRED"}
+    return made.add(CLUSTERS, name, found | {"alt_stat_name": made.own.stat(name)} | settings)
+
+
+def add_socket_cluster(made: Made, name: str, path: str, settings: Json) -> str:
+    """A cluster whose one endpoint is a Unix socket."""
+    endpoints = [{"lb_endpoints": [{"endpoint": {"address": {"pipe": {"path": path}}}}]}]
+    found = {"type": "STATIC", "load_assignment": {"cluster_name": name, "endpoints": endpoints}}
+    return made.add(CLUSTERS, name, found | {"alt_stat_name": made.own.stat(name)} | settings)
+
+
+def assignment(tiers: Iterable[Iterable[Endpoint]]) -> Json:
+    def shown(one: Endpoint) -> Json:
+        return {"endpoint": {"address": address(one.address, one.port)}, "load_balancing_weight": one.weight or 1}
+
+    groups = [{"priority": i, "lb_endpoints": [*map(shown, tier)]} for i, tier in enumerate(tiers)]
+    return {"endpoints": groups, "policy": _UNTIL_THE_LAST}
+
+
+def speaking(protocol: str, lifetime_s: int = 0) -> Json:
+    """Settings of a cluster. A connection older than `lifetime_s` gets no new requests."""
+    if protocol == "tcp":
+        return {}
+    version: Json = {"http_protocol_options": {"enable_trailers": True}}
+    if protocol != "http":
+        version = {"http2_protocol_options": {"allow_connect": True}}
+    message = "upstreams.http.v3.HttpProtocolOptions"
+    options = typed(message, explicit_http_config=version)
+    options |= some(common_http_protocol_options=lifetime_s and {"max_connection_duration": f"{lifetime_s}s"})
+    return {"typed_extension_protocol_options": {f"envoy.extensions.{message}": options}}
+
+
+def unlimited() -> Json:
+    """Settings of a cluster whose callers have limits of their own."""
+    return {"circuit_breakers": {"thresholds": [dict.fromkeys(_LIMITS.values(), _UNLIMITED)]}}
+
+
+def balancing(balancer: Json, config: Json) -> Json:
+    """Settings of a cluster: which endpoint gets the next request, and which gets none for a while."""
+    policy, given = balancer.get("Policy", "least_request"), config.get("passive_health_check", {})
+    ejection = {"max_ejection_percent": 50, "always_eject_one_host": True}
+    ejection |= {theirs: given[ours] for ours, theirs in _EJECTION.items() if ours in given}
+    times = {name: duration(given[name]) for name in ("interval", "base_ejection_time") if name in given}
+    found: Json = {"lb_policy": policy.upper(), "outlier_detection": ejection | times} | _last_one_stays()
+    if given.get("base_ejection_time", 0) > 300 * SECOND:  # Envoy's usual maximum
+        found["outlier_detection"]["max_ejection_time"] = times["base_ejection_time"]
+    if policy == "ring_hash":
+        found["ring_hash_lb_config"] = dict(zip(("minimum_ring_size", "maximum_ring_size"), ring_sizes(balancer)))
+    if choices := balancer.get("LeastRequestConfig", {}).get("ChoiceCount", 0 if balancer else CHOICES):
+        found["least_request_lb_config"] = {"choice_count": max(2, choices)}
+    return found
+
+
+def _last_one_stays() -> Json:
+    """Where all endpoints are ejected, Envoy "panics" and uses them all the same."""
+    return {"common_lb_config": {"healthy_panic_threshold": {"value": 1}, "update_merge_window": "0s"}}
+
+
+def _is_last(outbound: Outbound, targets: list[Json]) -> bool:
+    """Whether nobody could take over from the first of them."""
+    return not any(outbound.endpoints.get(target["ID"]) for target in targets[1:])
+
+
+def _breakers(limits: Json) -> Json:
+    budget = {
+        "budget_percent": {"value": limits.get("retry_budget_percent", 20)},
+        "min_retry_concurrency": _RETRIES_MIN,
+    }
+    given = {theirs: limits[ours] or _UNLIMITED for ours, theirs in _LIMITS.items() if ours in limits}
+    return {"circuit_breakers": {"thresholds": [given | {"retry_budget": budget}]}}
+
+
+def _to_target(made: Made, target: Json) -> Json:
+    identity = ServiceIdentity(made.own.trust_domain, target["Datacenter"], target["Service"])
+    return tls.to_mesh(made.own, target["SNI"], identity.uri)
+
+
+def _customized(outbound: Outbound, target: Json) -> str:
+    """Two upstreams may lead to one target, each with settings of its own. And `a.b` may be a service or a subset."""
+    mark = outbound.chain.get("CustomizationHash", "")
+    settings = some(**outbound.config | {"protocol": outbound.chain["Protocol"] in ("http2", "grpc")})
+    if (target["Service"] != outbound.name and settings) or "." in target["Service"]:
+        mark = blake2b(repr((mark, settings, target["Service"])).encode(), digest_size=8).hexdigest()
+    if outbound.variant:
+        mark = blake2b(repr((mark, outbound.variant)).encode(), digest_size=8).hexdigest()
+    return f"{mark}~" if mark else ""
+
+
+def _may_dial(made: Made, targets: Targets, host: str) -> bool:
+    """Envoy resolves names by itself, so none can be held against `check_targets`."""
+    why = targets.refusal(host) if is_address(host) or targets.networks else ""
+    made.notes += [f"an endpoint is left out: {why}"] if why else []
+    return not why

@@ -1,0 +1,69 @@
+"""The access log by which Envoy feeds the flow ledger. `agent/flows/lines.py` reads it.
+
+A line has these fields, with tabs between them. A caller chooses only the last two, and cannot put a line break there.
+
+    when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
+
+A request or connection counts at its end. Until then it says now and then that it lives.
+An Envoy outlives its agent's version: another form needs another kind.
+"""
+
+from __future__ import annotations
+
+from urllib.parse import quote
+
+from rostra.agent.xds import rbac
+from rostra.agent.xds.shapes import Own, some, typed
+from rostra.mesh.fields import Json
+from rostra.mesh.paths import CHARS_MAX
+
+_SIZES = "%BYTES_RECEIVED%\t%BYTES_SENT%"
+_FROM = "%DOWNSTREAM_PEER_URI_SAN%\t%DOWNSTREAM_LOCAL_PORT%"
+_TO, _TARGET = "%UPSTREAM_PEER_URI_SAN%\t0", "%CLUSTER_METADATA(rostra:target)%"
+_RULE = f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%"
+
+
+def of_target(own: Own, target: Json) -> Json:
+    """For a cluster, so that a line can name the service and subset."""
+    named = "/".join(quote(target.get(name, ""), "") for name in ("Service", "ServiceSubset"))
+    return some(metadata=(own.ledger or own.records) and {"filter_metadata": {"rostra": {"target": named}}})
+
+
+def of_requests(own: Own, protocol: str, into: str = "") -> Json:
+    """For `http_proxy`. `into`: the service that gets them, where they come from the mesh."""
+    took = "%COMMON_DURATION(DS_RX_BEG:DS_TX_END:us)%"
+    status = "%RESPONSE_CODE%" + " %GRPC_STATUS_NUMBER%" * (protocol == "grpc")
+    about = (
+        ("request", _name(into), _FROM, status, _RULE) if into else ("call", _name(own.service), _TO, status, _TARGET)
+    )
+    tries = "1" if into else "%UPSTREAM_REQUEST_ATTEMPT_COUNT%"
+    return _log(own, took, tries, _SIZES, *about, "%REQ(:METHOD):16%", f"%PATH(NQ:PATH):{CHARS_MAX}%") | _lives(own)
+
+
+def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
+    """For `tcp_proxy`."""
+    status, kind = "%RESPONSE_FLAGS%", "plain" if is_plain else "connection"
+    ended = "%CONNECTION_TERMINATION_DETAILS%"
+    about = (kind, _name(into), _FROM, status, ended) if into else ("dial", _name(own.service), _TO, status, _TARGET)
+    return _log(own, "0", "1", _SIZES, *about, "", "") | _lives(own)
+
+
+def of_handshakes(own: Own, into: str = "") -> Json:
+    """For a listener, which refuses a source that may send nothing. Without `into`, SNI says whom it meant."""
+    name = _name(into) or "?%REQUESTED_SERVER_NAME%"
+    about = "handshake", name, "-\t%DOWNSTREAM_LOCAL_PORT%", "-", "%DOWNSTREAM_TRANSPORT_FAILURE_REASON%"
+    return _log(own, "0\t1\t0\t0", *about, "", "")
+
+
+def _lives(own: Own) -> Json:
+    return some(access_log_options=own.ledger and {"access_log_flush_interval": "30s"})
+
+
+def _name(service: str) -> str:
+    return quote(service, "").replace("%", "%%")
+
+
+def _log(own: Own, *fields: str) -> Json:
+    form = {"text_format_source": {"inline_string": "\t".join(("%ACCESS_LOG_TYPE%", *fields)) + "\n"}}
+    file = typed("access_loggers.file.v3.FileAccessLog", path=own.ledger, log_format=form)
+    return some(access_log=own.ledger and [{"name": "rostra.flows", "typed_config": file}])

@@ -1,0 +1,373 @@
+"""The listeners of gateways. They route as sidecars do, and a terminating one enforces intentions as they do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import groupby
+from operator import itemgetter
+
+from rostra.agent.xds import clusters, domains, flows, inbound, jwt, limits, rbac, routes, shapes, tls
+from rostra.agent.xds.routes import Leg, Step
+from rostra.agent.xds.rules import ALL, negated
+from rostra.agent.xds.shapes import DENIED, ROUTES, SECRETS, UNSENT, Made, extension, some
+from rostra.agent.xds.traffic import Inbound, Linked, Outbound
+from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
+from rostra.mesh import gateways
+from rostra.mesh.fields import Json
+from rostra.mesh.hosts import Host
+from rostra.wire.durations import MILLISECOND
+
+#: By name in lower case.
+Upstreams = Mapping[str, Outbound]
+
+_INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
+#: What one connection of a stranger may make Envoy hold.
+_EDGE = {"per_connection_buffer_limit_bytes": 32 << 10, "traffic_direction": "OUTBOUND"}
+_NO_TOKEN = "no valid token"  # noqa: S105 - the name of a rule
+_RULE = {"filter": rbac.FILTER, "path": [{"key": rbac.RULE}]}
+_LACKS_TOKEN = {"matcher": _RULE | {"value": {"string_match": {"exact": _NO_TOKEN}}}, "match_if_key_not_found": False}
+_UNAUTHORIZED = shapes.local_reply({"metadata_filter": _LACKS_TOKEN}, shapes.header("www-authenticate", "Bearer"))
+
+# -- terminating-gateway ----------------------------------------------------------------------------------------------
+
+
+def add_terminating(
+    made: Made, own: Inbound, binds: tuple[Address, ...], services: tuple[Linked, ...], roots: tuple[str, ...]
+) -> None:
+    """It tells services and subsets apart by the name that a caller asks for, and closes for any other."""
+    chains: list[Json] = []
+    owners: dict[str, str] = {}
+    for linked in sorted(services, key=lambda one: -len(one.inbound.service)):  # the service a.b before b's subset a
+        service, free = linked.inbound.service, {}
+        for subset, tiers in linked.endpoints.items():
+            what = f"the subset {subset} of {service}" if subset else f"the service {service}"
+            owner = owners.setdefault(f"{subset}.{service}".lstrip(".").lower(), what)
+            if owner == what:
+                free[subset] = tiers
+            else:
+                made.problems.append(f"{what} cannot be reached: {owner} has the same server name")
+        chains += _of_linked(made, own, linked._replace(endpoints=free), roots)
+    if not all(at.port for at in binds):
+        made.problems.append("a terminating gateway needs a port in its definition")
+    for at in (at for at in binds if at.port):
+        made.listener(
+            "default",
+            at,
+            [*chains, {}],
+            listener_filters=_INSPECTOR,
+            traffic_direction="INBOUND",
+            **flows.of_handshakes(made.own),
+        )
+
+
+def _of_linked(made: Made, own: Inbound, linked: Linked, roots: tuple[str, ...]) -> Iterator[Json]:
+    service, link, resolver = linked.inbound.service, linked.link, linked.inbound.entry("service-resolver")
+    tls.add_leaf(made, service, linked.leaf)
+    secured = inbound.secured(made, linked.inbound, roots)
+    timeout = shapes.duration((own.config.get("connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
+    settings = {"connect_timeout": timeout} | clusters.speaking(linked.inbound.protocol) | clusters.unlimited()
+    settings |= clusters.balancing(resolver.get("LoadBalancer", {}), {})
+    if "CAFile" in link:
+        files = [tls.certificate("filename", link["CertFile"], link["KeyFile"])] if "CertFile" in link else []
+        shown = [tls.secret(made.add(SECRETS, f"client:{service}", one)) for one in files]
+        settings |= tls.to_outside({"filename": link["CAFile"]}, link.get("SNI", ""), shown)
+    action = some(auto_host_rewrite="DisableAutoHostRewrite" not in link, hash_policy=routes.hash_policies(resolver))
+    for subset, tiers in linked.endpoints.items():
+        target, datacenter = ".".join(filter(None, (subset, service, "default"))), made.own.datacenter
+        sni = f"{target}.{datacenter}.internal.{made.own.trust_domain}"
+        to = action | {"cluster": clusters.add_cluster(made, sni, tiers, settings)}
+        filters = inbound.filters(made, linked.inbound, f"upstream.{target}.default.{datacenter}", to)
+        yield secured | {"filter_chain_match": {"server_names": [sni.lower()]}, "filters": filters}
+
+
+# -- ingress-gateway --------------------------------------------------------------------------------------------------
+
+
+def add_ingress(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
+    entry = own.entry(gateways.INGRESS)
+    for listener in entry.get("Listeners", ()):
+        protocol, services = listener.get("Protocol", "tcp"), {one["Name"].lower(): one for one in listener["Services"]}
+        if "*" in services:
+            fitting = (name for name, one in upstreams.items() if one.chain["Protocol"] == protocol)
+            services = dict.fromkeys(fitting, services["*"]) | services
+        found = [(upstreams[name], one) for name, one in services.items() if _speaks(upstreams, name, protocol)]
+        if protocol == "tcp":
+            filters = [routes.of_connections(made, outbound) for outbound, _ in found]
+        else:
+            filters = [_of_requests(made, own, listener, _ingress_hosts(made, listener, found))]
+        general = entry.get("TLS", {})
+        settings = general | listener.get("TLS", {})
+        sds = general.get("SDS", {}) | settings.get("SDS", {})
+        is_enabled = "Enabled" in settings and listener.get("TLS") != {}  # {} is what Enabled = false leaves
+        shown = _discovered(sds) or [tls.secret(tls.leaf_name(made.own, own.service))] * is_enabled
+        chains = [
+            tls.from_callers(settings, protocol, _discovered(sds | its))
+            | {"filter_chain_match": {"server_names": names}}
+            for its, names in _server_names(made, listener, [one for _, one in found])
+        ]
+        chains += [tls.from_callers(settings, protocol, shown)] if shown else []
+        _listen(made, own, listener, binds, chains, filters)
+
+
+def _ingress_hosts(made: Made, listener: Json, found: list[tuple[Outbound, Json]]) -> dict[str, Json]:
+    """The virtual host of each domain."""
+    claims = [
+        (written, outbound, service)
+        for outbound, service in found
+        for written in service.get("Hosts", (f"{outbound.name}.ingress.*",))
+    ]
+    # Earlier versions stored entries in which two services spell one host differently. The plain spelling wins.
+    claims.sort(key=lambda claim: claim[0].lower() != str(Host.of(claim[0])))
+    owners: dict[Host, str] = {}
+    for written, outbound, _ in claims:
+        if (owner := owners.setdefault(host := Host.of(written), outbound.name)) != outbound.name:
+            lost = f"{outbound.name} does not get the host {written}"
+            made.problems.append(f"port {listener['Port']}: {lost}, because {owner} has {host}")
+    chains = {outbound.name: routes.of_chain(made, outbound) for outbound, _ in found}
+    changes = {outbound.name: routes.changes_of(service) for outbound, service in found}
+
+    def virtual_host(candidates: list[domains.Candidate]) -> Json:
+        names = [owners[one.host] for one in candidates]
+        if len(set(names)) == 1 and not candidates[-1].port:
+            return routes.host(names[0], chains[names[0]]) | changes[names[0]]
+        each = [(route, name) for one, name in zip(candidates, names) for route in one.restrict(chains[name])]
+        return routes.host(names[0], [_then_changed(route, changes[name]) for route, name in each])
+
+    return {
+        domain: virtual_host([one for group in groups for one in group])
+        for domain, groups in domains.candidates(owners).items()
+    }
+
+
+def _then_changed(route: Json, changes: Json) -> Json:
+    """The route with header changes that apply after its own, as they would on its virtual host."""
+    merged: Json = {}
+    for add, remove in ((f"{side}_headers_to_add", f"{side}_headers_to_remove") for side in ("request", "response")):
+        removed = {name.lower() for name in changes.get(remove, ())}
+        kept = [one for one in route.get(add, ()) if one["header"]["key"].lower() not in removed]
+        merged |= {add: [*kept, *changes.get(add, ())], remove: [*route.get(remove, ()), *changes.get(remove, ())]}
+    return {name: value for name, value in route.items() if name not in merged} | some(**merged)
+
+
+def _server_names(made: Made, listener: Json, services: list[Json]) -> Iterator[tuple[Json, list[str]]]:
+    """The `SDS` of each service that has a certificate of its own, and the server names for which it is shown.
+
+    A server name has no port, and Envoy refuses a listener that has one name twice. The host without a port wins.
+    """
+    certified = [one for one in services if "CertResource" in one.get("TLS", {}).get("SDS", {})]
+    claims = [(Host.of(written), one) for one in certified for written in one["Hosts"]]
+    owners: dict[str, Json] = {}
+    for host, service in sorted(claims, key=lambda claim: bool(claim[0].port)):
+        if (owner := owners.setdefault(host.domain, service))["TLS"] != service["TLS"]:
+            made.problems.append(
+                f"port {listener['Port']}: {host.domain} is served with the certificate of {owner['Name']}, "
+                f"not that of {service['Name']}: TLS cannot tell hosts apart by port"
+            )
+    for service in certified:
+        own = {Host.of(written).domain for written in service["Hosts"]}
+        if names := sorted(domain for domain in own if owners[domain] is service):
+            yield service["TLS"]["SDS"], names
+
+
+# -- api-gateway ------------------------------------------------------------------------------------------------------
+
+
+def add_api(made: Made, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
+    entry, port = own.entry(gateways.API), itemgetter("Port")
+    known = [route for key, route in sorted(own.entries.items()) if key[0] in gateways.ROUTES]
+    guards: dict[str, list[Json]] = {}
+    for listener in entry.get("Listeners", ()):
+        for rule in (rule for route in gateways.bound(entry, listener, known) for rule in route.get("Rules", ())):
+            for service in rule.get("Services", ()):
+                guards.setdefault(service["Name"].lower(), []).extend(_tokens(listener, rule))
+    for _, those in groupby(sorted(entry.get("Listeners", ()), key=port), port):
+        listeners = list(those)
+        first, bound = listeners[0], [(one, route) for one in listeners for route in gateways.bound(entry, one, known)]
+        wanted = sorted({key for one in listeners for key in gateways.certificates_of(one)})
+        if missing := ["/".join(key) for key in wanted if key not in own.entries]:
+            made.problems.append(f"port {first['Port']} is closed: there is no {', '.join(missing)}")
+            continue
+        target: Json = next((one for _, route in bound[:1] for one in route.get("Services", ())), {})  # of a tcp-route
+        settings = gateways.tls_of(entry, listeners, target)
+        if "CertResource" in target.get("TLS", {}).get("SDS", ()):
+            wanted = []
+            if "ClusterName" not in settings["SDS"]:
+                made.problems.append(f"port {first['Port']} is closed: its tcp-route needs a TLS.SDS.ClusterName")
+                continue
+        if first["Protocol"] == "tcp":
+            name = target.get("Name", "").lower()
+            filters = [routes.of_connections(made, upstreams[name])] if _speaks(upstreams, name, "tcp") else []
+        else:
+            filters = [_of_requests(made, own, first, _hosts(made, bound, upstreams, guards))]
+        shown = [_add_certificate(made, own.entries[key]) for key in wanted] or _discovered(settings["SDS"])
+        _listen(
+            made, own, first, binds, [tls.from_callers(settings, first["Protocol"], shown)] if shown else [], filters
+        )
+
+
+def _hosts(
+    made: Made, bound: list[tuple[Json, Json]], upstreams: Upstreams, guards: dict[str, list[Json]]
+) -> dict[str, Json]:
+    """The most exact match comes first, as the Gateway API orders them. `guards`: the tokens of each service."""
+    ranked: dict[Host, list[tuple[tuple[int, ...], list[Json]]]] = {}
+    has_tokens = False
+    for listener, route in bound:
+        # A request cannot say which listener of a port it means, so it meets the demands of all that have this route.
+        sharing = [one for one, its in bound if its is route]
+        for rule in route.get("Rules", ()):
+            # The owner of a service can send its requests on to another. That is no way around the other's tokens.
+            named = {one["Name"].lower() for one in rule.get("Services", ())} & upstreams.keys()
+            further = {one["Service"].lower() for name in named for one in upstreams[name].chain["Targets"].values()}
+            tokens = [one for other in sharing for one in _tokens(other, rule)]
+            tokens += [one for name in sorted(further - named) for one in guards.get(name, ())]
+            has_tokens |= bool(tokens)
+            for match in map(_http_match, rule.get("Matches", ({},))):
+                found = [one | _demanding(tokens) for one in _of_rule(made, rule, match, upstreams)]
+                found += [_other_spellings(match)] if tokens else []
+                rank = ("PathExact" in match, "PathRegex" in match, len(match.get("PathPrefix", "/")))
+                tests = (len(match.get(name, ())) for name in ("Methods", "Header", "QueryParam"))
+                pair = (*rank, *tests), found
+                for name in gateways.hosts_of(route, listener):
+                    ranked.setdefault(Host.of(name), []).append(pair)
+    # Such a path could meet a rule that asks for no token, and mean one that does.
+    odd = shapes.regex(rf"{rbac.ANY_PATH}|\C*(?:;|//|(?i:%(?:[23]f|3b|5c|23|00)))\C*")
+    first = [routes.refusal(odd, 400, "ambiguous_path")] * has_tokens
+
+    def in_order(group: list[domains.Candidate]) -> Iterator[Json]:
+        """Among equally exact matches, that of a host with a port comes first."""
+        pairs = [(rank, one.restrict(its)) for one in group for rank, its in ranked[one.host]]
+        return (route for _, its in sorted(pairs, key=itemgetter(0), reverse=True) for route in its)
+
+    return {
+        domain: routes.host(domain, first + [route for group in groups for route in in_order(group)])
+        for domain, groups in domains.candidates(ranked).items()
+    }
+
+
+def _other_spellings(match: Json) -> Json:
+    """Refuses `/a%3Ab` behind the rule for `/a:b`: it would go on to a rule that asks for no token."""
+    route = routes.refusal(shapes.route_match(match | {"PathRegex": rbac.may_fit(match)}), 400, "ambiguous_path")
+    return shapes.narrowed(route, {"name": ":path", "string_match": shapes.regex(r"[^?]*%\C*")})
+
+
+def _of_rule(made: Made, rule: Json, match: Json, upstreams: Upstreams) -> Iterator[Json]:
+    """A service's splitter and resolver always count. Its router does where it alone is meant, and paths stay."""
+    services = [one for one in rule.get("Services", ()) if _speaks(upstreams, one["Name"].lower(), "http")]
+    filters = rule.get("Filters", {}) | (services[0].get("Filters", {}) if len(services) == 1 else {})
+    to = some(PrefixRewrite=filters.get("URLRewrite", {}).get("Path"))
+    to |= filters.get("RetryFilter", {}) | filters.get("TimeoutFilter", {})
+
+    def legs(service: Json, step: Step) -> Iterator[Leg]:
+        requests, responses = (
+            tuple(change for holder in (rule, service) for change in holder.get(side, {}).get("Headers", ()))
+            for side in ("Filters", "ResponseFilters")
+        )
+        total = sum(one.get("Weight", 1) for one in services)  # clients in Go send 0 where they mean nothing
+        share = service.get("Weight", 1) / total if total else 1 / len(services)
+        for leg in routes.legs_of(upstreams[service["Name"].lower()], step.node):
+            yield leg._replace(
+                weight=leg.weight * share, requests=requests + leg.requests, responses=leg.responses + responses
+            )
+
+    steps = [routes.steps_of(upstreams[one["Name"].lower()]) for one in services]
+    if len(services) == 1 and "PrefixRewrite" not in to and "PathRegex" not in match:
+        for step in steps[0][:-1]:
+            query = {"QueryParam": (*step.match.get("QueryParam", ()), *match.get("QueryParam", ()))}
+            both = step._replace(match=step.match | query, to=step.to | to)
+            for route in routes.of_step(made, both, list(legs(services[0], step))):
+                yield shapes.narrowed(route, shapes.path_test(match), *shapes.header_tests(match))
+    rest = [leg for service, its in zip(services, steps) for leg in legs(service, its[-1])]
+    if "PrefixRewrite" not in to or "PathPrefix" not in match:
+        yield from routes.of_step(made, Step(match, to, ""), rest)
+        return
+    # Only whole segments are replaced: else /a../b could become /c/../b, and /a/b could become //b.
+    others, prefix = {name: value for name, value in match.items() if name != "PathPrefix"}, match["PathPrefix"]
+    below = {"PrefixRewrite": to["PrefixRewrite"].rstrip("/") + "/"}
+    yield from routes.of_step(made, Step(others | {"PathExact": prefix}, to, ""), rest)
+    yield from routes.of_step(made, Step(others | {"PathPrefix": prefix.rstrip("/") + "/"}, to | below, ""), rest)
+
+
+def _http_match(given: Json) -> Json:
+    """That of an http-route, as a service-router would say it."""
+
+    def test(one: Json) -> Json:
+        way = one["Match"].capitalize() if "Value" in one or one["Match"] == "exact" else "Present"
+        return some(Name=one["Name"], Invert="Invert" in one) | {way: one.get("Value", "")}
+
+    path = given.get("Path") or {"Match": "prefix"}
+    return {f"Path{path['Match'].capitalize()}": path.get("Value", "/")} | some(
+        Methods="Method" in given and (given["Method"],),
+        Header=[*map(test, given.get("Headers", ()))],
+        QueryParam=[*map(test, given.get("Query", ()))],
+    )
+
+
+def _tokens(listener: Json, rule: Json) -> list[Json]:
+    """A request has to meet each: the listener's override, and what the rule asks or else the listener's default."""
+    asked = (holder.get("Filters", {}).get("JWT") for holder in (rule, *rule.get("Services", ())))
+    own = list(filter(None, asked)) or [listener.get("Default", {}).get("JWT")]
+    return list(filter(None, (listener.get("Override", {}).get("JWT"), *own)))
+
+
+def _demanding(tokens: list[Json]) -> Json:
+    def lacks(with_claims: bool) -> Json:
+        return {"or_rules": {"rules": [negated(rbac.has_token(one, with_claims=with_claims)) for one in tokens]}}
+
+    policies = [(_NO_TOKEN, ALL, lacks(False)), ("wrong claims", ALL, lacks(True))]
+    return {"typed_per_filter_config": rbac.denying(policies)} if tokens else {}
+
+
+def _add_certificate(made: Made, entry: Json) -> Json:
+    source = "inline_string" if entry["Kind"] == "inline-certificate" else "filename"
+    both = tls.certificate(source, entry["Certificate"], entry["PrivateKey"])
+    return tls.secret(made.add(SECRETS, f"{entry['Kind']}:{entry['Name']}", both))
+
+
+# -- of both that let callers in --------------------------------------------------------------------------------------
+
+
+def _of_requests(made: Made, own: Inbound, listener: Json, hosts: Mapping[str, Json]) -> Json:
+    """Strangers are not told which intention denied the gateway. To rate limits, each address is a source."""
+    table = some(
+        virtual_hosts=[host | {"domains": [name]} for name, host in sorted(hosts.items())],
+        ignore_port_in_host_matching=True,
+        request_headers_to_remove=[*limits.OWN_HEADERS],
+        response_headers_to_remove=[UNSENT, DENIED],
+        typed_per_filter_config=limits.rates(own),
+    )
+    tokens = [*jwt.http_filters(made, own.entries), *rbac.judging(allows=True)]
+    return shapes.http_proxy(
+        made.own.stat(f"ingress_upstream_{listener['Port']}"),
+        made.add(ROUTES, str(listener["Port"]), table),
+        own.config | some(max_request_headers_kb=listener.get("MaxRequestHeadersKB")),
+        [*shapes.grpc_stats(listener["Protocol"]), *limits.http_filters(), *tokens],
+        [_UNAUTHORIZED | {"status_code": 401}],
+        early_header_mutation_extensions=limits.early_headers("%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"),
+        use_remote_address=True,
+        normalize_path=True,
+        strip_trailing_host_dot=True,
+        **shapes.FOR_STRANGERS,
+        **flows.of_requests(made.own, listener["Protocol"]),
+    )
+
+
+def _listen(
+    made: Made, own: Inbound, listener: Json, binds: tuple[Address, ...], secured: list[Json], filters: list[Json]
+) -> None:
+    chains = [chain | {"filters": filters} for chain in secured or [{}]]
+    if "api_config_source" in repr(secured) and "envoy_extra_static_clusters_json" not in own.config:
+        made.problems.append(f"port {listener['Port']} needs its SDS.ClusterName in envoy_extra_static_clusters_json")
+    inspects = any("filter_chain_match" in chain for chain in chains) and _INSPECTOR
+    for host in dict.fromkeys(at.host for at in binds):
+        made.listener("ingress", Address(host, listener["Port"]), chains, listener_filters=inspects, **_EDGE)
+
+
+def _speaks(upstreams: Upstreams, name: str, protocol: str) -> bool:
+    return name in upstreams and upstreams[name].is_http == (protocol != "tcp")
+
+
+def _discovered(sds: Json) -> list[Json]:
+    """A certificate from a service of the operator's, whose cluster is in the bootstrap."""
+    service = {"envoy_grpc": {"cluster_name": sds.get("ClusterName")}}
+    source = {"api_config_source": {"api_type": "GRPC", "grpc_services": [service]}}
+    return [{"name": sds["CertResource"], "sds_config": source}] if "CertResource" in sds else []

@@ -1,0 +1,108 @@
+"""Rate limits and injected faults, both at the proxy of the service that is called.
+
+Before it routes, Envoy writes the caller's identity and the time into two headers, and drops them afterwards. So a
+route can be for some callers only, and a fault ends at its time also while the agent is away.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+
+from rostra.acl.intention import ANY
+from rostra.agent.xds import shapes
+from rostra.agent.xds.rbac import source_suffix
+from rostra.agent.xds.shapes import extension, header, per_route, share, some
+from rostra.agent.xds.traffic import Inbound
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.parts import can_be_service
+from rostra.mesh.kinds.routing import http_match
+
+SOURCE, _NOW = OWN_HEADERS = ("x-rostra-source", "x-rostra-now")
+_RATE, _FAULT = "filters.http.local_ratelimit.v3.LocalRateLimit", "filters.http.fault.v3.HTTPFault"
+#: So many sources have a bucket each, where one rate is for `*`.
+_BUCKETS_MAX = 1024
+
+
+def early_headers(source: str) -> list[Json]:
+    """`early_header_mutation_extensions` of a listener. `source`: Envoy's variable for who calls."""
+    sets = [{"append": header(SOURCE, source)}, {"append": header(_NOW, "%START_TIME(%s)%")}]
+    return [extension("http.early_header_mutation.header_mutation.v3.HeaderMutation", mutations=sets)]
+
+
+def http_filters() -> list[Json]:
+    """They are off, and cost nothing, until a route has settings for them."""
+    return [one | {"disabled": True} for one in (extension(_RATE, stat_prefix="rate_limit"), extension(_FAULT))]
+
+
+def with_faults(inbound: Inbound, route: Json) -> Iterator[Json]:
+    """A route for each fault, and then `route` itself, which takes all requests."""
+    entry = inbound.entry("fault-injection")
+    for fault in entry.get("Faults", ()):
+        until = {"name": _NOW, "range_match": {"end": int(datetime.fromisoformat(entry["Until"]).timestamp())}}
+        sources, some_of = fault.get("Sources", (ANY,)), share(fault.get("Percentage", 100))
+        effects = some(
+            delay="Delay" in fault and {"fixed_delay": shapes.duration(fault["Delay"]), "percentage": some_of},
+            abort="Abort" in fault and {"http_status": fault["Abort"], "percentage": some_of},
+        )
+        its = {"match": shapes.route_match(http_match(fault)), "typed_per_filter_config": per_route(_FAULT, **effects)}
+        yield shapes.narrowed(route | its, until, *([] if ANY in sources else [_from(sources)]))
+    yield route
+
+
+def rates(inbound: Inbound) -> Json:
+    """`typed_per_filter_config` of a virtual host. A request needs a token of each bucket that it meets."""
+    entry = inbound.entry("rate-limit")
+    together = entry.get("InstanceLevel") or inbound.entry("service-defaults").get("RateLimits", {}).get(
+        "InstanceLevel"
+    )
+    buckets = [(conditions, rate, False) for conditions, rate in _buckets(together or {}, [])]
+    named = [source["Name"] for source in entry.get("Sources", ())]
+    for source in entry.get("Sources", ()):
+        is_any = source["Name"] == ANY
+        who = _holds([_from(named if is_any else [source["Name"]])], not is_any)
+        buckets += [(conditions, rate, is_any) for conditions, rate in _buckets(source, [who])]
+    if not buckets:
+        return {}
+    actions, descriptors = [], []
+    for i, (conditions, rate, is_for_each) in enumerate(buckets):
+        own = [{"request_headers": {"header_name": SOURCE, "descriptor_key": "source"}}] * is_for_each
+        actions.append({"actions": [{"generic_key": {"descriptor_value": str(i)}}, *conditions, *own]})
+        keys = [{"key": "generic_key", "value": str(i)}, *[{"key": "header_match", "value": "-"}] * len(conditions)]
+        descriptors.append({"entries": keys + [{"key": "source"}] * is_for_each, "token_bucket": _bucket(rate)})
+    return per_route(
+        _RATE,
+        stat_prefix="rate_limit",
+        token_bucket=_bucket({"RequestsPerSecond": 2**32 - 1}),
+        filter_enabled={"default_value": share(100)},
+        filter_enforced={"default_value": share(100)},
+        response_headers_to_add=[header("retry-after", "1")],
+        rate_limited_as_resource_exhausted=True,
+        rate_limits=actions,
+        descriptors=descriptors,
+        max_dynamic_descriptors=_BUCKETS_MAX,
+    )
+
+
+def _buckets(rate: Json, conditions: list[Json]) -> Iterator[tuple[list[Json], Json]]:
+    """The first of its routes that fits, else the rate itself."""
+    for route in rate.get("Routes", ()):
+        tests = [shapes.path_test(route), *shapes.header_tests(route)]
+        yield [*conditions, _holds(tests, True)], route
+        conditions = [*conditions, _holds(tests, False)]
+    if "RequestsPerSecond" in rate:
+        yield conditions, rate
+
+
+def _bucket(rate: Json) -> Json:
+    each_s = rate["RequestsPerSecond"]
+    return {"max_tokens": rate.get("RequestsMaxBurst", each_s), "tokens_per_fill": each_s, "fill_interval": "1s"}
+
+
+def _holds(tests: list[Json], wanted: bool) -> Json:
+    return {"header_value_match": {"descriptor_value": "-", "headers": tests, "expect_match": wanted}}
+
+
+def _from(services: Iterable[str]) -> Json:
+    ends = "|".join(rf".*\Q{source_suffix(name)}\E" for name in services if can_be_service(name))
+    return {"name": SOURCE, "string_match": shapes.regex(ends or "nobody")}

@@ -1,0 +1,85 @@
+"""Resources and the messages of ADS as protobuf, by descriptors in a pool of our own.
+
+`envoy_api.bin` is made by deploy/packages/envoy_api.py. To load it takes a tenth of a second: import this in a thread.
+"""
+
+from __future__ import annotations
+
+import secrets
+import zlib
+from hashlib import blake2b
+from importlib.resources import files
+from typing import Any
+
+from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
+
+from rostra.agent.xds.session import Asked, Encoded, Update
+from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, SECRETS
+from rostra.mesh.fields import Json
+
+_POOL = descriptor_pool.DescriptorPool()
+_API = zlib.decompress(files(__package__).joinpath("envoy_api.bin").read_bytes())
+for _file in descriptor_pb2.FileDescriptorSet.FromString(_API).file:
+    _POOL.Add(_file)
+
+
+def _message(name: str) -> Any:
+    return message_factory.GetMessageClass(_POOL.FindMessageTypeByName(f"envoy.{name}"))
+
+
+_MESSAGES = {
+    SECRETS: _message("extensions.transport_sockets.tls.v3.Secret"),
+    CLUSTERS: _message("config.cluster.v3.Cluster"),
+    ENDPOINTS: _message("config.endpoint.v3.ClusterLoadAssignment"),
+    LISTENERS: _message("config.listener.v3.Listener"),
+    ROUTES: _message("config.route.v3.RouteConfiguration"),
+}
+_URLS = {kind: f"type.googleapis.com/{message.DESCRIPTOR.full_name}" for kind, message in _MESSAGES.items()}
+_KINDS = {url: kind for kind, url in _URLS.items()}
+#: By whether the stream is incremental.
+REQUEST, RESPONSE = (
+    {is_delta: _message(f"service.discovery.v3.{'Delta' * is_delta}Discovery{what}") for is_delta in (False, True)}
+    for what in ("Request", "Response")
+)
+
+
+def encode(kind: str, body: Json) -> Encoded:
+    """Raises ValueError, which names the field that Envoy's API lacks."""
+    try:
+        message = json_format.ParseDict(body, _MESSAGES[kind](), descriptor_pool=_POOL)
+    except (json_format.Error, TypeError, KeyError) as error:
+        raise ValueError(str(error).partition("\n")[0].rpartition(" field: ")[2]) from None
+    # Bytes inside of an Any have no set order. A version must be the same after the agent's restart.
+    version = blake2b(repr(body).encode(), digest_size=8).hexdigest()
+    return Encoded(version, message.SerializeToString(), "tls_certificate" in body)
+
+
+def asked(request: Any, is_delta: bool) -> Asked:
+    """Its kind is "" where it asks for what no agent has."""
+    error = (request.error_detail.message or "no reason") if request.HasField("error_detail") else ""
+    found = Asked(_KINDS.get(request.type_url, ""), request.response_nonce, error)
+    if not is_delta:
+        return found._replace(names=tuple(request.resource_names))
+    names, dropped = tuple(request.resource_names_subscribe), tuple(request.resource_names_unsubscribe)
+    return found._replace(names=names, dropped=dropped, has=dict(request.initial_resource_versions))
+
+
+def response(update: Update, is_delta: bool) -> Any:
+    url = _URLS[update.kind]
+    packed = {name: {"type_url": url, "value": _payload(one)} for name, one in update.resources.items()}
+    if not is_delta:
+        return RESPONSE[False](type_url=url, nonce=update.nonce, version_info=update.nonce, resources=packed.values())
+    named = [{"name": name, "version": one.version, "resource": packed[name]} for name, one in update.resources.items()]
+    return RESPONSE[True](type_url=url, nonce=update.nonce, resources=named, removed_resources=update.removed)
+
+
+def _payload(resource: Encoded) -> bytes:
+    """Make a certificate differ from every earlier transmission of it.
+
+    Envoy remembers the hash of a secret even if it rejects it. It would then acknowledge the same bytes without loading
+    them, which hides the error and never rereads the files. The password is ignored for an unencrypted key.
+    """
+    if not resource.is_certificate:
+        return resource.data
+    unique = _MESSAGES[SECRETS](tls_certificate={"password": {"inline_string": secrets.token_hex(8)}})
+    return resource.data + bytes(unique.SerializeToString())  # protobuf merges concatenated messages

@@ -1,0 +1,223 @@
+"""Intentions → Envoy's RBAC, and the callers that a handshake accepts. `acl/` is the definition; this must agree.
+
+Every policy is a reason to deny, and has the name that the caller is told. Envoy judges a request as the application
+gets it: without dot segments. If applications can still read a path in several ways, a deny applies if it *may* match,
+and an allow only if it *surely* does. headers.py does the same for repeated headers.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from urllib.parse import quote
+
+from rostra.acl.headers import compared_names
+from rostra.acl.identity import ServiceIdentity
+from rostra.acl.intention import ANY, decide
+from rostra.acl.permission import HttpIntention, plain_path
+from rostra.agent.xds import headers, shapes
+from rostra.agent.xds.rules import ALL, all_of, any_of, metadata, negated
+from rostra.agent.xds.shapes import Made, Own, extension, per_route, regex
+from rostra.agent.xds.traffic import Inbound
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.parts import can_be_service
+
+#: The metadata that names the policy which has denied.
+FILTER, RULE = "envoy.filters.http.rbac", "shadow_effective_policy_id"
+#: Each deny repeats the allows before it. So many pairs may one service cost the Envoy of its host.
+_PAIRS_MAX = 4096
+#: Of all names that one pattern excludes; RE2 refuses much more.
+_EXCLUDED_CHARS_MAX = 8192
+
+_SLASH, _DOT, _PARAMETERS = r"(?:[/\\]|%2[fF]|%5[cC])", r"(?:\.|%2[eE])", r"(?:(?:;|%3[bB])[^/]*)?"
+_CUT = r"(?:(?:[;#]|%3[bBfF]|%23|%00)\C*)?"
+#: Some application climbs in such a path, or decodes it twice: it can be any path.
+ANY_PATH = (
+    rf"\C*{_SLASH}{_DOT}{_DOT}(?:{_SLASH}\C*|{_CUT})|\C*%(?:25[[:xdigit:]]{{2}}|(?:25)?[[:xdigit:]]?%[346])\C*|[^/]\C*"
+)
+#: It has other readings, or escapes what needs no escape.
+_ODD = r"\C*(?:[;#\\]|//|/\./|%(?:00|2[13-9a-fA-F]|3[0-9abdfABDF]|[46][[:xdigit:]]|[57][0-9acefACEF]))\C*|\C*/\."
+
+
+def winners(inbound: Inbound) -> dict[str, HttpIntention | None]:
+    """The intention that decides about each named source, and at `*` about all others. None: the default does."""
+    by_source: dict[str, list[HttpIntention]] = {ANY: []}
+    for one in inbound.intentions:
+        if one.source == ANY or can_be_service(one.source):
+            by_source.setdefault(one.source, []).append(one)
+    found = {name: decide(name, inbound.service, own + by_source[ANY], False).winner for name, own in by_source.items()}
+    return {name: one if isinstance(one, HttpIntention) else None for name, one in sorted(found.items())}
+
+
+def source_suffix(service: str) -> str:
+    """How each identity of that service ends. The handshake has checked how it begins."""
+    return "/svc/" + ServiceIdentity("any", "dc", service).uri.rpartition("/")[2]
+
+
+def callers(made: Made, inbound: Inbound) -> list[Json]:
+    """Matchers for all who may send anything. RBAC alone would let the others hear what the application says first."""
+
+    def may_pass(one: HttpIntention | None) -> bool:
+        if one is None or inbound.protocol == "tcp" or made.own.is_behind or not (one.permissions or one.jwt):
+            return _connects(made.own, one)
+        return made.own.default_allow or not one.permissions or any(p["Action"] == "allow" for p in one.permissions)
+
+    passes = {name: may_pass(one) for name, one in winners(inbound).items()}
+    others = passes.pop(ANY)
+    names = [source_suffix(name).removeprefix("/svc/") for name, may in passes.items() if may != others]
+    if others and sum(map(len, names)) > _EXCLUDED_CHARS_MAX:
+        made.problems.append("too many sources are denied to refuse them in the handshake: deny * and allow the others")
+        names = []
+    begin = rf"spiffe://{re.escape(made.own.trust_domain)}/ns/default/dc/[^/]+/svc/"
+    patterns = [_none_of(sorted(names))] if others else map(re.escape, names)
+    return [regex(begin + pattern) for pattern in patterns] or [{"exact": "nobody"}]
+
+
+def of_connections(own: Own, inbound: Inbound) -> Json:
+    """The network filter. A change of it drains the connections that are open."""
+    denied = [(source, who) for source, who, one in _sources(inbound) if not _connects(own, one)]
+    rules = _denying((source, who, ALL) for source, who in denied)
+    return extension("filters.network.rbac.v3.RBAC", stat_prefix="connect_authz", rules=rules)
+
+
+def http_filters() -> list[Json]:
+    """They deny all. The rules stand in the routes, where a change counts at once, on open connections too."""
+    return [headers.http_filter(), *judging()]
+
+
+def judging(*, allows: bool = False) -> list[Json]:
+    """One filter finds the verdict, and the next enforces it: a filter that denies names its rule only afterwards.
+
+    `allows`: on routes without rules.
+    """
+    is_allowed = metadata(FILTER, ["shadow_engine_result"], {"string_match": {"exact": "allowed"}})
+    rules = _denying([("intentions", ALL, negated(is_allowed))])
+    enforcing = extension("filters.http.rbac.v3.RBAC", rules=rules) | {"name": "rostra.enforce"}
+    return [extension("filters.http.rbac.v3.RBAC", shadow_rules=_denying([]) if allows else {}), enforcing]
+
+
+def of_requests(made: Made, inbound: Inbound) -> Json:
+    """`typed_per_filter_config` of a service's virtual host."""
+    policies, pairs = [], 0
+    for source, who, one in _sources(inbound):
+        actions = [permission["Action"] for permission in one.permissions] if one else []
+        pairs += (cost := actions.count("allow") * actions.count("deny"))
+        if cost and pairs > _PAIRS_MAX:
+            made.problems.append(f"{source} is denied: the permissions have over {_PAIRS_MAX} pairs of allow and deny")
+            policies.append((f"{quote(source, '*')}: too many permissions", who, ALL))
+            continue
+        title = f"{quote(one.source, '*')} => {quote(one.destination, '*')}" if one else "no intention: the default"
+        policies += [(title + why, who, what) for why, what in _denials(made.own, one)]
+    tests = [test for one in inbound.intentions for p in one.permissions for test in p["HTTP"].get("Header", ())]
+    return denying(policies) | headers.per_route(tests)
+
+
+def denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
+    """`typed_per_filter_config` of these: each a name, who, and what."""
+    return per_route("filters.http.rbac.v3.RBACPerRoute", rbac={"shadow_rules": _denying(policies)})
+
+
+def has_token(jwt: Json, *, with_claims: bool = True) -> Json:
+    """Whether jwt.py has found a valid token of one of the providers."""
+
+    def at(*path: str, **value: object) -> Json:
+        return metadata("envoy.filters.http.jwt_authn", path, value)
+
+    def of_provider(provider: Json) -> Iterator[Json]:
+        name = provider["Name"].lower()
+        yield at(f"jwt_header_{name}", "alg", present_match=True)
+        for claim in provider.get("VerifyClaims", ()) if with_claims else ():
+            path, value = (f"jwt_payload_{name}", *claim["Path"]), {"string_match": {"exact": claim.get("Value", "")}}
+            yield any_of([at(*path, **value), at(*path, list_match={"one_of": value})] if all(path) else [])
+
+    return any_of([all_of(list(of_provider(provider))) for provider in jwt["Providers"]])
+
+
+def may_fit(match: Json) -> str:
+    """A pattern for each spelling of the paths of an HTTP match. Of a PathRegex, for all that begin as it does."""
+    if "PathExact" in match:
+        path = plain_path(match["PathExact"])
+        return _spellings(path, True) + f"{_DOT}?" * path.endswith("/") + _CUT
+    return _spellings(plain_path(match.get("PathPrefix") or _literal_begin(match["PathRegex"])), True) + r"\C*"
+
+
+def _connects(own: Own, one: HttpIntention | None) -> bool:
+    return one.action == "allow" if one else own.default_allow
+
+
+def _sources(inbound: Inbound) -> Iterator[tuple[str, Json, HttpIntention | None]]:
+    """Each with its principal. No caller is two of them."""
+    found = winners(inbound)
+    named = {name: one for name, one in found.items() if one != found[ANY]}
+    who = {name: {"authenticated": {"principal_name": {"suffix": source_suffix(name)}}} for name in named}
+    yield from ((name, who[name], one) for name, one in named.items())
+    yield ANY, {"not_id": {"or_ids": {"ids": [*who.values()]}}} if who else ALL, found[ANY]
+
+
+def _denials(own: Own, one: HttpIntention | None) -> Iterator[tuple[str, Json]]:
+    if one is None or not (one.permissions or one.jwt):
+        yield from [] if _connects(own, one) else [("", ALL)]
+        return
+    if one.jwt:
+        yield ": JWT", negated(has_token(one.jwt))
+    if any(name.startswith("Path") for permission in one.permissions for name in permission["HTTP"]):
+        yield ": Path is ambiguous", _path(ANY_PATH)
+    for name in compared_names(one.permissions):
+        yield f": header {quote(name)} has too many values", headers.has_too_many_values(name)
+    allowed: list[Json] = []
+    for i, permission in enumerate(one.permissions):
+        if permission["Action"] == "allow":
+            allowed.append(negated(_fits(permission)))
+        else:
+            yield f": Permissions[{i}]", all_of([_fits(permission), *allowed])
+    if one.permissions and not own.default_allow:
+        yield ": no permission fits", all_of(allowed)
+
+
+def _fits(permission: Json) -> Json:
+    match, is_deny = permission["HTTP"], permission["Action"] == "deny"
+    rules = [{"header": test} for test in shapes.header_tests({"Methods": match.get("Methods", ())})]
+    if path := match.get("PathExact") or match.get("PathPrefix"):
+        surely = _spellings(plain_path(path), False) + r"\C*" * ("PathPrefix" in match)
+        rules.append(_path(may_fit(match) if is_deny else surely))
+    if (pattern := match.get("PathRegex")) and is_deny:
+        rules.append(any_of([_path(pattern), all_of([_path(may_fit(match)), _path(rf"{_ODD}|\C*%\C*")])]))
+    elif pattern:
+        rules += [_path(pattern), negated(_path(_ODD))]
+    rules += [headers.rule(test, is_deny) for test in match.get("Header", ())]
+    return all_of([*rules, has_token(permission["JWT"])] if "JWT" in permission else rules)
+
+
+def _spellings(path: str, with_parameters: bool) -> str:
+    """A pattern for all that `plain_path` makes this of; also with a `;` in segments, which Java's servers drop."""
+    end = _PARAMETERS * with_parameters + _SLASH
+
+    def of(char: str) -> str:
+        escaped = "".join(f"%{byte:02x}" for byte in char.encode())
+        return f"{end}(?:{_DOT}?{end})*" if char == "/" else rf"(?:\x{{{ord(char):x}}}|(?i:{escaped}))"
+
+    return "".join(map(of, path))
+
+
+def _literal_begin(pattern: str) -> str:
+    """With which every path begins that fits."""
+    plain = re.match(r"\^?((?:[\w/-](?![*?{]))*)", pattern)
+    return plain[1] if plain and "|" not in pattern else ""
+
+
+def _none_of(words: list[str]) -> str:
+    """A pattern for every segment but these, which are sorted. RE2 has no negation."""
+    rests = {first: [word[1:] for word in those] for first, those in groupby(words, lambda word: word[:1])}
+    ways = [re.escape(first) + _none_of(those) for first, those in rests.items() if first]
+    ways.append(f"[^/{re.escape(''.join(rests))}][^/]*")
+    return f"(?:{'|'.join(ways)})" + "?" * ("" not in rests)
+
+
+def _denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
+    named = {name: {"principals": [who], "permissions": [what]} for name, who, what in policies}
+    return {"action": "DENY", "policies": named}
+
+
+def _path(pattern: str) -> Json:
+    return {"url_path": {"path": regex(pattern)}}

@@ -1,0 +1,95 @@
+"""A proxy's snapshot and traffic → all its resources. A part is made anew only where what it is made of has changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from rostra.agent.xds import bootstrap, gateways, sidecar, telemetry, tls
+from rostra.agent.xds.shapes import KINDS, Made, Own
+from rostra.agent.xds.traffic import Traffic
+from rostra.connect_proxy.snapshot import Address, ProxySnapshot
+from rostra.mesh.fields import Json
+from rostra.mesh.gateways import API, INGRESS, TERMINATING
+
+#: What it is called, the function that adds its resources, and all that this function is given.
+_Part = tuple[str, Callable[..., object], tuple[Any, ...]]
+
+
+class Compiler:
+    """For one proxy. Equal input gives equal resources; those of an unchanged part are the same objects as before."""
+
+    def __init__(self, scope: str = "") -> None:
+        self._scope = scope
+        self._parts: dict[str, tuple[tuple[Any, ...], Made]] = {}
+
+    def compile(self, snapshot: ProxySnapshot, traffic: Traffic, *, is_behind: bool = False) -> Made:
+        s, mesh = snapshot, traffic.own.entries.get(("mesh", "mesh"), {})
+        own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope, is_behind)
+        own = own._replace(ledger=traffic.ledger, shares_ports=traffic.shares_ports)
+        if is_observed := any(traffic.telemetry):
+            own = own._replace(telemetry=traffic.telemetry, records=traffic.records, proxy_id=s.proxy_id)
+        whole, before, self._parts = Made(own, problems=list(traffic.problems)), self._parts, {}
+        for name, add, given in _parts(snapshot, traffic):
+            former, made = before.get(name, (None, whole))
+            if (former, made.own) != (given, own):
+                made = Made(own)
+                try:
+                    add(made, *given)
+                    if is_observed:
+                        telemetry.observe(made, traffic.kind in (INGRESS, API))
+                except Exception as error:  # an upstream's entries are a stranger's, and must not hold up a deny
+                    made = Made(own, problems=[f"{name} cannot be configured, and is closed: {error!r}"])
+            self._parts[name] = given, made
+            whole.resources |= made.resources
+            whole.problems += made.problems
+            whole.notes += made.notes
+        if is_observed and not traffic.records:
+            whole.notes.append("a manually started Envoy creates no spans, and logs as JSON to its own output")
+        return whole
+
+
+def dump(made: Made) -> Json:
+    """Resources by kind, for people: without keys."""
+    ordered = sorted(made.resources.items())
+    return {kind: [_redacted(body) for (its, _), body in ordered if its == kind] for kind in KINDS}
+
+
+def _redacted(value: Any) -> Any:
+    if isinstance(value, dict):
+        hidden = {key: {"inline_string": "***"} for key in ("private_key", "privateKey", "local_jwks")}
+        return {key: hidden.get(key) or _redacted(one) for key, one in value.items()}
+    return [*map(_redacted, value)] if isinstance(value, list) else value
+
+
+def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
+    own, upstreams = traffic.own, traffic.outbound
+    yield "the leaf", tls.add_leaf, (s.service, s.leaf)
+    yield "the roots", tls.add_roots, ("roots", s.roots)
+    if traffic.has_pages:
+        yield "the pages of counters", bootstrap.add_pages, (own.config,)
+    if traffic.kind == TERMINATING:
+        yield "the gateway", gateways.add_terminating, (own, traffic.binds, traffic.linked, s.roots)
+    elif traffic.kind in (INGRESS, API):
+        add = gateways.add_api if traffic.kind == API else gateways.add_ingress
+        yield "the gateway", add, (own, traffic.binds, {one.name.lower(): one for one in upstreams})
+    elif s.public is not None:
+        # Where two upstreams share a cluster, the later one's settings count.
+        for one in sorted(upstreams, key=lambda one: len(one.config)):
+            yield (
+                f"the upstream {one.name} at {one.bind or one.drained or one.virtual}",
+                sidecar.add_upstream,
+                (one, own.config),
+            )
+        for at in traffic.redirected:
+            dialled = tuple(one._replace(endpoints={}) for one in upstreams if one.virtual)
+            yield f"the listener {at}", sidecar.add_redirected, (at, dialled, own.config)
+        for port in sorted({path["listener_port"] for path in traffic.exposed}):
+            paths = tuple(path for path in traffic.exposed if path["listener_port"] == port)
+            yield f"the exposed port {port}", sidecar.add_exposed, (paths, Address(s.public.host, port), s.local)
+        if traffic.has_public:
+            yield (
+                "the public listener" + " (draining)" * traffic.drains_public,
+                sidecar.add_drained_public if traffic.drains_public else sidecar.add_public,
+                (own, s.public, s.local, s.roots, bool(traffic.redirected), s.ports),
+            )

@@ -1,0 +1,195 @@
+"""A chain → routes, for sidecars and gateways alike: matches, weights, retries, timeouts, mirrors and affinity.
+
+Every route repeats a request that no application got. Where its entry says nothing of retries, it also repeats safe
+requests (RFC 9110, 9.2.1) after a reset, and asks another instance as well when a third of their time is over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from rostra.agent.xds import flows, shapes
+from rostra.agent.xds.clusters import CHOICES, add_resolver, healthy
+from rostra.agent.xds.shapes import REASON, UNSENT, Made, duration, header, header_changes, some, typed
+from rostra.agent.xds.traffic import Outbound
+from rostra.mesh.fields import Findings, Json, Place
+from rostra.mesh.kinds.parts import REQUEST_TIMEOUT_NS, RETRIES
+from rostra.mesh.kinds.routing import ROUTE, http_match
+from rostra.wire.durations import SECOND
+
+_NEVER_ARRIVED = ("connect-failure", "refused-stream", "reset-before-request", "retriable-headers")
+#: Envoy's own limit for a request on which nothing moves.
+_IDLE_NS = 300 * SECOND
+_SAFE = shapes.header_tests({"Methods": ("GET", "HEAD", "OPTIONS")})
+_ELSEWHERE = {
+    "name": "envoy.retry_host_predicates.previous_hosts",
+    "typed_config": typed("retry.host.previous_hosts.v3.PreviousHostsPredicate"),
+}
+
+
+class Step(NamedTuple):
+    """One route of a chain: its HTTP match, its `Destination`, and the nodes to which requests and their copies go."""
+
+    match: Json
+    to: Json
+    node: str
+    mirror: str = ""
+
+
+class Leg(NamedTuple):
+    """A resolver that gets a share of a route's requests, and the changes to their headers."""
+
+    outbound: Outbound
+    resolver: str
+    weight: float = 100
+    requests: tuple[Json, ...] = ()
+    responses: tuple[Json, ...] = ()
+    fails_empty: bool = False
+
+    @property
+    def node(self) -> Json:
+        return dict(self.outbound.chain["Nodes"][self.resolver])
+
+
+def steps_of(outbound: Outbound) -> list[Step]:
+    """The last one takes all requests."""
+    start = outbound.chain["StartNode"]
+    found = []
+    for route in outbound.chain["Nodes"][start].get("Routes", ()):
+        given = ROUTE.read(route["Definition"], Place(Findings()))
+        found.append(Step(http_match(given), given.get("Destination", {}), route["NextNode"], route.get("MirrorNode")))
+    return found or [Step({}, {}, start)]
+
+
+def legs_of(outbound: Outbound, node: str) -> list[Leg]:
+    found = []
+    for split in outbound.chain["Nodes"][node].get("Splits", ()):
+        given = split.get("Definition", {})
+        changes = (given.get("RequestHeaders", {}),), (given.get("ResponseHeaders", {}),)
+        found.append(Leg(outbound, split["NextNode"], split.get("Weight", 0), *changes, given.get("OnEmpty") == "fail"))
+    return found or [Leg(outbound, node)]
+
+
+def of_chain(made: Made, outbound: Outbound) -> list[Json]:
+    """All its routes. Their clusters are added."""
+    return [route for step in steps_of(outbound) for route in of_step(made, step, legs_of(outbound, step.node))]
+
+
+def of_step(made: Made, step: Step, legs: list[Leg]) -> list[Json]:
+    """One route, or two where safe requests have one of their own."""
+    to, match = step.to, shapes.route_match(step.match)
+    for leg in legs:  # also those without a share: their connections and counters stay
+        add_resolver(made, leg.outbound, leg.resolver)
+    legs = _in_use(made, legs)
+    if not legs:
+        return [refusal(match, 503, "route_without_service")]
+    is_grpc = legs[0].outbound.chain["Protocol"] == "grpc"
+    timeouts = (holder.get("RequestTimeout") for holder in (to, *(leg.node["Resolver"] for leg in legs)))
+    timeout_ns = next(filter(None, timeouts), 0 if is_grpc else REQUEST_TIMEOUT_NS)  # a call has its own deadline
+    action = _clusters(made, legs) | some(
+        timeout=duration(timeout_ns),
+        idle_timeout=("IdleTimeout" in to or timeout_ns > _IDLE_NS) and duration(to.get("IdleTimeout", timeout_ns)),
+        max_stream_duration=is_grpc and {"grpc_timeout_header_max": "0s"},
+        prefix_rewrite=to.get("PrefixRewrite"),
+        retry_policy=to.get("NumRetries") != 0 and _retries(to),
+        hash_policy=next(filter(None, (hash_policies(leg.node) for leg in legs)), None),
+    )
+    if step.mirror:
+        copies = {"default_value": shapes.share(to["Mirror"].get("Percentage", 100))}
+        cluster = add_resolver(made, legs[0].outbound, step.mirror)
+        action["request_mirror_policies"] = [{"cluster": cluster, "runtime_fraction": copies}]
+    route = {"match": match, "route": action} | changes_of(to)
+    if is_grpc or any(field.name in to for field in RETRIES):
+        return [route]
+    has_others = timeout_ns > 0 and all(healthy(leg.outbound, leg.resolver) > 1 for leg in legs)
+    hedges = has_others and "hash_policy" not in action
+    safe = action | {
+        "retry_policy": _retries(some(NumRetries=2, RetryOn=("reset",), PerTryTimeout=hedges and timeout_ns // 3))
+    }
+    safe |= some(hedge_policy=hedges and {"hedge_on_per_try_timeout": True})
+    return [shapes.narrowed(route | {"route": safe}, *_SAFE), route]
+
+
+def changes_of(holder: Json) -> Json:
+    """Its `RequestHeaders` and `ResponseHeaders`."""
+    return header_changes([holder.get("RequestHeaders", {})], [holder.get("ResponseHeaders", {})])
+
+
+def refusal(match: Json, status: int, reason: str) -> Json:
+    """A route that Envoy answers by itself."""
+    answer = {"status": status, "body": {"inline_string": reason.replace("_", " ")}}
+    return {"match": match, "direct_response": answer, "response_headers_to_add": [header(REASON, reason)]}
+
+
+def host(name: str, routes: Iterable[Json], domains: Iterable[str] = ("*",)) -> Json:
+    return {"name": name, "domains": list(domains), "routes": list(routes)}
+
+
+def of_connections(made: Made, outbound: Outbound) -> Json:
+    """The filter that relays TCP to an upstream."""
+    start = outbound.chain["StartNode"]
+    is_sticky = any("connection_properties" in one for one in hash_policies(outbound.chain["Nodes"][start]))
+    cluster, hashed = add_resolver(made, outbound, start), [{"source_ip": Json()}] * is_sticky
+    return shapes.tcp_proxy(
+        stat_of(made, outbound), cluster, max_connect_attempts=4, hash_policy=hashed, **flows.of_connections(made.own)
+    )
+
+
+def stat_of(made: Made, outbound: Outbound) -> str:
+    return made.own.stat(f"upstream.{outbound.name}.default.default.{outbound.chain['Datacenter']}")
+
+
+def hash_policies(resolver: Json) -> list[Json]:
+    """Of a node or an entry with a `LoadBalancer`."""
+    found = []
+    for policy in resolver.get("LoadBalancer", {}).get("HashPolicies", ()):
+        name, cookie = policy.get("FieldValue"), policy.get("CookieConfig", {})
+        lives = ("Session" in cookie or "TTL" in cookie) and duration(cookie.get("TTL", 0))
+        ways: Json = {
+            "header": {"header_name": name},
+            "cookie": some(name=name, ttl=lives, path=cookie.get("Path")),
+            "query_parameter": {"name": name},
+            "connection_properties": {"source_ip": True},
+        }
+        if way := "connection_properties" if "SourceIP" in policy else policy.get("Field"):
+            found.append({way: ways[way]} | some(terminal="Terminal" in policy))
+    return found
+
+
+def _in_use(made: Made, legs: list[Leg]) -> list[Leg]:
+    legs = [leg for leg in legs if leg.weight]
+    empty = [leg for leg in legs if not leg.fails_empty and not healthy(leg.outbound, leg.resolver)]
+    if len(empty) == len(legs):
+        return legs
+    for leg in empty:
+        made.notes.append(f"{leg.node['Name']} has no healthy instance: the other splits take its {leg.weight:g} %")
+    return [leg for leg in legs if leg not in empty]
+
+
+def _clusters(made: Made, legs: list[Leg]) -> Json:
+    shares = [
+        {"name": add_resolver(made, leg.outbound, leg.resolver), "weight": max(1, round(leg.weight * 100))}
+        | header_changes(leg.requests, leg.responses)
+        for leg in legs
+    ]
+    is_plain = len(shares) == 1 and shares[0].keys() == {"name", "weight"}
+    return {"cluster": shares[0]["name"]} if is_plain else {"weighted_clusters": {"clusters": shares}}
+
+
+def _retries(to: Json) -> Json:
+    codes, each_ns = list(to.get("RetryOnStatusCodes", ())), to.get("PerTryTimeout")
+    conditions = [*to.get("RetryOn", ()), *_NEVER_ARRIVED]
+    conditions += ["retriable-status-codes"] * bool(codes) + ["reset"] * bool(each_ns)
+    # To this Envoy, a reset by the application is an answer of the proxy before it.
+    unsent = {"present_match": True} if "reset" in conditions else {"string_match": {"exact": shapes.SURELY}}
+    return some(
+        retry_on=",".join(dict.fromkeys(conditions)),
+        num_retries=to.get("NumRetries", 1 if len(conditions) > len(_NEVER_ARRIVED) else 2),
+        per_try_timeout=each_ns and duration(each_ns),
+        retriable_status_codes=codes,
+        retriable_headers=[{"name": UNSENT, **unsent}],
+        retry_host_predicate=[_ELSEWHERE],
+        # A dead instance has the fewest requests. The other one of two is drawn once in 2 ** CHOICES times.
+        host_selection_retry_max_attempts=8 << CHOICES,
+    )

@@ -1,0 +1,256 @@
+"""Small pieces of Envoy's API v3 that several kinds of resources have, and the collection into which resources go."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from rostra.connect_proxy.snapshot import Address
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.telemetry import Policy
+from rostra.wire.durations import MILLISECOND, SECOND
+
+SECRETS, CLUSTERS, ENDPOINTS, LISTENERS, ROUTES = KINDS = ("secrets", "clusters", "endpoints", "listeners", "routes")
+#: A kind and a name.
+Key = tuple[str, str]
+BY_ADS = {"ads": {}, "resource_api_version": "V3"}
+#: Says why an answer is Envoy's own, and which rule denied a request.
+REASON, DENIED = "x-rostra-reason", "x-rostra-denied"
+#: From proxy to proxy: the application surely never got this request, or has closed without an answer.
+UNSENT, SURELY, MAYBE = "x-rostra-unsent", "1", "maybe"
+#: For `http_proxy`. Envoy's own numbers let one connection of HTTP/2 make it hold 16 GiB of answers.
+FOR_STRANGERS: Json = {
+    "request_headers_timeout": "30s",
+    "http2_protocol_options": {
+        "allow_connect": True,
+        "max_concurrent_streams": 100,
+        "initial_stream_window_size": 256 << 10,
+        "initial_connection_window_size": 1 << 20,
+    },
+}
+#: What a value of a header may ask Envoy for. Others show its environment, or multiply headers until its memory ends.
+_VARIABLE = re.compile(
+    r"%(?:(?:DOWNSTREAM_(?:REMOTE|LOCAL)|UPSTREAM_REMOTE)_ADDRESS(?:_WITHOUT_PORT)?|HOSTNAME|PROTOCOL|START_TIME|)%|%"
+)
+#: Of a pattern: a quotation, its end of text, an escape, a class.
+_OF_PATTERN = re.compile(r"\\Q(.*?)(?:\\E|\Z)|(\$|\\z)|\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]])*+\]", re.DOTALL)
+_QUERY = r"(?:\?\C*)?"
+#: Envoy counts nanoseconds in 63 bits, and adds to them.
+_DURATION_NS_MAX = 10**9 * SECOND
+
+
+class Own(NamedTuple):
+    """Whose resources these are. Their names begin with `scope` where one Envoy serves several proxies."""
+
+    service: str
+    trust_domain: str
+    datacenter: str
+    default_allow: bool
+    mesh: Json
+    targets: tuple[str, ...]
+    scope: str
+    #: Envoy has refused a listener or routes with intentions in them, and goes on with former ones.
+    is_behind: bool = False
+    #: The file by which Envoy feeds the flow ledger; "": none.
+    ledger: str = ""
+    telemetry: Policy = Policy()
+    #: The FIFO for spans and access logs, where there are any, and what they say of whose they are.
+    records: str = ""
+    proxy_id: str = ""
+    #: Whether the listeners that can move to the built-in proxy allow it to listen on their ports.
+    shares_ports: bool = False
+
+    def stat(self, name: str) -> str:
+        """The name of some counters. bootstrap.py makes a tag of the source."""
+        source = re.sub(r"[^\w-]", "_", self.service)
+        return name.replace(":", "_") + (f".source~{source}" if self.scope else "")
+
+
+@dataclass
+class Made:
+    """Resources, and a sentence for each thing that is not as the operator asked. `notes` need no mending here."""
+
+    own: Own
+    resources: dict[Key, Json] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    def add(self, kind: str, name: str, body: Json) -> str:
+        """The name by which others refer to it."""
+        name = self.own.scope + name
+        body = {key: value for key, value in body.items() if key != "@type"}  # an escape hatch may say it
+        self.resources[kind, name] = body | {"cluster_name" if kind == ENDPOINTS else "name": name}
+        return name
+
+    def listener(self, name: str, at: Address, chains: list[Json], **more: Any) -> None:
+        # Without this, each worker has a socket of its own and any two Envoys can share a port unnoticed.
+        where = {"pipe": {"path": at.path, "mode": at.mode}} if at.path else address(at.host, at.port)
+        body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
+        self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
+
+    def movable(self, at: Address) -> Json:
+        """For `listener`, if it can be handed over (`agent/envoy/handover.py`). Envoy cannot add this option later.
+
+        A socket that comes from a hot restart is already bound, so the option is set in both states.
+        """
+        option = {"level": socket.SOL_SOCKET, "name": socket.SO_REUSEPORT, "int_value": 1}
+        options = [option | {"state": state} for state in ("STATE_PREBIND", "STATE_BOUND")]
+        return some(socket_options=self.own.shares_ports and not at.path and options)
+
+
+def some(**fields: Any) -> Json:
+    """Those that are set."""
+    return {name: value for name, value in fields.items() if value}
+
+
+def typed(message: str, **fields: Any) -> Json:
+    return {"@type": f"type.googleapis.com/envoy.extensions.{message}", **fields}
+
+
+def extension(message: str, **fields: Any) -> Json:
+    """`filters.http.router.v3.Router` is the extension `envoy.filters.http.router`."""
+    return {"name": "envoy." + message.partition(".v3.")[0], "typed_config": typed(message, **fields)}
+
+
+def per_route(message: str, **fields: Any) -> Json:
+    """One item of a `typed_per_filter_config`."""
+    return {extension(message)["name"]: typed(message, **fields)}
+
+
+def address(host: str, port: int) -> Json:
+    return {"socket_address": {"address": "127.0.0.1" if host == "localhost" else host, "port_value": port}}
+
+
+def duration(ns: int) -> str:
+    """A negative one is 0, which is "none" to Envoy. It takes nothing between that and 2 ms."""
+    ms = max(2, min(ns, _DURATION_NS_MAX) // MILLISECOND) if ns > 0 else 0
+    return f"{ms // 1000}.{ms % 1000:03}s".replace(".000s", "s")
+
+
+def share(percent: float) -> Json:
+    return {"numerator": round(percent * 10_000), "denominator": "MILLION"}
+
+
+def regex(pattern: str) -> Json:
+    return {"safe_regex": {"regex": pattern}}
+
+
+def header(name: str, value: str, *, adds: bool = False) -> Json:
+    action = "APPEND_IF_EXISTS_OR_ADD" if adds else "OVERWRITE_IF_EXISTS_OR_ADD"
+    return {"header": {"key": name, "value": value}, "append_action": action} | some(keep_empty_value=not value)
+
+
+def header_changes(requests: Iterable[Json], responses: Iterable[Json]) -> Json:
+    """For a route, a virtual host or a weighted cluster."""
+    found: Json = {}
+    for side, changes in (("request", list(requests)), ("response", list(responses))):
+        removed = {name.lower(): i for i, change in enumerate(changes) for name in change.get("Remove", ())}
+        found[f"{side}_headers_to_add"] = [
+            header(name, _VARIABLE.sub(lambda m: m[0].ljust(2, "%"), value), adds=how == "Add")
+            for i, change in enumerate(changes)
+            for how in ("Add", "Set")
+            for name, value in change.get(how, {}).items()
+            if removed.get(name.lower(), 0) <= i  # Envoy removes before it adds
+        ]
+        found[f"{side}_headers_to_remove"] = [name for change in changes for name in change.get("Remove", ())]
+    return some(**found)
+
+
+def value_test(test: Json) -> Json:
+    """Of a header or a parameter, as entries say it; without its `Invert`."""
+    if "Present" in test:
+        return {"name": test["Name"], "present_match": True}
+    plain = {way.lower(): test[way] for way in ("Exact", "Prefix", "Suffix", "Contains") if way in test}
+    match = plain | some(ignore_case="IgnoreCase" in test) if plain else regex(test["Regex"])
+    return {"name": test["Name"], "string_match": match}
+
+
+def header_test(test: Json) -> Json:
+    """As `value_test`. Envoy knows the header Host by its name in HTTP/2."""
+    return value_test(test | {"Name": ":authority"} if test["Name"].lower() == "host" else test)
+
+
+def header_tests(match: Json) -> list[Json]:
+    """What an HTTP match asks of headers and of the method."""
+    tests = [
+        header_test(test)
+        | some(invert_match="Invert" in test, treat_missing_header_as_empty="Invert" in test and "Present" not in test)
+        for test in match.get("Header", ())
+    ]
+    methods = "|".join(match.get("Methods", ()))
+    return [*tests, {"name": ":method", "string_match": regex(methods)}] if methods else tests
+
+
+def path_test(match: Json) -> Json:
+    """What an HTTP match asks of the path, as a test of a header. That has the query, too."""
+
+    def embedded(part: re.Match[str]) -> str:
+        return f"(?:{_QUERY}$)" if part[2] else part[0] if part[1] is None else rf"\Q{part[1]}\E"
+
+    whole = re.escape(match.get("PathExact", "")) or _OF_PATTERN.sub(embedded, match.get("PathRegex", ""))
+    test = regex(f"(?:{whole}){_QUERY}") if whole else {"prefix": match.get("PathPrefix", "/")}
+    return {"name": ":path", "string_match": test}
+
+
+def route_match(match: Json) -> Json:
+    path = some(path=match.get("PathExact"), prefix=match.get("PathPrefix"))
+    found = regex(match["PathRegex"]) if "PathRegex" in match else path or {"prefix": "/"}
+    found |= {"case_sensitive": False} if "CaseInsensitive" in match else {}
+    return found | some(headers=header_tests(match), query_parameters=[*map(value_test, match.get("QueryParam", ()))])
+
+
+def narrowed(route: Json, *tests: Json) -> Json:
+    """The same for only those requests whose headers pass these, too."""
+    return route | {"match": route["match"] | {"headers": [*route["match"].get("headers", ()), *tests]}}
+
+
+def tcp_proxy(stat: str, cluster: str, **more: Any) -> Json:
+    """Without Envoy's idle timeout of an hour: the built-in proxy has none either."""
+    fields = {"stat_prefix": stat, "cluster": cluster, "idle_timeout": "0s"}
+    return extension("filters.network.tcp_proxy.v3.TcpProxy", **fields, **some(**more))
+
+
+def local_reply(condition: Json, *headers: Json) -> Json:
+    """What is added to an answer of Envoy's own. The first whose condition holds counts."""
+    return {"filter": condition, "headers_to_add": [header(REASON, "%RESPONSE_CODE_DETAILS%"), *headers]}
+
+
+def status_is(status: int, way: str = "EQ") -> Json:
+    return {"status_code_filter": {"comparison": {"op": way, "value": {"default_value": status, "runtime_key": "-"}}}}
+
+
+def http_proxy(
+    stat: str,
+    routes: str,
+    config: Json,
+    filters: Iterable[Json] = (),
+    replies: Iterable[Json] = (),
+    router: Json | None = None,
+    **more: Any,
+) -> Json:
+    """Its routes are a resource of their own, so that a change of them ends no connection. `router`: its settings."""
+    tracing = {k: v for one in config.get("envoy_listener_tracing_json", ()) for k, v in one.items() if k != "@type"}
+    return extension(
+        "filters.network.http_connection_manager.v3.HttpConnectionManager",
+        stat_prefix=stat,
+        rds={"route_config_name": routes, "config_source": BY_ADS},
+        http_filters=[*filters, extension("filters.http.router.v3.Router", **router or {})],
+        http_protocol_options={"enable_trailers": True, "accept_http_10": True, "default_host_for_http_10": "none"},
+        http2_protocol_options=more.pop("http2_protocol_options", {"allow_connect": True}),
+        upgrade_configs=[{"upgrade_type": "websocket"}],
+        proxy_100_continue=True,
+        local_reply_config={"mappers": [*replies, local_reply(status_is(0, "GE"))]},
+        **some(
+            max_request_headers_kb=config.get("max_request_headers_kb"),
+            tracing=tracing or ("envoy_tracing_json" in config and {"random_sampling": {}}),
+            **more,
+        ),
+    )
+
+
+def grpc_stats(protocol: str) -> list[Json]:
+    """Not by method: callers choose those, and each would stay in Envoy's memory."""
+    return [extension("filters.http.grpc_stats.v3.FilterConfig")] if protocol == "grpc" else []

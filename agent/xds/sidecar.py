@@ -1,0 +1,169 @@
+"""The listeners of a sidecar: the public one, exposed paths, one for each upstream, and one for what is redirected."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from rostra.agent.xds import clusters, flows, inbound, rbac, routes, shapes
+from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Made, duration, extension
+from rostra.agent.xds.traffic import Inbound, Outbound
+from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, PORT_SUFFIX, Address, Endpoint, NamedPort
+from rostra.mesh import virtual
+from rostra.mesh.entries import GLOBAL
+from rostra.mesh.fields import Json
+from rostra.wire.address import is_address
+from rostra.wire.durations import MILLISECOND
+
+_ORIGINAL = [extension("filters.listener.original_dst.v3.OriginalDst")]
+_TLS_INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
+
+
+def add_public(
+    made: Made,
+    own: Inbound,
+    at: Address,
+    local: Address,
+    roots: tuple[str, ...],
+    is_redirected: bool,
+    ports: tuple[NamedPort, ...] = (),
+) -> None:
+    config, secured = own.config, inbound.secured(made, own, roots)
+    timeout = duration((config.get("local_connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
+    settings = {"connect_timeout": timeout} | clusters.speaking(own.protocol) | clusters.unlimited()
+    cluster = _add_local(made, "local_app", local, settings)
+    for hatch in config.get("envoy_local_cluster_json", ()):
+        made.add(CLUSTERS, "local_app", hatch)
+    for hatch in config.get("envoy_public_listener_json", ()):
+        return _add_guarded(made, hatch, secured, rbac.of_connections(made.own, own))
+    chains = [secured | {"filters": inbound.filters(made, own, "public_listener", {"cluster": cluster})}]
+    for named in ports:
+        name = named.server_name.partition(".")[0]
+        action = {"cluster": _add_local(made, f"local_app_{name}", Address(local.host, named.port), settings)}
+        filters = inbound.filters(made, own, f"public_listener_{name}", action)
+        chains.append(secured | {"filter_chain_match": {"server_names": [named.server_name]}, "filters": filters})
+    if ports:  # a port that the service does not have is closed
+        chains.append({"filter_chain_match": {"server_names": ["*" + PORT_SUFFIX]}, "filters": []})
+    if (own.entries.get(GLOBAL, {}) | own.entry("service-defaults")).get("MutualTLSMode") == "permissive":
+        if is_redirected and local.port not in (0, at.port):
+            counted = flows.of_connections(made.own, own.service, is_plain=True)
+            plain = shapes.tcp_proxy(made.own.stat("permissive_public_listener"), cluster, **counted)
+            chains.append({"filter_chain_match": {"destination_port": local.port}, "filters": [plain]})
+        else:
+            made.problems.append("MutualTLSMode permissive applies only in transparent mode, for a service with a port")
+    more = _balance(config, "inbound") | flows.of_handshakes(made.own, own.service) | made.movable(at)
+    inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if ports else ())]
+    if ports and is_redirected and local.port not in (0, at.port):  # in plain text the application may speak first
+        inspectors[-1] = inspectors[-1] | {"filter_disabled": _port_is(local.port)}
+    return made.listener("public_listener", at, chains, listener_filters=inspectors, **more)
+
+
+def add_drained_public(made: Made, *given: Any) -> None:
+    """As `add_public`, without the listener. Its open connections go on getting changes of intentions."""
+    add_public(made, *given)
+    made.resources = {key: body for key, body in made.resources.items() if key[0] != LISTENERS}
+
+
+def _port_is(port: int) -> Json:
+    return {"destination_port_range": {"start": port, "end": port + 1}}
+
+
+def add_exposed(made: Made, paths: tuple[Json, ...], at: Address, local: Address) -> None:
+    """Paths that are asked without a certificate. Envoy's usual limits stay: strangers call, and a path may loop."""
+    name, found = re.sub(r"[^A-Za-z0-9]", "", paths[0]["path"]), []
+    for path in paths:
+        to = Address(local.host, path["local_path_port"]) if path.get("local_path_port") else local
+        protocol = path.get("protocol", "http")
+        cluster = _add_local(made, f"exposed_cluster_{to.port}_{protocol}", to, clusters.speaking(protocol))
+        found.append({"match": {"path": path["path"]}, "route": {"cluster": cluster}})
+    stat = f"exposed_path_filter_{name}_{at.port}"
+    named = made.add(ROUTES, stat, {"virtual_hosts": [routes.host(stat, found)]})
+    only = shapes.http_proxy(made.own.stat(stat), named, {}, **shapes.FOR_STRANGERS)
+    del only["typed_config"]["upgrade_configs"]  # after an upgrade Envoy would relay requests for any path
+    sources = [{"address_prefix": one, "prefix_len": 128 if ":" in one else 32} for one in paths[0].get("sources", ())]
+    match = shapes.some(source_prefix_ranges=sources)
+    made.listener(f"exposed_path_{name}", at, [{"filters": [only]} | shapes.some(filter_chain_match=match)])
+
+
+def add_upstream(made: Made, outbound: Outbound, config: Json) -> None:
+    """Its clusters and routes, and its listener where it has an address."""
+    name = _id(made, outbound)
+    if outbound.is_http:
+        hosts = [routes.host(name, routes.of_chain(made, outbound))]
+        made.add(ROUTES, name, {"virtual_hosts": hosts, "response_headers_to_remove": [UNSENT]})
+    chains = [{"filters": [_to_upstream(made, outbound, config)]}]
+    if hatches := outbound.config.get("envoy_listener_json"):
+        made.add(LISTENERS, hatches[0].get("name", name), hatches[0])
+    elif outbound.bind is not None:
+        made.listener(
+            name, outbound.bind, chains, **_balance(outbound.config, "outbound"), **made.movable(outbound.bind)
+        )
+
+
+def add_redirected(made: Made, at: Address, upstreams: tuple[Outbound, ...], config: Json) -> None:
+    """Tells upstreams apart by the address that the application dialled. A chain without filters closes."""
+
+    def to(network: str, bits: int, *filters: Json) -> Json:
+        ranges = [{"address_prefix": network, "prefix_len": bits}]
+        return {"filter_chain_match": {"prefix_ranges": ranges}, "filters": list(filters)}
+
+    added = Made(made.own)  # their clusters are `add_upstream`'s
+    chains = [to(one.virtual, 32, _to_upstream(added, one, config)) for one in upstreams]
+    # Whoever dials this listener itself would make Envoy call itself without end.
+    chains += [to(virtual.NETWORK, virtual.PREFIX_BITS), to("127.0.0.0", 8), to("::1", 128)]
+    if "MeshDestinationsOnly" not in made.own.mesh.get("TransparentProxy", {}):
+        settings = {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"} | clusters.unlimited()
+        cluster = made.add(CLUSTERS, "original-destination", settings)
+        chains.append({"filters": [shapes.tcp_proxy(made.own.stat("upstream.original-destination"), cluster)]})
+    made.listener("outbound_listener", at, chains, listener_filters=_ORIGINAL, traffic_direction="OUTBOUND")
+
+
+def _id(made: Made, outbound: Outbound) -> str:
+    datacenter = outbound.chain["Datacenter"]
+    name = (outbound.variant or outbound.name) + ("" if datacenter == made.own.datacenter else f"?dc={datacenter}")
+    # The routes of an upstream must not take the place of those that hold the intentions.
+    return f"upstream/{name}" if name.startswith(("public_listener", "exposed_path_")) else name
+
+
+def _to_upstream(made: Made, outbound: Outbound, config: Json) -> Json:
+    if not outbound.is_http:
+        return routes.of_connections(made, outbound)
+    counting = shapes.grpc_stats(outbound.chain["Protocol"])
+    return shapes.http_proxy(
+        routes.stat_of(made, outbound),
+        made.own.scope + _id(made, outbound),
+        config,
+        counting,
+        **flows.of_requests(made.own, outbound.chain["Protocol"]),
+    )
+
+
+def _add_local(made: Made, name: str, at: Address, settings: Json) -> str:
+    if at.path:
+        return clusters.add_socket_cluster(made, name, at.path, settings)
+    host = "127.0.0.1" if at.host == "localhost" else at.host
+    if not is_address(host):  # a name could lead to a cloud's credentials, see wire/targets.py
+        made.problems.append(f"local_service_address must be an IP address for Envoy, not {host}")
+    tiers = ((Endpoint(host, at.port),),) if at.port and is_address(host) else ()
+    return clusters.add_cluster(made, name, tiers, settings)
+
+
+def _add_guarded(made: Made, hatch: Json, secured: Json, intentions: Json) -> None:
+    """An operator's own public listener, with the mesh's TLS and intentions in each of its chains."""
+
+    def plain(part: Json) -> Json:
+        return {re.sub("[A-Z]", lambda upper: f"_{upper[0].lower()}", key): value for key, value in part.items()}
+
+    def guarded(chain: Json) -> Json:
+        return plain(chain) | secured | {"filters": [intentions, *chain.get("filters", ())]}
+
+    listener = plain(hatch)
+    listener["filter_chains"] = [*map(guarded, listener.get("filter_chains", ()))]
+    if "default_filter_chain" in listener:
+        listener["default_filter_chain"] = guarded(listener["default_filter_chain"])
+    made.add(LISTENERS, listener.get("name", "public_listener"), listener)
+
+
+def _balance(config: Json, direction: str) -> Json:
+    exact = f"balance_{direction}_connections" in config and {"exact_balance": Json()}
+    return {"traffic_direction": direction.upper(), "connection_balance_config": exact}

@@ -1,0 +1,147 @@
+"""Spans and access logs, added to listeners and routes that are complete otherwise.
+
+Envoy only tells its agent, a record of JSON a line: `agent/telemetry/records.py` reads them. It chooses the requests
+itself, so the others cost the agent nothing. Sampling stands in the routes, where a change ends no connection.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib.resources import files
+
+from rostra.agent.xds import rbac, shapes
+from rostra.agent.xds.shapes import LISTENERS, ROUTES, Made, Own, extension, per_route, some, typed
+from rostra.mesh import log_format
+from rostra.mesh.fields import Json
+from rostra.wire.durations import MILLISECOND
+
+#: Statuses of gRPC that are the server's fault, as OpenTelemetry counts them.
+GRPC_FAILURES = (2, 4, 12, 13, 14, 15)
+_HTTP, _TCP = "envoy.filters.network.http_connection_manager", "envoy.filters.network.tcp_proxy"
+_OF_RECORD = {
+    "start_us": "%START_TIME(%s%6f)%",
+    "duration_us": "%COMMON_DURATION(DS_RX_BEG:DS_TX_END:us)%",
+    "span": "%DYNAMIC_METADATA(rostra.tracing:span)%",
+    "denied_by": f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%",
+    "peer": "%DOWNSTREAM_PEER_URI_SAN%",
+    "own": "%DOWNSTREAM_LOCAL_URI_SAN%",
+    "target": "%CLUSTER_METADATA(rostra:target)%",
+    "tries": "%UPSTREAM_REQUEST_ATTEMPT_COUNT%",
+    "grpc": "%GRPC_STATUS_NUMBER%",
+    "handshake": "%DOWNSTREAM_TRANSPORT_FAILURE_REASON%",
+}
+
+
+def observe(made: Made, is_edge: bool) -> None:
+    """`is_edge`: strangers call this proxy."""
+    own, tracing = made.own, made.own.records and made.own.telemetry.tracing
+    for (kind, name), body in made.resources.items():
+        if kind == ROUTES and tracing:
+            its = per_route("filters.http.lua.v3.LuaPerRoute", filter_context=_context(tracing, is_edge))
+            body = body | {"typed_per_filter_config": body.get("typed_per_filter_config", {}) | its}
+        elif kind == LISTENERS and body.get("enable_reuse_port") is False:  # an escape hatch stays as it is
+            body = _listener(own, body)
+        made.resources[kind, name] = body
+
+
+def _context(tracing: Json, is_edge: bool) -> Json:
+    """What tracing.lua reads."""
+    routes = [
+        {"prefix": route.get("PathPrefix", ""), "share": route["Sampling"]}
+        | some(methods=dict.fromkeys(route.get("Methods", ()), True))
+        for route in tracing.get("Routes", ())
+    ]
+    doubts = is_edge and not tracing.get("TrustCallers")
+    return some(
+        share=tracing["Sampling"], routes=routes, formats=dict.fromkeys(tracing["Propagation"], True), doubts=doubts
+    )
+
+
+def _listener(own: Own, body: Json) -> Json:
+    logs, direction = own.telemetry.logs, body.get("traffic_direction", "").lower()
+    chains = [
+        chain | some(filters=[_filter(own, one, direction) for one in chain.get("filters", ())])
+        for chain in body.get("filter_chains", ())
+    ]
+    if logs and "DisableListenerLogs" not in logs and direction:
+        test = "connection.transport_failure_reason.contains('CERTIFICATE_VERIFY_FAILED')"
+        refused = typed("access_loggers.filters.cel.v3.ExpressionFilter", expression=test)
+        unserved = _any(_flagged("NR"), {"extension_filter": {"name": "cel", "typed_config": refused}})
+        body = body | {"access_log": [*body.get("access_log", ()), _logger(own, "log", direction, unserved)]}
+    return body | {"filter_chains": chains}
+
+
+def _filter(own: Own, one: Json, direction: str) -> Json:
+    """An exposed path has no `direction`, and no spans."""
+    config, is_http = dict(one.get("typed_config", {})), one.get("name") == _HTTP
+    if not ("rds" in config if is_http else one.get("name") == _TCP and config):
+        return one
+    (tracing, logs), loggers = own.telemetry, [*config.get("access_log", ())]
+    if is_http and tracing and own.records and direction and "tracing" not in config:
+        config["http_filters"] = [_script(), *config["http_filters"]]
+        sampled = _has("rostra.tracing", "span", {"string_match": {"suffix": "-1"}})
+        loggers.append(_logger(own, "span", direction, _any(sampled, _failed(is_http), _lasts(tracing["Slow"]))))
+    if logs:
+        least = logs.get("MinStatus", 0)
+        wanted = _any(shapes.status_is(least, "GE") if least else {}, _lasts(logs.get("MinDuration", 0)))
+        drawn = {"runtime_key": "-", "percent_sampled": shapes.share(logs["Sampling"])}
+        chosen = _all(wanted, {"runtime_filter": drawn | {"use_independent_randomness": True}})
+        loggers.append(_logger(own, "log", direction or "inbound", _any(chosen, _failed(is_http))))
+    return one | {"typed_config": config | some(access_log=loggers)}
+
+
+@cache
+def _script() -> Json:
+    source = {"inline_string": files(__package__).joinpath("tracing.lua").read_text()}
+    return extension("filters.http.lua.v3.Lua", default_source_code=source, clear_route_cache=False)
+
+
+def _logger(own: Own, purpose: str, direction: str, condition: Json) -> Json:
+    """Without a way to its agent, Envoy writes Consul's keys to its own output."""
+    extras = log_format.extras(own.telemetry.logs) if purpose == "log" else []
+    operators = log_format.KEYS | {operator: operator for operator in extras}
+    form = {key: f"%{one}:1024%" if "(" in one else f"%{one}%" for key, one in operators.items()}
+    if own.records:
+        form |= _OF_RECORD | {"for": purpose, "proxy": own.proxy_id.encode().hex(), "direction": direction}
+        sink = typed("access_loggers.file.v3.FileAccessLog", path=own.records)
+    else:
+        sink = typed("access_loggers.stream.v3.StdoutAccessLog")
+    sink["log_format"] = {"json_format": form}
+    at_end = {"log_type_filter": {"types": ["TcpPeriodic", "DownstreamPeriodic"], "exclude": True}}  # see flows.py
+    return {"name": f"rostra.{purpose}", "filter": _all(at_end, condition), "typed_config": sink}
+
+
+def _failed(is_http: bool) -> Json:
+    if not is_http:
+        return _flagged()
+    is_grpc = {"header_filter": {"header": {"name": "content-type", "string_match": {"prefix": "application/grpc"}}}}
+    return _any(
+        shapes.status_is(500, "GE"),
+        shapes.status_is(0),
+        _has(rbac.FILTER, rbac.RULE, {"present_match": True}),
+        _all(is_grpc, {"grpc_status_filter": {"statuses": [*GRPC_FAILURES]}}),
+    )
+
+
+def _flagged(*flags: str) -> Json:
+    return {"response_flag_filter": some(flags=[*flags])}
+
+
+def _lasts(ns: int) -> Json:
+    least = {"default_value": min(ns // MILLISECOND, 2**32 - 1), "runtime_key": "-"}
+    return some(duration_filter=ns and {"comparison": {"op": "GE", "value": least}})
+
+
+def _has(namespace: str, key: str, value: Json) -> Json:
+    matcher = {"filter": namespace, "path": [{"key": key}], "value": value}
+    return {"metadata_filter": {"matcher": matcher, "match_if_key_not_found": False}}
+
+
+def _any(*conditions: Json, way: str = "or_filter") -> Json:
+    """Of those that are not empty."""
+    given = [*filter(None, conditions)]
+    return {way: {"filters": given}} if len(given) > 1 else next(iter(given), {})
+
+
+def _all(*conditions: Json) -> Json:
+    return _any(*conditions, way="and_filter")

@@ -1,0 +1,99 @@
+"""TLS of listeners and clusters. Leaves, roots and the list of callers are secrets: a new one ends no connection."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from rostra.agent.xds.shapes import BY_ADS, SECRETS, Made, Own, extension, some
+from rostra.connect_proxy.snapshot import Leaf
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.parts import CIPHERS
+from rostra.wire.address import is_address
+
+_SNI_BYTES_MAX = 255
+
+
+def leaf_name(own: Own, service: str) -> str:
+    return f"{own.scope}leaf:{service}"
+
+
+def add_leaf(made: Made, service: str, leaf: Leaf) -> None:
+    made.add(SECRETS, f"leaf:{service}", certificate("inline_string", leaf.cert_pem, leaf.key_pem))
+
+
+def add_roots(made: Made, name: str, roots: Iterable[str], accepted: Iterable[Json] = ()) -> str:
+    """`accepted`: one of these has to fit the peer's identity."""
+    trust = {"trusted_ca": {"inline_string": "\n".join(roots)}} | _names("URI", accepted)
+    return made.add(SECRETS, name, {"validation_context": trust})
+
+
+def certificate(source: str, chain: str, key: str) -> Json:
+    """`source`: "inline_string" or "filename"."""
+    return {"tls_certificate": {"certificate_chain": {source: chain}, "private_key": {source: key}}}
+
+
+def secret(name: str) -> Json:
+    return {"name": name, "sds_config": BY_ADS}
+
+
+def to_mesh(own: Own, sni: str, identity: str) -> Json:
+    """Accepts just that identity."""
+    context = {
+        "tls_params": _parameters(own.mesh.get("TLS", {}).get("Outgoing", {})),
+        "tls_certificate_sds_secret_configs": [secret(leaf_name(own, own.service))],
+        "combined_validation_context": {
+            "default_validation_context": _names("URI", [{"exact": identity}]),
+            "validation_context_sds_secret_config": secret(f"{own.scope}roots"),
+        },
+    }
+    # A resumed session would keep the verdict about a leaf or a root that has ended since.
+    return _upstream(sni, common_tls_context=context, max_session_keys=0)
+
+
+def to_outside(trusted: Json, name: str, shown: Iterable[Json] = ()) -> Json:
+    """Verifies `name`, where there is one."""
+    trust = {"trusted_ca": trusted} | _names(
+        "IP_ADDRESS" if is_address(name) else "DNS", [{"exact": name}] * bool(name)
+    )
+    context = some(tls_params=_parameters({}), validation_context=trust, tls_certificate_sds_secret_configs=[*shown])
+    return _upstream("" if is_address(name) else name, common_tls_context=context)
+
+
+def from_callers(settings: Json, protocol: str, shown: list[Json], callers: str = "") -> Json:
+    """`callers`: the secret that says whose certificates are accepted; without it none is asked for."""
+    context = some(
+        tls_params=_parameters(settings),
+        tls_certificate_sds_secret_configs=shown,
+        validation_context_sds_secret_config=callers and secret(callers),
+        alpn_protocols={"tcp": [], "http": ["http/1.1"]}.get(protocol, ["h2", "http/1.1"]),
+    )
+    strict = (
+        "require_client_certificate",
+        "disable_stateless_session_resumption",
+        "disable_stateful_session_resumption",
+    )
+    mutual = dict.fromkeys(strict if callers else (), True)
+    socket = extension("transport_sockets.tls.v3.DownstreamTlsContext", common_tls_context=context, **mutual)
+    return {"transport_socket": socket, "transport_socket_connect_timeout": "10s"}
+
+
+def _upstream(sni: str, **fields: Any) -> Json:
+    named = some(sni=len(sni.encode()) <= _SNI_BYTES_MAX and sni)
+    return {"transport_socket": extension("transport_sockets.tls.v3.UpstreamTlsContext", **named, **fields)}
+
+
+def _names(kind: str, matchers: Iterable[Json]) -> Json:
+    return some(match_typed_subject_alt_names=[{"san_type": kind, "matcher": matcher} for matcher in matchers])
+
+
+def _parameters(settings: Json) -> Json:
+    def version(end: str, usual: str) -> str:
+        return str(settings.get(f"TLS{end}Version") or settings.get(f"{end}Version", usual)).replace("TLS_AUTO", usual)
+
+    return some(
+        tls_minimum_protocol_version=version("Min", "TLSv1_2"),
+        tls_maximum_protocol_version=version("Max", "TLSv1_3"),
+        cipher_suites=[CIPHERS.get(name, name) for name in settings.get("CipherSuites", ())],
+        ecdh_curves=list(dict.fromkeys(settings.get("ECDHCurves", ()))),
+    )

@@ -1,0 +1,92 @@
+"""What Envoy needs beside a `ProxySnapshot`: whole chains, intentions for requests, and entries.
+
+The agent makes both of the same watches (`agent/proxycfg/envoy_snapshots.py`). These values never leave its process, so
+they are no contract between versions. Nobody changes them, and a thread may read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from rostra.acl.permission import HttpIntention
+from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf
+from rostra.mesh.entries import EntryKey
+from rostra.mesh.fields import Json
+from rostra.mesh.kinds.telemetry import Policy
+
+Entries = Mapping[EntryKey, Json]
+#: Healthy endpoints, the nearest first. No tier is empty.
+Tiers = tuple[tuple[Endpoint, ...], ...]
+
+
+class Outbound(NamedTuple):
+    """One upstream. `chain`: see mesh/chain.py; `config`: see mesh/proxy_config.py; `endpoints`: by target.
+
+    `variant` names an upstream to a prepared query or a named port, which shares no resource with the service's own.
+    """
+
+    chain: Json
+    config: Json
+    endpoints: Mapping[str, Tiers]
+    bind: Address | None = None
+    virtual: str = ""
+    variant: str = ""
+    #: In place of `bind`, once the built-in proxy listens there. Open connections still need the routes.
+    drained: Address | None = None
+    #: Envoy has just taken this listener over, so the upstream's instances may be changing proxies as well.
+    is_new: bool = False
+
+    @property
+    def name(self) -> str:
+        return str(self.chain["ServiceName"])
+
+    @property
+    def is_http(self) -> bool:
+        return bool(self.chain["Protocol"] != "tcp")
+
+
+class Inbound(NamedTuple):
+    """A service for which the proxy takes connections of the mesh; of a gateway, only `entries` and `config` count."""
+
+    service: str
+    config: Json
+    intentions: tuple[HttpIntention, ...]
+    entries: Entries
+
+    @property
+    def protocol(self) -> str:
+        return str(self.config.get("protocol", "tcp"))
+
+    def entry(self, kind: str) -> Json:
+        """The service's own of that kind; {} where there is none."""
+        return self.entries.get((kind, self.service.lower()), {})
+
+
+class Linked(NamedTuple):
+    """A service behind a terminating gateway. `link`: its part of the entry. `endpoints`: by subset, "" for all."""
+
+    inbound: Inbound
+    leaf: Leaf
+    link: Json
+    endpoints: Mapping[str, Tiers]
+
+
+class Traffic(NamedTuple):
+    """`kind`: of the registration. `binds`: where a gateway listens. `redirected`: where a transparent proxy does."""
+
+    kind: str
+    own: Inbound
+    outbound: tuple[Outbound, ...] = ()
+    linked: tuple[Linked, ...] = ()
+    exposed: tuple[Json, ...] = ()
+    binds: tuple[Address, ...] = ()
+    redirected: tuple[Address, ...] = ()
+    has_public: bool = True  # else the built-in proxy has that listener
+    has_pages: bool = False  # of counters; else they are in the bootstrap
+    ledger: str = ""  # see `Own`
+    records: str = ""
+    telemetry: Policy = Policy()
+    problems: tuple[str, ...] = ()
+    drains_public: bool = False  # the built-in proxy has taken that listener, and open connections need its routes
+    shares_ports: bool = False  # see `Own`

@@ -1,0 +1,87 @@
+"""What clients and operators see of the guard, and of a check that flaps."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from rostra.agent.proxycfg.upstreams import endpoint_of
+from rostra.cli.main import main
+from rostra.server.state.catalog import Register
+from rostra.server.state.health import ServiceInstances
+from tests.unit.agent.conftest import Api
+
+PASSING = "/v1/health/service/web?passing"
+WHY = "the health guard keeps it in results because too many instances failed at once, but check c is critical: refused"
+
+
+def report(api: Api, status: str, *numbers: int, **more: Any) -> None:
+    for n in numbers:
+        check = {"id": "c", "status": status, "service_id": "web", "output": "refused", **more}
+        api.servers.apply(Register(f"n{n}", f"10.0.0.{n}", service={"name": "web", "port": 80}, checks=(check,)))
+
+
+@pytest.fixture
+def held(api: Api) -> Api:
+    """n1 to n3 are out, and n4 is held."""
+    for status in ("passing", "critical"):
+        report(api, status, 1, 2, 3, 4)
+    return api
+
+
+async def test_a_held_instance_is_in_every_answer_and_marked(held: Api) -> None:
+    for _ in range(3):  # the later ones are stored answers
+        answer = await held.get(PASSING)
+        assert answer.headers["X-Rostra-Guarded"] == "true"
+    ((check,),) = [one["Checks"] for one in answer.json if one["Guarded"]]
+    assert [check[name] for name in ("Status", "GuardedStatus", "Definition")] == ["passing", "critical", {}]
+    await held.call("POST", "/v1/query", {"Name": "q", "Service": {"Service": "web"}})
+    executed = await held.get("/v1/query/q/execute")
+    assert (executed.headers["X-Rostra-Guarded"], len(executed.json["Nodes"])) == ("true", 1)
+    for path in (PASSING + "&explain", "/v1/agent/dns/web.service.consul"):
+        told = (await held.get(path)).json
+        assert [one["Why"] for one in told["Candidates"] if one["In"]] == [[{"Rule": "guard", "Text": WHY}]]
+    assert [record["Data"] for record in told["Answer"]] == ["10.0.0.4"]
+    rows = (await held.agent.results.fetch(ServiceInstances("web"))).rows
+    assert [key for key, row in rows.items() if endpoint_of(row)] == [("n4", "web")]
+    assert len((await held.get("/v1/health/state/critical")).json) == 4
+    assert [event["Name"] for event in (await held.get("/v1/event/list")).json] == ["rostra:guard"]
+    report(held, "passing", 4)
+    answer = await held.get(PASSING)
+    assert (len(answer.json), "Guarded" in answer.text, answer.headers["X-Rostra-Guarded"]) == (1, False, None)
+
+
+async def test_an_operator_sees_the_hold_ends_it_and_sets_the_guard(held: Api, capsys: Any) -> None:
+    async def run(verb: str, *words: str) -> tuple[int, str]:
+        address = f"-http-addr={held.host}:{held.port}"
+        status = await asyncio.to_thread(main, ["operator", "guard", verb, address, *words])
+        return status, "".join(capsys.readouterr())
+
+    assert "web   n4    web\n" in (await run("status"))[1]
+    assert await run("release", "db") == (0, "No instance was held.\n")
+    assert await run("release", "web") == (0, "Instances taken out: 1\n")
+    assert (await held.get(PASSING)).json == []
+    status, said = await run("set-config", "-percent=0", "-at-least=0")
+    assert (status, said.count("\n"), "could never let" in said) == (1, 1, True)
+    assert (await run("set-config", "-window=0s"))[0] == (await run("set-config"))[0] == 1
+    assert (await run("set-config", "-window=2m"))[0] == (await run("set-config", "-percent=0"))[0] == 0
+    assert (await held.get("/v1/operator/guard")).json == {"Percent": 0, "AtLeast": 3, "Window": "2m0s", "Held": []}
+
+
+async def test_a_check_that_flaps_shows_its_score(api: Api) -> None:
+    report(api, "critical", 1, definition={"FlapScore": 5.5})
+    for path in ("/v1/health/checks/web", "/v1/internal/page/problems"):
+        assert [(one["FlapScore"], one.get("Definition", {})) for one in (await api.get(path)).json] == [(5.5, {})]
+    ((why,),) = [one["Why"] for one in (await api.get(PASSING + "&explain")).json["Candidates"]]
+    text = "check c flaps (score 5.5), and is held critical until it is stable: refused"
+    assert why == {"Rule": "flapping", "Text": text}
+
+
+async def test_marks_that_an_agent_makes_up_reach_no_answer(api: Api) -> None:
+    odd = {"toString": 1}  # the page could not print it
+    report(api, "critical", 1, definition={"FlapScore": odd, "Guarded": odd})
+    for path in ("/v1/health/service/web", "/v1/internal/page/problems", PASSING + "&explain"):
+        answer = await api.get(path)
+        assert (answer.status, "toString" in answer.text, "Guarded" in answer.text) == (200, False, False)

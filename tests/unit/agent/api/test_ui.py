@@ -1,0 +1,60 @@
+"""The routes of Consul's UI and the usage counts. `test_against_consul.py` compares their shapes with Consul."""
+
+from __future__ import annotations
+
+import asyncio
+
+from rostra.server.state.catalog import Deregister, Register
+
+
+def service(node: str, service_id: str, name: str, **fields: object) -> Register:
+    return Register(node, "10.0.0.1", service={"id": service_id, "name": name, **fields})
+
+
+async def test_a_page_that_waits_answers_when_one_of_its_lists_has_changed(api, monkeypatch):
+    monkeypatch.setattr("rostra.agent.api.ui.LOOK_EVERY_S", 0.01)
+    first = await api.get("/v1/internal/ui/services")
+    waiting = asyncio.create_task(api.get(f"/v1/internal/ui/services?index={first.index}&wait=20s"))
+    same = await api.get(f"/v1/internal/ui/services?index={first.index}&wait=30ms")
+    assert (same.index, same.json) == (first.index, first.json)
+    api.servers.apply(service("n1", "w1", "web"))
+    changed = await waiting
+    assert changed.index > first.index
+    assert [row["Name"] for row in changed.json] == ["web"]
+
+
+async def test_usage_counts_names_instances_and_parts_of_the_mesh(api):
+    for command in (
+        service("s1", "consul", "consul"),
+        service("n1", "w1", "web"),
+        service("n2", "w1", "web", native=True),
+        service("n2", "p1", "web-proxy", kind="connect-proxy", port=1, proxy={"destination_service_name": "web"}),
+        service("n2", "x", "x"),
+        Deregister("n2", service_id="x"),
+    ):
+        api.servers.apply(command)
+    shown = (await api.get("/v1/operator/usage")).json
+    assert shown["Usage"]["dc1"] == {
+        "Services": 3,
+        "ServiceInstances": 4,
+        "ConnectServiceInstances": {
+            "connect-native": 1,
+            "connect-proxy": 1,
+            "ingress-gateway": 0,
+            "mesh-gateway": 0,
+            "terminating-gateway": 0,
+        },
+        "BillableServiceInstances": 2,
+        "Nodes": 3,
+    }
+
+
+async def test_the_keyring_names_the_nodes_and_not_all_of_many(api):
+    from rostra.server.state.cluster import BindNode
+
+    for n in range(20):
+        api.servers.apply(BindNode(f"c{n:02}", f"key{n}", "client", "127.0.0.1", node_id=f"id{n}"))
+    reply = await api.get("/v1/operator/keyring?local-only=true")
+    lines = reply.text.splitlines()
+    assert (reply.status, lines[1]) == (500, "\t* dc1 (LAN) error: 21/21 nodes reported failure")
+    assert len(lines) <= 11

@@ -1,0 +1,20 @@
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from rostra.agent.cluster.node_settings import secrets
+from rostra.agent.config import Config
+from rostra.wire.errors import BadRequest
+
+JOINS = ("10.1.2.3", "10.1.2.4")
+
+
+def test_who_founds_a_cluster_needs_no_secret_although_it_knows_the_others(tmp_path: Path) -> None:
+    config = Config(server=True, data_dir=str(tmp_path), bind_addr="10.1.2.3", retry_join=JOINS)
+    with pytest.raises(BadRequest, match="no cluster secret"):
+        secrets(config)
+    (own,) = secrets(replace(config, bootstrap=True))
+    assert own.value

@@ -1,0 +1,53 @@
+"""The files of the page: what is served, and that others' libraries are as they were taken."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+
+import pytest
+
+from rostra.agent.http.static_files import STATIC, Page
+from rostra.agent.settings.table import Config
+from tests.support.processes import REPO
+
+
+def test_the_page_is_on_for_servers_unless_the_setting_says_otherwise() -> None:
+    configs = (Config(), Config(ui=True), Config(dev=True), Config(server=True), Config(server=True, ui=False))
+    assert [config.has_page for config in configs] == [False, True, True, True, False]
+
+
+async def test_every_view_is_the_same_file_which_may_load_nothing_foreign_or_inline() -> None:
+    page = Page()
+    first = await page.answer("/ui/services", {"Accept-Encoding": "gzip"})
+    assert gzip.decompress(first.body) == (STATIC / "index.html").read_bytes()
+    sources = {word for part in first.headers["Content-Security-Policy"].split(";") for word in part.split()[1:]}
+    assert sources == {"'none'", "'self'", "'script'"}
+    assert (await page.answer("/ui/", {"If-None-Match": first.headers["ETag"]})).status == 304
+    assert (await page.answer("/", {})).headers["Location"] == "/ui/"
+
+
+@pytest.mark.parametrize("name", ["../serve.py", "views/../../serve.py", __file__, "none.js"])
+async def test_no_other_file_is_served(name: str) -> None:
+    assert (await Page().answer(f"/ui/{name}", {})).status == 404
+
+
+@pytest.mark.parametrize("path", ["dc1/kv/app/config.json/edit", "_default/~default/dc1/nodes/a.example.com"])
+async def test_consul_url_with_a_dot_opens_the_web_ui(path: str) -> None:
+    assert (await Page().answer(f"/ui/{path}", {})).body == (STATIC / "index.html").read_bytes()
+
+
+def test_vendored_files_have_their_hashes_and_their_licences_are_named() -> None:
+    files = {path.name: path.read_bytes() for path in (STATIC / "vendor").iterdir()}
+    sums = {line[66:]: line[:64] for line in files.pop("SHA256SUMS").decode().splitlines()}
+    assert {name: hashlib.sha256(content).hexdigest() for name, content in files.items()} == sums
+    for notice in ("NOTICE", "deploy/packages/copyright"):
+        text = (REPO / notice).read_text().lower()
+        assert all(name.removesuffix(".LICENSE") in text for name in files if name.endswith(".LICENSE"))
+
+
+def test_our_modules_keep_the_bounds_of_all_code() -> None:
+    for path in (*STATIC.glob("*.*"), *STATIC.glob("views/*")):
+        lines = path.read_text().splitlines()
+        assert len(lines) <= 700, path
+        assert [line for line in lines if len(line) > 120] == [], path

@@ -1,0 +1,26 @@
+"""When near instances share their requests with far ones."""
+
+from __future__ import annotations
+
+from rostra.agent.proxycfg.locality import Located, in_tiers
+from rostra.agent.proxycfg.upstreams import Subset
+from rostra.connect_proxy.snapshot import Endpoint
+from rostra.server.state.rows import NodeRow, ServiceRow
+
+NEAR, FAR, SPARE = Endpoint("near", 1), Endpoint("far", 1), Endpoint("spare", 1, weight=0)
+
+
+def test_a_tier_spills_over_when_less_than_half_of_it_is_healthy() -> None:
+    half = [(0, SPARE), (2, FAR), (0, NEAR), (0, None)]
+    assert in_tiers(half) == ((NEAR,), (FAR,), (SPARE,))
+    assert in_tiers([*half, (0, None)]) == ((NEAR, FAR), (SPARE,))
+    assert in_tiers([(0, None)]) == ()
+
+
+def test_locality_of_an_instance_takes_precedence_over_its_node() -> None:
+    located = Located.near(Subset(), {"region": "eu", "zone": "a"})
+    node = NodeRow("n", "", "10.0.0.1", "dc1", meta={"region": "eu", "zone": "b"})
+    service = ServiceRow("n", "s", "s", port=1)
+    assert located((node[:8], service[:16], ()))[0] == 1  # as an older server sends them
+    assert located((node._replace(locality={"zone": "a"}), service, ()))[0] == 0
+    assert located((node._replace(locality={"zone": "a"}), service._replace(locality={"region": "us"}), ()))[0] == 2

@@ -1,0 +1,174 @@
+"""Values made of answers that lead to further questions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from rostra.agent.cluster.cache import Results
+from rostra.agent.proxycfg import watch_set
+from rostra.agent.proxycfg.watch_set import Watched
+from rostra.server.state.catalog import Register
+from rostra.server.state.health import ConnectInstances
+from rostra.server.state.intention import DeleteIntention, IntentionsFor, SetIntention
+from rostra.server.state.rows import ServiceRow
+from rostra.wire.errors import BadRequest, Denied, RostraError
+from tests.support.local_servers import LocalServers
+
+SERVICE, SOURCE = 1, 0  # positions in the rows of instances and of intentions
+PORT = ServiceRow._fields.index("port")
+
+
+class Callers:
+    """The ports of all proxies whose services have an intention for `web`: one answer names the next questions."""
+
+    def __init__(self, servers: LocalServers, results: Results) -> None:
+        self.servers = servers
+        self.values: list[dict[str, tuple[int, ...]]] = []
+        self.error: RostraError | None = None
+        self.rows_made = 0
+        self.watched = Watched(results, self.changed)
+        self.came = asyncio.Event()
+        self.changed()
+
+    def changed(self) -> None:
+        asyncio.get_running_loop().call_soon(self.make)
+
+    def make(self) -> None:
+        try:
+            value = self.watched.gather(self.ask)
+        except RostraError as error:
+            self.error = error
+            value = None
+        if value is not None and self.values[-1:] != [value]:
+            self.values.append(value)
+        self.came.set()
+
+    def ask(self) -> dict[str, tuple[int, ...]]:
+        names = self.watched.each(IntentionsFor("web"), self.source)
+        return {name: self.watched.each(ConnectInstances(name), self.port) for name in names}
+
+    def source(self, row: Any) -> str:
+        return str(row[SOURCE])
+
+    def port(self, row: Any) -> int:
+        self.rows_made += 1
+        return int(row[SERVICE][PORT])
+
+    async def become(self, value: dict[str, tuple[int, ...]]) -> None:
+        async with asyncio.timeout(30):
+            while self.values[-1:] != [value]:
+                self.came.clear()
+                await self.came.wait()
+
+    def allow(self, source: str) -> None:
+        self.servers.apply(SetIntention(source, "web", "allow"))
+
+    def instance(self, name: str, node: str, port: int) -> None:
+        proxy = {"destination_service_name": name}
+        service = {"name": f"{name}-proxy", "kind": "connect-proxy", "port": port, "proxy": proxy}
+        self.servers.apply(Register(node, address="10.0.0.1", service=service))
+
+
+@asynccontextmanager
+async def callers() -> AsyncIterator[Callers]:
+    servers = LocalServers()
+    results = Results(servers)
+    made = Callers(servers, results)
+    try:
+        yield made
+    finally:
+        made.watched.close()
+        await results.close()
+
+
+async def test_an_answer_that_names_more_leads_to_more_watches_and_a_value_is_never_made_of_half_of_them() -> None:
+    async with callers() as c:
+        await c.become({})
+        c.instance("api", "n1", 1)
+        c.instance("db", "n2", 2)
+        c.allow("api")
+        await c.become({"api": (1,)})
+        c.allow("db")
+        await c.become({"api": (1,), "db": (2,)})
+        assert c.values == [{}, {"api": (1,)}, {"api": (1,), "db": (2,)}]
+
+
+async def test_a_watch_that_nobody_asks_for_any_more_ends() -> None:
+    async with callers() as c:
+        c.allow("api")
+        c.allow("db")
+        await c.become({"api": (), "db": ()})
+        assert len(c.watched) == 3
+        c.servers.apply(DeleteIntention("db", "web"))
+        await c.become({"api": ()})
+        assert len(c.watched) == 2
+        values = len(c.values)
+        c.instance("db", "n1", 1)
+        c.instance("api", "n1", 2)
+        await c.become({"api": (2,)})
+        assert len(c.values) == values + 1
+
+
+async def test_a_row_that_stays_is_not_made_anew() -> None:
+    async with callers() as c:
+        c.allow("api")
+        for i in range(1, 4):
+            c.instance("api", f"n{i}", i)
+        await c.become({"api": (1, 2, 3)})
+        before, c.rows_made = c.values[-1]["api"], 0
+        c.instance("api", "n2", 20)
+        await c.become({"api": (1, 20, 3)})
+        assert c.rows_made == 1
+        c.allow("db")
+        await c.become({"api": (1, 20, 3), "db": ()})
+        assert c.values[-1]["api"] is c.values[-2]["api"] is not before
+
+
+async def test_the_reason_why_there_is_no_answer_is_told() -> None:
+    async with callers() as c:
+        c.servers.refuse["health.connect"] = Denied("no")
+        c.allow("api")
+        async with asyncio.timeout(30):
+            while c.error is None:
+                c.came.clear()
+                await c.came.wait()
+        assert isinstance(c.error, Denied)
+        assert c.values in ([], [{}])
+
+
+async def test_there_are_only_so_many_watches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch_set, "WATCHES_MAX", 3)
+    async with callers() as c:
+        for name in ("api", "db", "more"):
+            c.allow(name)
+        async with asyncio.timeout(30):
+            while c.error is None:
+                c.came.clear()
+                await c.came.wait()
+        assert isinstance(c.error, BadRequest)
+        assert len(c.watched) <= 3
+
+
+async def test_many_new_rows_are_taken_in_several_turns_and_give_one_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch_set, "ROWS_MAX", 2)
+    monkeypatch.setattr(watch_set, "ROWS_S", 60.0)
+    async with callers() as c:
+        for i in range(1, 6):
+            c.instance("api", f"n{i}", i)
+        per_turn = []
+
+        def make() -> None:
+            before = c.rows_made
+            Callers.make(c)
+            per_turn.append(c.rows_made - before)
+
+        monkeypatch.setattr(c, "make", make)
+        c.allow("api")
+        await c.become({"api": (1, 2, 3, 4, 5)})
+        assert max(per_turn) == 2
+        assert c.values in ([{"api": (1, 2, 3, 4, 5)}], [{}, {"api": (1, 2, 3, 4, 5)}])

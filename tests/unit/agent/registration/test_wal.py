@@ -1,0 +1,121 @@
+"""After a crash of the machine the agent's files are what was acknowledged, whatever the disk had of them."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+
+from rostra.agent.registration import wal
+from rostra.agent.registration.wal import Recent
+
+
+def change(directory: Path, log: Recent, **files: int | None) -> None:
+    """As `agent/registration/local_files.py` does it: the files first."""
+    changed = {directory / "services" / f"{name}.json": value for name, value in files.items()}
+    for path, value in changed.items():
+        path.parent.mkdir(exist_ok=True)
+        path.unlink(missing_ok=True) if value is None else path.write_text(json.dumps(value))
+    log.note({path: None if value is None else json.dumps(value).encode() for path, value in changed.items()})
+
+
+def kept(directory: Path) -> dict[str, int]:
+    return {path.stem: json.loads(path.read_text()) for path in (directory / "services").glob("*.json")}
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_what_was_noted_is_there_after_the_machine_lost_any_of_its_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(wal, "BYTES_MAX", 600)  # it begins anew every few changes
+    chance = random.Random(seed)
+    expected: dict[str, int | None] = {}
+    for boot in range(4):
+        log = Recent(tmp_path, boot_id=str(boot))
+        log.replay()
+        if boot:
+            assert kept(tmp_path) == expected
+        for _ in range(chance.randrange(40)):
+            name, value = f"s{chance.randrange(6)}", chance.choice([None, chance.randrange(1000)])
+            change(tmp_path, log, **{name: value})
+            expected[name] = value
+        expected = {name: value for name, value in expected.items() if value is not None}
+        log.close()
+        for path in log._changed:  # what the disk may have of them: nothing, the beginning, or what was there before
+            match chance.randrange(4):
+                case 0:
+                    path.unlink(missing_ok=True)
+                case 1:
+                    path.write_bytes(b"")
+                case 2:
+                    path.write_text("999999")
+        with (tmp_path / "recent").open("ab") as file:  # a change that was on its way
+            file.write(b'0123abcd {"file":"services/s1.json","da'[: chance.randrange(40)])
+
+
+def test_what_another_version_changed_since_in_the_same_boot_stays(tmp_path: Path) -> None:
+    log = Recent(tmp_path, boot_id="one")
+    change(tmp_path, log, a=1, b=2)
+    log.close()
+    (tmp_path / "services" / "a.json").write_text("3")
+    (tmp_path / "services" / "b.json").unlink()
+    again = Recent(tmp_path, boot_id="one")
+    again.replay()
+    assert kept(tmp_path) == {"a": 3}
+    change(tmp_path, again, c=4)
+    again.close()
+    Recent(tmp_path, boot_id="two").replay()
+    assert kept(tmp_path) == {"a": 3, "c": 4}
+
+
+def test_after_an_orderly_stop_nobody_needs_it_and_what_others_change_stays(tmp_path: Path) -> None:
+    log = Recent(tmp_path, boot_id="one")
+    log.replay()
+    change(tmp_path, log, a=1, b=2)
+    log.end()
+    (tmp_path / "services" / "a.json").write_text("3")
+    (tmp_path / "services" / "b.json").unlink()
+    Recent(tmp_path, boot_id="two").replay()
+    assert kept(tmp_path) == {"a": 3}
+
+
+def test_a_replay_waits_for_no_disk_and_counts_again_until_the_next_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = Recent(tmp_path, boot_id="one")
+    change(tmp_path, log, a=1, b=2)
+    log.close()
+    with monkeypatch.context() as without_disk:
+        without_disk.setattr(os, "fsync", lambda fd: pytest.fail("it waits for the disk"))
+        for boot in ("two", "three"):
+            (tmp_path / "services" / "a.json").unlink()
+            Recent(tmp_path, boot_id=boot).replay()
+            assert kept(tmp_path) == {"a": 1, "b": 2}
+
+
+def test_a_folder_that_somebody_has_removed_stands_in_nobodys_way(tmp_path: Path) -> None:
+    log = Recent(tmp_path, boot_id="one")
+    change(tmp_path, log, a=1)
+    log.close()
+    shutil.rmtree(tmp_path / "services")
+    again = Recent(tmp_path, boot_id="one")
+    again.replay()
+    other = tmp_path / "checks" / "c.json"
+    other.parent.mkdir()
+    other.write_text("1")
+    again.note({other: b"1"})
+    again.close()
+
+
+def test_it_stays_small_however_often_files_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wal, "BYTES_MAX", 1000)
+    log = Recent(tmp_path)
+    for i in range(300):
+        change(tmp_path, log, **{f"s{i}": i, f"s{i - 1}": None})
+    assert (tmp_path / "recent").stat().st_size < 1500
+    assert (tmp_path / "recent").stat().st_mode & 0o777 == 0o600
+    log.close()

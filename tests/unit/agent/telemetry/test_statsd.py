@@ -1,0 +1,92 @@
+"""What real sockets get of an agent's numbers."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from rostra.agent.context import Agent, InForce
+from rostra.agent.settings.table import Config
+from rostra.agent.telemetry.statsd import PACKET_BYTES_MAX, Changes, push_to_statsd
+from rostra.runtime.metrics import Metrics
+from rostra.runtime.service import Tasks
+from tests.support.waiting import eventually
+
+HOST = socket.gethostname()
+
+
+class Sink(asyncio.DatagramProtocol, asyncio.Protocol):
+    def __init__(self):
+        self.packets = []
+
+    def datagram_received(self, data, addr=None):
+        self.packets.append(data)
+
+    data_received = datagram_received
+
+    def lines(self):
+        return b"".join(self.packets).decode().splitlines()
+
+
+def agent_with(**settings):
+    empty: Any = SimpleNamespace(checks={}, services={})
+    agent = Agent(empty, empty, in_force=InForce(Config(**settings)), local=empty)
+    agent.metrics.count("dns.queries", 3)
+    agent.metrics.gauge("check.status", 2, {"check": "a:1|c\nb"})
+    agent.metrics.gauge("expiry", -5)
+    for _ in range(4):
+        agent.metrics.summary("kvs.apply").add(1.4)
+    for i in range(200):
+        agent.metrics.gauge(f"many.{i}", i)
+    return agent
+
+
+@pytest.mark.parametrize(
+    ("key", "more", "wanted"),
+    [
+        (
+            "statsd_address",
+            {},
+            [f"consul.{HOST}.check.status.a_1_c_b:2|g", f"consul.{HOST}.expiry:0|g", "consul.dns.queries:3|c"],
+        ),
+        (
+            "statsite_address",
+            {"metrics_without_host": True, "metrics_prefix": "shop"},
+            ["shop.expiry:-5|g", "shop.kvs.apply:1.5|ms|@0.250000000000"],
+        ),
+        ("dogstatsd_addr", {"dogstatsd_tags": ("team:x",)}, ["consul.check.status:2|g|#team:x,check:a_1_c_b"]),
+    ],
+)
+async def test_each_sink_gets_consuls_keys(key, more, wanted):
+    loop, sink = asyncio.get_running_loop(), Sink()
+    if key == "statsite_address":
+        listener: Any = await loop.create_server(lambda: sink, "127.0.0.1", 0)
+        port = listener.sockets[0].getsockname()[1]
+    else:
+        listener, _ = await loop.create_datagram_endpoint(lambda: sink, ("127.0.0.1", 0))
+        port = listener.get_extra_info("sockname")[1]
+    async with Tasks("test") as tasks:
+        tasks.start("push", push_to_statsd(agent_with(**{key: f"localhost:{port}"}, **more)))
+        await eventually(lambda: set(wanted) <= set(sink.lines()))
+    listener.close()
+    assert key == "statsite_address" or max(map(len, sink.packets)) <= PACKET_BYTES_MAX
+
+
+async def test_a_sink_that_is_away_is_counted_and_tried_again():
+    agent = agent_with(dogstatsd_addr="unix:///nowhere/dsd.socket")
+    async with Tasks("test") as tasks:
+        tasks.start("push", push_to_statsd(agent, 0.01))
+        await eventually(lambda: agent.metrics.counter("telemetry.failures", {"sink": "dogstatsd"}) >= 3)
+
+
+def test_nothing_is_counted_twice_when_a_core_is_silent_or_begins_anew():
+    changes, sent = Changes(), []
+    for total in (5, 5, None, 7, 1):
+        seen = Metrics()
+        seen.take("server", {"writes": total}, grows=True)
+        sent.append([change.value for change in changes.of(seen)])
+    assert sent == [["5|c"], [], [], ["2|c"], ["1|c"]]

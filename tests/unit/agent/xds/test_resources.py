@@ -1,0 +1,193 @@
+"""Resources of each kind of proxy, held against files. tests/e2e shows what a real Envoy does with them."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rostra.acl.permission import HttpIntention
+from rostra.agent.xds import limits, protos, rbac, routes
+from rostra.agent.xds.resources import Compiler, dump
+from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, SECRETS, Made, Own, header_changes, path_test
+from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Traffic
+from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot
+from rostra.mesh import proxy_config
+from rostra.mesh.chain import Options, compile_chain
+from rostra.mesh.kinds.intentions import intentions_of
+from rostra.mesh.kinds.telemetry import policy_of
+from rostra.mesh.merge import merged
+from rostra.wire.pattern import whole_pattern
+from tests.support.mesh_entries import by_key, entry
+from tests.support.traffic import example
+
+AT, LEAF, TIERS = Address("10.0.0.1", 21000), Leaf("a leaf", "its key"), ((Endpoint("10.0.0.2", 21000),),)
+SNAPSHOT = ProxySnapshot("p", "api", "td.consul", "dc1", LEAF, ("a root",), AT, Address("127.0.0.1", 80))
+
+
+def entries(*headings: str) -> Any:
+    return by_key(*(one for heading in headings for one in example(heading)))
+
+
+def upstream(name: str, port: int, *headings: str) -> Outbound:
+    chain = compile_chain(name, entries(*headings).get, Options("dc1", "td.consul")).chain
+    return Outbound(chain, {}, dict.fromkeys(chain["Targets"], TIERS), Address("127.0.0.1", port))
+
+
+def traffic_of(kind: str) -> Traffic:
+    api, policy = upstream("api", 1, "Begin"), entries("Permissions and tokens", "Fault injection", "Rate limits")
+    if kind == "connect-proxy":
+        own = Inbound("api", {"protocol": "http"}, tuple(intentions_of(policy["service-intentions", "api"])), policy)
+        return Traffic(kind, own, (upstream("api", 1, "Begin", "Canary"), upstream("db", 2)))
+    name = {"api-gateway": "edge", "ingress-gateway": "ingress"}.get(kind, "exit")
+    linked = Linked(Inbound("billing", {}, (), {}), LEAF, example("Terminating gateway")[0]["Services"][0], {"": TIERS})
+    return Traffic(
+        kind,
+        Inbound(name, {}, (), entries("API gateway", "Require a JWT", "Ingress host names")),
+        (api,),
+        (linked,),
+        binds=(AT,),
+    )
+
+
+@pytest.mark.parametrize("kind", ["connect-proxy", "api-gateway", "ingress-gateway", "terminating-gateway"])
+def test_resources_are_as_recorded_and_have_only_fields_of_envoys_api(kind: str) -> None:
+    traffic, file = traffic_of(kind), Path(__file__).with_name("golden") / f"{kind}.json"
+    made = Compiler().compile(replace(SNAPSHOT, service=traffic.own.service), traffic)
+    if os.environ.get("ROSTRA_RECORD_GOLDEN"):
+        file.write_text(json.dumps(dump(made), indent=1) + "\n")
+    assert (dump(made), made.problems) == (json.loads(file.read_text()), [])
+    assert all(protos.encode(key[0], body).data for key, body in made.resources.items())
+    assert LEAF.key_pem not in file.read_text()
+
+
+@pytest.mark.parametrize("records", ["../shared.records", ""])
+@pytest.mark.parametrize("kind", ["connect-proxy", "api-gateway", "ingress-gateway", "terminating-gateway"])
+def test_telemetry_tells_envoy_no_address_file_or_tag_and_sampling_changes_no_listener(kind: str, records: str) -> None:
+    def resources(percent: int) -> dict[tuple[str, str], dict]:
+        general = {
+            "Backend": {"OTLP": "http://chosen"},
+            "Tracing": {"Enabled": True, "Sampling": percent, "Tags": {"chosen": "chosen"}},
+            "AccessLogs": {"Enabled": True, "Type": "file", "Path": "chosen", "TextFormat": "%ENVIRONMENT(chosen)%"},
+        }
+        traffic = traffic_of(kind)._replace(telemetry=policy_of("web", lambda key: general), records=records)
+        made = Compiler().compile(replace(SNAPSHOT, service=traffic.own.service), traffic)
+        assert not made.problems
+        return made.resources
+
+    before, after = resources(1), resources(2)
+    assert all(protos.encode(key[0], body).data for key, body in after.items())
+    assert ("rostra.log" in repr(after), "chosen" in repr(after).lower()) == (True, False)
+    assert {key[0] for key in after if after[key] != before[key]} <= {"routes"}
+
+
+def test_a_new_endpoint_or_leaf_changes_nothing_else_and_other_parts_are_not_made_anew() -> None:
+    compiler, traffic = Compiler(), traffic_of("connect-proxy")
+    api, db = traffic.outbound
+    before = compiler.compile(SNAPSHOT, traffic).resources
+    moved = traffic._replace(outbound=(api, db._replace(endpoints={})))
+    after = compiler.compile(replace(SNAPSHOT, leaf=Leaf("another", "key")), moved).resources
+    assert [key[0] for key in after if after[key] != before[key]] == [SECRETS, ENDPOINTS]
+    assert all(key[1].startswith(("db", "leaf")) for key in after if after[key] is not before[key])
+
+
+def test_proxies_that_share_an_envoy_name_only_their_own_resources() -> None:
+    made = Compiler("own~").compile(SNAPSHOT, traffic_of("connect-proxy"))
+    text = json.dumps(dump(made))
+    named = re.findall(r'"(?:cluster|route_config_name)": "([^"]+)"', text)
+    named += re.findall(r'"name": "([^"]+)", "(?:sds_config|weight)"', text)
+    assert len(named) > 10
+    assert {*named} <= {name for _, name in made.resources if name.startswith("own~")}
+
+
+def test_a_clouds_metadata_is_no_application() -> None:
+    made = Compiler().compile(replace(SNAPSHOT, local=Address("169.254.169.254", 80)), traffic_of("connect-proxy"))
+    assert ("169.254" in str(made.resources), "cloud metadata" in made.notes[0]) == (False, True)
+
+
+def test_a_header_cannot_ask_for_envoys_environment() -> None:
+    (added,) = header_changes([{"Set": {"a": "%ENVIRONMENT(X)% %REQ(b)% %HOSTNAME% 1%%"}}], [])[
+        "request_headers_to_add"
+    ]
+    assert added["header"]["value"] == "%%ENVIRONMENT(X)%% %%REQ(b)%% %HOSTNAME% 1%%"
+
+
+@pytest.mark.parametrize("pattern", [r"^/a\$$", r"/\Qa$", r"/a[$]\z", r"/b$|/a[]$]"])
+def test_a_pattern_for_a_path_bears_a_query(pattern: str) -> None:
+    fits = whole_pattern(path_test({"PathRegex": pattern})["string_match"]["safe_regex"]["regex"])
+    assert [*map(fits, ("/a$", "/a$?q", "/a$b"))] == [True, True, False]
+
+
+def test_a_subset_cannot_take_the_cluster_of_a_service_with_a_dot() -> None:
+    both = Traffic("connect-proxy", Inbound("api", {}, (), {}), (upstream("v1.api", 1), upstream("api", 2, "Begin")))
+    assert (
+        sum(kind == CLUSTERS and "v1.api" in name for kind, name in Compiler().compile(SNAPSHOT, both).resources) == 2
+    )
+
+
+def test_a_request_that_may_take_long_may_be_silent_as_long() -> None:
+    given = by_key(*example("Begin"), *example("Timeouts", {'IdleTimeout    = "2s"': ""}))
+    slow = Outbound(compile_chain("api", given.get, Options("dc1", "td.consul")).chain, {}, {})
+    made = Made(Own("web", "td.consul", "dc1", True, {}, (), ""))
+    report, *_, other = (route["route"] for route in routes.of_chain(made, slow))
+    assert (report["timeout"], report["idle_timeout"], "idle_timeout" in other) == ("600s", "600s", False)
+
+
+def test_a_gateway_shows_an_inline_certificate_whose_key_no_dump_has() -> None:
+    traffic = traffic_of("api-gateway")
+    inline = entry("inline-certificate", "shop", Certificate="its chain", PrivateKey="its secret")
+    given = by_key(inline, *example("API gateway", {'[{ Kind = "file-system-': '[{ Kind = "inline-'}))
+    made = Compiler().compile(SNAPSHOT, traffic._replace(own=traffic.own._replace(entries=given)))
+    assert made.resources[SECRETS, "inline-certificate:shop"]["tls_certificate"] == {
+        "certificate_chain": {"inline_string": "its chain"},
+        "private_key": {"inline_string": "its secret"},
+    }
+    assert "inline-certificate:shop" in str(dump(made)["listeners"])
+    assert (made.problems, "its secret" in str(dump(made))) == ([], False)
+
+
+def test_the_rate_of_service_defaults_counts_as_that_of_a_rate_limit_which_comes_first() -> None:
+    def rates(*given: Any) -> Any:
+        return limits.rates(Inbound("api", {}, (), by_key(*given)))
+
+    rate = {"InstanceLevel": {"RequestsPerSecond": 5, "Routes": {"PathPrefix": "/a", "RequestsPerSecond": 2}}}
+    defaults = entry("service-defaults", "api", RateLimits=rate)
+    other = entry("rate-limit", "api", InstanceLevel={"RequestsPerSecond": 9})
+    assert rates(defaults) == rates(entry("rate-limit", "api", **rate)) != {}
+    assert rates(defaults, other) == rates(other) != rates(defaults)
+
+
+@pytest.mark.parametrize(("given", "percent"), [(None, 20), (35, 35), (0, 0)])
+def test_the_budget_for_retries_of_service_defaults_reaches_the_cluster(given: int | None, percent: int) -> None:
+    web = entry("service-defaults", "web", UpstreamConfig={"Defaults": {"Limits": {"RetryBudgetPercent": given}}})
+    proxy = merged({"destination_service_name": "web", "upstreams": [{"destination_name": "db"}]}, by_key(web).get)
+    db = upstream("db", 1)._replace(
+        config=proxy_config.usable(proxy_config.UPSTREAM, proxy["upstreams"][0].get("config"))
+    )
+    made = Compiler().compile(SNAPSHOT, Traffic("connect-proxy", Inbound("web", {}, (), {}), (db,)))
+    (cluster,) = (body for (kind, name), body in made.resources.items() if kind == CLUSTERS and name.startswith("db."))
+    assert cluster["circuit_breakers"]["thresholds"][0]["retry_budget"]["budget_percent"] == {"value": percent}
+
+
+def test_a_field_that_envoy_lacks_is_named() -> None:
+    with pytest.raises(ValueError, match='no field named "conect_timeout"'):
+        protos.encode(CLUSTERS, {"conect_timeout": "1s"})
+
+
+NAMES = st.text("ab+-", min_size=1, max_size=3)
+
+
+@given(st.sets(NAMES), NAMES, st.booleans())
+def test_a_handshake_accepts_just_those_who_are_allowed(named: set[str], name: str, default_allow: bool) -> None:
+    rules = tuple(HttpIntention(one, "db", "deny" if default_allow else "allow") for one in named)
+    matchers = rbac.callers(Made(Own("db", "td", "dc1", default_allow, {}, (), "")), Inbound("db", {}, rules, {}))
+    patterns = [one["safe_regex"]["regex"] for one in matchers if "safe_regex" in one]
+    for domain, wanted in (("td", (name in named) != default_allow), ("other", False)):
+        assert any(re.fullmatch(one, f"spiffe://{domain}/ns/default/dc/dc1/svc/{name}") for one in patterns) == wanted

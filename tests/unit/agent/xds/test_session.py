@@ -1,0 +1,102 @@
+"""The order of an ADS stream, and what follows from refusals and from a restart of the agent."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rostra.agent.xds.session import AGAIN_S, LINGER_S, NAMES_MAX, WARMING_S, Asked, Encoded, Session, Update
+from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, KINDS, LISTENERS, ROUTES
+from rostra.wire.errors import BadRequest
+
+ONE, TWO = Encoded("1", b""), Encoded("2", b"")
+
+
+def told(updates: Any) -> list[str]:
+    return [" ".join([one.kind, *one.resources, *(f"-{name}" for name in one.removed)]) for one in updates]
+
+
+def settle(session: Session, now: float = 0, refuses: str = "") -> list[str]:
+    """Plays an Envoy that answers at once."""
+    sent: list[Update] = []
+    while updates := list(session.updates(now)):
+        sent += updates
+        for one in updates:
+            session.hear(Asked(one.kind, one.nonce, "no" * (refuses in one.resources)), now)
+    return told(sent)
+
+
+@pytest.fixture
+def session() -> Session:
+    """Envoy has a listener, whose route leads to the cluster `old`."""
+    session = Session(is_delta=True)
+    session.unknown = ()
+    session.want(dict.fromkeys([(CLUSTERS, "old"), (ENDPOINTS, "old"), (LISTENERS, "l"), (ROUTES, "r")], ONE), 0)
+    for kind, names in ((CLUSTERS, ()), (ENDPOINTS, ("old",)), (LISTENERS, ()), (ROUTES, ("r",))):
+        session.hear(Asked(kind, names=names), 0)
+    assert settle(session) == ["clusters old", "endpoints old", "listeners l", "routes r"]
+    return session
+
+
+MOVE = {(CLUSTERS, "new"): ONE, (ENDPOINTS, "new"): ONE, (ROUTES, "r"): TWO, (CLUSTERS, "old"): None}
+
+
+def test_a_route_waits_for_its_cluster_and_the_former_cluster_goes_last(session: Session) -> None:
+    session.want(MOVE, 0)
+    (cluster,) = session.updates(0)
+    session.hear(Asked(ENDPOINTS, names=("new",)), 0)
+    assert (settle(session), session.has_all(*KINDS)) == (["endpoints new"], False)
+    session.hear(Asked(CLUSTERS, cluster.nonce), 0)
+    assert (settle(session), session.has_all(*KINDS), session.due_at(0)) == (["routes r"], True, LINGER_S)
+    assert settle(session, LINGER_S) == ["clusters -old"]
+
+
+def test_a_cluster_that_never_gets_warm_does_not_hold_up_a_deny_for_long(session: Session) -> None:
+    session.want(MOVE, 0)
+    assert (told(session.updates(0)), session.due_at(0)) == (["clusters new"], WARMING_S)
+    assert settle(session, WARMING_S) == ["routes r"]
+
+
+def test_a_changed_cluster_gets_its_endpoints_again_and_what_is_equal_is_not_sent(session: Session) -> None:
+    session.want({(CLUSTERS, "old"): TWO, (ROUTES, "r"): ONE}, 0)
+    assert settle(session) == ["clusters old", "endpoints old"]
+
+
+def test_what_is_refused_is_found_among_the_others_and_offered_again(session: Session) -> None:
+    session.want({(LISTENERS, "bad"): ONE, (LISTENERS, "good"): ONE}, 0)
+    assert settle(session, refuses="bad") == ["listeners bad good", "listeners bad", "listeners good"]
+    assert (list(session.refused), session.due_at(0)) == ([(LISTENERS, "bad")], AGAIN_S)
+    assert (settle(session, AGAIN_S), session.refused) == (["listeners bad"], {})
+
+
+def test_the_last_good_route_keeps_its_cluster(session: Session) -> None:
+    session.want(MOVE, 0)
+    settle(session, refuses="r")
+    assert settle(session, LINGER_S, refuses="r") == ["routes r"]
+
+
+def test_after_a_restart_envoy_keeps_what_is_equal_and_all_of_proxies_that_are_not_known_yet() -> None:
+    session = Session(is_delta=True)
+    session.hear(Asked(LISTENERS, has={"a~same": "1", "a~other": "1", "a~gone": "1", "b~late": "1"}), 0)
+    assert settle(session) == []
+    session.want({(LISTENERS, "a~same"): ONE, (LISTENERS, "a~other"): TWO}, 0)
+    session.unknown = ("b~",)
+    assert settle(session) == ["listeners a~other -a~gone"]
+    session.unknown = ()
+    assert settle(session) == ["listeners -b~late"]
+
+
+def test_state_of_the_world_names_all_clusters_each_time() -> None:
+    session = Session(is_delta=False)
+    session.unknown = ()
+    session.hear(Asked(CLUSTERS), 0)
+    session.want({(CLUSTERS, "a"): ONE}, 0)
+    settle(session)
+    session.want({(CLUSTERS, "b"): ONE}, 0)
+    assert settle(session) == ["clusters a b"]
+
+
+def test_nobody_makes_a_session_remember_names_without_end(session: Session) -> None:
+    with pytest.raises(BadRequest, match="more than"):
+        session.hear(Asked(ROUTES, names=tuple(map(str, range(NAMES_MAX)))), 0)
