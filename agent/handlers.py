@@ -1,6 +1,6 @@
 """Keeps the program running that follows this agent's `watches`, and runs what `rostra exec` asks of this node.
 
-It is `cli/handlers.py`, a client of this agent's HTTP, so no handler holds up a loop. There is none while there is
+It is `cli/jobs/handlers.py`, a client of this agent's HTTP, so no handler holds up a loop. There is none while there is
 nothing for it to do.
 """
 
@@ -18,7 +18,7 @@ from rostra.runtime.service import Ended, Tasks
 
 log = logging.get("agent.handlers")
 
-COMMAND = (sys.executable, "-P", "-m", "rostra.cli.handlers")
+COMMAND = (sys.executable, "-P", "-m", "rostra.cli.jobs.handlers")
 STOP_WITHIN_S = 1.0
 
 

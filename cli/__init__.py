@@ -1,15 +1,13 @@
-"""The command line: an HTTP client of the agent with Consul's grammar, and the door to the three programs.
+"""The command line: an HTTP client of the agent, with Consul's grammar. It also starts the agent and other programs.
 
-    main.py      the table of nouns; exit codes; nothing heavy is imported before the noun is known
-    command.py   what a command is: its flags and arguments          help.py     the text of -h
-    api.py       the HTTP client (http.client)          output.py   all printing, with control characters escaped
-    arguments.py  data given as @FILE, - or itself; `runtime/inputs.py` reads every file
-    agent.py server.py connect.py                       programs, whose modules are imported when they run
-    kv.py members.py …                                  one file per noun
-    follow.py    a watch, from change to change         program.py  a program that is run for somebody else
-    remote_job.py  what `rostra exec` asks a node for   handlers.py  runs both for an agent, as a process of its own
+main.py        the table of top-level commands, and exit codes; imports nothing slow until the command is known
+command.py     a command's flags and arguments; `help.py` renders `-h`
+api.py         the HTTP client
+output.py      all printing, with control characters escaped
+arguments.py   data given as `@FILE`, `-` or literally; `runtime/inputs.py` reads every file
+commands/      one module for each top-level command
+jobs/          programs that `watch`, `lock` and `exec` run
 
-Parts of `rostra.agent` are imported inside functions only: for the help of the programs, for `validate`, and for the
-definitions of `services register`. (The table of what can be watched is no part of a program.) Everything else that it
-knows, it asks the agent over HTTP.
+`rostra.agent` is imported only inside functions, apart from the table of watch types: for the programs' help, for
+`validate`, and for the definitions of `services register`. Everything else comes from the agent over HTTP.
 """

@@ -174,7 +174,7 @@ def _complete(is_wanted: bool) -> int:
 def _module_of(noun: str) -> Any:
     import importlib
 
-    return importlib.import_module(f"rostra.cli.{noun.replace('-', '_')}")
+    return importlib.import_module(f"rostra.cli.commands.{noun.replace('-', '_')}")
 
 
 def commands_of(noun: str) -> dict[str, Command]:

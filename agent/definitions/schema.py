@@ -1,7 +1,7 @@
 """What a definition of a service, its sidecar or a check may say: each field once.
 
 Files (`agent/config/loading.py`), bodies of requests (`agent/definitions/fields.py`), registrations in the catalog
-(`agent/api/catalog.py`) and the command line (`cli/services.py`) read these tables, each in its own words.
+(`agent/api/catalog.py`) and the command line (`cli/commands/services.py`) read these tables, each in its own words.
 `agent/checks/kinds.py` says what each kind of check asks for. The case of a name does not count, and CamelCase is
 snake_case.
 """

@@ -7,7 +7,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from rostra.cli import migrate
+from rostra.cli.commands import migrate
 from rostra.cli.main import main
 from rostra.mesh.entries import KINDS
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage

@@ -275,7 +275,7 @@ async def test_no_question_to_dns_gets_anything(tmp_path: Path) -> None:
 def commands() -> Iterator[str]:
     """Those of the CLI that ask an agent."""
     for noun in cli.NOUNS:
-        module = importlib.import_module(f"rostra.cli.{noun.replace('-', '_')}")
+        module = importlib.import_module(f"rostra.cli.commands.{noun.replace('-', '_')}")
         yield from (f"{noun} {name}".strip() for name, command in module.COMMANDS.items() if command.reach)
 
 

@@ -138,7 +138,7 @@ def test_exec_runs_a_command_and_shows_what_it_writes(agent: Agent) -> None:
 
 
 def test_what_is_no_job_is_told_in_the_log_and_harms_nobody(agent: Agent) -> None:
-    programs, before = running(agent, "rostra.cli.handlers"), jobs_refused(agent)
+    programs, before = running(agent, "rostra.cli.jobs.handlers"), jobs_refused(agent)
     agent.said("kv", "put", "x/1/job", '{"Wait": 1, "Args": 5}')
     agent.said("kv", "put", "x/2/job", '{"Wait": "1"}')
 
@@ -149,7 +149,7 @@ def test_what_is_no_job_is_told_in_the_log_and_harms_nobody(agent: Agent) -> Non
     for number, payload in enumerate(payloads, 1):
         agent.api.put("/v1/event/fire/_rexec", payload)
         eventually(f"{payload!r} is told", partial(are_told, number))
-    assert running(agent, "rostra.cli.handlers") == programs
+    assert running(agent, "rostra.cli.jobs.handlers") == programs
     agent.said("kv", "delete", "-recurse", "x")
 
 

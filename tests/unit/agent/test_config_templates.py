@@ -15,7 +15,7 @@ from rostra.agent.config import ConfigErrors, load
 from rostra.agent.settings import interfaces
 from rostra.agent.settings.interfaces import InterfaceAddress
 from rostra.agent.settings.sockaddr import expand
-from rostra.cli import envoy
+from rostra.cli.commands import envoy
 from rostra.cli.errors import UsageError
 
 BASE = ["-data-dir=/nonexistent/rostra", "-node=n1", "-bind=127.0.0.1"]

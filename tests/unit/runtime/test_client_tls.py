@@ -22,9 +22,9 @@ from rostra.agent.checks import http2
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import AgentTls, use_agent_tls
 from rostra.agent.telemetry.outbox import Collector
-from rostra.cli import handlers
 from rostra.cli.api import client_for
 from rostra.cli.errors import Failed
+from rostra.cli.jobs import handlers
 from rostra.server.http_client import Unreachable, fetch
 from rostra.wire.targets import ANYWHERE
 

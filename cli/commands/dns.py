@@ -1,0 +1,277 @@
+"""`rostra dns setup|explain`: the host's resolver asks the agent for the domain, and its former servers for all else.
+
+`RESOLVERS` has what each one is told; the role `rostra_dns` runs this command. Nothing is written before the agent has
+answered. A file stays only where an application finds a name by it: else the resolver gets back what it had.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import subprocess
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from rostra.cli.api import path
+from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands import explain
+from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.output import block, note, say
+
+#: For a program of the host to end, and for a restarted resolver to answer.
+RUN_S, PROOF_S = 60.0, 10.0
+RESOLVED = "systemd-resolved"
+_DOMAIN = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
+
+
+class Resolver(NamedTuple):
+    """`once` and `each` (for each domain) are the file's text; `check`: a command that judges it, before its path."""
+
+    file: str
+    once: str
+    each: str
+    check: tuple[str, ...] = ()
+
+
+#: By the name of its unit. Of several that run the first is taken: systemd-resolved often runs where nobody asks it.
+RESOLVERS = {
+    "dnsmasq": Resolver(
+        "/etc/dnsmasq.d/rostra.conf",
+        "",
+        "server=/{domain}/{host}#{port}\nrebind-domain-ok=/{domain}/\n",
+        ("dnsmasq", "--test", "-C"),
+    ),
+    "unbound": Resolver(
+        "/etc/unbound/unbound.conf.d/rostra.conf",
+        # unbound blocks a server that keeps timing out until its entry in the infrastructure cache expires. With the
+        # default of 15 minutes, names would stay unresolvable long after a stopped agent is back.
+        "server:\n    do-not-query-localhost: no\n    infra-host-ttl: 5\n",
+        'server:\n    domain-insecure: "{domain}"\n    private-domain: "{domain}"\n'
+        'forward-zone:\n    name: "{domain}"\n    forward-addr: {host}@{port}\n',
+        ("unbound-checkconf",),
+    ),
+    RESOLVED: Resolver("/etc/systemd/resolved.conf.d/rostra.conf", "[Resolve]\nDNS={address}\n", "Domains=~{domain}\n"),
+}
+
+
+class Target(NamedTuple):
+    """Where the agent answers, and for what."""
+
+    host: str
+    port: int
+    domains: Sequence[str]
+
+    @property
+    def address(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def text_for(self, resolver: str) -> str:
+        told, values = RESOLVERS[resolver], {"host": self.host, "port": self.port, "address": self.address}
+        parts = [told.once.format(**values), *(told.each.format(domain=one, **values) for one in self.domains)]
+        return "# Written by rostra dns setup.\n" + "".join(parts)
+
+
+class Host:
+    """The files below `root`, the programs, and the names of this host."""
+
+    def __init__(self, root: str = "/") -> None:
+        self.root = Path(root)
+
+    def read(self, file: str) -> str | None:
+        try:
+            return (self.root / file[1:]).read_text(errors="replace")
+        except FileNotFoundError:
+            return None
+        except OSError as e:
+            raise Failed(f"{self.root / file[1:]} cannot be read: {e.strerror}") from None
+
+    def write(self, file: str, text: str | None) -> None:
+        """None removes it."""
+        from rostra.runtime.files import write_durably
+
+        place = self.root / file[1:]
+        if not Path(os.path.realpath(place.parent)).is_relative_to(os.path.realpath(self.root)):
+            raise Failed(f"{place} was not written: a symbolic link points outside {self.root}")
+        try:
+            if text is None:
+                place.unlink(missing_ok=True)
+                return
+            for parent in reversed(place.parents):
+                if not parent.exists():
+                    parent.mkdir()
+                    parent.chmod(0o755)  # whatever the umask: the resolver is another user
+            write_durably(place, text.encode(), mode=0o644)
+        except OSError as e:
+            hint = "; run it as root" if isinstance(e, PermissionError) else ""
+            raise Failed(f"{place} cannot be written: {e.strerror}{hint}") from None
+
+    def run(self, *argv: str) -> str:
+        """What it printed. Raises Failed."""
+        try:
+            done = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=RUN_S)
+        except (OSError, subprocess.TimeoutExpired) as e:
+            raise Failed(f"{' '.join(argv)}: {getattr(e, 'strerror', 'it did not end')}") from None
+        if done.returncode:
+            raise Failed(f"{' '.join(argv)}: {' '.join((done.stderr or done.stdout).split())[:300] or 'it failed'}")
+        return done.stdout
+
+    def misses(self, domain: str) -> str:
+        """Why an application does not find a name of the agent's; "" where it does."""
+        from rostra.agent.doctor.host import resolver_problem
+
+        return resolver_problem(domain)
+
+
+def _setup(call: Call) -> None:
+    target, host = _target(call), Host(call["root"] or "/")
+    if call["root"] and not call["resolver"]:
+        raise UsageError("-root needs -resolver, because the resolver of an image cannot be detected")
+    with failing("Error setting up DNS"):
+        name = call["resolver"] or choose(host)
+        file, text = RESOLVERS[name].file, target.text_for(name)
+        is_changed = host.read(file) != text
+        if call["apply"] and call["root"]:
+            host.write(file, text)
+        elif call["apply"]:
+            _ask_agent(target)
+            is_changed = apply(host, name, target)
+    if call.said_as_json({"Resolver": name, "File": file, "Text": text, "Changed": is_changed}):
+        return
+    if not call["apply"]:
+        say(block(text.rstrip()))
+        note(f"-apply writes this to {file} and restarts {name}" if is_changed else f"{file} already has this content")
+    elif call["root"]:
+        say(f"Wrote {host.root / file[1:]}; nothing was restarted or tested")
+    else:
+        say(f"Wrote {file} and restarted {name}" if is_changed else f"{file} is already up to date")
+        say(f"Applications on this host can resolve names under {' and '.join(target.domains)}")
+
+
+def _target(call: Call) -> Target:
+    """From the flags; the agent is asked for what they leave open."""
+    address, domains = call["dns-addr"], call["domain"]
+    if not address or not domains:
+        with failing("Error reading the agent's DNS settings (you can give -dns-addr and -domain instead)"):
+            told = call.client.get(path("agent", "self"))["DebugConfig"]
+        if not address and not told["DNSAddrs"]:
+            raise Failed("DNS is disabled on the agent: set ports.dns")
+        address = address or told["DNSAddrs"][0].partition("://")[2]
+        domains = domains or [one for one in (told["DNSDomain"], told["DNSAltDomain"]) if one]
+    host, _, port = address.rpartition(":")
+    try:
+        ip = ipaddress.ip_address(host.strip("[]"))
+        if "%" in host or not 0 < int(port) < 65536:
+            raise ValueError
+    except ValueError:
+        raise UsageError(f"-dns-addr: {address!r} is not an IP address with a port, such as 127.0.0.1:8600") from None
+    domains = [one.lower().strip(".") for one in domains]
+    for one in domains:
+        if not _DOMAIN.fullmatch(one):
+            raise UsageError(f"-domain: {one!r} is not a DNS domain")
+    loopback = "::1" if ip.version == 6 else "127.0.0.1"
+    return Target(loopback if ip.is_unspecified else str(ip), int(port), domains)
+
+
+def _ask_agent(target: Target) -> None:
+    from rostra.agent.doctor.host import agent_dns_problem
+
+    for domain in target.domains:
+        if why := agent_dns_problem(target.host, target.port, domain):
+            raise Failed(f"no agent answers for {domain} at {target.address}: {why}; start it, or correct -dns-addr")
+
+
+def choose(host: Host) -> str:
+    """The resolver that this host asks."""
+    if re.search(r"^\s*nameserver\s+127\.0\.0\.53\b", host.read("/etc/resolv.conf") or "", re.MULTILINE):
+        return RESOLVED
+    for name in RESOLVERS:
+        if _runs(host, name):
+            return name
+    raise Failed(f"none of {', '.join(RESOLVERS)} is running: install and start one, and point /etc/resolv.conf at it")
+
+
+def _runs(host: Host, name: str) -> bool:
+    try:
+        host.run("systemctl", "is-active", name)
+    except Failed:
+        return False
+    return True
+
+
+def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -> bool:
+    """Tell the resolver, and prove it; whether anything had to be done. Raises Failed: the file is as before."""
+    resolver = RESOLVERS[name]
+    before, text = host.read(resolver.file), target.text_for(name)
+    if not _runs(host, name):
+        raise Failed(f"{name} is not running: start it, and point /etc/resolv.conf at it")
+    if name == RESOLVED:
+        _refuse_mixing(host, target, before or "")
+    if before == text and not any(map(host.misses, target.domains)):
+        return False
+    host.write(resolver.file, text)
+    is_restarted = False
+    try:
+        if resolver.check:
+            host.run(*resolver.check, str(host.root / resolver.file[1:]))
+        is_restarted = True
+        host.run("systemctl", "restart", name)
+        _prove(host, name, target.domains, time.monotonic() + within_s)
+    except BaseException as first:
+        host.write(resolver.file, before)
+        try:
+            if is_restarted and before != text:
+                host.run("systemctl", "restart", name)
+        except Failed as e:
+            raise Failed(f"{first} Its file was restored, but {name} may be down now ({e})".lstrip()) from None
+        raise
+    return True
+
+
+def _refuse_mixing(host: Host, target: Target, before: str) -> None:
+    """systemd-resolved has one list of servers beside those of links, and asks any of them for our domain."""
+    listed = re.search(r"^Global:(.*)$", host.run("resolvectl", "dns"), re.MULTILINE)
+    ours = {one.removesuffix(":53").strip("[]") for one in (target.address, *re.findall(r"(?m)^DNS=(\S+)", before))}
+    if others := [one for one in (listed[1].split() if listed else ()) if one.strip("[]") not in ours]:
+        raise Failed(
+            f"{RESOLVED} would also query {', '.join(others)} for {target.domains[0]}, because they are in its"
+            " DNS= setting or in /etc/resolv.conf: set them on the network link instead, or use dnsmasq or"
+            " unbound"
+        )
+
+
+def _prove(host: Host, name: str, domains: Sequence[str], deadline: float) -> None:
+    for domain in domains:
+        while why := host.misses(domain):
+            if time.monotonic() >= deadline:
+                raise Failed(
+                    f"applications cannot resolve names under {domain} ({why}), so the change to {name} was undone:"
+                    f" check that /etc/resolv.conf points at it, and that it reads {Path(RESOLVERS[name].file).parent}"
+                )
+            time.sleep(0.2)
+
+
+COMMANDS = {
+    "explain": explain.COMMANDS["dns"]._replace(
+        usage="dns explain [options] NAME", example="rostra dns explain web.service.consul"
+    ),
+    "setup": Command(
+        "dns setup [options]",
+        "Configure this host's resolver to forward service names to the agent",
+        _setup,
+        (
+            Flag("apply", "Write the file, restart the resolver, and test that a name resolves.", "switch"),
+            Flag("dns-addr", "Address and port of the agent's DNS listener. Default: read from the agent."),
+            Flag("domain", "DNS domain of the agent. Default: read from the agent.", "texts"),
+            FORMAT,
+            Flag("resolver", "Resolver to configure. Default: the one that is running.", values=tuple(RESOLVERS)),
+            Flag("root", "Write under this directory, for example to build an image. Nothing is restarted or tested."),
+        ),
+        reach="agent",
+        text="Without -apply, only prints the file. To undo the setup, delete the file and restart the resolver.",
+        takes=0,
+        example="rostra dns setup -apply",
+    ),
+}

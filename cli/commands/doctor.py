@@ -1,0 +1,251 @@
+"""`rostra doctor`: tests this host, and says how to fix each problem. The agent need not be running.
+
+`agent/doctor/` has the tests. Here is what only the CLI can do: ask the agent over HTTP, and tell the findings.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from rostra.cli import diagnosis
+from rostra.cli.api import ApiError, Client, client_for, parse_address, path
+from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands.proxy import proxies_of
+from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
+from rostra.cli.errors import Failed
+from rostra.runtime.client_settings import address_from
+
+if TYPE_CHECKING:
+    from rostra.agent.cluster.tokens import Tokens
+    from rostra.agent.config import Config
+    from rostra.agent.doctor.facts import Api
+    from rostra.agent.doctor.findings import Finding
+
+CONFIG_DIR = "/etc/rostra.d"
+#: One answer of the agent.
+ANSWER_S = 2.0
+FAILED, CANNOT_RUN = 1, 2
+_CONFIG = (".json", ".hcl")
+
+
+def _doctor(call: Call) -> int:
+    from rostra.runtime import log
+
+    with log.only("err"):  # parts of the agent tell what the findings say, too
+        return _examined(call)
+
+
+def _examined(call: Call) -> int:
+    from rostra.agent.doctor.examine import gather, read_configuration
+    from rostra.agent.doctor.findings import examine
+
+    given = [*call["config-dir"], *call["config-file"]]
+    _check_access(given or [CONFIG_DIR])
+    if not given and os.path.isdir(CONFIG_DIR) and any(one.endswith(_CONFIG) for one in os.listdir(CONFIG_DIR)):
+        given = [CONFIG_DIR]
+    argv = [f"-config-{'dir' if os.path.isdir(one) else 'file'}={one}" for one in given] or ["-dev"]
+    config, problems, https_problem = read_configuration(argv)
+    if config is not None and not config.dev:
+        _check_access([config.data_dir])
+
+    def ask_agent() -> tuple[Api | None, tuple[str, ...]] | Failed:
+        assert config is not None
+        try:
+            return _ask_agent(config, call.flags)
+        except Failed as e:  # a flag or variable is unusable, which says nothing about the agent
+            return Failed(e.message, CANNOT_RUN)
+
+    findings = examine(gather(config, given, problems, https_problem, ask_agent))
+    results = [_result(one) for one in findings]
+    shown = {
+        "Node": config.node_name if config is not None else "",
+        **diagnosis.verdict(results),
+        "Findings": [result.as_json() | {"Tested": one.holds} for one, result in zip(findings, results)],
+    }
+    if not call.said_as_json(shown):
+        _show(findings, results)
+    return diagnosis.exit_status(results, FAILED)
+
+
+def _check_access(places: list[str]) -> None:
+    for place in places:
+        if not os.path.exists(place):
+            parents = [str(parent) for parent in Path(place).absolute().parents]
+            if all(os.access(parent, os.X_OK) for parent in parents if os.path.exists(parent)):
+                continue  # it is not there, which is a finding
+        elif os.access(place, os.R_OK | (os.X_OK if os.path.isdir(place) else 0)):
+            continue
+        raise Failed(f"{place}: permission denied; run rostra doctor as root", CANNOT_RUN)
+
+
+def _result(one: Finding) -> Result:
+    from rostra.agent.doctor.findings import FAULT
+
+    if one.not_run:
+        return Result(SKIP if one.not_run.is_skipped else NOT_APPLICABLE, one.name, one.not_run.reason)
+    return Result(FAIL if one.status == FAULT else NOTE if one.found else OK, one.name, one.found, one.mend)
+
+
+def _show(findings: list[Finding], results: list[Result]) -> None:
+    width = max(len(one.name) for one in results)
+    for finding, one in zip(findings, results):
+        diagnosis.show(one.status, f"{one.name:<{width}}  {one.found or finding.holds}", one.fix, width + 2)
+    diagnosis.show_verdict(results)
+
+
+# -- the agent ---------------------------------------------------------------------------------------------------------
+
+
+def _ask_agent(config: Config, flags: Mapping[str, Any]) -> tuple[Api | None, tuple[str, ...]]:
+    """What it answers, and the servers that it names. None where nobody has said how to ask it."""
+    from rostra.agent.doctor.facts import Api
+
+    client = _client(config, flags)
+    if client is None:
+        return None, ()
+    try:
+        about = client.get(path("agent", "version"))
+    except Failed as e:
+        return Api(client.address, error=str(e)), ()
+    api = Api(client.address, version=str(about.get("Rostra", "")))
+    if isinstance(fast_path := about.get("HTTPFastPath"), dict):
+        problem, settings = str(fast_path.get("Problem", "")), tuple(map(str, fast_path.get("DisabledBy") or ()))
+        api = api._replace(fast_path_problem=problem, fast_path_disabled_by=settings)
+    if isinstance(consul_api := about.get("ConsulAPI"), dict):
+        counts = consul_api["Differences"]
+        differences = tuple((one["Count"], one["Route"], one["UserAgent"], one["Difference"]) for one in counts)
+        api = api._replace(consul_api=consul_api["Setting"], api_differences=differences)
+    leader = ""
+    peers: tuple[str, ...] = ()
+    try:
+        leader = str(client.get(path("status", "leader")))
+        peers = tuple(map(str, client.get(path("status", "peers"))))
+    except Failed:
+        pass  # no server answers the agent
+    api = api._replace(leader=leader)
+    # While the agent is away, anybody may listen at its port: tokens go to its socket alone.
+    if not client.address.startswith("unix://"):
+        why = f"tokens are sent only to the agent's Unix socket, and the agent was reached at {client.address}"
+        return _with_proxies(api._replace(tokens_skipped=why), client), peers
+    tokens = _tokens(config)
+    if config.acl_enabled:
+        api = _with_rights(api, config, client, tokens)
+    if flags["token"] or flags["token-file"]:
+        return _with_proxies(api, client), peers
+    found = _with_proxies(api, client.with_token(tokens.agent))
+    return _with_proxies(api, client) if found.proxies_skipped and client.secret else found, peers
+
+
+def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
+    """Return a client for the agent of this configuration, through its socket if possible.
+
+    CONSUL_HTTP_ADDR often names a server for other commands, so only -http-addr overrides the socket.
+    """
+    from rostra.agent.cluster.node_settings import api_socket
+    from rostra.agent.doctor.host import http_address, listens
+
+    own, socket = dict(flags), api_socket(config.data_dir)
+    given = own["http-addr"]
+    if (not given or _is_address_of(config, parse_address(given))) and config.data_dir and listens(socket):
+        own["http-addr"] = f"unix://{socket}"
+    elif not given and not address_from(os.environ):
+        own["http-addr"] = http_address(config)
+        if not own["http-addr"]:
+            return None
+    client = client_for(own)
+    client.silent_s, client.notes_filtering = ANSWER_S, False  # a test that ACLs hinder is reported as skipped
+    return client
+
+
+def _is_address_of(config: Config, url: str) -> bool:
+    """Whether the agent of this configuration serves its API at this URL."""
+    from rostra.agent.doctor.host import serves
+
+    if url.startswith("unix://"):
+        return False  # it is used as given
+    is_tls = url.startswith("https://")
+    hosts, port = (config.https_addrs, config.https_port) if is_tls else (config.http_addrs, config.http_port)
+    try:
+        parts = urlsplit(url)
+        return (parts.port or (443 if is_tls else 80)) == port and serves(hosts, parts.hostname or "")
+    except (OSError, ValueError):
+        return False
+
+
+def _tokens(config: Config) -> Tokens:
+    """Those of the agent."""
+    from rostra.agent.cluster.node_settings import keeps_tokens
+    from rostra.agent.cluster.tokens import Tokens
+
+    tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
+    tokens.follow(config)
+    return tokens
+
+
+def _with_rights(api: Api, config: Config, client: Client, tokens: Tokens) -> Api:
+    """Add whether the servers know the agent's token, and which permissions it and the services' tokens lack."""
+    if not api.leader:
+        return api._replace(tokens_skipped="the cluster has no leader")
+    wanted = [(tokens.agent, "node", config.node_name)]
+    for definition in config.services:
+        token = tokens.of_service(str(definition.value.get("token", "")), from_file=True)
+        wanted.append((token, "service", str(definition.value["name"])))
+    lacks: list[str] = []
+    for token in dict.fromkeys(token for token, _, _ in wanted):
+        asked = [{"Resource": what, "Access": "write", "Segment": name} for by, what, name in wanted if by == token]
+        body = json.dumps(asked).encode()
+        by = client.with_token(token)
+        try:
+            answers = by.decoded(by.request("POST", path("internal", "acl", "authorize"), body=body))
+        except Failed as e:
+            if not isinstance(e, ApiError) or e.code != 403:
+                return api._replace(tokens_skipped=f"the agent could not check the tokens: {e}")
+            if token == tokens.agent:
+                return api._replace(token_is_known=False)
+            answers = asked  # the servers do not know this service's token, so it is allowed nothing
+        lacks += [f"{one['Resource']}:write on {one['Segment']}" for one in answers if not one.get("Allow")]
+    return api._replace(token_is_known=True, lacks=tuple(lacks))
+
+
+def _with_proxies(api: Api, client: Client) -> Api:
+    try:
+        found, is_filtered = proxies_of(client), client.was_filtered
+        services = client.get(path("agent", "services")).values()
+    except Failed as e:
+        return api._replace(proxies_skipped=f"the proxies could not be listed: {e}")
+    hidden = "the token may not read all services of this agent; give one that may with -token"
+    closed = {one["ID"]: one["TokenProblem"] for one in found if one.get("TokenProblem")}
+    sidecars = [(one["ID"], one["Port"]) for one in services if one.get("Kind") == "connect-proxy"]
+    return api._replace(
+        proxies=tuple((proxy_id, port) for proxy_id, port in sidecars if proxy_id not in closed),
+        proxies_skipped=hidden if is_filtered or client.was_filtered else "",
+        envoy_problems=tuple(
+            f"{one['ID']}: {text}" for one in found if one["ID"] not in closed for text in one["Problems"]
+        ),
+        proxy_token_problems=tuple((f"{i} is closed because {why['Reason']}", why["Fix"]) for i, why in closed.items()),
+    )
+
+
+COMMANDS = {
+    "": Command(
+        "doctor [options]",
+        "Test this host, and say how to fix each problem",
+        _doctor,
+        (
+            Flag("config-dir", f"Configuration directory of the agent. Default: {CONFIG_DIR}. Repeatable.", "texts"),
+            Flag("config-file", "Configuration file of the agent. Repeatable.", "texts"),
+            FORMAT,
+        ),
+        reach="agent",
+        takes=0,
+        text="Run it as root or as the agent's user. It changes nothing, and the agent need not be running.\n"
+        "Exit status: 0 if all tests passed, 1 if one failed, 2 if it cannot read the agent's files or the token,\n"
+        "3 if no test failed but some were skipped. docs/operate/troubleshooting.md explains each test.",
+        example="rostra doctor\nrostra doctor -config-dir=/opt/rostra/config -format=json",
+    )
+}

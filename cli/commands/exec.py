@@ -1,0 +1,178 @@
+"""`rostra exec`: runs a command on many nodes at once, and shows what it writes there.
+
+The nodes are told by an event, and job and answers are keys (`jobs/remote_job.py`). It is the protocol of `consul
+exec`.
+"""
+
+from __future__ import annotations
+
+import binascii
+import json
+import math
+import re
+import time
+from typing import Any
+
+from rostra.cli.api import key_path, path
+from rostra.cli.command import Call, Command, Flag
+from rostra.cli.errors import Failed, failing
+from rostra.cli.jobs.kept_session import TTL_S, WAIT_S, Session
+from rostra.cli.jobs.remote_job import EVENT
+from rostra.cli.output import block, flush, joined, note, progress, say
+from rostra.runtime.inputs import STDIN, read_bytes
+
+_AGAIN_S = 0.5
+_SCRIPT_BYTES_MAX = 16 << 20
+_NO_ANSWER = "No node responded: agents run commands only if their configuration has disable_remote_exec = false"
+
+
+def _exec(call: Call) -> int:
+    if not call.args:
+        raise Failed("Must specify a command to execute")
+    if call["tag"] and not call["service"]:
+        raise Failed("Cannot provide tag filter without service filter.")
+    job = _job(call) | {"Wait": int(call["wait"] * 1e9)}
+    began = time.monotonic()
+    with failing("Failed to create session"):
+        session = Session(call.client, "Remote Exec", "delete")
+    with session:  # all keys of the execution go with it, whatever becomes of us
+        _tell(call, f"Created remote execution session: {session.id}")
+        above = f"{call['prefix']}/{session.id}"
+        with failing("Failed to create job file"):
+            if call.client.put(key_path(f"{above}/job"), job, {"acquire": session.id}).text != "true":
+                raise Failed("the session has ended")
+        _tell(call, "Uploaded remote execution spec")
+        time.sleep(call["wait-repl"])
+        filters = {name: call[name] or None for name in ("node", "service", "tag")}
+        payload = {"Prefix": call["prefix"], "Session": session.id}
+        with failing("Failed to fire event"):
+            event = json.loads(call.client.put(path("event", "fire", EVENT), payload, filters).body)["ID"]
+        _tell(call, f"Fired remote execution event: {event}")
+        answers = _Answers(call, above, session)
+        answers.collect(call["wait"])
+    say(f"{len(answers.exits)} / {len(answers.acks)} node(s) completed / acknowledged")
+    _tell(call, f"Completed in {time.monotonic() - began:0.2f} seconds")
+    if not answers.acks:
+        note(_NO_ANSWER)
+    return 2 if answers.acks - answers.exits.keys() or any(answers.exits.values()) else 0
+
+
+def _job(call: Call) -> dict[str, Any]:
+    if call.args == ["-"]:
+        return {"Script": binascii.b2a_base64(read_bytes(STDIN, _SCRIPT_BYTES_MAX), newline=False).decode()}
+    return {"Command": " ".join(call.args)} if call["shell"] else {"Args": call.args}
+
+
+def _tell(call: Call, line: str) -> None:
+    if call["verbose"]:
+        say(line)
+
+
+class _SessionOver(Failed):
+    """Nobody can answer any more."""
+
+
+class _Answers:
+    """What the nodes write below `above`, as it comes."""
+
+    def __init__(self, call: Call, above: str, session: Session) -> None:
+        self.acks: set[str] = set()
+        self.exits: dict[str, int] = {}
+        self._call, self._client, self._above, self._session = call, call.client, above + "/", session
+        self._lines: dict[str, bytes] = {}  # a line of a node that has not come to its end
+        self._seen, self._index = {f"{above}/job"}, 0
+
+    def collect(self, wait_s: float) -> None:
+        """Show answers until none came for so long, and twice as long while somebody is at work."""
+        nodes, until = self._nodes(), time.monotonic() + wait_s
+        while (left := until - time.monotonic()) > 0 and len(self.exits) < nodes:
+            try:
+                if self._look(min(left, WAIT_S)):
+                    until = time.monotonic() + wait_s * (2 if len(self.acks) > len(self.exits) else 1)
+                self._session.keep()
+            except _SessionOver:
+                raise
+            except Failed:  # a new leader is elected sooner than the session ends
+                if time.monotonic() - self._session.renewed_at > TTL_S:
+                    raise
+                time.sleep(_AGAIN_S)
+                until += _AGAIN_S
+            progress(f"{len(self.exits)} of {len(self.acks)} nodes done")
+
+    def _look(self, wait_s: float) -> bool:
+        """Show what is new, and wait so long for it. Whether anything was."""
+        query = {"keys": "", "index": self._index or None, "wait": f"{int(wait_s * 1000) + 1}ms"}
+        answer = self._client.request("GET", key_path(self._above), query)
+        if answer.status == 404:
+            raise _SessionOver("The session of this execution was invalidated, and its keys were deleted")
+        keys = [key for key in self._client.decoded(answer) if key not in self._seen]
+        for key in sorted(keys, key=lambda key: key.endswith("/exit")):  # after all that was written
+            self._take(key)
+            self._seen.add(key)
+        self._index = int(answer.headers.get("X-Consul-Index") or 0)
+        return bool(keys)
+
+    def _nodes(self) -> float:
+        """How many could answer at most: once they have all ended, nobody is waited for."""
+        try:
+            members = self._client.get(path("agent", "members"))
+        except Failed:
+            return math.inf
+        return sum(1 for member in members if member["Status"] == 1)
+
+    def _take(self, key: str) -> None:
+        node, _, name = key.removeprefix(self._above).partition("/")
+        if name == "ack":
+            self.acks.add(node)
+            _tell(self._call, f"==> {node}: acknowledged")
+        elif name == "exit":
+            self._show(node, b"", is_last=True)
+            text = self._value(key).decode(errors="replace")
+            self.exits[node] = int(text) if re.fullmatch("-?[0-9]{1,10}", text) else -1
+            say(f"==> {node}: finished with exit code {text}")
+        elif name.startswith("out/"):
+            data = self._value(key)
+            if not data:
+                _tell(self._call, f"==> {node}: heartbeat received")
+            self._show(node, data)
+        else:
+            note(f"Unknown key {key!r}, ignoring.")
+
+    def _value(self, key: str) -> bytes:
+        rows = self._client.find(key_path(key)) or [{}]
+        return binascii.a2b_base64(rows[0].get("Value") or "")
+
+    def _show(self, node: str, data: bytes, *, is_last: bool = False) -> None:
+        *lines, rest = (self._lines.pop(node, b"") + data).split(b"\n")
+        if is_last and rest:
+            lines.append(rest)
+        elif rest:
+            self._lines[node] = rest
+        for line in lines:
+            say(joined([f"    {node}: ", block(line.removesuffix(b"\r").decode(errors="surrogateescape"))], ""))
+        flush()
+
+
+COMMANDS = {
+    "": Command(
+        "exec [options] [-|COMMAND...]",
+        "Run a command on the nodes of the cluster",
+        _exec,
+        (
+            Flag("node", "Only nodes whose name matches this regular expression."),
+            Flag("service", "Only nodes with a service whose ID matches this regular expression."),
+            Flag("tag", "With -service, only services with a tag that matches this regular expression."),
+            Flag("prefix", "KV prefix under which the job and its results are stored.", default="_rexec"),
+            Flag("shell", "Run COMMAND with the node's $SHELL, or /bin/sh. Default: true.", "choice", True),
+            Flag("wait", "Stop waiting when no node has written anything for this long.", "duration", 2.0),
+            Flag("wait-repl", "Time to let the job replicate before the nodes are notified.", "duration", 0.2),
+            Flag("verbose", "Print each step.", "switch"),
+        ),
+        reach="server",
+        child_at=0,
+        text="With -, stdin is sent as a script. Only agents with disable_remote_exec = false run commands, as"
+        " the agent's user. Flags must come before COMMAND. Exit status 2: the command failed or did not"
+        " finish on some node.",
+        example="rostra exec -service=web uptime",
+    )
+}

@@ -1,0 +1,283 @@
+"""`rostra lock`: runs a program while it holds a lock or a semaphore, the same ones as `consul lock`.
+
+The main thread waits for the program. Another one renews the session and watches the lock; where that is lost, it says
+so through a pipe, and the program is ended. The lock is released only once the program has ended.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import select
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from rostra.cli.api import Client, client_for, key_path
+from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.errors import Failed, failing
+from rostra.cli.jobs.kept_session import TTL_S, WAIT_S, Session
+from rostra.cli.jobs.mutex import Lock, Semaphore, below, holders_in
+from rostra.cli.jobs.program import by_shell
+from rostra.cli.output import flush, joined, note, say, wide_columns
+
+#: A program may take so long to end after SIGTERM.
+GRACE_S = 5.0
+_NOT_TAKEN = "Shutdown triggered or timeout during lock acquisition"
+_LOST = "Lock lost"
+
+
+def _lock(call: Call) -> int:
+    if len(call.args) < 2:
+        raise Failed("Key prefix and child command must be specified")
+    if not call["n"]:
+        raise Failed("Lock holder limit must be positive")
+    prefix, words = call.args[0].removeprefix("/"), call.args[1:]
+    _on_stop(signal.default_int_handler)
+    client = client_for({**call.flags, "stale": False})  # what other servers still believe is no lock
+    client.silent_s = TTL_S
+    name = call["name"] or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
+    with failing("Lock setup failed"):
+        session = Session(client, name, "delete" if call["n"] > 1 else "release")
+    try:
+        with session:
+            with failing("Lock acquisition failed"):
+                mutex = _set_up(call, client, prefix, session)
+                _tell(call, "Attempting lock acquisition")
+                index = _acquire(mutex, call["timeout"] or call["try"] or math.inf)
+            if index is None:
+                raise Failed(_NOT_TAKEN)
+            ended_well = _hold(call, mutex, words, index)
+            with failing("Lock release failed"):
+                mutex.release()
+    except KeyboardInterrupt:
+        raise Failed(_NOT_TAKEN) from None
+    try:
+        _tell(call, "Cleanup succeeded" if mutex.clean_up() else "Cleanup aborted, lock in use")
+    except Failed as e:
+        note(f"Lock cleanup failed: {e}")
+    return 0 if ended_well or not call["child-exit-code"] else 2
+
+
+def _on_stop(handler: Callable[[int, Any], Any]) -> None:
+    """What whoever wants us to stop gets, but for what nohup and its like have us ignore."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, handler)
+
+
+def _tell(call: Call, line: str) -> None:
+    if call["verbose"]:
+        say(line)
+        flush()
+
+
+def _set_up(call: Call, client: Client, prefix: str, session: Session) -> Lock | Semaphore:
+    if call["n"] > 1:
+        _tell(call, f"Setting up semaphore (limit {call['n']}) at prefix: {prefix}")
+        return Semaphore(client, prefix, session, call["n"])
+    lock = Lock(client, prefix, session)
+    _tell(call, f"Setting up lock at path: {lock.key}")
+    return lock
+
+
+def _acquire(mutex: Lock | Semaphore, timeout_s: float) -> int | None:
+    """Wait until it is ours: the index since when, None once the time is over. Raises Failed."""
+    until, index = time.monotonic() + timeout_s, 0
+    while True:
+        rows, index = mutex.look(index, min(WAIT_S, until - time.monotonic()))
+        is_taken = mutex.take(rows)
+        if is_taken:
+            rows, _ = mutex.look(0, 0, consistent="")
+            if mutex.is_held(rows):
+                return next(int(row["ModifyIndex"]) for row in rows if row["Key"] == mutex.key)
+        if time.monotonic() >= until:
+            return None
+        if is_taken is not None:
+            time.sleep(max(0.0, min(mutex.again_s, until - time.monotonic())))
+            index = 0
+        mutex.session.keep()
+
+
+def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> bool:
+    """Run the program. Whether it ended well, and the lock was ours until then."""
+    if call["shell"]:
+        words = by_shell(" ".join(words))
+    # A group of its own is ended with all that is in it. At a terminal it could not read: there it stays in ours.
+    has_group = not os.isatty(0)
+    _tell(call, "Starting handler")
+    running, theirs = os.pipe()  # ends with the last one that has inherited it
+    told, tell = os.pipe()  # why the program has to end
+    _on_stop(lambda *_: os.write(tell, b"Shutdown triggered"))  # an exception could come before it is known
+    woken, wake = os.pipe()  # a signal that comes just before a `select` does not end it by itself
+    os.set_blocking(wake, False)
+    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+    try:
+        child = subprocess.Popen(
+            words,
+            stdin=None if call["pass-stdin"] else subprocess.DEVNULL,
+            env={**os.environ, "CONSUL_LOCK_HELD": "true", "ROSTRA_LOCK_INDEX": str(index)},
+            process_group=0 if has_group else None,
+            pass_fds=(theirs,),
+        )
+    except OSError as e:
+        note(f"Error starting handler: {words[0]}: {e.strerror}")
+        return False
+    finally:
+        os.close(theirs)
+    threading.Thread(target=_watch, args=(mutex, call["monitor-retry"], tell), daemon=True).start()
+    why = _wait(child, told, woken)
+    if why:
+        note(f"{why}, terminating the child")
+        _end(partial(os.killpg if has_group else os.kill, child.pid), running, told)
+    code = child.wait()
+    if code:
+        how = f"exit status {code}" if code > 0 else f"signal: {signal.strsignal(-code)}"
+        note(f"Error running handler: {how}")
+    _tell(call, "Child terminated" + ("" if why else ", releasing lock"))
+    return not code and not why.startswith(_LOST)
+
+
+def _watch(mutex: Lock | Semaphore, retries: int, tell: int) -> None:
+    """Keep the session and watch the lock until it is lost: why is written to `tell`."""
+    why, index, failures = "monitoring stopped", 0, 0
+    try:
+        while True:
+            left_s = mutex.session.renewed_at + TTL_S - time.monotonic()  # so long nobody else may take it
+            mutex.client.silent_s = max(left_s, 1.0)
+            try:
+                mutex.session.keep()
+                rows, index = mutex.look(index, WAIT_S, consistent="")
+                failures = 0
+                if not mutex.is_held(rows):
+                    why = "this session no longer holds it"
+                    return
+            except Failed as e:
+                failures, index = failures + 1, 0
+                if failures > retries or left_s < 1:
+                    why = str(e)
+                    return
+                time.sleep(1.0)
+    finally:
+        os.write(tell, f"{_LOST} ({why})".encode())
+
+
+def _wait(child: subprocess.Popen[bytes], told: int, woken: int) -> str:
+    """Until the program has ended; else why it has to. `woken`: a signal has come; its handler runs after `select`."""
+    ended = os.pidfd_open(child.pid)
+    ready: list[int] = []
+    while not ready:
+        ready, _, _ = select.select([ended, told, woken], [], [])
+        if ready == [woken]:
+            os.read(woken, 64)
+            ready = []
+    os.close(ended)
+    return "" if ended in ready else os.read(told, 4096).decode()
+
+
+def _end(send: Callable[[int], None], running: int, told: int) -> None:
+    """SIGTERM, and SIGKILL for what is left after the grace, or when we are told again."""
+    with suppress(ProcessLookupError, PermissionError):
+        send(signal.SIGTERM)
+        select.select([running, told], [], [], GRACE_S)
+        send(signal.SIGKILL)
+
+
+def _why(call: Call) -> None:
+    if not call.args:
+        raise Failed("Error! Missing KEY argument")
+    key = call.args[0].removeprefix("/")
+    with failing("Error querying the agent"):
+        found = [about for name in (key, below(key, ".lock")) for about in _about(call.client, name)]
+    if not found:
+        raise Failed(f"No lock is held at {key}, and no earlier holder is recorded")
+    if not call.said_as_json(found):
+        say(joined(map(_shown, found), "\n\n"))
+
+
+def _about(client: Client, key: str) -> Iterator[dict[str, Any]]:
+    """What the servers know of a lock, or of each holder of a semaphore."""
+    rows = client.find(key_path(key), {}) or []
+    semaphore = holders_in(rows[0]) if rows else None
+    for name in [key] if semaphore is None else [key.removesuffix(".lock") + holder for holder in semaphore["Holders"]]:
+        about = client.find(key_path(name), {"why": ""})
+        if isinstance(about, list):
+            raise Failed(f"{client.address} is a Consul agent, which does not record the history of locks")
+        if about and (about["Holder"] or about["LastHold"]):
+            yield about
+
+
+def _shown(about: dict[str, Any]) -> str:
+    lines = [("Key", about["Key"])]
+    if holder := about["Holder"]:
+        ends = f"TTL {holder['TTL']}, expires in {holder['EndsIn']} unless it is renewed" if holder["TTL"] else "no TTL"
+        checks = [f"{check['CheckID']} ({check['Status']})" for check in holder["Checks"]]
+        lines += [
+            ("Held by", _session(holder)),
+            ("Since", holder["Since"] or "unknown"),
+            ("Session", ends),
+            ("Relies on", ", ".join([f"node {holder['Node']}", *checks])),
+            ("Lock-delay", f"{holder['LockDelay'] or '0s'} after the session is invalidated"),
+        ]
+    else:
+        lines.append(("Held by", "nobody"))
+        if about["ClosedFor"]:
+            lines.append(("Closed", f"for another {about['ClosedFor']}: the lock-delay of the last session"))
+    if last := about["LastHold"]:
+        lines += [("Last hold", f"{last['Since'] or '?'} to {last['Until']}: {last['Reason']}"), ("By", _session(last))]
+    return wide_columns(lines)
+
+
+def _session(hold: dict[str, Any]) -> str:
+    name = f' "{hold["Name"]}"' if hold["Name"] else ""
+    return f"{hold['Session']} on {hold['Node']}{name}"
+
+
+COMMANDS = {
+    "": Command(
+        "lock [options] PREFIX CHILD...",
+        "Run a command while holding a lock",
+        _lock,
+        (
+            Flag("n", "Maximum number of holders. More than 1 makes the lock a semaphore.", "whole", 1),
+            Flag("name", "Name of the session. Default: derived from PREFIX and CHILD."),
+            Flag("timeout", "How long to wait for the lock, such as 10s. Default: no limit.", "duration"),
+            Flag("try", "Older name of -timeout.", "duration"),
+            Flag(
+                "monitor-retry",
+                "Number of consecutive failed queries, one a second, to tolerate before the lock counts as lost.",
+                "whole",
+                3,
+            ),
+            Flag(
+                "child-exit-code", "Exit with status 2 if CHILD fails, or if the lock is lost while it runs.", "switch"
+            ),
+            Flag("pass-stdin", "Pass stdin to CHILD.", "switch"),
+            Flag("shell", "Run CHILD with $SHELL, or /bin/sh. Default: true.", "choice", True),
+            Flag("verbose", "Print each step.", "switch"),
+        ),
+        reach="server",
+        child_at=1,
+        text="Waits for the lock under PREFIX and runs CHILD. Its environment has CONSUL_LOCK_HELD=true, and"
+        " in ROSTRA_LOCK_INDEX a fencing number that increases with each holder. If the lock is lost,"
+        " CHILD gets SIGTERM, then SIGKILL after 5 seconds. 'consul lock' and 'rostra lock' with the same"
+        " PREFIX exclude each other.\n\n"
+        "Flags must come before CHILD. 'rostra lock why KEY' shows who holds a lock.",
+        example="rostra lock -timeout=30s locks/backup ./backup.sh",
+    ),
+    "why": Command(
+        "lock why KEY",
+        "Show who holds a lock, since when, and why the last holder lost it",
+        _why,
+        (FORMAT,),
+        reach="server",
+        takes=1,
+        text="KEY is the lock's key, or the PREFIX that was given to 'rostra lock'.",
+        example="rostra lock why locks/backup",
+    ),
+}

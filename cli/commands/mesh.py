@@ -1,0 +1,415 @@
+"""`rostra mesh check SERVICE`: tests each step from a service of this host to its upstreams, up to the first failure.
+
+It reads the state of each step from the agent, and then sends real traffic (`mesh_probes.py`, `mesh_gateway.py`).
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from itertools import islice
+from typing import NamedTuple
+
+from rostra.cli import diagnosis
+from rostra.cli.api import ApiError, path
+from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands import mesh_flows
+from rostra.cli.commands.proxy import Json, of_envoy, proxies_of
+from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, OK, SKIP, Result
+from rostra.cli.errors import Failed, UsageError
+
+FAILED = 2
+PATH_CHARS_MAX = 2048
+_TRACES_MIN = 5
+#: How often the proxy's status is read, twice a second, while Envoy applies an update.
+_UPDATE_POLLS = 10
+_OTHER_TOKEN = "set CONSUL_HTTP_TOKEN to the service's token or to a management token"  # noqa: S105
+
+
+class _Check(NamedTuple):
+    """The check of one proxy. `only`: the upstream to test, or "". `no_probe`: why it may send no traffic, if so."""
+
+    call: Call
+    proxy: Json
+    only: str
+    no_probe: Result | None
+
+    @property
+    def is_supervised(self) -> bool:
+        return bool({"builtin", "envoy"} & {*self.proxy["Engines"]})
+
+
+def check_service(call: Call) -> int:
+    if not call.args or not call.args[0]:
+        raise UsageError("name a service of this host")
+    results = run_check(call, *call.args)
+    call.said_as_json(report(call.args[0], results))
+    return diagnosis.exit_status(results, FAILED)
+
+
+def run_check(call: Call, service: str, upstream: str = "") -> list[Result]:
+    """Run the tests up to the first failure. Unless the format is JSON, print each result and the verdict."""
+    if call["path"] and not (re.fullmatch(r"/[!-~]*", call["path"]) and len(call["path"]) <= PATH_CHARS_MAX):
+        raise UsageError(f"-path must start with / and have at most {PATH_CHARS_MAX} ASCII characters, without spaces")
+    call.client.notes_filtering = False  # a test that depends on hidden rows is reported as skipped
+    is_text, results = call.flags.get("format") != "json", []
+    for result in _results(call, service, upstream):
+        results.append(result)
+        if is_text:
+            diagnosis.show(result.status, f"{result.name}: {result.found}", result.fix)
+        if result.status == FAIL:
+            break
+    if is_text:
+        diagnosis.show_verdict(results)
+    return results
+
+
+def report(service: str, results: list[Result]) -> Json:
+    return {"Service": service, **diagnosis.verdict(results), "Findings": [one.as_json() for one in results]}
+
+
+def _results(call: Call, name: str, only: str) -> Iterator[Result]:
+    proxies_of(call.client)  # raises if the agent does not respond: that is an error, not a result
+    try:
+        proxies = proxies_of(call.client, name)
+    except Failed as error:
+        if call.client.was_filtered:
+            yield Result(SKIP, "registration", str(error), _OTHER_TOKEN)
+        else:
+            yield Result(FAIL, "registration", str(error), "register it here with connect { sidecar_service {} }")
+        return
+    for proxy in proxies:
+        yield from _guarded(f"proxy {proxy['ID']}", _of_proxy(call, proxy, only))
+
+
+def _guarded(name: str, results: Iterable[Result]) -> Iterator[Result]:
+    """Turn a request that the agent refuses into a result: skipped for lack of a permission, otherwise failed."""
+    try:
+        yield from results
+    except ApiError as error:
+        if error.code == 403:
+            yield Result(SKIP, name, error.text, _OTHER_TOKEN)
+        else:
+            yield Result(FAIL, name, error.text, "run `rostra doctor` on the agent's host")
+
+
+# -- the proxy ---------------------------------------------------------------------------------------------------------
+
+
+def _of_proxy(call: Call, proxy: Json, only: str) -> Iterator[Result]:
+    proxy = _once_updated(call, proxy)
+    yield from _state(proxy)
+    definition = call.client.get(path("agent", "service", proxy["ID"]))
+    settings = definition.get("Proxy") or {}
+    may_write, may_read_node = _allowed(
+        call, ("service", "write", proxy["Service"]), ("node", "read", proxy.get("Node", ""))
+    )
+    check = _Check(call, proxy, only, _why_no_probe(call, proxy["Service"], may_write))
+    if may_read_node:
+        yield from _guarded("catalog", _in_catalog(check, definition["Service"]))
+        yield _health(check)
+    else:
+        yield Result(SKIP, "catalog and health", f"the token lacks node:read on {proxy.get('Node')}", _OTHER_TOKEN)
+    if proxy["Kind"] == "connect-proxy":
+        yield from _of_sidecar(check, settings)
+    else:
+        yield from _of_gateway(check)
+    if "Traces" in proxy:
+        yield _traces(*(proxy["Traces"].get(name, 0) for name in ("Received", "Continued", "Begun")))
+
+
+def _once_updated(call: Call, proxy: Json) -> Json:
+    """Give Envoy a few seconds to respond to an update, and return the proxy's newest status."""
+    polls = islice(call.client.again_and_again(path("agent", "connect", "proxies"), "Try again"), _UPDATE_POLLS)
+    while _is_updating(proxy) and not proxy["Problems"] and (found := next(polls, None)):
+        proxy = next((one for one in found if one["ID"] == proxy["ID"]), proxy)
+    return proxy
+
+
+def _is_updating(proxy: Json) -> bool:
+    return bool(proxy["Envoy"]) and not proxy["Envoy"]["Current"]
+
+
+def _state(proxy: Json) -> Iterator[Result]:
+    service, expires = proxy["Service"], proxy["LeafValidBefore"]
+    yield Result(
+        OK, "registration", f"{proxy['ID']}, served by {' + '.join(proxy['Engines']) or 'an external process'}"
+    )
+    if token := proxy.get("TokenProblem"):
+        yield Result(FAIL, "token", f"the proxy is closed because {token['Reason']}", token["Fix"])
+    if not expires:
+        why = next(iter(proxy["Problems"]), "no proxy has requested one")
+        yield Result(FAIL, "certificate", why, f"start the proxy with a token that has service:write on {service}")
+    elif datetime.fromisoformat(expires) < datetime.now(UTC):
+        fix = "see `rostra connect ca status`, and check this host's clock"
+        yield Result(FAIL, "certificate", f"the leaf certificate expired at {expires}", fix)
+    else:
+        yield Result(OK, "certificate", f"the leaf certificate is valid until {expires}")
+    for problem in proxy["Problems"]:
+        fix = f"correct this; `rostra proxy status {service}` shows the result within seconds"
+        yield Result(FAIL, "configuration", problem, fix)
+    if _is_updating(proxy):
+        yield Result(SKIP, "configuration", "Envoy has not responded to the latest update", "run this command again")
+    elif proxy["Envoy"]:
+        yield Result(OK, "configuration", "; ".join(["accepted by Envoy", *proxy["Notes"]]))
+
+
+def _allowed(call: Call, *permissions: tuple[str, str, str]) -> list[bool]:
+    asked = [{"Resource": resource, "Access": access, "Segment": name} for resource, access, name in permissions]
+    reply = call.client.request("POST", path("internal", "acl", "authorize"), body=json.dumps(asked).encode())
+    if reply.status == 401:  # ACLs are disabled
+        return [True] * len(asked)
+    return [bool(one["Allow"]) for one in call.client.decoded(reply)]
+
+
+def _why_no_probe(call: Call, service: str, may_write: bool) -> Result | None:
+    """Test traffic carries the service's identity, so it takes the permission to act as the service."""
+    from rostra.cli.commands.mesh_probes import is_on_this_host
+
+    if not may_write:
+        return Result(SKIP, "", f"test traffic needs a token with service:write on {service}", _OTHER_TOKEN)
+    if not is_on_this_host(call.client.address):
+        why = f"the agent at {call.client.address} is on another host, so no test traffic was sent"
+        return Result(SKIP, "", why, "run this command on that host")
+    return None
+
+
+def _in_catalog(check: _Check, name: str) -> Iterator[Result]:
+    proxy = check.proxy
+    rows = check.call.client.get(path("catalog", "service", name)) or ()
+    if any(row["ServiceID"] == proxy["ID"] and row["Node"].lower() == proxy["Node"].lower() for row in rows):
+        yield Result(OK, "catalog", f"registered on node {proxy['Node']}")
+    else:
+        fix = f"`rostra explain service {proxy['Service']}` and the agent's log say why the servers refuse it"
+        yield Result(FAIL, "catalog", f"{proxy['ID']} is not in the catalog, so callers cannot find it", fix)
+
+
+def _health(check: _Check) -> Result:
+    checks = check.call.client.get(path("agent", "checks")).values()
+    own = [one for one in checks if one["ServiceID"] in ("", check.proxy["ID"])]
+    for one in own:
+        if one["Status"] != "passing":
+            fix = "fix what the check reports; the instance gets no traffic until it passes"
+            return Result(FAIL, "health", f"the check {one['Name']} is {one['Status']}: {one['Output'][:200]}", fix)
+    return Result(OK, "health", f"{len(own)} of {len(own)} checks passing" if own else "no checks are defined")
+
+
+def _traces(received: int, continued: int, begun: int) -> Result:
+    """A proxy cannot tell which request caused a call, so this compares the application's recent totals."""
+    found = f"{received} sampled requests received; {continued} outgoing calls continued a trace, {begun} started one"
+    if not continued and min(received, begun) >= _TRACES_MIN:
+        return Result(FAIL, "traces", found, "the application must copy traceparent and tracestate to its calls")
+    return Result(OK, "traces", found)
+
+
+def _roots_pem(call: Call) -> str:
+    return "\n".join(one["RootCert"] for one in call.client.get(path("agent", "connect", "ca", "roots"))["Roots"])
+
+
+# -- sidecars and gateways ---------------------------------------------------------------------------------------------
+
+
+def _of_sidecar(check: _Check, settings: Json) -> Iterator[Result]:
+    yield from _inbound(check, settings)
+    upstreams = [one for one in settings.get("Upstreams") or () if check.only in ("", one["DestinationName"])]
+    if settings.get("Mode") == "transparent" and not upstreams:
+        upstreams = [{"DestinationName": check.only}] if check.only else []
+        if not upstreams:
+            yield Result(SKIP, "upstreams", "a transparent proxy does not list its upstreams", "name an UPSTREAM")
+    elif check.only and not upstreams:
+        found = f"{check.proxy['ID']} has no upstream named {check.only}"
+        yield Result(FAIL, "upstream", found, "add it to proxy.upstreams of the sidecar")
+    for upstream in upstreams:
+        steps = _of_query if upstream.get("DestinationType") == "prepared_query" else _of_upstream
+        yield from _guarded(f"upstream {upstream['DestinationName']}", steps(check, upstream))
+
+
+def _inbound(check: _Check, settings: Json) -> Iterator[Result]:
+    from rostra.cli.commands import mesh_probes
+
+    if check.no_probe:
+        yield check.no_probe._replace(name="application and inbound listener")
+        return
+    port, socket_path = settings.get("LocalServicePort", 0), settings.get("LocalServiceSocketPath", "")
+    if port or socket_path:
+        address = settings.get("LocalServiceAddress") or "127.0.0.1"
+        yield mesh_probes.application(mesh_probes.Listener(address, port, socket_path))
+    elif check.proxy["Envoy"] and not settings.get("LocalServicePorts"):
+        # Without an application, Envoy closes a TCP connection before the handshake.
+        yield Result(NOT_APPLICABLE, "inbound listener", "the service has no port, so it only calls other services")
+        return
+    if public := check.proxy.get("PublicListener"):
+        at = mesh_probes.Listener(public["Address"], public["Port"], is_supervised=check.is_supervised)
+        yield mesh_probes.mesh_handshake("inbound listener", at, _roots_pem(check.call), check.proxy["Service"], "mesh")
+
+
+def _of_gateway(check: _Check) -> Iterator[Result]:
+    from rostra.cli.commands import mesh_gateway
+
+    call, proxy = check.call, check.proxy
+    rows = call.client.get(path("catalog", "gateway-services", proxy["Service"])) or ()
+    if call.client.was_filtered:
+        yield Result(SKIP, "upstreams", "the token may not read all services behind the gateway", _OTHER_TOKEN)
+    names = sorted({row["Service"]["Name"] for row in rows} - {"*"})
+    if check.only and check.only not in names and not call.client.was_filtered:
+        yield Result(FAIL, "upstream", f"{proxy['ID']} has no route to {check.only}", "add one to its configuration")
+    targets = {name.lower() for name in names if check.only in ("", name)}
+    for name in names if proxy["Kind"] != "terminating-gateway" else ():
+        if check.only in ("", name):
+            yield from _guarded(f"upstream {name}", _to_service(check, name, targets))
+    if check.no_probe:
+        yield check.no_probe._replace(name="listeners")
+        return
+    resources = call.client.get(of_envoy("config", proxy["ID"]))
+    yield from mesh_gateway.probe(proxy, resources, call["path"], targets, bool(check.only), _roots_pem(call))
+
+
+def _to_service(check: _Check, name: str, targets: set[str]) -> Iterator[Result]:
+    """Test the way from a gateway to a service. Adds the services that its chain leads to to `targets`."""
+    chain = check.call.client.get(path("discovery-chain", name))["Chain"]
+    targets.update(target["Service"].lower() for target in chain["Targets"].values())
+    yield from _of_chain(check, name, chain)
+
+
+# -- upstreams ---------------------------------------------------------------------------------------------------------
+
+
+def _of_query(check: _Check, upstream: Json) -> Iterator[Result]:
+    client, name = check.call.client, upstream["DestinationName"]
+    found = client.find(path("query", name, "execute"), {"connect": "true"})
+    if found is None:
+        fix = "create the prepared query, or correct the upstream's name"
+        yield Result(FAIL, f"query {name}", "there is no such prepared query", fix)
+        return
+    service, count, is_filtered = found["Service"], len(found["Nodes"] or ()), client.was_filtered
+    chain = client.get(path("discovery-chain", service))["Chain"]
+    yield from _guarded("intention", _intention(check, service, chain["Protocol"]))
+    if count:
+        yield Result(OK, f"query {name}", f"{count} healthy of {service}")
+    elif is_filtered:
+        yield Result(SKIP, f"query {name}", f"the token may not see the instances of {service}", _OTHER_TOKEN)
+    else:
+        fix = "compare the query's tags and metadata with those of the sidecars"
+        yield Result(FAIL, f"query {name}", f"no healthy instance of {service}", fix)
+    yield _through_listener(check, upstream, chain, service)
+
+
+def _of_upstream(check: _Check, upstream: Json) -> Iterator[Result]:
+    name = upstream["DestinationName"]
+    chain = check.call.client.get(path("discovery-chain", name))["Chain"]
+    yield from _of_chain(check, name, chain)
+    yield _through_listener(check, upstream, chain, name)
+
+
+def _of_chain(check: _Check, name: str, chain: Json) -> Iterator[Result]:
+    targets = list(chain["Targets"].values())
+    yield Result(OK, f"discovery chain of {name}", f"{chain['Protocol']} to {', '.join(chain['Targets'])}")
+    for service in sorted({target["Service"] for target in targets}):
+        yield from _guarded("intention", _intention(check, service, chain["Protocol"]))
+    counts, is_filtered = {}, False
+    for target in targets:
+        counts[target["ID"]] = healthy(check.call, target)
+        if not counts[target["ID"]]:
+            check.call.client.get(path("health", "connect", target["Service"]))
+            is_filtered |= check.call.client.was_filtered
+    nodes, title = chain["Nodes"], f"endpoints of {name}"
+    for route in nodes[chain["StartNode"]].get("Routes", [{"NextNode": chain["StartNode"]}]):
+        splits = nodes[route["NextNode"]].get("Splits", [route | {"Weight": 100}])
+        resolvers = [nodes[split["NextNode"]]["Resolver"] for split in splits if split.get("Weight")]
+        ids = [one for its in resolvers for one in (its["Target"], *its.get("Failover", {}).get("Targets", ()))]
+        if not any(counts[one] for one in ids):
+            fix = f"see `rostra explain service {name}`; each instance needs a sidecar and must match the subset"
+            if is_filtered:
+                yield Result(SKIP, title, f"the token may not see the instances of {', '.join(ids)}", _OTHER_TOKEN)
+            else:
+                yield Result(FAIL, title, f"no healthy instance of {', '.join(ids)}", fix)
+            return
+    yield Result(OK, title, ", ".join(f"{count} healthy of {target}" for target, count in counts.items()))
+
+
+def _intention(check: _Check, destination: str, protocol: str) -> Iterator[Result]:
+    client, source = check.call.client, check.proxy["Service"]
+    title, pair = f"intention {source} => {destination}", {"source": source, "destination": destination}
+    if client.get(path("connect", "intentions", "check"), pair)["Allowed"]:
+        yield Result(OK, title, "allowed")
+        return
+    ranked = client.get(path("connect", "intentions", "match"), {"by": "destination", "name": destination})
+    winner: Json = next((one for one in ranked[destination] or () if one["SourceName"] in (source, "*")), {})
+    if protocol != "tcp" and (winner.get("Permissions") or winner.get("JWT")):
+        yield Result(OK, title, "L7 permissions decide for each request")
+    else:
+        why = "denied by an intention" if winner else "denied by default: no intention allows it"
+        yield Result(FAIL, title, why, f"rostra intention create -replace {source} {destination}")
+
+
+def healthy(call: Call, target: Json) -> int:
+    """How many instances a target of a chain has. Without any in the mesh, those of its terminating gateways."""
+    client, service, subset = call.client, target["Service"], target["Subset"]
+    rows = client.get(path("health", "connect", service), {"filter": subset.get("Filter")})
+    for gateway in (
+        () if client.get(path("health", "connect", service)) else client.get(path("config", "terminating-gateway"))
+    ):
+        if any(one["Name"].lower() in ("*", service.lower()) for one in gateway["Services"] or ()):
+            rows += client.get(path("health", "service", gateway["Name"]))
+    good = {"passing", "warning"} if "ServiceSubset" in target and not subset.get("OnlyPassing") else {"passing"}
+    return sum({check["Status"] for check in row["Checks"]} <= good for row in rows)
+
+
+def _through_listener(check: _Check, upstream: Json, chain: Json, service: str) -> Result:
+    """Send one request to `service` through the upstream's listener."""
+    from rostra.cli.commands.mesh_probes import Listener, Request, send
+    from rostra.wire.durations import SECOND, parse_duration
+
+    name, config = f"request to {service}", upstream.get("Config") or {}
+    port, socket_path = upstream.get("LocalBindPort", 0), upstream.get("LocalBindSocketPath", "")
+    if check.no_probe:
+        return check.no_probe._replace(name=name)
+    if not port and not socket_path:
+        why = "the upstream has no local listener, and only the application's own traffic is redirected"
+        return Result(SKIP, name, why, f"call {service}.virtual.consul from the application's user or namespace")
+    resolvers = [node["Resolver"] for node in chain["Nodes"].values() if node.get("Resolver")]
+    timeouts_s = [parse_duration(one["ConnectTimeout"]) / SECOND for one in resolvers]
+    if isinstance(timeout_ms := config.get("connect_timeout_ms"), int | float) and timeout_ms > 0:
+        timeouts_s = [timeout_ms / 1000]
+    target = (check.call["path"] or "/") if config.get("protocol", chain["Protocol"]) != "tcp" else ""
+    at = Listener(upstream.get("LocalBindAddress") or "127.0.0.1", port, socket_path, check.is_supervised)
+    request = Request(target, bool(check.call["path"]), connect_timeout_s=max(timeouts_s))
+    if not target and "builtin" in check.proxy["Engines"]:  # unlike Envoy, it tries each instance only once
+        services = {service, *(one["Service"] for one in chain["Targets"].values())}
+        request = request._replace(attempts=min(request.attempts, _instances(check.call, services) or request.attempts))
+    return send(name, at, request, service)
+
+
+def _instances(call: Call, services: Iterable[str]) -> int:
+    """Count the sidecars of these services, healthy or not. 0 if some are hidden by ACLs or behind a gateway."""
+    total = 0
+    for service in services:
+        rows = call.client.get(path("health", "connect", service))
+        if not rows or call.client.was_filtered:
+            return 0
+        total += len(rows)
+    return total
+
+
+COMMANDS = {
+    **mesh_flows.OF_MESH,
+    "check": Command(
+        "mesh check [options] SERVICE [UPSTREAM]",
+        "Test the path from a service or gateway to its upstreams",
+        check_service,
+        (
+            Flag(
+                "path", "Path of the test request. Default: /, or for a gateway the prefix of each route.", default=""
+            ),
+            FORMAT,
+        ),
+        reach="agent",
+        text="Run it on the host of the service. It stops at the first failure, and ends with real traffic: a TLS\n"
+        "handshake, an idle TCP connection or one GET request. That needs service:write on the service.\n"
+        "Exit status: 0 if all tests passed, 2 if one failed, 3 if none failed but some were skipped.",
+        takes=2,
+        example="rostra mesh check web\nrostra mesh check -path=/health web api",
+    ),
+}

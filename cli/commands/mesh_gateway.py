@@ -1,0 +1,104 @@
+"""Chooses the test traffic for a gateway from the resources that its Envoy has received, and sends it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rostra.cli.commands import mesh_probes
+from rostra.cli.commands.mesh_probes import Listener, Request
+from rostra.cli.commands.proxy import Json, short_name
+from rostra.cli.diagnosis import FAIL, NOTE, SKIP, Result
+
+#: One run sends at most this many requests and handshakes to a gateway.
+PROBES_MAX = 32
+#: Replaces the wildcard in a host name.
+_ANY_LABEL = "mesh-check"
+
+
+def probe(proxy: Json, resources: Json, path: str, services: set[str], only: bool, roots_pem: str) -> Iterator[Result]:
+    """Test every listener. `path` is the user's choice, or "".
+
+    `services` are those behind the gateway, in lower case. With `only`, routes to other services are not tested.
+    """
+    is_supervised = "envoy" in proxy["Engines"]
+    planned = [
+        (Listener(at["address"], at["port_value"], is_supervised=is_supervised), request, service)
+        for listener in resources["listeners"]
+        if (at := listener["address"].get("socket_address"))
+        for request, service in _requests(listener, resources, path, services)
+        if not only or service.lower() in services
+    ]
+    if not planned:
+        fix = f"add a listener and a route, and see `rostra config read -kind {proxy['Kind']} -name {proxy['Service']}`"
+        yield Result(FAIL, "listeners", "the gateway has no listener with a route to test", fix)
+    for at, request, service in planned[:PROBES_MAX]:
+        name = f"listener {at.port}" + f" to {service}" * bool(service)
+        if proxy["Kind"] == "terminating-gateway":
+            if service.lower() in services and not _has_endpoints(resources, service):
+                fix = f"register it, or see `rostra explain service {service}`"
+                yield Result(FAIL, f"endpoints of {service}", f"no healthy instance of {service}", fix)
+            identity = service if service.lower() in services else ""  # unknown for a subset behind a wildcard
+            yield mesh_probes.mesh_handshake(name, at, roots_pem, identity, request.host)
+        elif not service:
+            fix = "add a route for it; `rostra config read` shows why a route is not bound, under Status"
+            yield Result(FAIL, name, f"{at} has no route to a service", fix)
+        else:
+            yield mesh_probes.send(name, at, request, service)
+    if proxy["Kind"] == "terminating-gateway":
+        yield Result(
+            NOTE, "services", "only a caller can send a request through; run `rostra mesh check CALLER SERVICE`"
+        )
+    if len(planned) > PROBES_MAX:
+        why = f"{len(planned) - PROBES_MAX} routes were not tested; the limit is {PROBES_MAX}"
+        yield Result(SKIP, "listeners", why, "name an UPSTREAM to test only its routes")
+
+
+def _has_endpoints(resources: Json, service: str) -> bool:
+    assignments = [*resources["endpoints"], *(one.get("load_assignment", {}) for one in resources["clusters"])]
+    own = [one for one in assignments if short_name(one.get("cluster_name", "")).lower() == service.lower()]
+    return not own or any(group.get("lb_endpoints") for one in own for group in one.get("endpoints", ()))
+
+
+def _requests(listener: Json, resources: Json, path: str, services: set[str]) -> list[tuple[Request, str]]:
+    """Return one request for each host and destination service of a listener. The service is "" without a route."""
+    chains, found = listener.get("filter_chains", ()), dict[tuple[str, str], Request]()
+    uses_tls = any("transport_socket" in chain for chain in chains)
+    timeouts = {one["name"]: float(one.get("connect_timeout", "5s").rstrip("s")) for one in resources["clusters"]}
+    tables = {one["name"]: one for one in resources["routes"]}
+    if listener.get("traffic_direction") == "INBOUND":  # a terminating gateway tells its services apart by SNI
+        names = [name for chain in chains for name in chain.get("filter_chain_match", {}).get("server_names", ())]
+        return [(Request(host=name), _service_in(name, services)) for name in names]
+    for settings in (one.get("typed_config", {}) for chain in chains for one in chain.get("filters", ())):
+        for cluster in _clusters(settings)[:1]:
+            request = Request(uses_tls=uses_tls, connect_timeout_s=timeouts.get(cluster, 5.0))
+            found["", _service_in(cluster, services)] = request
+        for host in tables.get(settings.get("rds", {}).get("route_config_name"), {}).get("virtual_hosts", ()):
+            name = host["domains"][0].replace("*", _ANY_LABEL)
+            for target, cluster in _paths(host["routes"], path):
+                found.setdefault((name, _service_in(cluster, services)), Request(target, bool(path), name, uses_tls))
+    return [(request, service) for (_, service), request in found.items()] or [(Request(), "")]
+
+
+def _paths(routes: list[Json], chosen: str) -> list[tuple[str, str]]:
+    """Return paths with the cluster of their route: the prefixes that need no other condition, shortest first.
+
+    A route with an exact path may trigger an action, so it is only requested if the user gives that path.
+    """
+    forwarding = [(one["match"], cluster) for one in routes for cluster in _clusters(one.get("route", {}))[:1]]
+    plain = [(m["prefix"], c) for m, c in forwarding if "prefix" in m and not {"headers", "query_parameters"} & {*m}]
+    if plain and not chosen:
+        return sorted(plain, key=lambda pair: len(pair[0]))
+    fitting = [c for prefix, c in plain if chosen.startswith(prefix)] or [c for _, c in forwarding]
+    return [(chosen or "/", cluster) for cluster in fitting[:1]]
+
+
+def _clusters(action: Json) -> list[str]:
+    weighted = [one["name"] for one in action.get("weighted_clusters", {}).get("clusters", ())]
+    return [action["cluster"]] if "cluster" in action else weighted
+
+
+def _service_in(cluster: str, services: set[str]) -> str:
+    """A cluster is named `[SUBSET.]SERVICE.default…`, and a service's name may contain dots."""
+    name = short_name(cluster)
+    without_subset = name.partition(".")[2]
+    return without_subset if name.lower() not in services and without_subset.lower() in services else name

@@ -1,0 +1,288 @@
+"""`rostra migrate`: `cluster` and `agent` copy from a running Consul, and `check` reviews its configuration files."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from itertools import islice
+from typing import Any, NamedTuple
+
+from rostra.cli.api import ApiError, Client, parse_address, path
+from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands.consul_agent import defined_besides, definitions, write
+from rostra.cli.commands.migrate_consul_api import advice, setting_for
+from rostra.cli.commands.migration_record import Record, digest
+from rostra.cli.commands.resources import RESOURCES, Keys, Resource, check_sides, each, left_behind, may_miss
+from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.output import as_json, columns, joined, note, progress, say
+from rostra.runtime.client_settings import read_token_file
+
+DIFFERS = 2  # exit status
+_SHOWN_MAX = 20
+
+
+class Pass(NamedTuple):
+    """What one look at all of a resource found, and what it wrote."""
+
+    there: int  # in Consul
+    written: int
+    differ: dict[str, str]  # in what, by name
+    only_here: list[str]
+
+
+def _cluster(call: Call) -> int:
+    source, until = _source(call), time.monotonic() + call["within"]
+    check_sides(source, call.client)
+    resources = [of(source, call.client) for of in RESOURCES]
+    record = Record(call["record"], [source.address, call.client.get(path("connect", "ca", "roots"))["TrustDomain"]])
+    found: dict[Resource, Pass] = {}
+    # What others depend on is deleted last: the tokens of a renamed policy have the new one by then.
+    for resource in [*resources, *(one for one in reversed(resources) if one.is_linked)]:
+        with failing(f"Error migrating {resource.name}"):
+            try:
+                before = found.get(resource)
+                deletes = before is not None or not resource.is_linked
+                now = _settle(resource, record.of[resource.name], call, until, deletes=deletes)
+                found[resource] = now._replace(written=now.written + (before.written if before else 0))
+            finally:
+                if not call["preview"]:
+                    record.save()
+    locked = next(one.locked for one in resources if isinstance(one, Keys))
+    left = list(left_behind(source, call.client, locked))
+    told = {
+        resource.name: {"Consul": one.there, "Written": one.written, "Differ": one.differ, "OnlyHere": one.only_here}
+        for resource, one in found.items()
+    }
+    if not call.said_as_json({"Resources": told, "LeftBehind": left}):
+        _show(found, left)
+        for line in advice(source, call.client):
+            say("", line)
+    return DIFFERS if any(one.differ for one in found.values()) else 0
+
+
+def _settle(resource: Resource, copied: dict[str, str], call: Call, until: float, *, deletes: bool) -> Pass:
+    """Copies what differs, then looks again: what is told is what both have."""
+    if call["preview"] or not resource.is_copied:
+        return _go_over(resource, copied, until)
+    first = _go_over(resource, copied, until, writes=True, deletes=deletes, prunes=call["prune"])
+    if not first.written:
+        return first
+    now = _go_over(resource, copied, until)
+    differ = {name: first.differ.get(name, why) for name, why in now.differ.items()}
+    return now._replace(written=first.written, differ=differ)
+
+
+def _go_over(
+    resource: Resource,
+    copied: dict[str, str],
+    until: float,
+    *,
+    writes: bool = False,
+    deletes: bool = False,
+    prunes: bool = False,
+) -> Pass:
+    """`copied`: of each name, the digest of what both had last."""
+    try:
+        there = resource.listed(resource.source)
+    except ApiError as e:
+        if "ACL support disabled" not in e.text:
+            raise
+        return Pass(0, 0, {}, [])
+    here = resource.listed(resource.target)
+    done = 0
+    written, differ, names = 0, dict[str, str](), iter(sorted(there))
+    while batch := list(islice(names, resource.batch)):
+        if time.monotonic() > until:
+            raise Failed("the time limit of -within was reached; run the command again to resume")
+        progress(f"{done} of {len(there)} {resource.name}")
+        done += len(batch)
+        wanted = resource.load(resource.source, {name: there[name] for name in batch})
+        present = resource.load(resource.target, {name: here[name] for name in batch if name in here})
+        other = {}
+        for name, one in wanted.items():
+            if present.get(name) == one or (name not in resource.written and copied.get(name) == digest(one)):
+                continue  # equal, or changed here alone
+            if name in resource.written and copied.get(name) == digest(one):
+                del copied[name]  # it has not arrived as it was sent, and that is no change made here
+            if name in copied and copied[name] != digest(present.get(name)):
+                differ[name] = "has changed on both sides since it was copied: make them equal"
+            else:
+                other[name] = one
+        why = {name: _difference(one, present.get(name)) for name, one in other.items()}
+        if writes and other:
+            why = resource.write_all(other, here)
+            resource.written |= other.keys()
+            written += len(other) - len(why)
+            present |= {name: one for name, one in other.items() if name not in why}
+        differ |= why
+        if resource.is_copied:
+            copied |= {name: digest(one) for name, one in wanted.items() if present.get(name) == one}
+    only_here = here.keys() - there.keys()
+    is_pruned = prunes and resource.can_prune
+    gone = sorted(only_here if is_pruned else only_here & copied.keys())
+    why = {} if is_pruned else _why_kept(resource, {name: here[name] for name in gone}, copied, deletes=deletes)
+    why |= each([name for name in gone if name not in why], lambda name: resource.delete(name, here[name]))
+    for name in copied.keys() - there.keys() - why.keys() if writes else ():
+        del copied[name]
+    return Pass(len(there), written + len(gone) - len(why), differ | why, sorted(only_here.difference(gone)))
+
+
+def _why_kept(resource: Resource, gone: dict[str, Any], copied: dict[str, str], *, deletes: bool) -> dict[str, str]:
+    """Of what was copied and is in Consul no more: why it is not deleted here, by name."""
+    if not deletes:
+        return dict.fromkeys(gone, "was deleted in Consul, and is still here")
+    if gone and may_miss(resource.source):
+        return dict.fromkeys(
+            gone, "was deleted in Consul, or the Consul token cannot read it: use a token with global-management"
+        )
+    if not resource.can_prune:
+        return {}  # a right that was taken back goes, whatever happened to it here
+    return {
+        name: "was deleted in Consul, but has changed here: delete it here, or recreate it in Consul"
+        for name, there in gone.items()
+        if digest(resource.load(resource.target, {name: there}).get(name)) != copied[name]
+    }
+
+
+def _difference(wanted: Any, present: Any) -> str:
+    if present is None:
+        return "is not here"
+    if not isinstance(wanted, Mapping):
+        return "has another value here"
+    names = sorted(name for name in wanted.keys() | present.keys() if wanted.get(name) != present.get(name))
+    return f"differs in {', '.join(names)}"
+
+
+def _show(found: Mapping[Resource, Pass], left: list[str]) -> None:
+    table = [["", "in Consul", "written", "differ", "only here"]]
+    for of, one in found.items():
+        table.append([of.name, *map(str, (one.there, one.written, len(one.differ), len(one.only_here)))])
+    say(columns(table))
+    for of, one in found.items():
+        _show_some(f"These {of.name} differ", [f"{name}: {why}" for name, why in one.differ.items()])
+        if of.can_prune:
+            _show_some(f"These {of.name} are only here, and -prune deletes them", one.only_here)
+    _show_some("Left behind", left)
+
+
+def _show_some(title: str, lines: list[str]) -> None:
+    if lines:
+        more = [f"and {len(lines) - _SHOWN_MAX} more"] if len(lines) > _SHOWN_MAX else []
+        say("", f"{title}:", *(f"    {line}" for line in lines[:_SHOWN_MAX] + more))
+
+
+def _agent(call: Call) -> None:
+    besides = defined_besides(call["out"]) if call["out"] else ()
+    with failing("Error reading the services of Consul's agent"):
+        taken = definitions(_source(call), besides, takes_over=call["take-over"])
+        taken.definitions.update(setting_for(_source(call), call["out"]))
+    for line in taken.notes:
+        note(line)
+    if not call["out"]:
+        say(as_json(taken.definitions, 2))
+        return
+    is_new = write(call["out"], taken.definitions, is_preview=call["preview"])
+    if call.said_as_json({"File": call["out"], "Changed": is_new, "Services": len(taken.definitions["services"])}):
+        return
+    done = "Unchanged" if not is_new else "It would be written" if call["preview"] else "Written"
+    of = "a server" if taken.is_server else "a client"
+    say(f"{done}: {call['out']} ({len(taken.definitions['services'])} services of {of})")
+
+
+def _check(call: Call) -> int:
+    from rostra.agent.config.review import REFUSED, UNSUPPORTED, VERDICTS, Unreadable, review
+
+    if not call.args:
+        raise UsageError("name Consul's configuration files or directories, such as /etc/consul.d")
+    try:
+        findings = review(call.args, call["config-format"] or "")
+    except Unreadable as e:
+        raise Failed(joined(map(str, e.problems))) from None
+    verdicts = [one.verdict for one in findings]
+    shown = [{"Key": one.key, "Where": one.where, "Result": one.verdict, "Detail": one.detail} for one in findings]
+    if not call.said_as_json(shown):
+        rows = [[one.where or "-", one.key or "-", one.verdict, one.detail] for one in findings]
+        counts = ", ".join(f"{verdicts.count(verdict)} {verdict}" for verdict in VERDICTS if verdict in verdicts)
+        outcome = "Rostra does not start with these files" if REFUSED in verdicts else "Rostra accepts these files"
+        say(columns([["Where", "Key", "Result", "Detail"], *rows]), "", f"{outcome}: {counts}")
+        if REFUSED in verdicts:
+            note("Run this again after fixing the refused keys: some checks only run when nothing else is refused")
+    return DIFFERS if {REFUSED, UNSUPPORTED} & set(verdicts) else 0
+
+
+def _source(call: Call) -> Client:
+    """Of the environment nothing counts for it: that is about this cluster, and so are its secrets."""
+    if not call["from"]:
+        raise Failed("-from is missing: give the address of a Consul agent, such as http://127.0.0.1:8500")
+    tls = {name: call[f"from-{flag}"] or "" for name, flag in _TLS.items()}
+    token = read_token_file(call["from-token-file"]) if call["from-token-file"] else ""
+    tls |= {"ca_path": "", "server_name": "", "verify": ""}
+    hint = "give Consul's token with -from-token-file"
+    return Client(parse_address(call["from"]), token=token, tls=tls, token_hint=hint)
+
+
+_TLS = {"ca_file": "ca-file", "cert": "client-cert", "key": "client-key"}
+_FROM = (
+    Flag("from", "Address of a Consul agent: HOST:PORT, http://HOST:PORT, https://HOST:PORT or unix://PATH. Required."),
+    Flag("from-token-file", "File that holds a Consul ACL token."),
+    Flag("from-ca-file", "File of CA certificates to trust for Consul's HTTPS API."),
+    Flag("from-client-cert", "Client certificate file for Consul's HTTPS API."),
+    Flag("from-client-key", "Private key file of that certificate."),
+)
+
+COMMANDS = {
+    "check": Command(
+        "migrate check [options] FILE_OR_DIRECTORY...",
+        "Show how Rostra treats each key of a Consul agent's configuration",
+        _check,
+        (Flag("config-format", "Format of all files, regardless of their extension.", values=("hcl", "json")), FORMAT),
+        text="Give all files of one agent, and run this on its host: addresses and certificate files are"
+        " checked too. Needs no running agent. Exit status: 0 nothing needs a change, 2 a key is refused"
+        " or unsupported, 1 a file cannot be read.",
+        example="rostra migrate check /etc/consul.d",
+    ),
+    "cluster": Command(
+        "migrate cluster -from=ADDRESS [options]",
+        "Copy ACLs, keys, external nodes, configuration entries, intentions and queries from Consul",
+        _cluster,
+        (
+            *_FROM,
+            Flag("preview", "Show the differences without changing anything.", "switch"),
+            Flag("prune", "Delete what Consul does not have, except ACL objects and JWT requirements.", "switch"),
+            Flag(
+                "record",
+                "File that records what was copied. With it, deletions in Consul are copied, and changes made in"
+                " Rostra are kept.",
+            ),
+            Flag("within", "Stop cleanly after this time.", "duration", 3600.0),
+            FORMAT,
+        ),
+        reach="agent",
+        takes=0,
+        text="Both clusters keep running. Only differences are written, so you can repeat the command while"
+        " Consul's clients are still writing. Run it a last time before you move them. Exit status: 0"
+        " both have the same data, 2 something differs, 1 error.",
+        example="rostra migrate cluster -from=10.0.0.5:8500 -from-token-file=consul.token -preview",
+    ),
+    "agent": Command(
+        "migrate agent -from=ADDRESS [options]",
+        "Convert the services and checks of this host's Consul agent to a Rostra configuration file",
+        _agent,
+        (
+            *_FROM,
+            Flag("out", "File in the agent's -config-dir. It is written only if its content differs. Default: stdout."),
+            Flag("preview", "Report whether the file would change, without writing it.", "switch"),
+            Flag(
+                "take-over",
+                "Use when Consul's agent is about to stop: Rostra's agent runs all checks, and services report to it.",
+                "switch",
+            ),
+            FORMAT,
+        ),
+        takes=0,
+        text="Run this as root on the agent's host, because check definitions are read from Consul's data"
+        " directory. Until -take-over, Rostra's agent asks Consul's agent for the results that only it"
+        " has, such as those of TTL checks. Afterwards reload Rostra's agent: systemctl reload rostra.",
+        example="rostra migrate agent -from=127.0.0.1:8500 -out=/etc/rostra.d/from-consul.json",
+    ),
+}

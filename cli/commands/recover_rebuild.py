@@ -1,0 +1,251 @@
+"""`rostra recover rebuild`: sets up the first server of a lost cluster from a snapshot and the recovery key.
+
+Everything is checked before anything is written. `server/backup/rebuild.py` builds the state and fills the data
+directory; this module settles the configuration, and makes sure that no server of the cluster still runs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import socket
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from rostra.cli.command import Call, Command, Flag
+from rostra.cli.commands.init import FILE_NAME, start_in_background
+from rostra.cli.commands.recovery_key import KEY_FLAG
+from rostra.cli.commands.snapshot import opened_with_key
+from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.output import despite_output_errors, joined, note, say
+from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
+from rostra.runtime.inputs import read_secret
+from rostra.wire.errors import RostraError
+
+if TYPE_CHECKING:
+    from rostra.agent.config import Config
+    from rostra.server.backup.rebuild import Rebuild
+
+#: How long a lost server's address may take to respond. A busy server must not pass for a lost one.
+PROBE_S = 10.0
+
+
+@despite_output_errors()
+def _rebuild(call: Call) -> None:
+    from rostra.agent.cluster import tokens
+    from rostra.agent.cluster.node_settings import keeps_tokens
+    from rostra.runtime.files import write_once
+    from rostra.server.backup.rebuild import Rebuild, check_empty
+
+    if not call.args or not call["recovery-key"]:
+        raise UsageError("give the recovery key and the snapshot: -recovery-key=FILE SNAPSHOT")
+    with failing("Nothing was changed"), _reported():
+        saved = opened_with_key(call)
+        origin, rebuild = saved.origin, Rebuild(saved)
+        config, new_text = _configuration(call, rebuild, origin.datacenter)
+        _check_configuration(call, config, rebuild, origin.datacenter)
+        directory, name, address = Path(config.data_dir), config.node_name, config.advertise_addr or config.bind_addr
+        check_empty(directory)
+        if call["start"] and directory.exists() and directory.stat().st_uid != os.geteuid():
+            raise Failed(f"{directory} belongs to another user: omit -start, and start the agent as that user")
+        rebuild.check_name(name)
+        _check_no_server_runs(rebuild, origin.cluster_id)
+        management, own, token_file, files = "", "", call["management-token-file"], {}
+        if rebuild.tables.acl.rows:
+            management = _management_secret(call)
+            rebuild.add_management_token(management)
+            if keeps_tokens(config):
+                own = rebuild.add_agent_token(name)
+                files[tokens.FILE_NAME] = json.dumps({"agent": own}).encode()
+        others = 0 if call["no-join-token"] else len(rebuild.lost) - 1
+        invitation = rebuild.add_join_token(others) if others > 0 else b""
+    with failing("Error rebuilding the server"), _reported():
+        if management and token_file and not os.path.lexists(token_file):
+            write_once(Path(token_file), f"{management}\n".encode())
+        if new_text:
+            _write_configuration(Path(call["config-dir"]) / FILE_NAME, new_text, directory)
+        with _as_owner_of(directory):
+            place: dict[str, Any] = {"node_id": config.node_id, "address": address, "rpc_port": config.server_port}
+            server = rebuild.write(directory, name, files=files, **place)
+    say(f"Rebuilt cluster {origin.cluster_id} from snapshot {origin.id}, with {name} as its only server.")
+    if management and token_file:
+        say("", f"The snapshot's tokens still work, and so does the management token in {token_file}.")
+    elif management:
+        say("", "The snapshot's tokens still work. This new management token is shown only once:", "")
+        say(f"    {management}")
+    if not call["start"]:
+        say("", "Start the server, or its systemd units:", "")
+        say(f"    rostra agent -config-dir={shlex.quote(call['config-dir'])}")
+    if invitation:
+        say("", f"Within an hour, run `rostra init -join=-` on each other server ({others}), and paste this:", "")
+        say(f"    {rebuild.join_token(invitation, server)}")
+    if address not in (addresses := [lost.address for lost in rebuild.lost]):
+        note(f"Warning: the lost servers had other addresses ({', '.join(addresses)}). Clients reconnect only when an")
+        note(
+            "entry in their retry_join leads to a new server; otherwise change it, and send each client's agent SIGHUP."
+        )
+    if call["start"]:
+        say()
+        start_in_background(call, Path(call["config-dir"]) / FILE_NAME, directory, name, own or management)
+
+
+def _configuration(call: Call, rebuild: Rebuild, datacenter: str) -> tuple[Config, str]:
+    """Return the server's configuration, and the text of the file to write if the host has none yet."""
+    from rostra.agent.config import ConfigErrors, load
+
+    directory = Path(call["config-dir"])
+    words = [f"-config-dir={directory}"] if directory.is_dir() else []
+    try:
+        if (config := load(words)).data_dir:
+            return config, ""
+    except ConfigErrors as e:
+        if any((directory / name).exists() for name in (FILE_NAME, "rostra.json")):
+            raise Failed(joined(map(str, e.problems))) from None
+    if not rebuild.tables.acl.rows or (directory / FILE_NAME).exists():
+        raise Failed(f"put the server's configuration, with its data_dir, into {directory} first")
+    settings = {
+        "node_name": call["node"] or socket.gethostname().partition(".")[0],
+        "datacenter": datacenter,
+        "data_dir": str(Path(call["data-dir"]).absolute()),
+        "bind_addr": call["bind"],
+        "client_addr": call["client"],
+        "consul_api": call["consul-api"] or (CURRENT if is_called_consul() else ""),
+        "server": True,
+    }
+    acl = {"enabled": True, "default_policy": "deny", "enable_token_persistence": True}
+    acl["token_secrets"] = "sealed" if rebuild.tables.token_keys.rows else ""
+    text = f"# Made by rostra recover rebuild.\n{_hcl(settings)}acl {{\n{_hcl(acl, '  ')}}}\n"
+    try:
+        return load([*words, f"-hcl={text}"]), text
+    except ConfigErrors as e:
+        raise Failed(joined(map(str, e.problems))) from None
+
+
+def _hcl(settings: dict[str, Any], indent: str = "") -> str:
+    return "".join(f"{indent}{name} = {json.dumps(value)}\n" for name, value in settings.items() if value)
+
+
+def _check_configuration(call: Call, config: Config, rebuild: Rebuild, datacenter: str) -> None:
+    """Refuse a configuration with which the server would not start, or would lose or expose data."""
+    where, tables = f"the configuration in {call['config-dir']}", rebuild.tables
+    for flag, value in (("node", config.node_name), ("bind", config.bind_addr), ("data-dir", config.data_dir)):
+        given = os.path.abspath(call[flag]) if flag == "data-dir" else call[flag]
+        if flag in call.given and given != (os.path.abspath(value) if flag == "data-dir" else value):
+            raise Failed(
+                f"-{flag}={call[flag]} contradicts {where}, which has {value}: omit the flag, or edit the file"
+            )
+    if call["client"] and tuple(call["client"].split()) != tuple(config.client_addrs):
+        raise Failed(f"-client={call['client']} contradicts {where}: omit the flag, or edit the file")
+    if not config.server or config.non_voting_server:
+        raise Failed(f"{where} is not that of a voting server")
+    if config.datacenter != datacenter:
+        raise Failed(f"{where} has datacenter {config.datacenter}, but the snapshot is from {datacenter}")
+    if tables.acl.rows and not config.acl_enabled:
+        raise Failed(f"the cluster has ACLs, but {where} disables them: set acl.enabled = true")
+    if tables.token_keys.rows and config.acl_token_secrets != "sealed":  # noqa: S105
+        raise Failed(f'the server would erase the sealed token secrets: set acl.token_secrets = "sealed" in {where}')
+    with socket.socket(socket.AF_INET6 if ":" in config.bind_addr else socket.AF_INET) as probe:
+        try:
+            probe.bind((config.bind_addr, 0))
+        except OSError:
+            raise Failed(f"{config.bind_addr} is not an address of this host: correct -bind or bind_addr") from None
+
+
+def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
+    """A rebuild beside a running server, old or already rebuilt, would split the cluster in two."""
+    import asyncio
+    import tempfile
+
+    from rostra.agent.cluster.join import AgentInfo, discover
+    from rostra.server.backup.rebuild import certified_identity, join_addresses
+
+    running: list[str] = []
+
+    def answered(address: str, info: AgentInfo) -> None:
+        if info.role == "server":
+            running.append(f"{info.name} ({address})")
+
+    with tempfile.TemporaryDirectory() as directory:
+        identity = certified_identity(rebuild.tables, Path(directory), "rebuild")
+        asyncio.run(discover(join_addresses(rebuild.lost), identity, timeout_s=PROBE_S, on_agent=answered))
+    if running:
+        raise Failed(
+            f"cluster {cluster_id} still has a running server: {', '.join(sorted(running))}. Rebuild only one server,"
+            " and add the others with `rostra init -join`. If a server's data survived, use `rostra recover plan`"
+        )
+
+
+def _management_secret(call: Call) -> str:
+    if not (file := call["management-token-file"]) or not os.path.lexists(file):
+        return str(uuid.uuid4())
+    secret = read_secret(file)
+    try:
+        uuid.UUID(secret)
+    except ValueError:
+        raise Failed(f"{file}: a token's secret must be a UUID") from None
+    return secret
+
+
+def _write_configuration(file: Path, text: str, data_dir: Path) -> None:
+    file.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+    with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o640), "w") as out:
+        if os.geteuid() == 0 and data_dir.exists():
+            os.fchown(out.fileno(), -1, data_dir.stat().st_gid)  # the agent's user must be able to read it
+        out.write(text)
+
+
+@contextmanager
+def _as_owner_of(directory: Path) -> Iterator[None]:
+    """Root can read the key and the snapshot, but the files that it writes must belong to the agent's user."""
+    owner = directory.stat() if os.geteuid() == 0 and directory.exists() else None
+    if owner is None or owner.st_uid == 0:
+        yield
+        return
+    group = os.getegid()
+    os.setegid(owner.st_gid)
+    os.seteuid(owner.st_uid)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(group)
+
+
+@contextmanager
+def _reported() -> Iterator[None]:
+    try:
+        yield
+    except RostraError as e:
+        raise Failed(e.message) from None
+    except OSError as e:
+        raise Failed(f"{e.filename}: {e.strerror}" if e.filename else str(e.strerror)) from None
+
+
+COMMAND = Command(
+    "recover rebuild -recovery-key=FILE [options] SNAPSHOT",
+    "Rebuild a cluster that has lost all servers, from a snapshot",
+    _rebuild,
+    (
+        KEY_FLAG,
+        Flag("config-dir", f"Configuration directory; {FILE_NAME} is written if needed.", default="/etc/rostra.d"),
+        Flag("data-dir", "Data directory, for a new configuration. It must be empty.", default="/var/lib/rostra"),
+        Flag("node", "Node name, for a new configuration. Default: the host name, up to its first dot."),
+        Flag("bind", "Address for other nodes, for a new configuration. Default: this host's private address."),
+        Flag("client", "Address of the HTTP API and DNS, for a new configuration. Default: 127.0.0.1."),
+        Flag("consul-api", "Consul API version, for a new configuration: 1.8 or 1.22.", values=tuple(ANNOUNCED)),
+        Flag("management-token-file", "Save the new management token in this file, or use the one that it has."),
+        Flag("start", "Start the agent in the background, as `rostra init -start` does.", "switch"),
+        Flag("no-join-token", "Do not create a join token for the other servers.", "switch"),
+    ),
+    reach="agent",
+    takes=1,
+    text="""
+Run it on one host only, with no agent running there. It fills the data directory, and prints how to start the server
+and add the others. Tokens, both CAs and the clients' identities are kept, so clients reconnect by themselves. If root
+runs it, the files belong to the owner of the data directory. See docs/operate/disaster-recovery.md.""",
+    example="rostra recover rebuild -recovery-key=recovery.key -node=s1 -bind=10.0.0.11 backup.snap",
+)

@@ -1,0 +1,594 @@
+"""What `rostra migrate cluster` takes from Consul: each resource once, in the order in which one needs another.
+
+Both sides are asked by the same API. A resource is a map from names that both know to what is compared: without ids and
+indexes, which each cluster gives by itself, and without what is empty.
+"""
+
+from __future__ import annotations
+
+import binascii
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import zip_longest
+from typing import Any
+
+from rostra.acl.auth_method import SECRETS, TYPES
+from rostra.cli.api import ApiError, Client, path
+from rostra.cli.commands.kv_keys import delete_keys, read_keys, write_key
+from rostra.cli.errors import Failed
+from rostra.mesh.entries import INTENTIONS, KINDS, decode, title
+
+Json = dict[str, Any]
+
+#: As many operations as a transaction takes, and so many bytes of values: in base64 they must fit its body.
+BATCH, BATCH_BYTES = 64, 256 * 1024
+BUILT_IN = "00000000-0000-0000-0000-00000000000"
+ANONYMOUS = BUILT_IN + "2"
+HIDDEN = "<hidden>"
+_OF_A_CLUSTER = ("CreateIndex", "ModifyIndex", "Hash")
+
+
+class Resource:
+    """What one cluster has of a kind, and how another gets it."""
+
+    name = ""
+    is_linked = False  # later resources depend on it, so it is deleted after them
+    can_prune = False
+    is_copied = True
+    batch = BATCH
+
+    def __init__(self, source: Client, target: Client) -> None:
+        self.source, self.target = source, target
+        self.written: set[str] = set()  # in this run
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        """By name whatever `load` needs of it."""
+        raise NotImplementedError
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        """What is compared, of at most BATCH names that were listed. What has gone meanwhile is missing."""
+        return dict(some)
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        """`there`: what the target listed, or None. Raises Failed."""
+        raise NotImplementedError
+
+    def write_all(self, wanted: Mapping[str, Any], there: Mapping[str, Any]) -> dict[str, str]:
+        """Why not, by name, of those that could not be written."""
+        return each(wanted, lambda name: self.write(name, wanted[name], there.get(name)))
+
+    def delete(self, name: str, there: Any) -> None:
+        raise NotImplementedError
+
+
+def each(names: Iterable[str], do: Callable[[str], None]) -> dict[str, str]:
+    """Why not, by name, where it did not work."""
+    failed = {}
+    for name in names:
+        try:
+            do(name)
+        except ApiError as e:
+            failed[name] = e.text
+    return failed
+
+
+def bare(value: Any) -> Any:
+    """Without what is empty or of one cluster alone: both sides leave other things out."""
+    if isinstance(value, dict):
+        found = {name: bare(one) for name, one in value.items() if name not in _OF_A_CLUSTER}
+        return {name: one for name, one in found.items() if one not in (None, "", 0, "0s", [], {})}
+    return [bare(one) for one in value] if isinstance(value, list) else value
+
+
+# -- ACLs --------------------------------------------------------------------------------------------------------------
+
+
+class Policies(Resource):
+    name = "policies"
+    is_linked = True
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        rows = client.get(path("acl", "policies"))
+        return {row["Name"]: row["ID"] for row in rows if not row["ID"].startswith(BUILT_IN)}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        found = {name: bare(client.get(path("acl", "policy", policy_id))) for name, policy_id in some.items()}
+        for one in found.values():
+            del one["ID"]
+        return found
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        self.target.put(path("acl", "policy", *([there] if there else [])), wanted)
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("acl", "policy", there), method="DELETE")
+
+
+def _links(row: Json) -> Json:
+    """What a role or token is given. Policies and roles are meant by name: their ids are other ones."""
+    found = {name: row.get(name) for name in ("Description", "ServiceIdentities", "NodeIdentities")}
+    for name in ("Policies", "Roles"):
+        found[name] = sorted(({"Name": link["Name"]} for link in row.get(name) or ()), key=str)
+    templates = row.get("TemplatedPolicies") or ()
+    fields = ("TemplateName", "TemplateVariables", "Datacenters")
+    found["TemplatedPolicies"] = sorted((bare({name: one.get(name) for name in fields}) for one in templates), key=str)
+    return dict(bare(found))
+
+
+class Roles(Resource):
+    name = "roles"
+    is_linked = True
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        return {row["Name"]: row for row in client.get(path("acl", "roles"))}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: _links(row) for name, row in some.items()}
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        self.target.put(path("acl", "role", *([there["ID"]] if there else [])), {"Name": name, **wanted})
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("acl", "role", there["ID"]), method="DELETE")
+
+
+class Tokens(Resource):
+    """By AccessorID, each with the secret that its owners have."""
+
+    name = "tokens"
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        rows = client.get(path("acl", "tokens"))
+        return {row["AccessorID"]: row for row in rows if not row.get("AuthMethod") and not row.get("Legacy")}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        return {
+            name: {**_links(row), **bare({"Name": row.get("Name")}), "Local": bool(row.get("Local"))}
+            for name, row in some.items()
+        }
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        if there:
+            self.target.put(path("acl", "token", name), wanted)
+            return
+        shown = self.source.get(path("acl", "token", name))
+        if shown["SecretID"] == HIDDEN:
+            raise ApiError(403, "Consul hides its secret: the Consul token needs acl:write")
+        body = {**wanted, "AccessorID": name, "SecretID": shown["SecretID"]}
+        if ends := shown.get("ExpirationTime"):
+            body["ExpirationTTL"] = f"{_seconds_until(ends)}s"
+        self.target.put(path("acl", "token"), body)
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("acl", "token", name), method="DELETE")
+
+
+class AuthMethods(Resource):
+    """By name, those of the types that Rostra has. Rostra hides a client secret, so only its presence is compared."""
+
+    name = "auth methods"
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        return {row["Name"]: row for row in client.get(path("acl", "auth-methods")) or () if row["Type"] in TYPES}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        found = {}
+        for name in some:
+            if row := client.find(path("acl", "auth-method", name)):
+                config = (row.get("Config") or {}).items()
+                hidden = {key: HIDDEN if one and key.lower() in SECRETS else one for key, one in config}
+                found[name] = bare(row) | {"Config": hidden}  # here, false and 0 are not the same as absent
+        return found
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        config = self.source.get(path("acl", "auth-method", name)).get("Config") or {}
+        if any(one == HIDDEN for key, one in config.items() if key.lower() in SECRETS):
+            raise ApiError(403, "Consul hides its client secret: the Consul token needs acl:write")
+        self.target.put(path("acl", "auth-method", *([name] if there else [])), {**wanted, "Config": config})
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("acl", "auth-method", name), method="DELETE")
+
+
+class BindingRules(Resource):
+    """Grouped by method and by what they grant, because each cluster chooses the IDs of rules itself.
+
+    So a selector that was narrowed in Consul replaces the wider one here, and is not added beside it.
+    """
+
+    name = "binding rules"
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        methods = AuthMethods(self.source, self.target).listed(client)
+        found: dict[str, list[Json]] = {}
+        for row in client.get(path("acl", "binding-rules")) or ():
+            if row["AuthMethod"] in methods:
+                variables = "".join(f" {key}={one}" for key, one in sorted(bare(row.get("BindVars") or {}).items()))
+                found.setdefault(f"{row['AuthMethod']}: {row['BindType']} {row['BindName']}{variables}", []).append(row)
+        return found
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        rules = {name: [bare({**row, "ID": ""}) for row in rows] for name, rows in some.items()}
+        return {name: sorted(rows, key=lambda row: json.dumps(row, sort_keys=True)) for name, rows in rules.items()}
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        self.delete(name, (there or [])[len(wanted) :])
+        for rule, old in zip_longest(wanted, (there or [])[: len(wanted)]):
+            self.target.put(path("acl", "binding-rule", *([old["ID"]] if old else [])), rule)
+
+    def delete(self, name: str, there: Any) -> None:
+        for row in there:
+            self.target.put(path("acl", "binding-rule", row["ID"]), method="DELETE")
+
+
+def _seconds_until(text: str) -> int:
+    from datetime import UTC, datetime
+
+    return int((datetime.fromisoformat(text) - datetime.now(UTC)).total_seconds())
+
+
+# -- keys --------------------------------------------------------------------------------------------------------------
+
+
+class Keys(Resource):
+    """Values are never all in memory: a batch of each side is."""
+
+    name = "keys"
+    can_prune = True
+
+    def __init__(self, source: Client, target: Client) -> None:
+        super().__init__(source, target)
+        self.locked: set[str] = set()
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        return dict.fromkeys(client.find("/v1/kv/", {"keys": ""}) or ())
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        operations = [{"KV": {"Verb": "get", "Key": key}} for key in some]
+        try:
+            answer = json.loads(client.put(path("txn"), operations).body)["Results"] if some else []
+            rows = [one["KV"] for one in answer]
+        except ApiError as e:
+            if e.code != 409:
+                raise
+            rows = [row for key in some for row in read_keys(client, key)]  # one has gone, or all are too large
+        if client is self.source:
+            self.locked |= {row["Key"] for row in rows if row.get("Session")}
+        return {row["Key"]: (row["Flags"], row["Value"] or "") for row in rows}
+
+    def write_all(self, wanted: Mapping[str, Any], there: Mapping[str, Any]) -> dict[str, str]:
+        failed: dict[str, str] = {}
+        for keys in _batches(wanted):
+            sets = [{"Verb": "set", "Key": key, "Flags": wanted[key][0], "Value": wanted[key][1]} for key in keys]
+            try:
+                self.target.put(path("txn"), [{"KV": one} for one in sets])
+            except ApiError:  # which of them it is, each says by itself
+                failed |= each(keys, lambda key: self.write(key, wanted[key], None))
+        return failed
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        flags, value = wanted
+        write_key(self.target, name, binascii.a2b_base64(value), flags)
+
+    def delete(self, name: str, there: Any) -> None:
+        delete_keys(self.target, name)
+
+
+def _batches(wanted: Mapping[str, Any]) -> Iterator[list[str]]:
+    batch, size = list[str](), 0
+    for key, (_, value) in wanted.items():
+        if batch and size + len(value) > BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+        batch.append(key)
+        size += len(value)
+    if batch:
+        yield batch
+
+
+# -- nodes without an agent --------------------------------------------------------------------------------------------
+
+
+class ExternalNodes(Resource):
+    """Each with its services and checks: somebody has registered it in the catalog, and no agent looks after it."""
+
+    name = "external nodes"
+    can_prune = True
+
+    def __init__(self, source: Client, target: Client) -> None:
+        super().__init__(source, target)
+        self.with_agent: dict[Client, set[str]] = {}
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        rows = client.get(path("health", "state", "any"))
+        agents = self.with_agent[client] = {row["Node"].lower() for row in rows if row["CheckID"] == "serfHealth"}
+        return {row["Node"]: row for row in client.get(path("catalog", "nodes")) if row["Node"].lower() not in agents}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        found = {}
+        for name, node in some.items():
+            services = client.get(path("catalog", "node", name))
+            checks = client.get(path("health", "node", name))
+            found[name] = {
+                "Node": bare({key: value for key, value in node.items() if key != "Datacenter"}),
+                "Services": {key: bare(one) for key, one in ((services or {}).get("Services") or {}).items()},
+                "Checks": {one["CheckID"]: _check(one) for one in checks},
+            }
+        return found
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        if name.lower() in self.with_agent[self.target]:
+            raise ApiError(409, "a Rostra agent has this node name, and manages the node's registrations itself")
+        present = self.load(self.target, {name: there})[name] if there else {"Services": {}, "Checks": {}}
+        operations: list[Json] = [{"Node": {"Verb": "set", "Node": wanted["Node"]}}]
+        operations += [
+            {"Service": {"Node": name, "Verb": "set", "Service": one}} for one in wanted["Services"].values()
+        ]
+        operations += [{"Check": {"Verb": "set", "Check": one}} for one in wanted["Checks"].values()]
+        gone = [one for key, one in present["Checks"].items() if key not in wanted["Checks"]]
+        operations += [{"Check": {"Verb": "delete", "Check": one}} for one in gone]
+        gone = [one for key, one in present["Services"].items() if key not in wanted["Services"]]
+        operations += [{"Service": {"Node": name, "Verb": "delete", "Service": one}} for one in gone]
+        for at in range(0, len(operations), BATCH):
+            self.target.put(path("txn"), operations[at : at + BATCH])
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("catalog", "deregister"), {"Node": name})
+
+
+def _check(row: Json) -> Json:
+    """As it is registered. The catalog adds name and tags of the service."""
+    return {name: one for name, one in bare(row).items() if name not in ("ServiceName", "ServiceTags")}
+
+
+# -- intentions and queries --------------------------------------------------------------------------------------------
+
+
+class JwtRequirements(Resource):
+    """The `JWT` of each service-intentions entry, by destination. It arrives before the intentions that it limits."""
+
+    name = "JWT requirements"
+    is_linked = True
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        return {one["Name"]: one for one in _entries(client, INTENTIONS) or () if one.get("JWT") and _sources(one)}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: {"JWT": bare(entry["JWT"])} for name, entry in some.items()}
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        entry = self.target.find(path("config", INTENTIONS, name))
+        if entry is None:  # an entry cannot exist without sources
+            sources = _sources(self.source.get(path("config", INTENTIONS, name)))
+            entry = {"Kind": INTENTIONS, "Name": name, "Sources": sources}
+        self._replace(entry | wanted)
+
+    def delete(self, name: str, there: Any) -> None:
+        self._replace({key: one for key, one in there.items() if key != "JWT"})
+
+    def _replace(self, entry: Json) -> None:
+        if self.target.put(path("config"), entry, {"cas": entry.get("ModifyIndex", 0)}).text != "true":
+            raise ApiError(409, "its intentions were changed here meanwhile; run the command again")
+
+
+def _sources(entry: Json) -> list[Json]:
+    """Return the sources of a service-intentions entry that are services of this cluster."""
+    local = [one for one in entry.get("Sources") or () if not one.get("Peer") and not one.get("SamenessGroup")]
+    return [bare({key: one.get(key) for key in ("Name", "Action", "Permissions", "Description")}) for one in local]
+
+
+def _is_foreign(intention: Json) -> bool:
+    """Whether its source is in another cluster. A copy would apply to the local service of that name."""
+    return bool(intention.get("SourcePeer") or intention.get("SourceSamenessGroup"))
+
+
+class Intentions(Resource):
+    name = "intentions"
+    can_prune = True
+
+    def __init__(self, source: Client, target: Client) -> None:
+        super().__init__(source, target)
+        self._require_jwt: dict[Client, set[str]] = {}  # destinations
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        self._require_jwt[client] = set(JwtRequirements(self.source, self.target).listed(client))
+        rows = [row for row in client.get(path("connect", "intentions")) or () if not _is_foreign(row)]
+        return {f"{row['SourceName']} => {row['DestinationName']}": row for row in rows}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        names = ("SourceName", "DestinationName", "Action", "Permissions", "Description", "Meta")
+        return {key: bare({name: row.get(name) for name in names}) for key, row in some.items()}
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        is_unprotected = wanted["DestinationName"] in self._require_jwt[self.source] - self._require_jwt[self.target]
+        if is_unprotected and wanted.get("Action") != "deny":
+            raise ApiError(409, "its destination requires a JWT in Consul but not here; copy that requirement first")
+        self.target.put(path("connect", "intentions", "exact"), wanted, _pair(wanted))
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("connect", "intentions", "exact"), None, _pair(there), method="DELETE")
+
+
+def _pair(row: Json) -> dict[str, str]:
+    return {"source": row["SourceName"], "destination": row["DestinationName"]}
+
+
+class ConfigEntries(Resource):
+    """Of all kinds that the source has, except intentions. They need each other, so they go in one transaction."""
+
+    name = "configuration entries"
+    can_prune = is_linked = True
+    batch = 100_000
+
+    def __init__(self, source: Client, target: Client) -> None:
+        super().__init__(source, target)
+        self._kinds = _ENTRY_KINDS
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        """List the source first. Kinds that its version lacks are not listed here either, so -prune spares them."""
+        by_kind = {kind: _entries(client, kind) for kind in self._kinds}
+        self._kinds = [kind for kind, entries in by_kind.items() if entries is not None]
+        return {title(one): one for entries in by_kind.values() for one in entries or ()}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        """One with faults stays as Consul has it: the write is refused then, and names them."""
+        decoded = {name: decode(one) for name, one in some.items()}
+        return {name: some[name] if faults else entry for name, (entry, faults) in decoded.items()}
+
+    def write_all(self, wanted: Mapping[str, Any], there: Mapping[str, Any]) -> dict[str, str]:
+        try:
+            self.target.put(path("config", "apply"), {"Write": list(wanted.values())})
+        except ApiError:
+            in_order = sorted(wanted.items(), key=lambda pair: _ENTRY_KINDS.index(pair[1]["Kind"]))
+            return super().write_all(dict(in_order), there)
+        return {}
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        self.target.put(path("config"), wanted)
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("config", there["Kind"], there["Name"]), method="DELETE")
+
+
+def _entries(client: Client, kind: str) -> list[Json] | None:
+    """Return the entries of a kind without what a cluster adds to them, or None if this version lacks the kind."""
+    try:
+        rows = client.get(path("config", kind)) or ()
+    except ApiError as e:
+        if "invalid config entry kind" in e.text:
+            return None
+        raise
+    unnamed = {"Name": KINDS[kind].only_name}  # Consul's mesh entry has no name
+    return [unnamed | {key: one for key, one in row.items() if key not in ("Hash", "Status")} for row in rows]
+
+
+class Queries(Resource):
+    """By name. One without a name is known by what it says. Those of a session end with it."""
+
+    name = "prepared queries"
+    can_prune = True
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        rows = [row for row in client.get(path("query")) or () if not row["Session"]]
+        return {row["Name"] or json.dumps(_query(row), sort_keys=True): row for row in rows}
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: _query(row) for name, row in some.items()}
+
+    def write(self, name: str, wanted: Any, there: Any) -> None:
+        token = self.listed(self.source)[name]["Token"] if wanted.get("Token") else ""
+        if token == HIDDEN:
+            raise ApiError(403, "Consul hides the query's token: the Consul token needs acl:write")
+        body = {**wanted, "Token": token}
+        if there:
+            self.target.put(path("query", there["ID"]), body)
+        else:
+            self.target.put(path("query"), body, method="POST")
+
+    def delete(self, name: str, there: Any) -> None:
+        self.target.put(path("query", there["ID"]), method="DELETE")
+
+
+def _query(row: Json) -> Json:
+    """Tokens are hidden from some who ask: only whether there is one is compared."""
+    return dict(bare({**row, "ID": "", "Token": HIDDEN if row["Token"] else ""}))
+
+
+# -- services of agents ------------------------------------------------------------------------------------------------
+
+
+class AgentServices(ExternalNodes):
+    """Compared alone: `rostra migrate agent` takes them over, on each host."""
+
+    name = "agents' services"
+    can_prune = is_copied = False
+
+    def listed(self, client: Client) -> dict[str, Any]:
+        super().listed(client)
+        found = {}
+        for name in client.get(path("catalog", "services")):
+            for row in client.get(path("health", "service", name)) if name != "consul" else ():
+                if row["Node"]["Node"].lower() in self.with_agent[client] and not row["Service"].get("Kind"):
+                    found[f"{row['Service']['ID']} on {row['Node']['Node']}"] = row
+        return found
+
+    def load(self, client: Client, some: Mapping[str, Any]) -> dict[str, Any]:
+        order = ("passing", "warning", "critical")
+        found = {}
+        for name, row in some.items():
+            service = bare({key: row["Service"].get(key) for key in ("Service", "Tags", "Meta", "Port", "Address")})
+            worst = max((order.index(check["Status"]) for check in row["Checks"]), default=0)
+            found[name] = {**service, "Status": order[worst]}
+        return found
+
+
+#: In the order of writing: a token needs its policies, and an intention with permissions its service's protocol.
+RESOURCES = (
+    *(Policies, Roles, AuthMethods, BindingRules, Tokens, Keys, ExternalNodes),
+    *(ConfigEntries, JwtRequirements, Intentions, Queries, AgentServices),
+)
+_ENTRY_KINDS = [kind.name for kind in KINDS.values() if kind.since != "Rostra" and kind.name != INTENTIONS]
+#: Consul's kinds that Rostra lacks, or has with another meaning.
+_OTHER_KINDS = ("sameness-group", "control-plane-request-limit", "rate-limit")
+
+
+def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[str]:
+    """What Consul has and no other cluster can take over, one line for each kind of it."""
+    if may_miss(source):
+        yield (
+            "anything that the Consul token cannot read: lists omit it silently, so use a token with global-management"
+        )
+    there, here = ({row["Datacenter"] for row in client.get(path("catalog", "nodes"))} for client in (source, target))
+    if there != here:
+        yield f"the datacenter's name: {some_of(there)} in Consul, {some_of(here)} here; DNS names may contain it"
+    if sessions := source.get(path("session", "list")):
+        yield f"{len(sessions)} sessions: their owners must create new ones"
+    if locked:
+        yield f"{len(locked)} locks, whose keys were copied unlocked: {some_of(locked)}"
+    idle = [title(one) for kind in _ENTRY_KINDS if not KINDS[kind].is_obeyed for one in _list(source, "config", kind)]
+    if idle:
+        yield f"the effect of {len(idle)} configuration entries, which no proxy applies: {some_of(idle)}"
+    if others := [title(one) for kind in _OTHER_KINDS for one in _list(source, "config", kind)]:
+        yield f"{len(others)} configuration entries of kinds that Rostra cannot apply: {some_of(others)}"
+    foreign = [row for row in _list(source, "connect", "intentions") if _is_foreign(row)]
+    if pairs := [f"{row['SourceName']} => {row['DestinationName']}" for row in foreign]:
+        yield f"{len(pairs)} intentions whose source is in a peer or a sameness group: {some_of(pairs)}"
+    methods = [one for one in _list(source, "acl", "auth-methods") if one["Type"] not in TYPES]
+    if names := [f"{one['Name']} ({one['Type']})" for one in methods]:
+        yield f"{len(names)} auth methods with their binding rules; replace them with jwt methods: {some_of(names)}"
+    rows = _list(source, "acl", "tokens")
+    if logins := sum(bool(row.get("AuthMethod")) for row in rows):
+        yield f"{logins} tokens of logins: their owners must log in again"
+    if legacy := sum(bool(row.get("Legacy")) for row in rows):
+        yield f"{legacy} legacy tokens from before Consul 1.4: create new ones"
+
+
+def may_miss(source: Client) -> bool:
+    """Consul's lists leave out, in silence, what a token may not read."""
+    try:
+        links = source.get(path("acl", "token", "self")).get("Policies") or ()
+    except ApiError as e:
+        return "ACL support disabled" not in e.text
+    return all(link["Name"] != "global-management" for link in links)
+
+
+def _list(client: Client, *parts: str) -> list[Json]:
+    """Nothing where this Consul has no such thing, or has ACLs switched off."""
+    try:
+        return list(client.find(path(*parts)) or ())
+    except ApiError:
+        return []
+
+
+def some_of(names: Iterable[str], most: int = 5) -> str:
+    names = sorted(names)
+    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+
+
+def check_sides(source: Client, target: Client) -> None:
+    """CONSUL_HTTP_ADDR may name either. Raises Failed."""
+    version = path("agent", "version")
+    if "Rostra" in (source.find(version) or {}):
+        raise Failed(f"{source.address} is Rostra, not Consul: -from must be the address of a Consul agent")
+    if "Rostra" not in (target.find(version) or {}):
+        raise Failed(f"{target.address} is not Rostra: give Rostra's agent with -http-addr, and Consul's with -from")

@@ -1,0 +1,296 @@
+"""`rostra snapshot save|restore|verify|inspect|decode|agent`: the servers' state in a file, and back.
+
+A thin edge over `server/backup/verify.py`, which proves that a file can be restored from, and says what is in it.
+`snapshot_agent.py` saves by the clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any
+
+from rostra.cli.api import path
+from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
+from rostra.cli.commands import snapshot_contents
+from rostra.cli.commands.recovery_key import KEY_FLAG, read_key
+from rostra.cli.commands.snapshot_agent import run
+from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.output import as_json, columns, note, progress, say, wide_columns
+from rostra.wire.errors import RostraError
+
+if TYPE_CHECKING:
+    from rostra.server.backup.verify import Saved
+
+#: A large state goes through the log of every server.
+RESTORE_S = 3600.0
+
+
+def _save(call: Call) -> None:
+    from rostra.server.backup.verify import save
+
+    where = _with_appended(call, Path(_file(call)))
+    if where.exists() and not where.is_file():
+        raise Failed(f"{where}: exists and is not a regular file; nothing was saved")
+    with failing("Error saving snapshot"), _told(where):
+        saved = save(where, _counted(call.client.follow(path("snapshot"))))
+    say(f"Saved and verified snapshot to index {saved.origin.at_index}")
+    note(f"{where}: {saved.bytes} bytes, {saved.rows}")
+    if saved.recovery is not None:
+        note(f"Recovery key {saved.recovery.key_id} can rebuild the cluster from this snapshot.")
+    elif not saved.tables.roots.rows:
+        note("Warning: this snapshot does not include the CAs, so the cluster cannot be rebuilt from it.")
+        note("Create a recovery key, then save again: rostra recovery-key create FILE")
+
+
+def _with_appended(call: Call, file: Path) -> Path:
+    """Insert what -append-filename names before the file's extension, in Consul's order."""
+    wanted = set(filter(None, call["append-filename"].split(",")))
+    if not wanted or not file.name:
+        return file
+    if unknown := wanted - {"version", "dc", "node", "status"}:
+        raise UsageError(f'-append-filename takes version, dc, node and status, not "{min(unknown)}"')
+    with failing("Error querying the agent"):
+        about = call.client.get(path("agent", "self"))
+    config, is_leader = about["Config"], about["Stats"].get("consul", {}).get("leader") == "true"
+    parts = {"version": config["Version"], "dc": config["Datacenter"], "node": config["NodeName"]}
+    parts["status"] = "leader" if is_leader else "follower"
+    appended = "".join(f"-{text}" for name, text in parts.items() if name in wanted).replace("/", "_")
+    return file.with_name(f"{file.stem}{appended}{file.suffix}")
+
+
+def _restore(call: Call) -> None:
+    with _opened(call) as file:
+        if call["preview"]:
+            _preview(call, file)
+            return
+        with failing("Error restoring snapshot"):
+            call.client.upload(path("snapshot"), file, {"keep": call["keep"]}, within_s=RESTORE_S)
+    say("Restored snapshot")
+
+
+def _preview(call: Call, file: IO[bytes]) -> None:
+    import tempfile
+
+    from rostra.server.backup.verify import changes, look
+    from rostra.server.state.resource import parts
+
+    where = Path(tempfile.gettempdir())
+    with failing("Error reading the current state"), _told(where), tempfile.TemporaryFile(dir=where) as present:
+        present.writelines(_counted(call.client.follow(path("snapshot"))))
+        now = look(present)
+    with failing("Error verifying snapshot"), _told(Path(call.args[0])):
+        found = changes(now.tables, look(file, parts(call["keep"])).tables)
+    lines = {change.kind: list(change.describe()) for change in found}
+    for line in (line for each in lines.values() for line in each):
+        say(line)
+    if same := [kind for kind, each in lines.items() if not each]:
+        say(f"Unchanged: {', '.join(same)}")
+    note("This is a preview: nothing was restored")
+
+
+def _verified(call: Call) -> Saved:
+    from rostra.server.backup.verify import look
+
+    with _opened(call) as file, failing("Error verifying snapshot"), _told(Path(call.args[0])):
+        return look(file)
+
+
+def opened_with_key(call: Call) -> Saved:
+    """Return the snapshot that the argument names, with what the key of -recovery-key decrypts. Raises Failed."""
+    from rostra.server.backup.verify import open_with_key
+
+    key = read_key(call["recovery-key"])
+    with _opened(call) as file, _told(Path(call.args[0])):
+        return open_with_key(file, key)
+
+
+def _verify(call: Call) -> None:
+    from rostra.runtime.wall import show_time
+    from rostra.server.backup.rebuild import Rebuild
+    from rostra.server.state.cluster_ca import trust_of
+
+    if not call["recovery-key"]:
+        raise UsageError("-recovery-key=FILE is required; `rostra snapshot inspect` checks a snapshot without a key")
+    with failing("Error verifying snapshot"):
+        saved = opened_with_key(call)
+        with _told(Path(call.args[0])):
+            rebuild = Rebuild(saved)  # in memory, as a trial
+    assert saved.recovery is not None
+    origin, tables = saved.origin, rebuild.tables
+    found: dict[str, Any] = {
+        "ID": origin.id,
+        "SaveTime": show_time(origin.saved_at_ms / 1000),
+        "ClusterID": origin.cluster_id,
+        "Datacenter": origin.datacenter,
+        "RecoveryKeyID": saved.recovery.key_id,
+        "Servers": [{"Name": server.name, "Address": server.address} for server in rebuild.lost],
+        "Clients": sum(row.status != "left" for row in tables.members.rows.values()),
+        "Keys": len(tables.kv.rows),
+        "Tokens": len(tables.tokens.rows),
+        "ClusterCAs": list(trust_of(tables).anchors),
+        "MeshCA": bool(tables.roots.rows),
+    }
+    if call.said_as_json(found):
+        return
+    rows = [
+        ("Cluster", f"{origin.cluster_id} ({origin.datacenter})"),
+        ("Saved", found["SaveTime"]),
+        ("Recovery key", found["RecoveryKeyID"]),
+        ("Servers", ", ".join(f"{server.name} ({server.address})" for server in rebuild.lost)),
+        *((name, str(found[name])) for name in ("Clients", "Keys", "Tokens")),
+        ("CAs", "cluster CA, mesh CA" if found["MeshCA"] else "cluster CA only; a rebuild creates a new mesh CA"),
+    ]
+    say(wide_columns(rows), "", "Verified: this snapshot and this recovery key can rebuild the cluster.")
+
+
+def _decode(call: Call) -> None:
+    for record in snapshot_contents.records(_verified(call)):
+        say(as_json(record, ensure_ascii=True))
+
+
+def _inspect(call: Call) -> None:
+    if not call["kvdetails"] and {"kvdepth", "kvfilter"} & set(call.given):
+        raise UsageError("-kvdepth and -kvfilter need -kvdetails")
+    saved = _verified(call)
+    keys = snapshot_contents.key_stats(saved, call["kvdepth"], call["kvfilter"]) if call["kvdetails"] else None
+    if call["format"] == "json":
+        stats = snapshot_contents.type_stats(saved)
+        sizes = {"TotalSize": sum(one["Sum"] for one in stats), "TotalSizeKV": sum(one["Sum"] for one in keys or ())}
+        call.said_as_json({"Meta": snapshot_contents.header(saved), "Stats": stats, "StatsKV": keys, **sizes})
+        return
+    say(*(f"{name:<12} {value}" for name, value in saved.describe()))  # values start in the same column as in Consul
+    if keys is not None:
+        rows = [[one["Name"], str(one["Count"]), f"{one['Sum']}B"] for one in keys]
+        total = ["Total", str(sum(one["Count"] for one in keys)), f"{sum(one['Sum'] for one in keys)}B"]
+        say("", columns([["Key Name", "Count", "Size"], *rows, total]))
+    note("Verified: it was restored into an empty store as a trial")
+
+
+def _file(call: Call) -> str:
+    if not call.args or not call.args[0]:
+        raise Failed("Missing FILE argument")
+    return call.args[0]
+
+
+@contextmanager
+def _opened(call: Call) -> Iterator[IO[bytes]]:
+    name = _file(call)
+    try:
+        file = open(name, "rb")  # noqa: SIM115
+    except OSError as e:
+        raise Failed(f"Error opening snapshot file: {name}: {e.strerror}") from None
+    with file:
+        yield file
+
+
+@contextmanager
+def _told(where: Path) -> Iterator[None]:
+    """What the disk or the snapshot itself refuses, in one line."""
+    try:
+        yield
+    except RostraError as e:
+        raise Failed(f"{where}: {e.message}") from None
+    except OSError as e:
+        raise Failed(f"{where}: {e.strerror}") from None
+
+
+def _counted(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """As they come; a terminal shows how far it is."""
+    size = 0
+    for piece in pieces:
+        size += len(piece)
+        progress(f"{size >> 20} MiB")
+        yield piece
+
+
+COMMANDS = {
+    "save": Command(
+        "snapshot save [options] FILE",
+        "Save a snapshot of the cluster's state",
+        _save,
+        (
+            Flag(
+                "append-filename",
+                "Add to FILE's name the agent's version, dc, node or status; separate them with commas.",
+                default="",
+            ),
+        ),
+        reach="server",
+        takes=1,
+        text="""
+FILE appears only after the snapshot is complete, on disk and verified by a trial restore. It contains every stored
+value, so it gets mode 0600. The CAs' private keys and token secrets are encrypted.""",
+        example="rostra snapshot save backup.snap",
+    ),
+    "restore": Command(
+        "snapshot restore [options] FILE",
+        "Restore a snapshot into the running cluster",
+        _restore,
+        (
+            Flag("keep", "Parts of the current state to keep, separated by commas: acl, ca, operator.", default=""),
+            Flag("preview", "Show what would change, and change nothing.", "switch"),
+        ),
+        reach="server",
+        takes=1,
+        text="""
+Replaces the cluster's data atomically on all servers. A damaged file is refused, and nothing changes. If all servers
+are lost, use `rostra recover rebuild` instead.""",
+        example="rostra snapshot restore -preview backup.snap",
+    ),
+    "verify": Command(
+        "snapshot verify -recovery-key=FILE [options] SNAPSHOT",
+        "Check that a snapshot and a recovery key can rebuild the cluster",
+        _verify,
+        (KEY_FLAG, FORMAT),
+        takes=1,
+        text="""
+Decrypts the snapshot's recovery data, checks that nothing was modified, and rebuilds the cluster's state in memory.
+It needs no agent and writes nothing.""",
+        example="rostra snapshot verify -recovery-key=recovery.key backup.snap",
+    ),
+    "inspect": Command(
+        "snapshot inspect [options] FILE",
+        "Show information about a snapshot file",
+        _inspect,
+        (
+            FORMAT,
+            Flag("kvdetails", "Also show the number and size of keys, by prefix.", "switch"),
+            Flag("kvdepth", "Path segments in those prefixes. Default: 2.", "whole", 2),
+            Flag("kvfilter", "Count only the keys with this prefix.", default=""),
+        ),
+        takes=1,
+        text="The snapshot is restored into an empty store as a trial. It needs no agent.",
+        example="rostra snapshot inspect backup.snap",
+    ),
+    "decode": Command(
+        "snapshot decode FILE",
+        "Print the contents of a snapshot file, one JSON object a line",
+        _decode,
+        (ALWAYS_JSON,),
+        takes=1,
+        text="""
+Each line is {"Type": …, "Data": …}; the first is the SnapshotHeader. It needs no agent. The output includes every
+value and stored credential: protect it like the file.""",
+        example="rostra snapshot decode backup.snap",
+    ),
+    "agent": Command(
+        "snapshot agent [options]",
+        "Save snapshots on a schedule",
+        run,
+        (
+            Flag("interval", "How often to save; 0 saves once and exits. Default: 1h.", "duration", 3600.0),
+            Flag("retain", "How many snapshots to keep; 0 keeps all. Default: 30.", "whole", 30),
+            Flag("local-path", "Directory for the snapshots. Default: the current directory.", default="."),
+            Flag("while-leading", "Save only if the server at this IP is the leader. Needs -interval=0.", default=""),
+        ),
+        reach="server",
+        takes=0,
+        text="""
+Each snapshot is verified as by `snapshot save`, and is named rostra-TIME.snap. Files with other names are never
+removed. A failed save is logged and retried. If a timer on every server runs it with -interval=0 -while-leading=IP,
+only the leader saves, so backups continue after the loss of a host.""",
+        example="rostra snapshot agent -local-path=/var/backups/rostra -interval=1h -retain=30",
+    ),
+}

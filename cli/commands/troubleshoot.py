@@ -1,0 +1,145 @@
+"""`rostra troubleshoot proxy|upstreams|ports`: Consul's diagnostic commands.
+
+Consul asks an Envoy's admin port. Rostra asks the agent, which knows all proxies of its host, so `proxy` runs
+`rostra mesh check`, and `upstreams` lists what that can check.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from urllib.parse import urlsplit
+
+from rostra.cli import diagnosis
+from rostra.cli.api import is_port, path
+from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
+from rostra.cli.commands import mesh
+from rostra.cli.commands.proxy import proxies_of
+from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import columns, note, say
+from rostra.runtime.client_settings import address_from
+
+#: The default TCP ports: RPC and Raft, joins and probes, HTTP, HTTPS, gRPC, gRPC with TLS, DNS.
+_PORTS = "8300,8301,8500,8501,8502,8503,8600"
+_PORTS_MAX = 64
+_CONNECT_S = 5.0
+
+
+def _upstreams_here(call: Call) -> list[tuple[str, dict[str, Any]]]:
+    """Return each explicit upstream with the ID of its proxy: of the service that was named, or of the whole host."""
+    found = []
+    for proxy in proxies_of(call.client, *call.args):
+        settings = call.client.get(path("agent", "service", proxy["ID"])).get("Proxy") or {}
+        found += [(proxy["ID"], upstream) for upstream in settings.get("Upstreams") or ()]
+    return found
+
+
+def _upstreams(call: Call) -> None:
+    rows = [
+        [proxy_id, one["DestinationName"], one.get("LocalBindSocketPath") or _bind_address(one)]
+        for proxy_id, one in _upstreams_here(call)
+    ]
+    if call.said_as_json([dict(zip(("Proxy", "Upstream", "LocalAddress"), row)) for row in rows]):
+        return
+    say(columns([["Proxy", "Upstream", "Local address"], *rows]) if rows else "No explicit upstreams")
+    note("Check one with `rostra mesh check SERVICE UPSTREAM`; `rostra proxy clusters SERVICE` lists all endpoints")
+
+
+def _bind_address(upstream: dict[str, Any]) -> str:
+    port = upstream.get("LocalBindPort")
+    return f"{upstream.get('LocalBindAddress') or '127.0.0.1'}:{port}" if port else "-"
+
+
+def _proxy(call: Call) -> int:
+    upstream = call["upstream-envoy-id"]
+    proxy_ids = [proxy["ID"] for proxy in proxies_of(call.client, *call.args)]
+    if upstream and not call.args:
+        proxy_ids = [proxy_id for proxy_id, one in _upstreams_here(call) if one["DestinationName"] == upstream]
+    if not proxy_ids:
+        which = f"with the upstream {upstream}" if upstream else "that the token may see"
+        raise Failed(f"this agent has no proxy {which}; see `rostra troubleshoot upstreams`, or name the SERVICE")
+    results = {}
+    for proxy_id in dict.fromkeys(proxy_ids):
+        if call["format"] != "json":
+            say(f"==> rostra mesh check {proxy_id} {upstream}".rstrip())
+        results[proxy_id] = mesh.run_check(Call({**call.flags, "path": ""}, []), proxy_id, upstream)
+    call.said_as_json([mesh.report(proxy_id, found) for proxy_id, found in results.items()])
+    return diagnosis.exit_status([one for found in results.values() for one in found], mesh.FAILED)
+
+
+def _ports(call: Call) -> int:
+    host, ports = call["host"] or address_from(os.environ), (call["ports"] or _PORTS).split(",")
+    if host.count(":") == 1 or "//" in host or host.startswith("["):  # an agent's address, with a port or a scheme
+        try:
+            host = urlsplit(host if "//" in host else f"//{host}").hostname or ""
+        except ValueError:
+            host = ""
+    if not host:
+        raise UsageError("give the host's name or IP address with -host or CONSUL_HTTP_ADDR")
+    if len(ports) > _PORTS_MAX or not all(is_port(port) and int(port) for port in ports):
+        raise UsageError(f"-ports takes at most {_PORTS_MAX} ports from 1 to 65535, separated by commas")
+    with ThreadPoolExecutor(len(ports)) as pool:
+        errors = list(pool.map(lambda port: _connect(host, int(port)), ports))
+    if call.said_as_json([{"Host": host, "Port": int(p), "Open": not e, "Error": e} for p, e in zip(ports, errors)]):
+        return 0
+    for port, error in zip(ports, errors):
+        say(f"TCP: Port {port} on {host} is " + (f"closed or unreachable: {error}" if error else "open."))
+    return 0
+
+
+def _connect(host: str, port: int) -> str:
+    """Return why no connection can be opened, or ""."""
+    try:
+        socket.create_connection((host, port), _CONNECT_S).close()
+    except (OSError, UnicodeError) as e:
+        return getattr(e, "strerror", None) or str(e)
+    return ""
+
+
+_ADMIN = unsupported(
+    "envoy-admin-endpoint",
+    "the agent is asked instead of Envoy; name the SERVICE, and another host with -http-addr",
+    accepts="localhost:19000",
+)
+
+COMMANDS = {
+    "proxy": Command(
+        "troubleshoot proxy [options] [SERVICE]",
+        "Run `mesh check` for the proxies of this host",
+        _proxy,
+        (
+            Flag("upstream-envoy-id", "Check only the upstream with this name.", default=""),
+            *unsupported("upstream-ip", "give the upstream's name with -upstream-envoy-id, and name the SERVICE"),
+            *_ADMIN,
+            FORMAT,
+        ),
+        reach="server",
+        takes=1,
+        text="It sends one real request to each upstream. Exit status: 2 if a test failed, 3 if some were skipped.",
+        example="rostra troubleshoot proxy web",
+    ),
+    "upstreams": Command(
+        "troubleshoot upstreams [options] [SERVICE]",
+        "List the upstreams of the proxies of this host",
+        _upstreams,
+        (*_ADMIN, FORMAT),
+        reach="server",
+        takes=1,
+        example="rostra troubleshoot upstreams web",
+    ),
+    "ports": Command(
+        "troubleshoot ports [options]",
+        "Test whether the TCP ports of a host accept connections",
+        _ports,
+        (
+            Flag("host", "Name or IP address of the host. Default: that of CONSUL_HTTP_ADDR."),
+            Flag("ports", f"Ports, separated by commas. Default: {_PORTS}."),
+            FORMAT,
+        ),
+        takes=0,
+        text="As in Consul, the exit status is 0 even if a port is closed.",
+        example="rostra troubleshoot ports -host=10.0.0.11 -ports=8300,8301",
+    ),
+}

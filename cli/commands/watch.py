@@ -1,0 +1,94 @@
+"""`rostra watch`: what there is of something now, or a program that is run at each change."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from contextlib import suppress
+
+from rostra.agent.definitions.watch import TYPES, read_watch
+from rostra.cli.command import ALWAYS_JSON, Call, Command, Flag
+from rostra.cli.errors import Failed
+from rostra.cli.jobs.follow import News, news
+from rostra.cli.jobs.program import by_shell
+from rostra.cli.output import as_json, flush, note, say
+from rostra.runtime.flags import BOOLEANS
+
+#: Flags that are parameters of a watch, under the same names.
+_PARAMETERS = ("type", "key", "prefix", "service", "state", "name", "tag", "filter")
+
+
+def _watch(call: Call) -> int:
+    if call["passingonly"] not in BOOLEANS:
+        raise Failed(f'Failed to parse passingonly flag: "{call["passingonly"]}" is not true or false')
+    given = {name: call[name] for name in _PARAMETERS} | {"passingonly": BOOLEANS[call["passingonly"]]}
+    if given["type"] == "agent_service":
+        given["service_id"] = given.pop("service")
+    try:
+        watch = read_watch(given)
+    except ValueError as e:
+        raise Failed(str(e)) from None
+    argv = by_shell(" ".join(call.args)) if call["shell"] else call.args
+    has_come = False
+
+    def failed(why: Failed, again_s: float) -> None:
+        if not call.args or not has_come:
+            raise why
+        note(f"Watch errored: {why}; trying again in {again_s:g} s")
+
+    with suppress(KeyboardInterrupt):  # its ordinary end
+        for change in news(call.client, watch, failed):
+            has_come = True
+            if not call.args:
+                say(as_json(change.value, 4))
+                break
+            _handle(argv, change)
+    return 0
+
+
+def _handle(argv: list[str], change: News) -> None:
+    """Run the program, at our own terminal. Raises Failed unless it ends well."""
+    flush()
+    try:
+        child = subprocess.Popen(argv, stdin=subprocess.PIPE, env={**os.environ, "CONSUL_INDEX": str(change.at_index)})
+    except (OSError, ValueError) as e:
+        raise Failed(f"Error starting handler: {argv[0]}: {getattr(e, 'strerror', None) or e}") from None
+    try:
+        child.communicate(change.json)
+    except KeyboardInterrupt:
+        child.terminate()
+        raise
+    if child.returncode:
+        raise Failed(f"Error executing handler: exit status {child.returncode}")
+
+
+COMMANDS = {
+    "": Command(
+        "watch -type=TYPE [options] [CHILD...]",
+        "Print the current data, or run a command whenever it changes",
+        _watch,
+        (
+            Flag("type", "What to watch. Required.", values=tuple(TYPES)),
+            Flag("key", "Key to watch, for -type=key."),
+            Flag("prefix", "Key prefix to watch, for -type=keyprefix."),
+            Flag(
+                "service",
+                "Service name, for the types service, checks and connect_leaf. Service ID, for agent_service.",
+            ),
+            Flag("tag", "Only instances with this tag, for -type=service.", "texts"),
+            Flag("passingonly", "If true, only instances whose checks all pass, for -type=service.", default="false"),
+            Flag("state", "Only checks with this status, for -type=checks."),
+            Flag("name", "Only events with this name, for -type=event."),
+            Flag("filter", "Filter expression, for the types services, nodes, service and checks."),
+            Flag("shell", "Run CHILD with $SHELL, or /bin/sh. Default: true.", "choice", True),
+            ALWAYS_JSON,
+        ),
+        reach="server",
+        child_at=0,
+        text="Without CHILD, prints the current data as JSON and exits. CHILD runs at the start and after each"
+        " change, one run at a time. It gets the data as one line of JSON on stdin, and the index in"
+        " CONSUL_INDEX. If it fails, the watch exits with status 1.\n\n"
+        "Flags must come before CHILD. For a permanent watch, use `watches` in the agent's configuration.",
+        example="rostra watch -type=service -service=web ./update-upstreams.sh",
+    )
+}

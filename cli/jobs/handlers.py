@@ -1,0 +1,182 @@
+"""`python -m rostra.cli.jobs.handlers`: runs the `watches` of an agent, and what others ask this node to run.
+
+The agent (`agent/handlers.py`) starts it where there is any of it, and it dies with the agent. It is a client of HTTP
+like every command, with a thread for each watch. Its log lines go to the agent, as [level, event, fields].
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import ssl
+import sys
+import threading
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Mapping
+from functools import lru_cache, partial
+from http.client import HTTPException
+from typing import Any
+
+from rostra.agent.definitions.watch import Watch, read_watch
+from rostra.cli.api import Client
+from rostra.cli.errors import Failed
+from rostra.cli.jobs.follow import News, news
+from rostra.cli.jobs.program import by_shell, end_all, started
+from rostra.cli.jobs.remote_job import EVENT, run_job
+from rostra.cli.output import note
+from rostra.wire.durations import SECOND, parse_duration
+
+#: Of a handler's output, in the log.
+_TAIL_BYTES = 4096
+#: A handler that takes longer is told once: until it ends, its watch stands still.
+_SLOW_S = 60.0
+_STOP_S = 0.5
+#: Commands for `rostra exec` at once; the next ones wait.
+_JOBS_MAX = 16
+
+
+class HandlersProgram:
+    """`settings`: {http_addr, node, watches: definitions as in files, remote_exec}. `send` is the way to the agent."""
+
+    def __init__(self, settings: Mapping[str, Any], send: Callable[[list[Any]], None]) -> None:
+        self._settings, self._send = settings, send
+        self._telling = threading.Lock()
+        self._jobs = threading.Semaphore(_JOBS_MAX)
+
+    def start(self) -> None:
+        for given in self._settings["watches"]:
+            threading.Thread(target=self._watch, args=(given,), daemon=True).start()
+        if self._settings["remote_exec"]:
+            threading.Thread(target=self._run_jobs, daemon=True).start()
+
+    def tell(self, level: str, event: str, **fields: Any) -> None:
+        with self._telling:
+            self._send([level, event, fields])
+
+    def _client(self, watch: Watch) -> Client:
+        address = self._settings["http_addr"]
+        return Client(address, token=watch.token, datacenter=watch.datacenter, stale=watch.is_stale)
+
+    def _failed(self, watch: str, why: Failed, again_s: float) -> None:
+        self.tell("err", "watch failed, trying again", watch=watch, reason=str(why), in_s=again_s)
+
+    # -- watches
+
+    def _watch(self, given: Mapping[str, Any]) -> None:
+        watch = read_watch(given)
+        for change in news(self._client(watch), watch, partial(self._failed, watch.title)):
+            http = given.get("http_handler_config")
+            if http:
+                problem, output = post(http, change)
+            else:
+                problem, output = self._run(watch.title, given, change)
+            if watch.type == "connect_leaf":  # it may be the private key
+                output = ""
+            if problem:
+                self.tell("err", "watch handler failed", watch=watch.title, reason=problem, output=output)
+            else:
+                self.tell("debug", "watch handler has run", watch=watch.title, index=change.at_index, output=output)
+
+    def _run(self, name: str, given: Mapping[str, Any], change: News) -> tuple[str, str]:
+        """Run the handler: what went wrong, and the end of what it wrote."""
+        argv = list(given.get("args") or by_shell(given["handler"]))
+        tail, slow_at = b"", time.monotonic() + _SLOW_S
+        try:
+            with started(argv, stdin=change.json, env={"CONSUL_INDEX": str(change.at_index)}) as program:
+                for data in program.output(_SLOW_S):
+                    tail = (tail + data)[-_TAIL_BYTES:]
+                    if time.monotonic() > slow_at:
+                        self.tell(
+                            "warn",
+                            "watch handler is still running; the watch is waiting for it",
+                            watch=name,
+                            program=argv[0],
+                        )
+                        slow_at = float("inf")
+                status = program.wait()
+        except (OSError, ValueError) as e:
+            return f"cannot start {argv[0]}: {getattr(e, 'strerror', None) or e}", ""
+        return f"exit status {status}" if status else "", tail.decode(errors="replace")
+
+    # -- remote execution
+
+    def _run_jobs(self) -> None:
+        watch = read_watch({"type": "event", "name": EVENT})
+        client = self._client(watch)
+        last = math.inf  # what was fired before our start is over
+        for change in news(client, watch, partial(self._failed, "exec")):
+            new = [event for event in change.value if event["LTime"] > last]
+            last = max((event["LTime"] for event in change.value), default=0)
+            for event in new:
+                self._jobs.acquire()
+                threading.Thread(target=self._run_job, args=(client, event), daemon=True).start()
+
+    def _run_job(self, client: Client, event: Mapping[str, Any]) -> None:
+        try:
+            run_job(client, self._settings["node"], event, self.tell)
+        except Exception as e:
+            reason = str(e) if isinstance(e, Failed) else repr(e)
+            self.tell("err", "remote command did not finish", id=event["ID"], reason=reason)
+        finally:
+            self._jobs.release()
+
+
+def post(given: Mapping[str, Any], change: News) -> tuple[str, str]:
+    """Send the news to a URL: what went wrong, and the beginning of the answer."""
+    # An http:// handler needs the context too, because it may redirect to https://.
+    context = _tls_context(bool(given.get("tls_skip_verify")))
+    ways = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+    headers = {name: ", ".join(values) for name, values in (given.get("header") or {}).items()}
+    headers |= {"Content-Type": "application/json", "X-Consul-Index": str(change.at_index)}
+    timeout_s = parse_duration(given.get("timeout") or "10s") / SECOND
+    try:
+        method = given.get("method") or "POST"
+        request = urllib.request.Request(given["path"], change.json, headers, method=method)  # noqa: S310 - http(s)
+        with urllib.request.build_opener(*ways).open(request, timeout=timeout_s) as answer:
+            return "", answer.read1(_TAIL_BYTES).decode(errors="replace")
+    except urllib.error.HTTPError as e:
+        with e:
+            return f"{e.code} {e.reason}", e.read1(_TAIL_BYTES).decode(errors="replace")
+    except (OSError, ValueError, HTTPException) as e:
+        return str(getattr(e, "reason", None) or e) or type(e).__name__, ""
+
+
+@lru_cache(maxsize=2)
+def _tls_context(skip_verify: bool) -> ssl.SSLContext:
+    from rostra.runtime.client_tls import client_context
+
+    return client_context(verify=not skip_verify)
+
+
+def main(argv: list[str]) -> int:
+    from rostra.runtime.lifeline import FLAG, Lifeline
+    from rostra.runtime.service import EXIT_FAIL_STOP
+
+    if len(argv) != 2 or argv[0] != FLAG:
+        note("this program is started by the agent for its `watches`; use `rostra watch` instead")
+        return 1
+    lifeline = Lifeline(int(argv[1]))
+    signal.signal(signal.SIGINT, lambda *_: None)  # what is ignored, handlers would ignore too
+    program = HandlersProgram(lifeline.receive(), lifeline.send)
+
+    def died(args: threading.ExceptHookArgs) -> None:
+        program.tell("err", "handler thread crashed", error=repr(args.exc_value))
+        os._exit(EXIT_FAIL_STOP)
+
+    def end(*_: object) -> None:
+        end_all(_STOP_S)
+        os._exit(0)
+
+    threading.excepthook = died
+    signal.signal(signal.SIGTERM, end)
+    lifeline.watch(end)
+    program.start()
+    while True:
+        signal.pause()
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,156 @@
+"""The lock and the semaphore of Consul's own clients, as keys: whoever uses `consul lock` and we exclude each other.
+
+    PREFIX/.lock            of a lock: a session holds it. Of a semaphore: {"Limit": 2, "Holders": {SESSION: true}}
+    PREFIX/SESSION          of a semaphore: one who wants to be among the holders, held by that session
+
+Flags tell the two apart. A holder whose own key is gone, or is held by nobody, counts no longer.
+"""
+
+from __future__ import annotations
+
+import json
+import posixpath
+from binascii import a2b_base64
+from typing import Any
+
+from rostra.cli.api import Client, key_path
+from rostra.cli.errors import Failed
+from rostra.cli.jobs.kept_session import Session
+from rostra.runtime.inputs import parse_json
+
+LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
+
+
+class Lock:
+    """For one holder."""
+
+    #: One that nobody holds and that cannot be taken is closed for its lock-delay.
+    again_s = 1.0
+
+    def __init__(self, client: Client, prefix: str, session: Session) -> None:
+        self.client, self.session = client, session
+        self.key = below(prefix, ".lock")
+
+    def look(self, index: int, wait_s: float, **how: str) -> tuple[list[dict[str, Any]], int]:
+        """(its rows, their index), once that is above `index` or the time is over. Raises Failed."""
+        return _rows(self.client, self.key, {**how, **_waiting(index, wait_s)})
+
+    def is_held(self, rows: list[dict[str, Any]]) -> bool:
+        """Whether our session is among the holders."""
+        return any(row.get("Session") == self.session.id for row in rows)
+
+    def take(self, rows: list[dict[str, Any]]) -> bool | None:
+        """Whether it is ours now; None where others hold it. False: try again after `again_s`. Raises Failed."""
+        if rows and rows[0]["Flags"] != LOCK_FLAGS:
+            raise Failed(f"{self.key} exists and is not a lock; for a semaphore, give -n")
+        if rows and rows[0].get("Session"):
+            return None
+        return _put(self.client, self.key, b"", acquire=self.session.id, flags=LOCK_FLAGS)
+
+    def release(self) -> None:
+        _put(self.client, self.key, b"", release=self.session.id, flags=LOCK_FLAGS)
+
+    def clean_up(self) -> bool:
+        """Delete what nobody uses; False where somebody does."""
+        rows, _ = self.look(0, 0)
+        return not rows or (not rows[0].get("Session") and _delete(self.client, rows[0]))
+
+
+class Semaphore:
+    """For up to `limit` holders."""
+
+    again_s = 0.02  # another one was faster
+
+    def __init__(self, client: Client, prefix: str, session: Session, limit: int) -> None:
+        self.client, self.session, self.limit = client, session, limit
+        self.key, self._prefix = below(prefix, ".lock"), below(prefix, "")
+        _put(client, self._own_key, b"", acquire=session.id, flags=SEMAPHORE_FLAGS)
+
+    @property
+    def _own_key(self) -> str:
+        return self._prefix + self.session.id
+
+    def look(self, index: int, wait_s: float, **how: str) -> tuple[list[dict[str, Any]], int]:
+        """As a lock does."""
+        return _rows(self.client, self._prefix, {"recurse": "", **how, **_waiting(index, wait_s)})
+
+    def is_held(self, rows: list[dict[str, Any]]) -> bool:
+        return self.session.id in self._holders(rows)
+
+    def take(self, rows: list[dict[str, Any]]) -> bool | None:
+        holders = self._holders(rows)
+        return None if len(holders) >= self.limit else self._write(rows, {*holders, self.session.id})
+
+    def release(self) -> None:
+        while True:
+            rows, _ = self.look(0, 0)
+            if not self.is_held(rows) or self._write(rows, self._holders(rows) - {self.session.id}):
+                return
+
+    def clean_up(self) -> bool:
+        rows, _ = self.look(0, 0)
+        lock = _row(rows, self.key)
+        return lock is None or (not _sessions(rows) and _delete(self.client, lock))
+
+    def _holders(self, rows: list[dict[str, Any]]) -> set[str]:
+        """Sessions that hold it. Raises Failed where it is none, or has another limit."""
+        lock = _row(rows, self.key)
+        if lock is None:
+            return set()
+        said = holders_in(lock)
+        if said is None:
+            raise Failed(f"{self.key} exists and is not a semaphore; for a lock, omit -n")
+        if said["Limit"] != self.limit:
+            raise Failed(f"semaphore limit conflict (lock: {said['Limit']}, local: {self.limit})")
+        return set(said["Holders"]) & _sessions(rows)
+
+    def _write(self, rows: list[dict[str, Any]], holders: set[str]) -> bool:
+        """Whether nobody else has changed them meanwhile."""
+        lock = _row(rows, self.key)
+        value = json.dumps({"Limit": self.limit, "Holders": dict.fromkeys(sorted(holders), True)}).encode()
+        return _put(self.client, self.key, value, cas=lock["ModifyIndex"] if lock else 0, flags=SEMAPHORE_FLAGS)
+
+
+def below(prefix: str, name: str) -> str:
+    """The key `name` below a prefix, which may begin and end with slashes."""
+    clean = posixpath.normpath("/" + prefix).strip("/")
+    return f"{clean}/{name}" if clean else name
+
+
+def holders_in(row: dict[str, Any]) -> dict[str, Any] | None:
+    """What the key of a semaphore says, {"Limit": int, "Holders": {session: true}}; None where it is not one's."""
+    if row["Flags"] != SEMAPHORE_FLAGS:
+        return None
+    try:
+        said = parse_json(a2b_base64(row["Value"] or "").decode())
+        return {"Limit": int(said["Limit"]), "Holders": dict(said["Holders"] or {})}
+    except (ValueError, TypeError, KeyError):
+        return None
+
+
+def _row(rows: list[dict[str, Any]], key: str) -> dict[str, Any] | None:
+    return next((row for row in rows if row["Key"] == key), None)
+
+
+def _sessions(rows: list[dict[str, Any]]) -> set[str]:
+    """Of all who hold a key of their own."""
+    return {row["Session"] for row in rows if row.get("Session") and row["Key"].endswith(row["Session"])}
+
+
+def _waiting(index: int, wait_s: float) -> dict[str, Any]:
+    return {"index": index, "wait": f"{max(1, round(wait_s * 1000))}ms"} if index else {}
+
+
+def _rows(client: Client, key: str, query: dict[str, Any]) -> tuple[list[dict[str, Any]], int]:
+    answer = client.request("GET", key_path(key), query)
+    rows = [] if answer.status == 404 else client.decoded(answer)
+    return rows, int(answer.headers.get("X-Consul-Index") or 0)
+
+
+def _put(client: Client, key: str, value: bytes, **query: Any) -> bool:
+    return client.put(key_path(key), value, query).text == "true"
+
+
+def _delete(client: Client, row: dict[str, Any]) -> bool:
+    """Whether it was still as it is in `row`."""
+    return client.put(key_path(row["Key"]), None, {"cas": row["ModifyIndex"]}, method="DELETE").text == "true"

@@ -1,0 +1,119 @@
+"""One command that `rostra exec` or `consul exec` asked this node to run: Consul's protocol over the KV store.
+
+    PREFIX/SESSION/job           who asks puts it there: {"Command" or "Args" or "Script", "Wait"}
+    PREFIX/SESSION/NODE/ack      a node that runs it
+    PREFIX/SESSION/NODE/out/N    what it writes, in hexadecimal order; an empty one says that it still runs
+    PREFIX/SESSION/NODE/exit     its exit status
+
+All of it is locked by the session of who asks. When that ends, the keys go, and what still runs is ended.
+"""
+
+from __future__ import annotations
+
+import binascii
+import json
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from rostra.cli.api import ApiError, Client, key_path
+from rostra.cli.errors import Failed
+from rostra.cli.jobs.program import Program, by_shell, started, starting
+from rostra.wire.durations import SECOND
+
+EVENT = "_rexec"
+#: Output is sent when there is so much, or so long after it was written.
+_PIECE_BYTES, _PIECE_S = 32 << 10, 0.5
+#: The rest is dropped, and the output says so.
+OUTPUT_BYTES_MAX = 16 << 20
+_BEAT_S_MIN, _BEAT_S_MAX = 0.5, 30.0
+_NOT_STARTED = 255
+#: A leader that is gone has a successor by then.
+_AWAY_S, _AGAIN_S = 10.0, 0.5
+
+
+class Abandoned(Exception):
+    """Who asked is gone."""
+
+
+def run_job(client: Client, node: str, event: Mapping[str, Any], tell: Callable[..., None]) -> None:
+    """`tell(level, event, **fields)` writes a line of the log.
+
+    Raises Failed where nobody hears us, and anything for what is no job, as anybody may have written it.
+    """
+    payload = json.loads(binascii.a2b_base64(event["Payload"]))
+    session, above = str(payload["Session"]), f"{payload['Prefix']}/{payload['Session']}"
+    rows = client.find(key_path(f"{above}/job"))
+    if not rows:
+        raise Failed("the job no longer exists")
+    job = json.loads(binascii.a2b_base64(rows[0]["Value"]))
+    beat_s = min(_BEAT_S_MAX, max(_BEAT_S_MIN, job["Wait"] / SECOND))
+
+    def put(name: str, value: bytes) -> None:
+        until = time.monotonic() + _AWAY_S
+        while True:
+            try:
+                if client.put(key_path(f"{above}/{node}/{name}"), value, {"acquire": session}).text != "true":
+                    raise Abandoned
+                return
+            except Failed as e:
+                if isinstance(e, ApiError) and "session" in e.text:
+                    raise Abandoned from None
+                if time.monotonic() > until:
+                    raise
+                time.sleep(_AGAIN_S)
+
+    try:
+        put("ack", b"")
+        try:
+            with _program(job) as argv:
+                tell("info", "running remote command", command=argv, session=session)
+                with started(argv) as program:
+                    _send_output(program, beat_s, put)
+                    status = program.wait()
+        except (OSError, ValueError) as e:
+            what, why = getattr(e, "filename", None) or "it", getattr(e, "strerror", None) or e
+            put(f"out/{0:05x}", f"cannot start {what}: {why}\n".encode())
+            status = _NOT_STARTED
+        put("exit", str(status).encode())
+    except Abandoned:
+        tell("warn", "remote command terminated: its caller is gone", session=session)
+
+
+@contextmanager
+def _program(job: Mapping[str, Any]) -> Iterator[list[str]]:
+    if job.get("Args"):
+        yield [str(word) for word in job["Args"]]
+    elif not job.get("Script"):
+        yield by_shell(str(job.get("Command") or ""))
+    else:
+        with tempfile.TemporaryDirectory(prefix="rexec") as directory:
+            path, script = os.path.join(directory, "script"), binascii.a2b_base64(job["Script"])
+            with starting, open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o700), "wb") as file:
+                file.write(script)
+            yield [path] if script.startswith((b"#!", b"\x7fELF")) else ["/bin/sh", path]
+
+
+def _send_output(program: Program, beat_s: float, put: Callable[[str, bytes], None]) -> None:
+    waiting, total, number, sent_at = b"", 0, 0, time.monotonic()
+
+    def send(size: int) -> None:
+        nonlocal waiting, number, sent_at
+        put(f"out/{number:05x}", waiting[:size])
+        waiting, number, sent_at = waiting[size:], number + 1, time.monotonic()
+
+    for data in program.output(_PIECE_S / 2):
+        if total <= OUTPUT_BYTES_MAX < total + len(data):
+            waiting += f"\n[more than {OUTPUT_BYTES_MAX >> 20} MiB: the rest is dropped]\n".encode()
+        elif total <= OUTPUT_BYTES_MAX:
+            waiting += data
+        total += len(data)
+        while len(waiting) >= _PIECE_BYTES:
+            send(_PIECE_BYTES)
+        if time.monotonic() - sent_at >= (_PIECE_S if waiting else beat_s):
+            send(len(waiting))
+    if waiting:
+        send(len(waiting))

@@ -1,0 +1,157 @@
+"""`rostra dns setup`: what each resolver is told, and that a host where it does not work stays as it was."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rostra.cli.commands.dns import RESOLVED, RESOLVERS, Host, Target, apply, choose
+from rostra.cli.errors import Failed
+
+TARGET = Target("127.0.0.1", 8600, ["consul"])
+GIVEN = ("-dns-addr=127.0.0.1:8600", "-domain=consul")
+
+
+class Booted(Host):
+    """Real files. Its resolver finds our names once it was restarted with a file, if applications ask it at all."""
+
+    def __init__(self, root: Path, *running: str) -> None:
+        super().__init__(str(root))
+        self.running, self.is_asked, self.refuses, self.servers = running, True, "", ""
+        self.restarted_with: list[str | None] = []
+
+    def run(self, *argv: str) -> str:
+        if argv[0] == self.refuses or (argv[1] == "is-active" and argv[2] not in self.running):
+            raise Failed(f"{argv[0]}: no")
+        if argv[1] == "restart":
+            self.restarted_with.append(self.read(RESOLVERS[argv[2]].file))
+        return f"Global: {self.servers}\nLink 2 (eth0): 192.0.2.53\n"
+
+    def misses(self, domain: str) -> str:
+        return "" if self.is_asked and any(self.restarted_with[-1:]) else "name or service not known"
+
+
+@pytest.mark.parametrize(
+    ("resolver", "lines"),
+    [
+        (RESOLVED, ["DNS=127.0.0.1:53", "Domains=~consul", "Domains=~inner.example"]),
+        ("dnsmasq", ["server=/consul/127.0.0.1#53", "rebind-domain-ok=/inner.example/"]),
+        ("unbound", ["do-not-query-localhost: no", 'name: "inner.example"', "forward-addr: 127.0.0.1@53"]),
+    ],
+)
+def test_it_shows_the_file_for_what_the_agent_says_and_writes_it_only_with_apply(
+    resolver: str, lines: list[str], rostra_cli: Any, agent: Any, tmp_path: Path
+) -> None:
+    told = {"DNSAddrs": ["tcp://0.0.0.0:53"], "DNSDomain": "consul.", "DNSAltDomain": "inner.example."}
+    agent.on("GET", "/v1/agent/self", {"DebugConfig": told})
+    words = ("dns", "setup", f"-root={tmp_path}", f"-resolver={resolver}")
+    shown = rostra_cli(*words)
+    assert set(lines) <= set(map(str.strip, shown.out.splitlines()))
+    assert not list(tmp_path.iterdir())
+    assert [json.loads(rostra_cli(*words, "-apply", "-format=json").out)["Changed"] for _ in range(2)] == [True, False]
+    file = tmp_path / RESOLVERS[resolver].file[1:]
+    assert (file.read_text(), file.stat().st_mode & 0o777) == (shown.out, 0o644)
+
+
+@pytest.mark.parametrize(
+    ("flag", "said"),
+    [
+        ("-dns-addr=localhost:53", "is not an IP address with a port"),
+        ("-dns-addr=127.0.0.1:70000", "is not an IP address with a port"),
+        ("-domain=a\nserver=x", "is not a DNS domain"),
+        ("-resolver=bind", "must be dnsmasq, unbound or systemd-resolved"),
+        ("-root=/nowhere", "-root needs -resolver"),
+    ],
+)
+def test_what_makes_no_file_is_one_line(flag: str, said: str, rostra_cli: Any) -> None:
+    done = rostra_cli("dns", "setup", *GIVEN, flag)
+    assert (done.status, done.err.count("\n")) == (1, 1)
+    assert said in done.err
+
+
+def test_nothing_is_written_where_no_agent_answers(rostra_cli: Any, tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr("rostra.cli.commands.dns.Host", lambda _root: Booted(tmp_path, "dnsmasq"))
+    monkeypatch.setattr("rostra.agent.doctor.host.DNS_S", 0.01)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        done = rostra_cli("dns", "setup", "-apply", "-domain=consul", f"-dns-addr=127.0.0.1:{silent.getsockname()[1]}")
+    assert "no agent answers for consul at 127.0.0.1:" in done.err
+    assert not list(tmp_path.iterdir())
+
+
+def test_the_resolver_is_the_one_that_the_host_asks(tmp_path: Path) -> None:
+    with pytest.raises(Failed, match="none of dnsmasq, unbound, systemd-resolved is running"):
+        choose(Booted(tmp_path))
+    host = Booted(tmp_path, RESOLVED, "unbound")
+    host.write("/etc/resolv.conf", "# nameserver 127.0.0.53\nnameserver 127.0.0.1\n")
+    assert choose(host) == "unbound"
+    host.write("/etc/resolv.conf", "nameserver 127.0.0.53\n")
+    assert choose(host) == RESOLVED
+
+
+@pytest.mark.parametrize("resolver", RESOLVERS)
+def test_a_resolver_is_restarted_once_and_again_only_where_it_does_not_find_the_names(
+    resolver: str, tmp_path: Path
+) -> None:
+    host = Booted(tmp_path, resolver)
+    assert [apply(host, resolver, TARGET) for _ in range(2)] == [True, False]
+    assert host.restarted_with == [TARGET.text_for(resolver)]
+    host.restarted_with.clear()  # as where a run broke off behind the writing
+    assert apply(host, resolver, TARGET)
+
+
+def test_a_file_that_does_not_help_or_is_refused_is_taken_back(tmp_path: Path) -> None:
+    host, file = Booted(tmp_path, "dnsmasq"), RESOLVERS["dnsmasq"].file
+    host.is_asked = False
+    with pytest.raises(Failed, match=r"cannot resolve names under consul .* /etc/resolv.conf points at it"):
+        apply(host, "dnsmasq", TARGET, within_s=0)
+    assert (host.read(file), host.restarted_with[1:]) == (None, [None])
+    host.write(file, "former")
+    host.refuses = "dnsmasq"
+    with pytest.raises(Failed, match="dnsmasq: no"):
+        apply(host, "dnsmasq", TARGET)
+    assert (host.read(file), len(host.restarted_with)) == ("former", 2)
+
+
+def test_a_resolver_that_does_not_come_back_is_named_beside_what_went_wrong_first(tmp_path: Path) -> None:
+    class Broken(Booted):
+        def run(self, *argv: str) -> str:
+            if argv[1] == "restart" and self.restarted_with:
+                raise Failed("start limit hit")
+            return super().run(*argv)
+
+    host = Broken(tmp_path, "dnsmasq")
+    host.is_asked = False
+    with pytest.raises(Failed, match=r"cannot resolve names .* dnsmasq may be down now \(start limit hit\)"):
+        apply(host, "dnsmasq", TARGET, within_s=0)
+    assert host.read(RESOLVERS["dnsmasq"].file) is None
+
+
+def test_no_link_of_an_image_leads_the_file_out_of_it(rostra_cli: Any, tmp_path: Path) -> None:
+    image, outside = tmp_path / "image", tmp_path / "outside"
+    image.mkdir()
+    outside.mkdir()
+    (image / "etc").symlink_to(outside)
+    done = rostra_cli("dns", "setup", *GIVEN, "-apply", "-resolver=dnsmasq", f"-root={image}")
+    assert "a symbolic link points outside" in done.err
+    assert not list(outside.iterdir())
+
+
+def test_resolved_is_not_told_to_ask_the_agent_beside_other_servers(tmp_path: Path) -> None:
+    host = Booted(tmp_path, RESOLVED)
+    host.servers = "9.9.9.9"
+    with pytest.raises(Failed, match=r"would also query 9\.9\.9\.9 for consul"):
+        apply(host, RESOLVED, TARGET)
+    host.servers = "127.0.0.1:18600"  # our own, of before
+    host.write(RESOLVERS[RESOLVED].file, TARGET._replace(port=18600).text_for(RESOLVED))
+    assert apply(host, RESOLVED, TARGET)
+
+
+def test_the_role_removes_the_files_that_the_command_writes() -> None:
+    text = (Path(__file__).parents[4] / "deploy/ansible/roles/rostra_dns/vars/main.yml").read_text()
+    assert dict(re.findall(r"  (\S+): (/.*)", text)) == {name: one.file for name, one in RESOLVERS.items()}
