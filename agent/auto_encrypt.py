@@ -17,9 +17,9 @@ from rostra.acl.identity import AgentIdentity
 from rostra.agent.config import Config
 from rostra.runtime import log as logging
 from rostra.runtime.files import write_durably
-from rostra.runtime.service import backoff
-from rostra.runtime.tls import create_csr
-from rostra.runtime.wall import Wall
+from rostra.runtime.tasks import backoff
+from rostra.runtime.tls.contexts import create_csr
+from rostra.runtime.wall_clock import Wall
 from rostra.server.state.ca import Roots
 from rostra.wire.errors import NoLeader, RostraError
 

@@ -14,7 +14,7 @@ from typing import Any
 from rostra.agent.config import Config
 from rostra.runtime import log as logging
 from rostra.runtime.lifeline import LifelineClosed, living
-from rostra.runtime.service import Ended, Tasks
+from rostra.runtime.tasks import Ended, Tasks
 
 log = logging.get("agent.handlers")
 

@@ -11,7 +11,7 @@ from rostra.agent.config import Config
 from rostra.agent.config.tls import Listener
 from rostra.runtime import inputs
 from rostra.runtime import log as logging
-from rostra.runtime.tls import HttpsContext, Identity, oldest_version, own_https_context
+from rostra.runtime.tls.contexts import HttpsContext, Identity, oldest_version, own_https_context
 from rostra.wire.errors import BadRequest
 
 log = logging.get("agent")

@@ -17,7 +17,7 @@ from rostra.agent.config.tls import GRPC, HTTPS
 from rostra.agent.context import InForce
 from rostra.agent.registration.local import LocalAgent
 from rostra.runtime import log as _log
-from rostra.runtime import notify
+from rostra.runtime import systemd
 from rostra.wire.errors import BadRequest, NotFound, RostraError
 
 log = _log.get("agent")
@@ -47,11 +47,11 @@ class Reload:
         """What is in force now. Raises RostraError; then nothing has changed."""
         async with self._one_at_a_time:
             before = self._in_force.config
-            notify.reloading()
+            systemd.reloading()
             try:
                 return await self._take_over(before, is_automatic)
             finally:
-                notify.ready()
+                systemd.ready()
 
     async def _take_over(self, before: Config, is_automatic: bool) -> Config:
         try:

@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING, Any
 from rostra.agent.cluster.node_settings import core_settings, data_dir, log_outputs
 from rostra.agent.cluster.server_process import CoreProcess
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.runtime import core_dumps, notify
+from rostra.runtime import core_dumps, systemd
 from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
-from rostra.runtime.identity import has_certificate, is_of_newer_ca
 from rostra.runtime.imports import put_off, skip_init
 from rostra.runtime.log_outputs import open_outputs
-from rostra.runtime.service import cannot, end_with_threads, take_turns_with_threads
+from rostra.runtime.tasks import cannot, end_with_threads, take_turns_with_threads
+from rostra.runtime.tls.identity import has_certificate, is_of_newer_ca
 from rostra.wire.errors import BadRequest, RostraError
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def main_server(argv: Sequence[str]) -> int:
         if "error" in message:
             print(escape(f"rostra server: {message['error'][1]}"), file=sys.stderr)
         else:
-            notify.ready(f"{config.node_name}, core of a server")
+            systemd.ready(f"{config.node_name}, core of a server")
 
     try:
         _check_python()
@@ -175,7 +175,7 @@ def _join(config: Config) -> None:
         return
     from rostra.agent.cluster.token_join import join
     from rostra.runtime.files import exclusive
-    from rostra.runtime.join_token import parse_join_token
+    from rostra.runtime.tls.join_token import parse_join_token
 
     parsed = parse_join_token(token)
     Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -236,11 +236,11 @@ async def _serve(config: Config, core: CoreProcess | None, read: Callable[[Confi
         await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
         if starting.done() and not stop.is_set():
             starting.result()
-            notify.forget_sockets()
-            notify.ready(f"{config.node_name}, {'server' if config.server or config.dev else 'client'}")
+            systemd.forget_sockets()
+            systemd.ready(f"{config.node_name}, {'server' if config.server or config.dev else 'client'}")
             await stopping
         log.info("stopping")
-        notify.stopping()
+        systemd.stopping()
         if stopped_by == {RESTART_SIGNAL}:
             await running.announce_restart()
         elif running.leaves_at(stopped_by):

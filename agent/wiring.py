@@ -72,17 +72,17 @@ from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.dns.serve import DnsServer
 from rostra.runtime import log as logging
-from rostra.runtime import notify
+from rostra.runtime import systemd
 from rostra.runtime.consul_version import node_meta
-from rostra.runtime.identity import NodeIdentity
+from rostra.runtime.loop_lag import LoopSteps
 from rostra.runtime.metrics import Metrics
-from rostra.runtime.service import Tasks
-from rostra.runtime.steps import LoopSteps
-from rostra.runtime.tls import peer_key_hash
-from rostra.runtime.wall import Wall
+from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls.contexts import peer_key_hash
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.wall_clock import Wall
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, NoLeader, RostraError
-from rostra.wire.spread import search_pause_s
+from rostra.wire.jitter import search_pause_s
 from rostra.wire.targets import Targets
 
 log = logging.get("agent")
@@ -170,7 +170,7 @@ class RunningAgent:
         self._tasks.keep("reload at SIGHUP", partial(reload.at_each, self._hang_up))
         self._tasks.keep("reload when files change", reload.when_files_change)
         self._tasks.keep("push to statsd", partial(push_to_statsd, agent))
-        self._tasks.keep("tell systemd", notify.live)
+        self._tasks.keep("tell systemd", systemd.live)
         gc.collect()
         gc.freeze()
         log.info("agent is running", node=config.node_name, http=http_url, dns=dns_port, server=is_server)
@@ -385,7 +385,7 @@ class RunningAgent:
         follow_fleet()
         self._known.on_learnt.append(follow_fleet)
         tokens.on_change.append(follow_token)
-        if notify.IS_AWAITED:
+        if systemd.IS_AWAITED:
             await source.ready(AWAITED_S)
         await dns.start()
         self._ends.append(("dns", dns.stop))

@@ -37,10 +37,10 @@ from rostra.connect_proxy.session import Edge
 from rostra.mesh import replay
 from rostra.mesh.flows import DAY, Counts, Flow, Question
 from rostra.runtime import log
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import parse_secrets
-from rostra.runtime.service import Tasks
-from rostra.runtime.tls import client_context, peer_key_hash
+from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls.contexts import client_context, peer_key_hash
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import parse_secrets
 from rostra.wire.frames import unpack
 
 #: By host and kind of application, where it is reached through the mesh.

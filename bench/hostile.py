@@ -24,8 +24,8 @@ from typing import Any
 
 from processes import DNS, ENVIRONMENT, HTTP, Node, die_with_parent, rss_mb
 
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import parse_secrets
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import parse_secrets
 from rostra.wire.frames import frame, pack
 from rostra.wire.rpc import hello
 

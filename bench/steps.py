@@ -34,7 +34,7 @@ import uvloop
 from hostile import EIGHT, GRPC, KINDS, Attackers, Others, resident_mb, sidecar
 from processes import ENVIRONMENT, Fleet, Node, Verdicts, eventually, guarded, parser
 
-from rostra.runtime.steps import LoopSteps
+from rostra.runtime.loop_lag import LoopSteps
 
 SERVICE = "big"
 IDLE = "idle loop"

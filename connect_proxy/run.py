@@ -19,12 +19,12 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from rostra.connect_proxy.admin import serve_admin
+from rostra.connect_proxy.hot_restart import tell
 from rostra.connect_proxy.log import LEVELS, Log
 from rostra.connect_proxy.serve import Limits, Proxy
 from rostra.connect_proxy.shared import SharedProxies
 from rostra.connect_proxy.source import AgentClient, AgentError, AgentSource, FileSource, Source
-from rostra.connect_proxy.succession import tell
-from rostra.runtime import core_dumps, notify
+from rostra.runtime import core_dumps, systemd
 from rostra.runtime.client_settings import address_from, choose_token
 from rostra.runtime.escape import escape
 from rostra.runtime.flags import BOOLEANS, take_flags
@@ -212,7 +212,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         tell(options.succeeds, signal.SIGUSR1)
     if source is not None:
         source.start(fail)
-    notify.ready()
+    systemd.ready()
     proxy.run()
     if source is not None:
         source.stop()

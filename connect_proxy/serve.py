@@ -26,14 +26,7 @@ from typing import Any, Final
 
 from rostra.connect_proxy import unix
 from rostra.connect_proxy.flows import Flows
-from rostra.connect_proxy.inbound import Decision, Guests, Inbound, InboundPolicy
-from rostra.connect_proxy.log import Log
-from rostra.connect_proxy.loop import LEVEL, Loop
-from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
-from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, family_of, tune
-from rostra.connect_proxy.session import Policy, Tally
-from rostra.connect_proxy.snapshot import Address, Endpoint, ProxySnapshot
-from rostra.connect_proxy.succession import (
+from rostra.connect_proxy.hot_restart import (
     DRAIN_S,
     HANDSHAKES_S,
     JOIN,
@@ -43,7 +36,14 @@ from rostra.connect_proxy.succession import (
     share,
     take_all,
 )
-from rostra.connect_proxy.tally import of_listeners, of_process
+from rostra.connect_proxy.inbound import Decision, Guests, Inbound, InboundPolicy
+from rostra.connect_proxy.log import Log
+from rostra.connect_proxy.loop import LEVEL, Loop
+from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
+from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, family_of, tune
+from rostra.connect_proxy.session import Policy, Tally
+from rostra.connect_proxy.snapshot import Address, Endpoint, ProxySnapshot
+from rostra.connect_proxy.stats import of_listeners, of_process
 from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsContexts, TlsError
 from rostra.runtime.metrics import numbers
 

@@ -89,7 +89,7 @@ class Edge(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Tally:
-    """What a listener has carried, see tally.py. `up` and `down` are bytes to the mesh and from it."""
+    """What a listener has carried, see stats.py. `up` and `down` are bytes to the mesh and from it."""
 
     accepted: int = 0
     relayed: int = 0

@@ -337,7 +337,7 @@ class Upstream(Part):
     connections_max: Annotated[int, "ConnectionsMax", COUNT] = 0  # 0: no limit
     bind_path: Annotated[str, "BindPath", NOTE] = ""
     bind_mode: Annotated[int, "BindMode", MODE] = 0
-    handover: Annotated[str, "Handover", NOTE] = ""  # while its listener moves to or from Envoy: see succession.py
+    handover: Annotated[str, "Handover", NOTE] = ""  # while its listener moves to or from Envoy: see hot_restart.py
 
     @property
     def bind(self) -> Address:

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from rostra.connect_proxy.snapshot import PORT_SUFFIX, Leaf
-from rostra.runtime.tls_group import GROUP
+from rostra.runtime.tls.group import GROUP
 
 #: Decrypting what one `feed` brought needs this much more room than was fed: a part of a record may lie inside already.
 DECRYPT_SLACK_BYTES: Final = 64 << 10

@@ -7,7 +7,7 @@
     source.py    the port to the catalog, and the values that cross it
     resolver.py  the caches in between: packet in, packet out, no sockets
     recurse.py   names of other people, asked of recursors
-    strangers.py how much clients outside the trusted networks get over UDP         pure
+    rate_limit.py how much clients outside the trusted networks get over UDP         pure
     serve.py     UDP and TCP sockets
     text.py      types and replies as people write them
 

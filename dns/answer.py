@@ -67,7 +67,7 @@ class DnsConfig:
     recursors: tuple[str, ...] = ()
     recursor_timeout_s: float = 2.0
     is_recursor_random: bool = False
-    trusted_networks: tuple[str, ...] = ()  # none: the private ones; all others are strangers, see `strangers.py`
+    trusted_networks: tuple[str, ...] = ()  # none: the private ones; all others are strangers, see `rate_limit.py`
     rate_limit: int = 0
 
     @property

@@ -1,9 +1,9 @@
 """The sockets: UDP and TCP on one port, for as many addresses as configured.
 
 A query that `Resolver.hot` knows is answered at once. `Resolver.resolve` answers the others, but only so many
-per turn of the loop (`wire/turns.py`): then a connection is read no further, and datagrams wait in line. Queries that
-wait for a view are parked together, one task per view. All is bounded: parked queries, datagrams in line, connections,
-what one connection may send and leave unread. No packet can raise past this module.
+per turn of the loop (`wire/scheduler.py`): then a connection is read no further, and datagrams wait in line. Queries
+that wait for a view are parked together, one task per view. All is bounded: parked queries, datagrams in line,
+connections, what one connection may send and leave unread. No packet can raise past this module.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from typing import Any
 
 from rostra.dns.alias import Ask
 from rostra.dns.answer import DnsConfig
-from rostra.dns.backlog import Backlog
+from rostra.dns.load_shedding import Backlog
 from rostra.dns.message import Found
+from rostra.dns.rate_limit import AMPLIFICATION_MAX, Strangers, over_tcp
 from rostra.dns.recurse import Recursor
 from rostra.dns.resolver import Count, Draw, Explain, Look, Resolver, Wait
 from rostra.dns.source import LiveRows, Source
-from rostra.dns.strangers import AMPLIFICATION_MAX, Strangers, over_tcp
 from rostra.runtime import log as logging
-from rostra.runtime import notify
+from rostra.runtime import systemd
 from rostra.runtime.metrics import Histogram, Metrics
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, RostraError
-from rostra.wire.turns import Turns, turns
+from rostra.wire.scheduler import Turns, turns
 
 #: Of the answers of one second that wait for nothing. Timing all of a flood would slow it down.
 TIMED_MAX = 500
@@ -564,7 +564,7 @@ def bind_pairs(hosts: Sequence[str], port: int) -> list[tuple[socket.socket, soc
 
 
 def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
-    kept = notify.kept_socket("dns/udp", host, port), notify.kept_socket("dns/tcp", host, port)
+    kept = systemd.kept_socket("dns/udp", host, port), systemd.kept_socket("dns/tcp", host, port)
     if kept[0] is not None and kept[1] is not None:
         return kept[0], kept[1]
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -583,8 +583,8 @@ def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
         transport = "tcp"
         tcp.bind((host, udp.getsockname()[1]))
         tcp.listen(256)
-        notify.keep_socket("dns/udp", host, port, udp.fileno())
-        notify.keep_socket("dns/tcp", host, port, tcp.fileno())
+        systemd.keep_socket("dns/udp", host, port, udp.fileno())
+        systemd.keep_socket("dns/tcp", host, port, tcp.fileno())
     except OSError as e:
         bound = port or (udp.getsockname()[1] if transport == "tcp" else 0)
         udp.close()

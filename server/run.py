@@ -26,14 +26,14 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.runtime import core_dumps, notify
+from rostra.runtime import core_dumps, systemd
 from rostra.runtime import log as logging
 from rostra.runtime.data_directory import DataDirectory, UnusableData
-from rostra.runtime.identity import NodeIdentity, read_node_id
 from rostra.runtime.log_outputs import LogOutputs, open_outputs
-from rostra.runtime.secret import parse_secrets
-from rostra.runtime.service import EXIT_FAIL_STOP, Tasks, cannot, end_with_threads, take_turns_with_threads
-from rostra.runtime.steps import LoopSteps
+from rostra.runtime.loop_lag import LoopSteps
+from rostra.runtime.tasks import EXIT_FAIL_STOP, Tasks, cannot, end_with_threads, take_turns_with_threads
+from rostra.runtime.tls.identity import NodeIdentity, read_node_id
+from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.ca.cluster_ca_rotation import ClusterCa
 from rostra.server.ca.initialize import found
 from rostra.server.ca.leaves import LeafSigner
@@ -159,7 +159,7 @@ class Core:
         self._tasks.keep("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys))
         if s.acl_enabled:
             self._tasks.keep("token secrets", self._token_secrets.keep)
-        self._tasks.keep("tell systemd", notify.live)
+        self._tasks.keep("tell systemd", systemd.live)
         if self._temporary is not None:
             self._tasks.start("remove stale directories", asyncio.to_thread(remove_stale, self._temporary.parent))
         return {"socket": str(path), "node_id": self._identity.node_id, "rpc_port": self.rpc_port, "pid": os.getpid()}
@@ -663,7 +663,7 @@ async def serve(settings: CoreSettings, ready: Callable[[dict[str, Any]], None],
     try:
         ready({"ready": await core.start()})
         await stop.wait()
-        notify.stopping()
+        systemd.stopping()
     finally:
         with contextlib.suppress(AttributeError):
             await core.stop()

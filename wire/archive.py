@@ -18,7 +18,7 @@ from typing import IO, Any, NamedTuple
 
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Internal, TooLarge
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 
 #: Consul's archives have format 1, and its servers refuse a higher one. Each later format of ours has the same seal.
 FORMAT = 101
@@ -41,7 +41,7 @@ class Origin(NamedTuple):
     term: int
     size: int  # of the state, in bytes
     saved_at_ms: int
-    level: int  # in force where it was saved, see `level.py`
+    level: int  # in force where it was saved, see `feature_level.py`
     version: str
     datacenter: str
     cluster_id: str

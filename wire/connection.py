@@ -2,7 +2,7 @@
 
 Sends are joined and written once per turn of the loop, so that the answers of a batch cost one system call. The owner
 sets `on_frame(payload)` and `on_lost(reason)`; both run on the loop and must not block. `on_lost` runs exactly once,
-after the last frame. A peer's frames get their share of each turn (`turns.py`). While the rest waits, in its order,
+after the last frame. A peer's frames get their share of each turn (`scheduler.py`). While the rest waits, in its order,
 nothing more is read. So no more waits than the transport gave at once.
 """
 
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rostra.wire.frames import HEADER_BYTES, RPC_FRAME_BYTES_MAX, FrameDecoder, FrameTooLarge
-from rostra.wire.turns import CLUSTER, turns
+from rostra.wire.scheduler import CLUSTER, turns
 
 #: A peer that takes nothing while this much waits for it is dropped: memory is bounded, and it will reconnect.
 BACKLOG_BYTES_MAX = 64 << 20

@@ -15,7 +15,7 @@ from typing import Any
 
 from rostra.wire.frames import pack
 from rostra.wire.rpc import DONE, FULL, RESUMED, Chunk
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 MARK_BYTES = 12
 #: So many marks fit into a request. Further rows are sent again.

@@ -29,8 +29,8 @@ from typing import Any, TypeVar
 from rostra.wire.codec import Unknown
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, TooLarge, from_wire
+from rostra.wire.feature_level import LEVEL, level_in, version_in
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX, RPC_FRAME_BYTES_MAX, pack, unpack, unpack_first, unpack_request
-from rostra.wire.level import LEVEL, level_in, version_in
 from rostra.wire.outcome import Outcome
 
 T = TypeVar("T")

@@ -63,7 +63,7 @@ from rostra.wire.bounds import check_arguments
 from rostra.wire.codec import encode_value
 from rostra.wire.durations import format_duration
 from rostra.wire.errors import BadRequest, RostraError
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 #: A JSON array of texts. The body of such an answer is `true`, for Consul's clients.
 WARNINGS_HEADER = "X-Rostra-Warnings"

@@ -37,7 +37,7 @@ from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import Checks, NodeChecks
 from rostra.server.state.intention import Intentions
 from rostra.server.state.rows import CheckRow, ServiceRow, read_row
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 LOOK_EVERY_S = 1.0
 #: So many objects are made in one step of the loop: about 0.3 ms.

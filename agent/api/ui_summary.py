@@ -21,7 +21,7 @@ from rostra.server.state.cluster import Members
 from rostra.server.state.health import AilingChecks
 from rostra.server.state.recent import Change
 from rostra.server.state.rows import CheckRow, MemberRow, flap_score, read_row
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 _OUTPUT_CHARS_MAX = 200
 

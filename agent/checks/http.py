@@ -3,7 +3,7 @@
 A small HTTP/1.1 client: a check needs no pool and no cookies. The status line decides (`wire/response.py`). The body
 changes nothing, and need not end: at the timeout a check has its answer if its target has sent a head. Redirects are
 followed as Go's client does, ten at most, unless the check disables them.
-Bytes of the other side get their share of the loop (`wire/turns.py`).
+Bytes of the other side get their share of the loop (`wire/scheduler.py`).
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from rostra.agent.checks.tls import check_context
 from rostra.agent.checks.url import Url, joined, masked, parse
 from rostra.runtime.client_tls import describe
 from rostra.wire.response import Malformed, Response
+from rostra.wire.scheduler import turns
 from rostra.wire.targets import ANYWHERE, Targets
-from rostra.wire.turns import turns
 
 _REDIRECTS_MAX = 10
 _TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")

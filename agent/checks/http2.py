@@ -20,8 +20,8 @@ from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.runtime.client_tls import describe
 from rostra.wire.http2_frames import Frames
+from rostra.wire.scheduler import turns
 from rostra.wire.targets import ANYWHERE, Targets
-from rostra.wire.turns import turns
 
 if TYPE_CHECKING:
     from h2.connection import H2Connection

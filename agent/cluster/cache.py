@@ -27,7 +27,7 @@ from typing import Any
 from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, ReadAnswer, Row, Servers
 from rostra.runtime.log import get
 from rostra.runtime.metrics import Metrics
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.server.state.acl import RIGHTS
 from rostra.server.state.watch_keys import granule_hash
 from rostra.wire.errors import Denied, NoLeader, RostraError

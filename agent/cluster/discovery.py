@@ -23,7 +23,7 @@ from typing import Any
 
 from rostra.agent.settings.joins import JoinSource
 from rostra.runtime import log as logging
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 
 log = logging.get("join")
 

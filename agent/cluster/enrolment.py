@@ -15,9 +15,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from rostra.agent.cluster.interface import Servers
 from rostra.runtime import log as _log
-from rostra.runtime.enrolment_ca import OF_FORMER_CA
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.wall import Wall, show_time
+from rostra.runtime.tls.enrolment_ca import OF_FORMER_CA
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.wall_clock import Wall, show_time
 from rostra.server.state.cluster_ca import Trust, TrustRow
 from rostra.server.state.rows import read_row
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout

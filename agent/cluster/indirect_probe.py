@@ -12,9 +12,9 @@ from contextlib import aclosing, suppress
 
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.join import fetch_proof
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.proof import PROBE_S, PROOF_BYTES_MAX
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.liveness_proof import PROBE_S, PROOF_BYTES_MAX
 from rostra.wire.errors import NoLeader, RostraError
 from rostra.wire.frames import unpack
 from rostra.wire.targets import ANYWHERE

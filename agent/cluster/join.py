@@ -20,11 +20,11 @@ from typing import Any
 
 from rostra.runtime import log as _log
 from rostra.runtime.accept import accept
-from rostra.runtime.identity import NodeIdentity
 from rostra.runtime.networks import OUTSIDE, Networks
-from rostra.runtime.proof import NONCE_BYTES, Prover
-from rostra.runtime.service import Tasks
-from rostra.runtime.tls import Handshakes, explain, peer_key_hash
+from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls.contexts import Handshakes, explain, peer_key_hash
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.liveness_proof import NONCE_BYTES, Prover
 from rostra.wire.address import host_port
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Denied, RostraError

@@ -9,9 +9,9 @@ from typing import Any
 from rostra import __version__
 from rostra.agent.cluster.known_servers import joined_servers
 from rostra.agent.settings.table import DEFAULTS, Config
-from rostra.runtime.identity import has_certificate
 from rostra.runtime.log_outputs import LogOutputs
-from rostra.runtime.secret import (
+from rostra.runtime.tls.identity import has_certificate
+from rostra.runtime.tls.secret import (
     Secret,
     generate_secret,
     is_loopback,

@@ -21,20 +21,20 @@ from typing import Any, TypeVar
 from rostra.agent.cluster.interface import Barrier, Delta, Mode, ReadAnswer
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Metrics
-from rostra.runtime.tls import explain
+from rostra.runtime.tls.contexts import explain
 from rostra.server.state.required_level import NEEDS
 from rostra.wire.address import host_port
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
+from rostra.wire.feature_level import FIRST_LEVEL
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
-from rostra.wire.level import FIRST_LEVEL
+from rostra.wire.jitter import patience_s, respite_s, spread_s
 from rostra.wire.outcome import Outcome
 from rostra.wire.resume import Held
-from rostra.wire.rounds import Rounds
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, ByteStream, Lost, RpcClient, check_hello, hello
-from rostra.wire.spread import patience_s, respite_s, spread_s
+from rostra.wire.single_flight import Rounds
 
 log = get("servers")
 

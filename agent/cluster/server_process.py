@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rostra.runtime import log as logging
-from rostra.runtime.identity import read_node_id
 from rostra.runtime.lifeline import Child, LifelineClosed, spawn
-from rostra.runtime.service import Ended
+from rostra.runtime.tasks import Ended
+from rostra.runtime.tls.identity import read_node_id
 from rostra.wire.errors import Conflict, Internal, RostraError, from_wire
 
 if TYPE_CHECKING:

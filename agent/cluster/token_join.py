@@ -17,9 +17,9 @@ from rostra import __version__
 from rostra.agent.cluster.known_servers import FILE_NAME
 from rostra.agent.cluster.tokens import keep_agent_token
 from rostra.runtime.files import write_durably
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.join_token import JoinToken
-from rostra.runtime.tls import explain, peer_key_hash
+from rostra.runtime.tls.contexts import explain, peer_key_hash
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.join_token import JoinToken
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, NoLeader, Timeout
 from rostra.wire.rpc import RpcClient, check_hello, hello

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from rostra.acl.rights import Rights
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.interface import Servers
-from rostra.runtime.service import Tasks, backoff
+from rostra.runtime.tasks import Tasks, backoff
 from rostra.server.state.ca import Roots
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, RostraError

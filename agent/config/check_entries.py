@@ -21,7 +21,7 @@ from rostra.mesh.fields import FAULTS_MAX, Fault, Findings, Json, Path
 from rostra.mesh.hosts import Host
 from rostra.runtime.filter import compiled
 from rostra.wire.errors import BadRequest
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 _RSA_BITS_MIN = 2048
 #: The members that a key of each type needs, one letter each (RFC 7518, 6).

@@ -11,7 +11,7 @@ from rostra.agent.definitions.values import Secret
 from rostra.wire.address import SANS_MAX, is_address, is_dns_name
 
 if TYPE_CHECKING:
-    from rostra.runtime.tls import HttpsFiles
+    from rostra.runtime.tls.contexts import HttpsFiles
 
 #: In the order of the fields of `HttpsFiles`.
 _OF_FILES = ("cert_file", "key_file", "ca_file", "verify", "ca_path", "ciphers")
@@ -28,7 +28,7 @@ class Listener(NamedTuple):
     min_version: str
 
     def files(self, value_of: Callable[[str], Any]) -> HttpsFiles:
-        from rostra.runtime.tls import HttpsFiles
+        from rostra.runtime.tls.contexts import HttpsFiles
 
         return HttpsFiles(*(value_of(f"{self.prefix}_{name}") for name in _OF_FILES))
 
@@ -70,7 +70,7 @@ def _settle_check_tls(found: Found) -> None:
         found.unused |= {key: None for key in found.given if key.startswith("tls.internal_rpc.")}
         return
     from rostra.runtime import inputs
-    from rostra.runtime.tls import HttpsFiles
+    from rostra.runtime.tls.contexts import HttpsFiles
 
     files = HttpsFiles(v["check_cert_file"], v["check_key_file"], v["check_ca_file"], True, v["check_ca_path"])
     try:
@@ -175,7 +175,7 @@ def _check_certificate(found: Found, prefix: str, files: HttpsFiles) -> None:
 
 
 def _check_ciphers(found: Found, prefix: str, files: HttpsFiles) -> None:
-    from rostra.runtime.tls import cipher_suites
+    from rostra.runtime.tls.contexts import cipher_suites
 
     suites = cipher_suites(files.ciphers)
     if unusable := [name for name, usable in suites.items() if not usable and name not in _SUITES_OF_TLS_1_3]:

@@ -24,10 +24,10 @@ from rostra.agent.cluster.node_settings import secrets
 from rostra.agent.config import Config
 from rostra.agent.doctor.facts import Answer
 from rostra.agent.doctor.host import config_files, owner, read_small
-from rostra.runtime.identity import NodeIdentity, has_certificate, is_of_newer_ca
-from rostra.runtime.join_token import JoinToken, parse_join_token
-from rostra.runtime.secret import is_loopback, local_secret_path, parse_secrets
-from rostra.runtime.tls import explain, peer_node
+from rostra.runtime.tls.contexts import explain, peer_node
+from rostra.runtime.tls.identity import NodeIdentity, has_certificate, is_of_newer_ca
+from rostra.runtime.tls.join_token import JoinToken, parse_join_token
+from rostra.runtime.tls.secret import is_loopback, local_secret_path, parse_secrets
 from rostra.wire.address import host_port
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, RostraError

@@ -10,7 +10,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from rostra.wire.errors import Timeout
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 ADS_SOCKET, ADMIN_SOCKET = "ads.sock", "admin.sock"
 ANSWER_S, ANSWER_BYTES_MAX = 5.0, 32 << 20

@@ -38,7 +38,7 @@ from rostra.runtime import log as _log
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
 from rostra.wire.http2_frames import Frames
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 #: Connections that have shown no token yet; streams of one connection; Envoys of one proxy, with their successors.
 STRANGERS_MAX, STREAMS_MAX, OF_PROXY_MAX = 128, 4, 4

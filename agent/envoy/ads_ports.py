@@ -15,7 +15,7 @@ from typing import Any
 from rostra.agent.envoy.admin import ADS_SOCKET, short_path
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.xds.program import user_ids
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 
 
 async def load_ads() -> Any:
@@ -66,9 +66,9 @@ class AdsPorts:
         ads = (await load_ads()).Ads(self._envoys, is_own)
         try:
             if tls is not None:
-                from rostra.runtime import tls_port
+                from rostra.runtime.tls import listener
 
-                await tls_port.serve(sock, tls, ads.protocol)
+                await listener.serve(sock, tls, ads.protocol)
             else:
                 # Also for Unix sockets. From Python 3.13 on, `create_unix_server` looks up the path that the socket
                 # was bound to, which is no longer valid after `short_path`, and removes the file when it is closed.

@@ -1,6 +1,6 @@
 """Moves the listeners of one sidecar between the built-in proxy and Envoy without closing their ports.
 
-The new proxy listens beside the old one (`connect_proxy/succession.py`) and then gets all new connections. Only then
+The new proxy listens beside the old one (`connect_proxy/hot_restart.py`) and then gets all new connections. Only then
 does the old one close its listener. It keeps its process and its intentions until its connections have ended, or for
 DRAIN_S at most. If the new proxy never becomes ready, the old one goes on serving. `proxycfg/placement.py` names the
 steps.
@@ -19,9 +19,9 @@ from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.proxycfg.placement import PUBLIC, Placement, Step
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.xds.shapes import LISTENERS
-from rostra.connect_proxy.succession import DRAIN_S, HANDSHAKES_S
+from rostra.connect_proxy.hot_restart import DRAIN_S, HANDSHAKES_S
 from rostra.runtime import log as _log
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.wire.errors import Timeout
 
 if TYPE_CHECKING:

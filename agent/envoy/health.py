@@ -21,7 +21,7 @@ from rostra.agent.registration.proxy_choice import service_of
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
 from rostra.runtime import log as _log
-from rostra.runtime.wall import show_time
+from rostra.runtime.wall_clock import show_time
 from rostra.server.state.rows import ServiceRow
 
 LOOK_S = 1.0

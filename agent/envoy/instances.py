@@ -36,7 +36,7 @@ from rostra.agent.xds.program import find_envoy, unusable
 from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PAGE
 from rostra.runtime.metrics import Histogram, Metrics
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.server.state.ca import Roots
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.caller import Caller

@@ -21,7 +21,7 @@ from rostra.agent.envoy.admin import ask_admin, short_path
 from rostra.agent.xds.program import user_ids
 from rostra.runtime import log as _log
 from rostra.runtime.lifeline import Child, living
-from rostra.runtime.service import Ended
+from rostra.runtime.tasks import Ended
 from rostra.wire.errors import Timeout
 
 #: So long connections outlive their listener's settings, and their process its successor's start.

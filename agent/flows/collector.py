@@ -26,7 +26,7 @@ from rostra.agent.flows.pipes import Pipes
 from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, Counts, Flow, Question
 from rostra.runtime import log as logging
 from rostra.runtime.metrics import Metrics
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.wire.blocks import blocks_of
 from rostra.wire.errors import BadRequest, RostraError, Timeout
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, unpack

@@ -61,12 +61,12 @@ from rostra.agent.http.routing import (
 )
 from rostra.agent.http.static_files import Page
 from rostra.agent.settings.table import Config
-from rostra.runtime import notify
+from rostra.runtime import systemd
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.wire.errors import Denied
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 log = get("http")
 
@@ -160,9 +160,9 @@ class HttpServer:
     ) -> tuple[str, int]:
         """Accept on `host:port` (0: any free one), or on a socket that is bound already; the address it got."""
         loop = asyncio.get_running_loop()
-        sock = sock or notify.kept_socket("http", host, port)
+        sock = sock or systemd.kept_socket("http", host, port)
         if tls is not None:
-            from rostra.runtime import tls_port
+            from rostra.runtime.tls import listener as tls_port
 
             sock = sock or tls_port.listen("http", host, port, BACKLOG)
             serving = self._tls_ports.keep(
@@ -176,7 +176,7 @@ class HttpServer:
         else:
             listener = await loop.create_server(self._server, host, port, reuse_address=True, backlog=BACKLOG)
             if len(listener.sockets) == 1:
-                notify.keep_socket("http", host, port, listener.sockets[0].fileno())
+                systemd.keep_socket("http", host, port, listener.sockets[0].fileno())
         self._listeners.append(listener)
         bound = listener.sockets[0].getsockname()
         return bound[0], bound[1]

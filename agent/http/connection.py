@@ -29,7 +29,7 @@ from rostra.agent.http.fast_reads import HotReads
 from rostra.agent.http.fast_writes import BEGINNING as HOT_WRITE
 from rostra.agent.http.fast_writes import HotWrites
 from rostra.agent.http.routing import from_elsewhere
-from rostra.wire.turns import Turns, turns
+from rostra.wire.scheduler import Turns, turns
 
 #: The parser gets so much at a time: one-byte chunks and small requests cost it much work.
 PIECE_BYTES = 2048

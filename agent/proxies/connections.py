@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.registration.proxy_choice import service_of
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.server.state.rows import ServiceRow
 from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
 from rostra.wire.errors import BadRequest, RostraError

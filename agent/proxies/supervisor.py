@@ -22,13 +22,13 @@ from typing import Any
 
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.envoy.process import EnvoyProcess
-from rostra.runtime import core_dumps, notify
+from rostra.runtime import core_dumps, systemd
 from rostra.runtime import log as _log
 from rostra.runtime.data_directory import DataDirectory, is_locked
 from rostra.runtime.escape import escape
 from rostra.runtime.files import write_durably
 from rostra.runtime.lifeline import Child, living
-from rostra.runtime.service import Ended, Tasks, cannot
+from rostra.runtime.tasks import Ended, Tasks, cannot
 from rostra.wire.errors import BadRequest, RostraError
 
 STOP_WITHIN_S = 1.0
@@ -246,18 +246,18 @@ async def _serve(config: Config) -> None:
         loop.add_signal_handler(number, stop.set)
 
     def renew() -> None:
-        notify.reloading()
+        systemd.reloading()
         processes.command = _command()
         processes.renew()
-        notify.ready()
+        systemd.ready()
 
     loop.add_signal_handler(signal.SIGHUP, renew)
     async with Tasks("agent.proxies") as tasks:
         tasks.keep("follow the agent", partial(_follow, Path(config.data_dir) / FILE, processes.follow))
-        tasks.keep("tell systemd", notify.live)
-        notify.ready(f"proxies of {config.node_name}")
+        tasks.keep("tell systemd", systemd.live)
+        systemd.ready(f"proxies of {config.node_name}")
         await stop.wait()
-        notify.stopping()
+        systemd.stopping()
     await processes.stop()
 
 

@@ -23,8 +23,8 @@ from rostra.agent.cluster.interface import Servers
 from rostra.agent.cluster.token_watches import TokenState, TokenWatches
 from rostra.runtime import log as _log
 from rostra.runtime.metrics import Metrics
-from rostra.runtime.service import Tasks, backoff
-from rostra.runtime.wall import Wall
+from rostra.runtime.tasks import Tasks, backoff
+from rostra.runtime.wall_clock import Wall
 from rostra.server.state.ca import Roots
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError, Timeout
@@ -255,7 +255,7 @@ class Leaves:
         return int(self.wall.now() * 1000)
 
     async def _sign(self, key: tuple[str, str], before: Leaf | None, roots: Live) -> Leaf:
-        from rostra.runtime.tls import create_csr
+        from rostra.runtime.tls.contexts import create_csr
 
         service, token = key
         uri = self._uri(service, roots)

@@ -14,7 +14,7 @@ from enum import Enum
 
 from rostra.agent.proxycfg.upstreams import bind_of, upstreams_of
 from rostra.agent.registration.proxy_choice import is_envoys
-from rostra.connect_proxy.succession import JOIN, RELEASE, SHARE
+from rostra.connect_proxy.hot_restart import JOIN, RELEASE, SHARE
 from rostra.mesh.fields import Json
 
 #: The key of the public listener. That of an upstream is its address or socket path.

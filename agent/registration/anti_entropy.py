@@ -30,7 +30,7 @@ from rostra.agent.registration.bounds import SERVERS_SERVICE, check_fields, in_c
 from rostra.agent.registration.inventory import Index
 from rostra.runtime import log as _log
 from rostra.runtime.metrics import Histogram, Metrics
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.server.state.catalog import SERF_HEALTH, Deregister, NodeServices, Register
 from rostra.server.state.health import NodeChecks
 from rostra.server.state.rows import CheckRow, NodeRow, ServiceRow, read_row

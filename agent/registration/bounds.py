@@ -20,8 +20,8 @@ from rostra.server.state.rows import CheckRow, ServiceRow
 from rostra.wire.bounds import INSTANCE_BYTES_MAX, ITEMS_MAX, check_arguments
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, TooLarge
+from rostra.wire.feature_level import newer_fields
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, pack
-from rostra.wire.level import newer_fields
 
 #: One command holds so many checks and so many characters of them, or one check alone, beside the largest service.
 CHECKS_AT_ONCE, CHECK_CHARS_AT_ONCE = 64, 32 << 10

@@ -51,7 +51,7 @@ from rostra.agent.registration.rights import ask
 from rostra.agent.registration.sidecar_ports import SidecarPorts, port_is_busy_here
 from rostra.agent.registration.sockets import refuse_sockets
 from rostra.runtime import log as _log
-from rostra.runtime.service import AGAIN_MAX_S, Tasks
+from rostra.runtime.tasks import AGAIN_MAX_S, Tasks
 from rostra.server.state.catalog import is_reserved
 from rostra.server.state.rows import (
     NODE_MAINTENANCE,

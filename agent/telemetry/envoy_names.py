@@ -17,7 +17,7 @@ from rostra.runtime.metrics import braces
 #: Tells the series of two processes apart: the name of an Envoy, or the id of a built-in proxy.
 PROCESS = "rostra_process"
 PUBLIC = "public"
-#: Envoy's names, and those in connect_proxy/tally.py. `asked` is the direction in which the connection was made.
+#: Envoy's names, and those in connect_proxy/stats.py. `asked` is the direction in which the connection was made.
 _NAMES = {
     "tcp": {
         "downstream_cx_total": "accepted",

@@ -26,9 +26,9 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import tracing_of
 from rostra.runtime import log as _log
 from rostra.runtime.log_lines import follow_log
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.wire.durations import SECOND
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 #: So long an agent that stops tries to deliver what waits.
 LAST_S = 0.5

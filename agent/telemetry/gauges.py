@@ -17,7 +17,7 @@ from rostra.agent.envoy.health import certificate_ends, leaf_of, problems_of
 from rostra.mesh.fields import Json
 from rostra.runtime.metrics import BUCKETS_S, Histogram, Metrics
 from rostra.wire.errors import RostraError
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 T = TypeVar("T")
 

@@ -16,9 +16,9 @@ from rostra.agent.flows.pipes import Pipes
 from rostra.agent.proxycfg.upstreams import entries_in
 from rostra.mesh.kinds.telemetry import OF_ALL
 from rostra.runtime import log as _log
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.server.state.config_entry import ConfigEntries
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 
 class Telemetry:

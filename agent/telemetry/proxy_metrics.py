@@ -16,7 +16,7 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.telemetry.envoy_names import Page
 from rostra.mesh.proxy_config import PAGE, TAGS
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.wire.errors import RostraError
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

@@ -9,8 +9,8 @@ from rostra.acl.identity import ServiceIdentity
 from rostra.agent.xds import flows, tls
 from rostra.agent.xds.shapes import BY_ADS, CLUSTERS, ENDPOINTS, Made, address, duration, extension, some, typed
 from rostra.agent.xds.traffic import Outbound, Tiers
+from rostra.connect_proxy.hot_restart import DRAIN_S
 from rostra.connect_proxy.snapshot import Endpoint
-from rostra.connect_proxy.succession import DRAIN_S
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.routing import ring_sizes
 from rostra.wire.address import is_address

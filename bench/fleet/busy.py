@@ -13,8 +13,8 @@ from collections.abc import Callable
 from time import thread_time
 from typing import Any, NamedTuple
 
-from rostra.runtime.tls import HANDSHAKES_AT_ONCE, after_the_connected
-from rostra.wire import turns
+from rostra.runtime.tls.contexts import HANDSHAKES_AT_ONCE, after_the_connected
+from rostra.wire import scheduler
 from tests.sim.world import Clock, Handle, Loop, World
 
 ONE_WAY_S = 0.0001
@@ -72,7 +72,7 @@ class BusyLoop(FreeLoop):
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
-        del turns._of_loop[self]  # the product's own shares of a turn, and not the simulator's
+        del scheduler._of_loop[self]  # the product's own shares of a turn, and not the simulator's
         self.used_s = 0.0
         self._is_busy = False
         self._began = self._more_s = 0.0

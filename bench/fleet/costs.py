@@ -18,9 +18,9 @@ from typing import Any
 
 import uvloop
 
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import generate_secret
-from rostra.runtime.tls import Handshakes, peer_key_hash, peer_node, peer_public_key
+from rostra.runtime.tls.contexts import Handshakes, peer_key_hash, peer_node, peer_public_key
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import generate_secret
 
 CONNECTIONS, ROUNDS = 200, 10
 SMALL, LARGE = b"s" * 16, b"l" * 16_000

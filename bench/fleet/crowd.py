@@ -17,7 +17,7 @@ from typing import Any
 from layout import BEACON, PREFIX, STAMP, Layout
 from light import SPEAKER, LightAgent, Tally
 
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.server.state.catalog import SERF_HEALTH, Nodes, Register, ServiceNames
 from rostra.server.state.health import Checks, ServiceInstances
 from rostra.server.state.intention import SetIntention

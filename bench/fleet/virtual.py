@@ -37,8 +37,8 @@ from rostra.agent import wiring
 from rostra.agent.cluster.join import ServerHint
 from rostra.agent.config import load
 from rostra.runtime import log as logging
-from rostra.runtime.secret import generate_secret
-from rostra.runtime.tls import peer_key_hash
+from rostra.runtime.tls.contexts import peer_key_hash
+from rostra.runtime.tls.secret import generate_secret
 from rostra.server import run
 from rostra.server.raft.log import RaftLog
 from rostra.server.rpc.arguments import Peer

@@ -71,7 +71,7 @@ def _join(call: Call, file: Path, data_dir: Path, node: str) -> int:
     import asyncio
 
     from rostra.agent.cluster.token_join import join
-    from rostra.runtime.join_token import parse_join_token
+    from rostra.runtime.tls.join_token import parse_join_token
     from rostra.wire.errors import RostraError
 
     text = read_secret(STDIN) if call["join"] == STDIN else call["join"]
@@ -146,7 +146,7 @@ def _found(call: Call, file: Path, data_dir: Path, node: str) -> int:
 def _prepare_bootstrap(call: Call, file: Path, data_dir: Path) -> tuple[Client, bool]:
     """Return a client for the new agent, and whether its other configuration files set `encrypt`."""
     from rostra.agent.cluster.node_settings import FOUNDING_KEY
-    from rostra.runtime.secret import local_secret
+    from rostra.runtime.tls.secret import local_secret
 
     config = _load(file)
     client = _client_of(call, config)

@@ -153,7 +153,7 @@ def _tls_context(skip_verify: bool) -> ssl.SSLContext:
 
 def main(argv: list[str]) -> int:
     from rostra.runtime.lifeline import FLAG, Lifeline
-    from rostra.runtime.service import EXIT_FAIL_STOP
+    from rostra.runtime.tasks import EXIT_FAIL_STOP
 
     if len(argv) != 2 or argv[0] != FLAG:
         note("this program is started by the agent for its `watches`; use `rostra watch` instead")

@@ -23,7 +23,7 @@ from typing import Any
 
 import msgpack
 
-from rostra.runtime.wall import show_time
+from rostra.runtime.wall_clock import show_time
 from rostra.server.audit.trail import digest, next_link, read_chain, segments_in
 from rostra.server.raft.journal import COMMIT, ENTRY, RESET, TRUNC_FROM, DamagedJournal, logged
 from rostra.server.state.entry import Entry, UnknownEntry, decode_entry

@@ -21,7 +21,7 @@ from typing import Any
 
 from rostra.runtime.files import sync
 from rostra.runtime.log import get
-from rostra.runtime.wall import show_time
+from rostra.runtime.wall_clock import show_time
 
 log = get("audit")
 

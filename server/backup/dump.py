@@ -14,7 +14,7 @@ from typing import Any
 import msgpack
 
 from rostra.mesh.entries import INTENTIONS
-from rostra.runtime.secret import Secret
+from rostra.runtime.tls.secret import Secret
 from rostra.server.backup.recovery_data import RECOVERY, RecoveryData
 from rostra.server.ca.settings import read_config
 from rostra.server.state.acl import TOKEN_KEY
@@ -30,8 +30,8 @@ from rostra.server.state.tables import Tables
 from rostra.wire.bounds import ITEMS_MAX, check_arguments
 from rostra.wire.codec import decode_fields
 from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.feature_level import width_at
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX, pack
-from rostra.wire.level import width_at
 
 #: Above what any state reaches: JSON's numbers are exact up to there.
 INDEX_MAX = 1 << 53

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from rostra.runtime.data_directory import DataDirectory
-from rostra.runtime.enrolment_ca import JOIN_NAME, join_authority, pem
 from rostra.runtime.files import sync, write_durably
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.join_token import SECRET_BYTES, JoinToken
-from rostra.runtime.secret import Secret, generate_secret
+from rostra.runtime.tls.enrolment_ca import JOIN_NAME, join_authority, pem
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.join_token import SECRET_BYTES, JoinToken
+from rostra.runtime.tls.secret import Secret, generate_secret
 from rostra.server.backup.dump import LOST_WRITES_MAX
 from rostra.server.backup.verify import Saved
 from rostra.server.ca.issue import sign_node

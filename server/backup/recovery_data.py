@@ -21,7 +21,7 @@ from rostra.server.state.recovery_key import RecoveryKeyRow
 from rostra.server.state.snapshot import CHUNK_BYTES, Dump, Loader
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 if TYPE_CHECKING:
     from rostra.runtime.recovery_key import RecoveryKey

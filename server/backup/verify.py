@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from rostra.runtime.files import placing
-from rostra.runtime.wall import show_time
+from rostra.runtime.wall_clock import show_time
 from rostra.server.backup.dump import DumpReader, load_dump
 from rostra.server.backup.recovery_data import RecoveryData
 from rostra.server.state.resource import Table

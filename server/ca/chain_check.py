@@ -12,8 +12,8 @@ from contextlib import suppress
 from cryptography import x509
 
 from rostra.acl.identity import ServiceIdentity
-from rostra.runtime.enrolment_ca import pem
-from rostra.runtime.tls import create_csr
+from rostra.runtime.tls.contexts import create_csr
+from rostra.runtime.tls.enrolment_ca import pem
 from rostra.server.ca import issue
 from rostra.server.ca.rotation import lives
 from rostra.server.state.rows import RootRow

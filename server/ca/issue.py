@@ -3,7 +3,7 @@
 Functions of their arguments and of fresh keys: time and serial numbers come from the caller. Called by the leader for
 roots and by every server for leaves and nodes, whose serial numbers are random. Knows neither where keys are stored nor
 who may ask. The mesh certificates have the fields of Consul's, so that Envoy and clients that look inside find what
-they expect; `runtime/tls.py` makes the requests.
+they expect; `runtime/tls/contexts.py` makes the requests.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rostra.acl import identity as spiffe
-from rostra.runtime.enrolment_ca import CA_USES, NODE_URI, key_usage, pem
+from rostra.runtime.tls.enrolment_ca import CA_USES, NODE_URI, key_usage, pem
 from rostra.server.state.rows import RootRow
 from rostra.wire.errors import BadRequest, Internal
 

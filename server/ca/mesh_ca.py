@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
 from rostra.runtime.log import RateLimited, get
-from rostra.runtime.wall import show_time
+from rostra.runtime.wall_clock import show_time
 from rostra.server.ca import issue, rotation
 from rostra.server.ca.chain_check import CHAIN_CHARS_MAX, tried_cross, tried_root
 from rostra.server.ca.leaves import present_ca

@@ -12,8 +12,8 @@ import time
 from functools import partial
 
 from rostra.runtime import log as logging
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.wall import Wall, show_time
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.wall_clock import Wall, show_time
 from rostra.server.ca.node_certificates import NodeCertificates
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster_ca import trust_of

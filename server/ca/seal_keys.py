@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from rostra.runtime.files import sync, write_durably
-from rostra.runtime.secret import Secret
+from rostra.runtime.tls.secret import Secret
 from rostra.server.ca.sealing import seal, unseal
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import voters

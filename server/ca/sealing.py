@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from rostra.runtime.secret import Secret
+from rostra.runtime.tls.secret import Secret
 from rostra.wire.errors import BadRequest
 
 _HKDF_INFO = b"rostra snapshot v1"

@@ -14,7 +14,7 @@ from pathlib import Path, PurePath
 from typing import Any
 from urllib.parse import urlsplit
 
-from rostra.runtime.secret import is_loopback
+from rostra.runtime.tls.secret import is_loopback
 from rostra.wire.address import pack_address
 from rostra.wire.errors import BadRequest
 

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from rostra.mesh.entries import lines
 from rostra.mesh.fields import Block, Duration, Field, Findings, Json, Number, Opaque, Place, Switch, Text, Unread
-from rostra.runtime.secret import is_loopback
+from rostra.runtime.tls.secret import is_loopback
 from rostra.server.ca.vault_login import METHODS, credential_files, params_problems
 from rostra.wire.durations import parse_duration
 from rostra.wire.errors import BadRequest

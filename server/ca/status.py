@@ -6,7 +6,7 @@ from collections.abc import Container, Iterator
 from heapq import nsmallest
 from typing import Any
 
-from rostra.runtime.wall import show_time
+from rostra.runtime.wall_clock import show_time
 from rostra.server.ca.issue import is_made_here
 from rostra.server.ca.leaves import KEY_IS_LOST
 from rostra.server.ca.rotation import CANNOT_SAY, Nodes, lives, stragglers

@@ -19,7 +19,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from rostra.acl.identity import AuthorityIdentity
-from rostra.runtime.enrolment_ca import pem
+from rostra.runtime.tls.enrolment_ca import pem
 from rostra.server.ca.chain_check import CHAIN_MAX
 from rostra.server.ca.settings import settings_of
 from rostra.server.ca.vault_client import Refused, VaultClient

@@ -32,7 +32,7 @@ from rostra.server.state.revoked import RevokeKey
 from rostra.server.state.rows import MemberRow, SessionRow
 from rostra.server.state.session import ExpireSession, RenewSessions
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
-from rostra.wire.level import FIRST_LEVEL
+from rostra.wire.feature_level import FIRST_LEVEL
 
 log = get("leader")
 

@@ -17,7 +17,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from rostra.server.state.rows import MemberRow
-from rostra.wire.spread import respite_s, spread_s
+from rostra.wire.jitter import respite_s, spread_s
 
 #: A node that no server has heard for this long is suspect. Agents ping, and followers report, every 0.5 s.
 #: In a large fleet `respite_s` comes on top of it, and of MISSED_S.

@@ -1,9 +1,9 @@
 """Carries a round of probes out: the leader's own, and those of other agents, which may reach what it does not.
 
 Some agents keep a stream open at their server, and are its *witnesses*. Only the leader gives orders, about members,
-by way of the servers. A witness brings back the suspect's signature or nothing (`runtime/proof.py`). So it can neither
-vouch for a dead node nor accuse a living one, and nobody learns what else listens at an address. `failure_detector.py`
-decides.
+by way of the servers. A witness brings back the suspect's signature or nothing (`runtime/tls/liveness_proof.py`). So it
+can neither vouch for a dead node nor accuse a living one, and nobody learns what else listens at an address.
+`failure_detector.py` decides.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from rostra.runtime.proof import NONCE_BYTES, PROBE_S, PROOF_BYTES_MAX, is_proof
+from rostra.runtime.tls.liveness_proof import NONCE_BYTES, PROBE_S, PROOF_BYTES_MAX, is_proof
 from rostra.server.leader.failure_detector import Rota, Round
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import answers

@@ -27,8 +27,8 @@ from typing import Any
 
 from rostra.runtime import log as _log
 from rostra.runtime.files import write_durably
-from rostra.runtime.service import Tasks
-from rostra.runtime.tls import explain
+from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls.contexts import explain
 from rostra.server.members.bootstrap_file import (
     EXPECT_MAX,
     FILE_NAME,

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from rostra.runtime.log import get
-from rostra.runtime.wall import show_time
+from rostra.runtime.wall_clock import show_time
 from rostra.server.leader.duties import UNUSED_S, is_unused, serf_health
 from rostra.server.leader.failure_detector import SILENT_S
 from rostra.server.node.server_node import ServerNode

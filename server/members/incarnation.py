@@ -19,8 +19,8 @@ from typing import Any
 
 from rostra.runtime.data_directory import UnusableData
 from rostra.runtime.files import write_durably
-from rostra.runtime.identity import read_key_hash, read_node_id
 from rostra.runtime.log import get
+from rostra.runtime.tls.identity import read_key_hash, read_node_id
 from rostra.server.members.bootstrap_file import FILE_NAME as BOOTSTRAP
 from rostra.server.members.bootstrap_file import Membership, Stored
 from rostra.server.raft.journal import BEGINNING_PLACE, Place

@@ -26,7 +26,7 @@ from rostra.server.rpc.arguments import Peer, about_node
 from rostra.server.state.cluster import CLUSTER_CA_KEY, FORMER_CA_KEY, NEXT_CA_KEY, BindNode, SetMemberStatus, SetVoter
 from rostra.wire.address import host_port
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound, Timeout
-from rostra.wire.level import LEVEL, version_in
+from rostra.wire.feature_level import LEVEL, version_in
 
 log = get("servers")
 

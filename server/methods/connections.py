@@ -25,7 +25,7 @@ from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
 from rostra.wire.rpc import RpcClient
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 log = get("connections")
 

@@ -25,7 +25,7 @@ from rostra.wire.blocks import ROWS_MAX, blocks_of, rows_in
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, RostraError, Timeout
 from rostra.wire.rpc import RpcClient
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 #: So long a server waits for one host.
 HOST_S = 7.0

@@ -15,9 +15,9 @@ from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.templates import NAME
-from rostra.runtime.enrolment_ca import JOIN_NAME, join_authority, pem
-from rostra.runtime.join_token import SECRET_BYTES, SERVERS_MAX, JoinToken
 from rostra.runtime.log import RateLimited, get
+from rostra.runtime.tls.enrolment_ca import JOIN_NAME, join_authority, pem
+from rostra.runtime.tls.join_token import SECRET_BYTES, SERVERS_MAX, JoinToken
 from rostra.server.ca.node_certificates import NodeCertificates
 from rostra.server.members.enrolment import Enrolment, Pace, enrolment_problem
 from rostra.server.node.server_node import ServerNode

@@ -45,7 +45,7 @@ from rostra.server.state.auth_method import BindingRow, MethodRow, token_name
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError
-from rostra.wire.rounds import Rounds
+from rostra.wire.single_flight import Rounds
 
 log = get("acl")
 

@@ -17,7 +17,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.mesh.kinds.telemetry import OF_ALL
 from rostra.runtime.log import get
 from rostra.runtime.log_lines import LogLines, follow_log
-from rostra.runtime.secret import Secret
+from rostra.runtime.tls.secret import Secret
 from rostra.server.backup.dump import CA_TABLES, LOST_WRITES_MAX, DumpReader, sealed
 from rostra.server.backup.recovery_data import with_recovery_data
 from rostra.server.ca.seal_keys import SealKeys
@@ -36,7 +36,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError, TooLarge
 from rostra.wire.frames import pack
 from rostra.wire.rpc import ServedBytes
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 log = get("server")
 

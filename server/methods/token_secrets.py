@@ -17,7 +17,7 @@ from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import RateLimited, get
-from rostra.runtime.secret import Secret
+from rostra.runtime.tls.secret import Secret
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.sealing import seal, unseal
 from rostra.server.node.server_node import ServerNode

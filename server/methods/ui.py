@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.tls import peer_key_hash
+from rostra.runtime.tls.contexts import peer_key_hash
+from rostra.runtime.tls.identity import NodeIdentity
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Act, operator_read
@@ -25,7 +25,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
 from rostra.wire.frames import pack
 from rostra.wire.rpc import RpcClient, ServedBytes
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 HOUR_MS = 3_600_000
 CHANGES_MAX = 200

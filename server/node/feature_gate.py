@@ -16,7 +16,7 @@ from rostra.server.state.cluster import RaiseLevel
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store
 from rostra.wire.errors import Conflict
-from rostra.wire.level import FIRST_LEVEL, LEVEL
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 
 log = get("level")
 

@@ -16,7 +16,7 @@ from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.state.required_level import NEEDS
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, from_wire
-from rostra.wire.level import FIRST_LEVEL
+from rostra.wire.feature_level import FIRST_LEVEL
 from rostra.wire.rpc import Lost
 
 #: How long a request waits for a leader before it is refused (Consul's rpc_hold_timeout).

@@ -41,10 +41,10 @@ from rostra.server.state.tables import Tables
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from rostra.wire.outcome import Outcome
-from rostra.wire.rounds import Rounds
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
+from rostra.wire.single_flight import Rounds
 
 log = get("server")
 

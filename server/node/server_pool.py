@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from rostra.runtime.log import get
-from rostra.runtime.tls import explain, peer_key_hash
+from rostra.runtime.tls.contexts import explain, peer_key_hash
 from rostra.server.raft.configuration import Member
 from rostra.server.state.rows import MemberRow
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Denied, NoLeader, RostraError
+from rostra.wire.feature_level import level_in, version_in
 from rostra.wire.frames import PEER_FRAME_BYTES_MAX, pack, unpack
-from rostra.wire.level import level_in, version_in
 from rostra.wire.rpc import RpcClient, check_hello, hello
 
 log = get("peers")

@@ -25,7 +25,7 @@ from rostra.server.state.watch_keys import granule_hash, parent_directories
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout
 from rostra.wire.rpc import CHUNK_BYTES, DONE, ServedStream, pack_rows
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 #: Deltas are sent to this many subscribers in one step of the loop.
 SLICE_SUBSCRIBERS = 64

@@ -18,7 +18,7 @@ from typing import Any
 from pysyncobj.transport import Transport
 
 from rostra.runtime import log as logging
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.server.raft.configuration import Member, Members
 from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import BadMessage, Message, decode, encode

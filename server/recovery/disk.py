@@ -19,7 +19,7 @@ from pathlib import Path
 
 from rostra.runtime.data_directory import DataDirectory
 from rostra.runtime.files import sync
-from rostra.runtime.identity import read_node_id
+from rostra.runtime.tls.identity import read_node_id
 from rostra.server.members.bootstrap_file import FILE_NAME, Membership, load
 from rostra.server.members.incarnation import accept, noted_places
 from rostra.server.raft.configuration import Member, Members, encode_members

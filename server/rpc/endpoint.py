@@ -21,10 +21,9 @@ from typing import Any
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.accept import accept
-from rostra.runtime.enrolment_ca import OF_FORMER_CA
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.networks import OUTSIDE, Networks
-from rostra.runtime.tls import (
+from rostra.runtime.tls.contexts import (
     HANDSHAKE_S,
     Handshakes,
     Speechless,
@@ -35,6 +34,7 @@ from rostra.runtime.tls import (
     peer_node,
     peer_public_key,
 )
+from rostra.runtime.tls.enrolment_ca import OF_FORMER_CA
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.agent_sessions import Agents
@@ -55,8 +55,8 @@ from rostra.wire.caller import Caller, read_caller
 from rostra.wire.codec import Unknown
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, Internal, NoLeader, RostraError, TooLarge
+from rostra.wire.feature_level import LEVEL, level_in, version_in
 from rostra.wire.frames import PEER_FRAME_BYTES_MAX, RPC_FRAME_BYTES_MAX
-from rostra.wire.level import LEVEL, level_in, version_in
 from rostra.wire.rpc import (
     CHUNK_BYTES,
     DONE,

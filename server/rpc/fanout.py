@@ -18,7 +18,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import RostraError
 from rostra.wire.frames import pack
 from rostra.wire.rpc import ServedBytes
-from rostra.wire.turns import turns
+from rostra.wire.scheduler import turns
 
 #: So long a server waits for all of its hosts, and for another server that asks its own.
 HOSTS_S, SERVER_S = 20.0, 25.0

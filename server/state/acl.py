@@ -22,7 +22,7 @@ from rostra.server.state.resource import Resource, Table, regroup
 from rostra.server.state.transaction import Leader, OfServers, Tables, Tx, Undivided, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied
-from rostra.wire.level import Since
+from rostra.wire.feature_level import Since
 
 RIGHTS = "table:rights"
 NO_ACLS = "this cluster has no ACLs yet: servers need acl.enabled = true"

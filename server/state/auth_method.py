@@ -23,7 +23,7 @@ from rostra.server.state.resource import Resource, Table, regroup
 from rostra.server.state.transaction import Leader, Tables, Tx, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.level import Since
+from rostra.wire.feature_level import Since
 
 SELECTOR_CHARS_MAX = 2048
 _TTL_MIN_MS, _TTL_MAX_MS = 60_000, 86_400_000

@@ -24,7 +24,7 @@ from rostra.server.state.rows import PROXY_PROBLEM, SERVICE_MAINTENANCE, CheckRo
 from rostra.server.state.session import end_session, end_sessions_of_check
 from rostra.server.state.transaction import OpenToAll, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.level import Since
+from rostra.wire.feature_level import Since
 
 SERF_HEALTH = "serfHealth"
 #: The first words of a refusal: another node has the name.

@@ -18,7 +18,7 @@ from rostra.server.state.rows import ClusterRow, MemberRow
 from rostra.server.state.transaction import PART_ROWS, OfServers, OpenToAll, Tx, View
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Conflict, NotFound
-from rostra.wire.level import FIRST_LEVEL, LEVEL, Since, width_at
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
 
 #: Secrets: the key of the cluster CA, and while it is changed those of the next and of the former one.
 CLUSTER_CA_KEY, NEXT_CA_KEY, FORMER_CA_KEY = "cluster-ca", "cluster-ca:next", "cluster-ca:former"
@@ -302,7 +302,7 @@ class ClusterResource(
 
     @property
     def level(self) -> int:
-        """In force, see `wire/level.py`."""
+        """In force, see `wire/feature_level.py`."""
         row = self.cluster.rows.get("")
         return row.level if row is not None else FIRST_LEVEL
 

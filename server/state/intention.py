@@ -22,7 +22,7 @@ from rostra.server.state.resource import Pair, Resource, Table, add, move, take
 from rostra.server.state.rows import IntentionRow
 from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.level import Since
+from rostra.wire.feature_level import Since
 
 #: The first words of a refusal: there is such an intention already.
 DUPLICATE = "duplicate intention found:"

@@ -16,7 +16,7 @@ from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.transaction import OpenToAll, Tables, Tx, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest
-from rostra.wire.level import Since
+from rostra.wire.feature_level import Since
 
 TEMPLATE = "name_prefix_match"
 #: Characters of all its texts: every agent that runs queries has all of them.

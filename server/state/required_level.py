@@ -7,6 +7,6 @@ from __future__ import annotations
 
 from rostra.server.state.tables import Tables
 from rostra.server.state.txn import LOOKS
-from rostra.wire.level import Needs
+from rostra.wire.feature_level import Needs
 
 NEEDS = Needs((*Tables.commands, *LOOKS))

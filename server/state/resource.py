@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 from sortedcontainers import SortedList
 
 from rostra.wire.errors import BadRequest
-from rostra.wire.level import FIRST_LEVEL, width_at
+from rostra.wire.feature_level import FIRST_LEVEL, width_at
 
 K = TypeVar("K")
 R = TypeVar("R")

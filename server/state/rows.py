@@ -2,7 +2,7 @@
 
 On the wire and in snapshots a row is a msgpack array in this field order, which agents read with `read_row`. So a field
 is never renamed, moved or removed; a new one goes to the end with a default, and says `Since` which level it
-exists (`wire/level.py`): no command of a lower level may set it. Maps in a row are never changed in place.
+exists (`wire/feature_level.py`): no command of a lower level may set it. Maps in a row are never changed in place.
 `create_index` and `modify_index` are indexes of the state (X-Consul-Index), not of Raft.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple, TypeVar
 
-from rostra.wire.level import FIRST_LEVEL, Since
+from rostra.wire.feature_level import FIRST_LEVEL, Since
 
 R = TypeVar("R", bound=tuple[Any, ...])
 
@@ -219,7 +219,7 @@ class ClusterRow(NamedTuple):
     created_at_ms: int = 0
     create_index: int = 0
     modify_index: int = 0
-    level: Annotated[int, Since(3)] = FIRST_LEVEL  # in force, see wire/level.py
+    level: Annotated[int, Since(3)] = FIRST_LEVEL  # in force, see wire/feature_level.py
 
 
 class CaRow(NamedTuple):

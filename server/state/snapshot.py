@@ -22,7 +22,7 @@ import msgpack
 from rostra.server.state.dedup import Clients
 from rostra.server.state.resource import Table
 from rostra.server.state.transaction import Tables
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 
 FORMAT = 1
 CLIENTS = "clients"

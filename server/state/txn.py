@@ -23,7 +23,7 @@ from rostra.server.state.rows import KVRow, ServiceRow
 from rostra.server.state.transaction import Leader, Tables, Tx
 from rostra.wire.codec import Unknown, Vocabulary, encode_value
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError, TooLarge
-from rostra.wire.level import Since, width_at
+from rostra.wire.feature_level import Since, width_at
 
 PARTS_MAX = 128
 #: The limit at feature level 3, and so of every command without `is_large`.

@@ -20,13 +20,13 @@ from rostra.agent.envoy.ads import _Paced
 from rostra.agent.http.connection import Connection
 from rostra.agent.http.permissions import anybody
 from rostra.agent.http.routing import Route
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import Secret
-from rostra.runtime.tls_layer import TlsLayer
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import Secret
+from rostra.runtime.tls.transport import TlsLayer
 from rostra.wire.errors import BadRequest
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import make_api
-from tests.unit.runtime.test_tls_port import grpc, https
+from tests.unit.runtime.tls.test_listener import grpc, https
 
 PUT = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n"
 #: Each is answered, so that the client knows when it has been read.

@@ -14,16 +14,16 @@ from typing import Any
 import pytest
 
 from rostra.agent.cluster.token_join import join
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.join_token import parse_join_token
-from rostra.runtime.secret import parse_secrets
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.join_token import parse_join_token
+from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.leader import duties, failure_detector
 from rostra.server.members import enrolment
 from rostra.server.members.enrolment import BURST, Pace
 from rostra.server.node.server_pool import dial
 from rostra.server.run import Core
 from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from rostra.wire.rpc import RpcClient, hello
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually

@@ -16,7 +16,7 @@ from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import Agent, InForce
 from rostra.agent.http.routing import Request
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, acl_cluster, manage
 from tests.support.waiting import eventually
 

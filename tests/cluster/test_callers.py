@@ -14,7 +14,7 @@ from rostra.server.state.commands import EDGE_COMMANDS, QUERIES
 from rostra.server.state.kv import SetKey
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, RostraError
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.authorizers import Nothing
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually

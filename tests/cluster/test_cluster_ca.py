@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import parse_secrets
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.ca.issue import sign_node
 from rostra.server.run import Core
 from rostra.server.state.cluster import CLUSTER_CA_KEY
 from rostra.server.state.cluster_ca import awaited, trust_of
 from rostra.server.state.kv import SetKey
 from rostra.wire.errors import Conflict, Denied, RostraError
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.cluster.test_trust import Client, leader, line
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually

@@ -19,7 +19,7 @@ from rostra.server.state.kv import DeleteKey, ListKeys, SetKey
 from rostra.server.state.session import CreateSession, DestroySession, ExpireSession, SessionInfo
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
-from rostra.wire.level import FIRST_LEVEL, LEVEL
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 

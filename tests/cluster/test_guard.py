@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rostra.server.state.health_guard import SetGuard
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 from tests.unit.server.state.test_health_guard import instance, report

@@ -15,9 +15,9 @@ from rostra.agent.cluster.indirect_probe import witness
 from rostra.agent.cluster.join import AgentInfo, JoinListener
 from rostra.agent.cluster.known_servers import KnownServers
 from rostra.agent.cluster.token_join import join
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.join_token import parse_join_token
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.join_token import parse_join_token
 from rostra.server.leader import duties, failure_detector
 from rostra.server.leader.failure_detector import Round
 from rostra.server.rpc.arguments import Peer
@@ -27,8 +27,8 @@ from rostra.server.state.cluster import BindNode
 from rostra.server.state.rows import MemberRow
 from rostra.server.state.session import CreateSession
 from rostra.wire.errors import Conflict, Denied, NoLeader, Timeout
+from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import unpack
-from rostra.wire.level import LEVEL
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 

@@ -12,7 +12,7 @@ from rostra.server.state.kv import SetKey
 from rostra.server.state.session import CreateSession, DestroySession
 from rostra.server.state.txn import LookAtKey, transact
 from rostra.wire.codec import encode_value
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 

@@ -27,7 +27,7 @@ from rostra.server.state.kv import SetKey
 from rostra.server.state.operator import SetAutopilot
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 

@@ -39,7 +39,7 @@ from rostra.server.state.kv import SetKey
 from rostra.server.state.prepared_query import SetQuery
 from rostra.server.state.session import CreateSession
 from rostra.wire.caller import Caller
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.authorizers import Nothing
 from tests.support.cores import Cluster, Core
 from tests.support.waiting import eventually

@@ -12,8 +12,8 @@ from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.known_servers import KnownServers
 from rostra.agent.cluster.server_order import go_to_replicas, in_order
 from rostra.agent.doctor import servers as doctor
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import parse_secrets
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.state.kv import GetKey, SetKey
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from rostra.runtime.tls import create_csr
+from rostra.runtime.tls.contexts import create_csr
 from rostra.server.ca.seal_keys import DIRECTORY
 from rostra.server.state.authority import authority_of
 from rostra.wire.errors import Denied, RostraError

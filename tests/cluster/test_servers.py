@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from rostra.runtime.tls import Handshakes
+from rostra.runtime.tls.contexts import Handshakes
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.method import Act
 from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
 from rostra.wire.errors import BadRequest, Conflict, RostraError, Timeout
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 

@@ -25,8 +25,8 @@ from rostra.server.state.restore import StageState
 from rostra.server.state.snapshot import Loader
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, Conflict, Denied
+from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import pack, unpack
-from rostra.wire.level import LEVEL
 from tests.support.authorizers import Nothing
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually

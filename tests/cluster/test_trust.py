@@ -21,11 +21,11 @@ import pytest
 from rostra.agent.cluster.enrolment import Certificate
 from rostra.agent.cluster.join import JoinListener, discover
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import parse_secrets
-from rostra.runtime.service import Tasks
-from rostra.runtime.tls import peer_key_hash
-from rostra.runtime.wall import Wall
+from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls.contexts import peer_key_hash
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import parse_secrets
+from rostra.runtime.wall_clock import Wall
 from rostra.server.backup.dump import DumpReader, sealed
 from rostra.server.ca.own_certificate import OwnCertificate
 from rostra.server.members import enrolment

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.secret import generate_secret
 from tests.support.processes import (
     ROSTRA,
     Agent,

@@ -26,7 +26,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.secret import generate_secret
 from tests.support.processes import ROSTRA, Api, Done, Ports, Process, Processes, eventually, free_port, new_host, run
 from tests.support.releases import release
 from tests.support.slow_sync import SlowSync, compiled

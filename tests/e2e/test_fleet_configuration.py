@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from rostra.runtime.client_tls import client_context
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.secret import generate_secret
 from tests.support.processes import ROSTRA, Processes, eventually, free_port, new_host, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

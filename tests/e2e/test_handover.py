@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from rostra.connect_proxy.succession import DRAIN_S
+from rostra.connect_proxy.hot_restart import DRAIN_S
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import Agent, Processes, eventually, free_port
 from tests.support.traffic import (

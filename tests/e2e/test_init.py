@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from rostra.runtime.secret import local_secret, local_secret_path
+from rostra.runtime.tls.secret import local_secret, local_secret_path
 from tests.support.processes import ROSTRA, Api, Done, Ports, Processes, eventually, is_alive, new_host, run, send
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

@@ -16,10 +16,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from rostra.agent.cluster.token_join import join
-from rostra.runtime.enrolment_ca import join_authority
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.join_token import JoinToken, parse_join_token
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.enrolment_ca import join_authority
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.join_token import JoinToken, parse_join_token
+from rostra.runtime.tls.secret import generate_secret
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Denied, NoLeader, RostraError
 from rostra.wire.rpc import RpcClient, check_hello, hello

@@ -17,7 +17,7 @@ from uuid import uuid4
 
 import pytest
 
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.secret import generate_secret
 from rostra.server.ca.issue import create_root
 from tests.e2e.test_mesh import Mesh, register
 from tests.support.outside_ca import A_CA, OutsideCa

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from rostra.agent.config import load
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.secret import generate_secret
 from tests.support import forked_agents
 from tests.support.processes import ROSTRA, Processes, eventually, run
 from tests.support.releases import RELEASES

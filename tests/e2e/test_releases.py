@@ -19,7 +19,7 @@ from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import encode_value
-from rostra.wire.level import newer_fields
+from rostra.wire.feature_level import newer_fields
 from tests.support.entries import encode_entry
 from tests.support.releases import LEVELS, VERSIONS, release, run_in
 from tests.unit.server.state.test_entry import CLUSTER, SAMPLES

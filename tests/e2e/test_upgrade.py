@@ -12,8 +12,8 @@ from contextlib import closing
 import pytest
 
 from rostra import __version__
-from rostra.runtime.secret import generate_secret
-from rostra.wire.level import FIRST_LEVEL, LEVEL
+from rostra.runtime.tls.secret import generate_secret
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.e2e.test_mesh import register
 from tests.support.load import Load
 from tests.support.processes import Cluster, EchoServer, Processes, eventually

@@ -14,7 +14,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.e2e.test_mesh import register
 from tests.support.processes import ROSTRA, Agent, Cluster, EchoServer, Ports, Processes, eventually, new_host, run
 from tests.support.releases import LEVEL_1, VERSIONS, release

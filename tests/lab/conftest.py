@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.e2e.conftest import module_processes  # noqa: F401 - a fixture
 from tests.lab import hosts
 from tests.support.processes import REPO

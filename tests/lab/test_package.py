@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.lab import hosts
 from tests.lab.conftest import Ansible, installed, wheels_of
 from tests.support.processes import REPO, eventually

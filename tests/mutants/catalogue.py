@@ -632,13 +632,13 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "H20.9",
         "a peer's certificate is not looked at",
-        "runtime/tls.py",
+        "runtime/tls/contexts.py",
         (
             "    context.verify_mode = ssl.CERT_REQUIRED\n    context.verify_flags",
             "    context.verify_mode = ssl.CERT_NONE\n    context.verify_flags",
         ),
-        by="""tests/unit/runtime/test_tls.py test_a_certificate_that_ended_long_ago_is_refused
-        tests/unit/runtime/test_tls.py test_a_certificate_of_another_ca_with_the_same_name_is_refused""",
+        by="""tests/unit/runtime/tls/test_contexts.py test_a_certificate_that_ended_long_ago_is_refused
+        tests/unit/runtime/tls/test_contexts.py test_a_certificate_of_another_ca_with_the_same_name_is_refused""",
     ),
     _mutant(
         "H20.10",
@@ -1025,10 +1025,10 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "READINDEX.4",
         "barriers of a server share a round that began before them",
-        "wire/rounds.py",
+        "wire/single_flight.py",
         ("            self._next = []\n", ""),
         ("await self._run(self._since)\n", "await self._run(self._since)\n                self._next = []\n"),
-        by="tests/unit/wire/test_rounds.py test_a_request_never_joins_a_round_that_has_begun",
+        by="tests/unit/wire/test_single_flight.py test_a_request_never_joins_a_round_that_has_begun",
     ),
     _mutant(
         "READINDEX.5",

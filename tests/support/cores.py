@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
-from rostra.runtime.service import Tasks
-from rostra.runtime.tls import client_context, peer_key_hash
+from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls.contexts import client_context, peer_key_hash
 from rostra.server.run import Core
 from rostra.server.settings import CoreSettings
 from rostra.wire.errors import Conflict, NotFound, Timeout
@@ -158,8 +158,8 @@ class Cluster:
 
         context: Any = None
         if name:
-            from rostra.runtime.identity import NodeIdentity
-            from rostra.runtime.secret import parse_secrets
+            from rostra.runtime.tls.identity import NodeIdentity
+            from rostra.runtime.tls.secret import parse_secrets
 
             identity = NodeIdentity.open(self.directory / f"agent-{name}", name, parse_secrets([self.secret]))
             context = client_context(identity)

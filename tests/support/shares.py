@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rostra.wire import turns
+from rostra.wire import scheduler
 
 #: So many units fill the readers' share of a turn.
 UNITS_OF_A_TURN = 15
@@ -35,7 +35,7 @@ class Work:
 def counted_work() -> Iterator[Work]:
     """On the running loop, which does not rest meanwhile."""
     loop, work = asyncio.get_running_loop(), Work()
-    shared = turns.Turns(loop.call_soon, lambda: work.units * turns.TURN_S / UNITS_OF_A_TURN)
+    shared = scheduler.Turns(loop.call_soon, lambda: work.units * scheduler.TURN_S / UNITS_OF_A_TURN)
 
     counting: asyncio.Handle
 
@@ -46,7 +46,7 @@ def counted_work() -> Iterator[Work]:
 
     counting = loop.call_soon(count)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(turns._of_loop, loop, {turns.EVERYBODY: shared})
+        patch.setitem(scheduler._of_loop, loop, {scheduler.EVERYBODY: shared})
         try:
             yield work
         finally:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from rostra.runtime.secret import Secret
+from rostra.runtime.tls.secret import Secret
 from rostra.server.backup.dump import sealed
 from rostra.server.state.snapshot import dump
 from rostra.server.state.store import Store
 from rostra.wire.archive import ArchiveWriter, Origin
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 
 
 def snapshot_of(store: Store, secrets: Sequence[Secret] = (), **changed: Any) -> bytes:

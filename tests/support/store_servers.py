@@ -23,7 +23,7 @@ from rostra.server.state.txn import Looks
 from rostra.server.state.watch_keys import granule_hash
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import NoLeader, RostraError, from_wire
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from rostra.wire.outcome import Outcome
 from tests.support.entries import Applied, apply, encode_entry
 

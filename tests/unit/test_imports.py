@@ -23,7 +23,7 @@ ALLOWED = {
     "runtime": ("wire",),
     "acl": ("wire.errors", "wire.pattern"),
     "mesh": ("acl", "wire.durations", "wire.errors", "wire.pattern"),
-    "server.state": ("acl", "mesh", "wire.errors", "wire.frames", "wire.codec", "wire.level"),
+    "server.state": ("acl", "mesh", "wire.errors", "wire.frames", "wire.codec", "wire.feature_level"),
     "server": ("acl", "mesh", "runtime", "wire"),
     "agent": ("acl", "mesh", "connect_proxy", "dns", "runtime", "server.state", "wire"),
     "connect_proxy": ("acl", "mesh", "runtime", "wire"),

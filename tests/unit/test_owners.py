@@ -16,7 +16,7 @@ MAKERS = {"create_task", "ensure_future", "Thread"}
 
 #: (module, function): who sees the end.
 SEEN = {
-    ("runtime.service", "start"): "the owner",
+    ("runtime.tasks", "start"): "the owner",
     ("runtime.lifeline", "watch"): "its last act is to end the process",
     ("connect_proxy.run", "_die_with"): "its last act is to end the process",
     ("connect_proxy.source", "start"): "the thread's hook ends the process",

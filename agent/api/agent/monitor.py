@@ -12,7 +12,7 @@ from rostra.agent.http.permissions import agent_read
 from rostra.agent.http.routing import TEXT_TYPE, Request, Response, Route
 from rostra.runtime.log import get, parse_level
 from rostra.runtime.log_lines import LogLines, follow_log
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied
 

@@ -6,7 +6,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.runtime.wall import show_time
+from rostra.runtime.wall_clock import show_time
 
 
 async def status(request: Request, agent: Agent) -> Response:

@@ -20,7 +20,7 @@ from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers, operator_read, operator_write
 from rostra.agent.http.reads import read_options
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.runtime.wall import show_time
+from rostra.runtime.wall_clock import show_time
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.operator import COUNT_MAX, MILLISECONDS_MAX, Autopilot, SetAutopilot
 from rostra.server.state.rows import AutopilotRow, NodeRow, read_row

@@ -11,7 +11,7 @@ from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.runtime.wall import show_time
+from rostra.runtime.wall_clock import show_time
 
 _KEY = Table(fields(Type.TEXT, "public_key replaces"))
 

@@ -18,7 +18,7 @@ from rostra.agent.config.tls import GRPC, HTTPS
 from rostra.agent.context import InForce
 from rostra.agent.listener_tls import ListenerTls
 from rostra.cli.main import main
-from rostra.runtime.tls import HttpsFiles
+from rostra.runtime.tls.contexts import HttpsFiles
 
 CERT, KEY, CA = "dc1-server-consul-0.pem", "dc1-server-consul-0-key.pem", "consul-agent-ca.pem"
 CERTS = f'cert_file = "a/{CERT}" key_file = "a/{KEY}"'

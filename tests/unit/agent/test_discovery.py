@@ -7,7 +7,7 @@ import pytest
 from rostra.agent.cluster.discovery import Discovery, LookupFailed, look_up
 from rostra.agent.config import ConfigErrors, load
 from rostra.runtime import log
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 
 BASE = ["-data-dir=/nonexistent/rostra", "-node=n1", "-bind=127.0.0.1"]
 

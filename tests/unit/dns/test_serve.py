@@ -17,11 +17,11 @@ import uvloop
 
 from rostra.dns import serve
 from rostra.dns.answer import DnsConfig
-from rostra.dns.backlog import OVERFLOWS, WINDOW_S
+from rostra.dns.load_shedding import OVERFLOWS, WINDOW_S
 from rostra.dns.serve import DnsServer, way_out
 from rostra.dns.source import Instance
 from rostra.wire.errors import Conflict, NoLeader
-from rostra.wire.turns import SLICE_S, TURN_S, Turns
+from rostra.wire.scheduler import SLICE_S, TURN_S, Turns
 from tests.support.waiting import eventually
 
 both_loops = pytest.mark.parametrize(

@@ -12,10 +12,10 @@ import time
 import pytest
 import uvloop
 
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import Secret
-from rostra.runtime.tls import Handshakes, NotTls, Speechless
-from rostra.wire.turns import turns
+from rostra.runtime.tls.contexts import Handshakes, NotTls, Speechless
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import Secret
+from rostra.wire.scheduler import turns
 from tests.support.waiting import eventually
 
 SECRET = Secret(os.urandom(32))
@@ -171,7 +171,7 @@ async def test_of_too_many_strangers_the_oldest_must_go(tmp_path):
 
 
 async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_by_that(tmp_path, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.GIVE_WAY_S", 600)
+    monkeypatch.setattr("rostra.runtime.tls.contexts.GIVE_WAY_S", 600)
     a, b = nodes(tmp_path)
     waiting, waiting_then = 0, []
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rostra.cli.main import main
-from rostra.runtime.tls import HttpsFiles
+from rostra.runtime.tls.contexts import HttpsFiles
 
 NOW = datetime.now(UTC)
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import generate_secret
 from rostra.server.audit import trail as trail_module
 from rostra.server.audit.read import Query, chained, check_lines, found, is_signed_by, signer, verified
 from rostra.server.audit.trail import Trail

@@ -20,7 +20,7 @@ from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.cluster import server_link
 from rostra.agent.cluster.cache import Live, Results
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.endpoint import Endpoint
 from rostra.server.state.acl import DeleteTokens

@@ -14,7 +14,7 @@ import pytest
 from rostra.wire import archive
 from rostra.wire.archive import Archive, ArchiveWriter, Origin
 from rostra.wire.errors import BadRequest, Internal, TooLarge
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 
 STATE = b"the state " * 100
 ORIGIN = Origin(7, 2, len(STATE), 1_700_000_000_123, LEVEL, "1.2.3", "dc1", "cluster")

@@ -13,7 +13,7 @@ import uvloop
 
 from rostra.wire.connection import FrameConnection
 from rostra.wire.frames import frame
-from rostra.wire.turns import SLICE_S, TURN_S
+from rostra.wire.scheduler import SLICE_S, TURN_S
 from tests.support.waiting import eventually
 
 #: What the handling of one frame costs here.

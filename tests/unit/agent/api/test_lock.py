@@ -6,7 +6,7 @@ import pytest
 
 from rostra.server.state.cluster import RaiseLevel
 from rostra.server.state.session import DestroySession
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from rostra.agent.api.snapshot import _archived
 from rostra.server.state.kv import SetKey
 from rostra.wire.archive import Archive
 from rostra.wire.errors import NoLeader
+from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import pack
-from rostra.wire.level import LEVEL
 from tests.support.snapshots import snapshot_of
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api

@@ -7,7 +7,7 @@ import pytest
 
 from rostra.agent.cluster.cache import Entry, Live, Rendering, Results, RowSet
 from rostra.agent.cluster.interface import Delta, Key, ReadAnswer, Row
-from rostra.runtime.steps import LoopSteps
+from rostra.runtime.loop_lag import LoopSteps
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import DeleteKey, GetKey, KeyNames, ListKeys, SetKey

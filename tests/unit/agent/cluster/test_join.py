@@ -12,9 +12,9 @@ import uvloop
 
 from rostra.agent.cluster import join
 from rostra.agent.cluster.join import AgentInfo, JoinListener, ServerHint, discover, parse_address, probe
-from rostra.runtime import tls
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import Secret
+from rostra.runtime.tls import contexts
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import Secret
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Denied
 from rostra.wire.frames import pack, unpack
@@ -156,7 +156,7 @@ async def test_addresses_that_do_not_answer_are_told_with_a_reason_and_hurt_nobo
 async def test_a_node_whose_secret_the_listener_does_not_know_is_told_so(tmp_path):
     a, stranger = node(tmp_path, "a"), node(tmp_path, "x", Secret(os.urandom(32)))
     context = stranger.client_context()
-    assert isinstance(context, tls.Reloading)
+    assert isinstance(context, contexts.Reloading)
     context._newest().load_verify_locations(cadata=a.anchors_pem)
     failures: dict[str, str] = {}
     async with listening(a) as (_, address):

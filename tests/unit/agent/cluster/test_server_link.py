@@ -21,9 +21,9 @@ from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import Conflict, Denied, NoLeader, Timeout
 from rostra.wire.frames import pack, unpack
+from rostra.wire.jitter import FIRST_SPREAD_MAX_S, RESPITE_MAX_S, patience_s
 from rostra.wire.rpc import DONE as WHOLE
 from rostra.wire.rpc import FULL, hello
-from rostra.wire.spread import FIRST_SPREAD_MAX_S, RESPITE_MAX_S, patience_s
 from tests.support.waiting import eventually
 
 LOSE, GONE, SILENT, DONE = "lose", "gone", "silent", ("ok", True)

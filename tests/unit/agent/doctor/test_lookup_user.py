@@ -6,7 +6,7 @@ import pytest
 
 from rostra.agent.config import load
 from rostra.agent.doctor import examine, servers
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.secret import generate_secret
 
 NOBODY = 65534
 

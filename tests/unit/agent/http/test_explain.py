@@ -28,7 +28,7 @@ from rostra.dns.resolver import Resolver, Wait
 from rostra.server.state.catalog import Register
 from rostra.server.state.prepared_query import SetQuery
 from rostra.wire.errors import BadRequest
-from rostra.wire.turns import Turns
+from rostra.wire.scheduler import Turns
 from tests.support.store_servers import StoreServers
 from tests.support.waiting import eventually
 from tests.unit.agent.http.test_reads import parked

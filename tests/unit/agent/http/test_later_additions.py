@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
 from tests.support.waiting import eventually
 

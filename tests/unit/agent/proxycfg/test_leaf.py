@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from rostra.agent.cluster.cache import Results
 from rostra.agent.proxycfg.leaf import Leaf, Leaves, renewal_at_ms
-from rostra.runtime.wall import Wall
+from rostra.runtime.wall_clock import Wall
 from rostra.wire.errors import BadRequest, Denied
 from tests.support.local_servers import TRUST_DOMAIN, LocalServers
 from tests.support.waiting import eventually

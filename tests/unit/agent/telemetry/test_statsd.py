@@ -13,7 +13,7 @@ from rostra.agent.context import Agent, InForce
 from rostra.agent.settings.table import Config
 from rostra.agent.telemetry.statsd import PACKET_BYTES_MAX, Changes, push_to_statsd
 from rostra.runtime.metrics import Metrics
-from rostra.runtime.service import Tasks
+from rostra.runtime.tasks import Tasks
 from tests.support.waiting import eventually
 
 HOST = socket.gethostname()

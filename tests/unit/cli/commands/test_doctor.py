@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.secret import generate_secret
 from tests.support.ports import kept_port
 
 

@@ -17,7 +17,7 @@ from rostra.cli.jobs.mutex import LOCK_FLAGS, SEMAPHORE_FLAGS
 from rostra.server.state.cluster import RaiseLevel
 from rostra.server.state.kv import ListKeys, SetKey
 from rostra.server.state.session import DestroySession, Sessions
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.unit.agent.conftest import Api, make_api
 
 HOLD = "echo up; cat"  # until its stdin is closed

@@ -26,8 +26,8 @@ from rostra.server.state.recovery_key import SetRecoveryKey
 from rostra.server.state.snapshot import Dump, dump
 from rostra.server.state.store import Store
 from rostra.wire.archive import ArchiveWriter, Origin
+from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import pack
-from rostra.wire.level import LEVEL
 from tests.support.entries import encode_entry
 
 CLUSTER = "c0ffee00-0000-4000-8000-000000000000"

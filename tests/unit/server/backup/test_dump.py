@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rostra.runtime.secret import generate_secret, parse_secret
+from rostra.runtime.tls.secret import generate_secret, parse_secret
 from rostra.server.backup.dump import DumpReader, dry_restore, sealed
 from rostra.server.ca.issue import create_root
 from rostra.server.ca.sealing import seal
@@ -16,8 +16,8 @@ from rostra.server.state.session import CreateSession
 from rostra.server.state.snapshot import FORMAT
 from rostra.server.state.snapshot import dump as capture_dump
 from rostra.wire.errors import BadRequest, TooLarge
+from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import pack
-from rostra.wire.level import LEVEL
 from tests.unit.server.state.conftest import FOUNDING, Log
 from tests.unit.server.state.test_restore import dump, replace, rows
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rostra.runtime.secret import generate_secret, parse_secret
+from rostra.runtime.tls.secret import generate_secret, parse_secret
 from rostra.server.backup.verify import Change, changes, look, save
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.catalog import Register

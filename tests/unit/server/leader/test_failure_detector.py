@@ -11,7 +11,7 @@ import pytest
 from rostra.server.leader import failure_detector
 from rostra.server.leader.failure_detector import Liveness, Rota, Round
 from rostra.server.state.rows import MemberRow
-from rostra.wire.spread import respite_s, spread_s
+from rostra.wire.jitter import respite_s, spread_s
 
 TICK_S = 0.25
 LEADER, SERVERS = "s0", ("s0", "s1", "s2")

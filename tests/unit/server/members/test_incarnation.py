@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from rostra.runtime.data_directory import UnusableData
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import generate_secret
 from rostra.server.members import incarnation
 from rostra.server.members.bootstrap_file import Membership, ServerInfo, Stored
 from rostra.server.members.incarnation import Life, accept, look, noted_places, paths

@@ -13,7 +13,7 @@ from rostra.server.state.cluster import Bootstrap, RaiseLevel
 from rostra.server.state.store import Store
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import Conflict
-from rostra.wire.level import FIRST_LEVEL, LEVEL
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.support.entries import apply, encode_entry
 
 

@@ -21,8 +21,8 @@ from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout, TooLarge
+from rostra.wire.feature_level import LEVEL
 from rostra.wire.frames import pack, unpack
-from rostra.wire.level import LEVEL
 from rostra.wire.rpc import DONE, END, FULL, RpcClient, ServedStream
 from tests.support.authorizers import Only
 from tests.support.entries import encode_entry

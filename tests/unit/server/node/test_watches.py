@@ -24,7 +24,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.frames import pack, unpack
 from rostra.wire.resume import MARK_BYTES, ROWS_MAX
 from rostra.wire.rpc import CREDIT_CHUNKS, DONE, END, FULL, ServedStream
-from rostra.wire.turns import TURN_S, Turns
+from rostra.wire.scheduler import TURN_S, Turns
 from tests.support.authorizers import Nothing, Only
 from tests.support.entries import encode_entry
 

@@ -13,7 +13,7 @@ from rostra.server.state.snapshot import Loader
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import from_wire
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.entries import Applied, apply, encode_entry
 
 CLUSTER = "11111111-2222-3333-4444-555555555555"

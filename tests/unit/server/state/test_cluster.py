@@ -23,7 +23,7 @@ from rostra.server.state.kv import DeleteKey, DeleteTree, GetKey, ListKeys, SetK
 from rostra.server.state.session import CreateSession, DestroySession, SessionInfo
 from rostra.server.state.store import Store
 from rostra.wire.errors import BadRequest, Conflict, NotFound
-from rostra.wire.level import FIRST_LEVEL, LEVEL
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.support.entries import apply
 
 

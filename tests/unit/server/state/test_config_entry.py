@@ -23,7 +23,7 @@ from rostra.server.state.config_entry import ChainEntries, ChangeEntries, Config
 from rostra.server.state.intention import DeleteIntention, IntentionsFor, SetIntention
 from rostra.server.state.snapshot import dump
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.authorizers import Only
 from tests.support.mesh_entries import (
     SERVICES,

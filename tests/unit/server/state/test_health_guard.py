@@ -17,7 +17,7 @@ from rostra.server.state.health_guard import AgeLosses, GuardState, ReleaseGuard
 from rostra.server.state.session import CreateSession, Sessions
 from rostra.server.state.txn import transact
 from rostra.wire.errors import BadRequest
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.entries import apply
 from tests.unit.server.state.conftest import Log
 

@@ -8,7 +8,7 @@ from rostra.server.state.cluster import RaiseLevel
 from rostra.server.state.kv import DeleteKey, DeleteTree, SetKey
 from rostra.server.state.lock import about_lock
 from rostra.server.state.session import CreateSession, DestroySession, ExpireSession
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from rostra.server.state.session import (
 )
 from rostra.server.state.txn import LookAtKey, LookAtTree, transact
 from rostra.server.state.watch_keys import granule_hash
-from rostra.wire.level import LEVEL
+from rostra.wire.feature_level import LEVEL
 from tests.support.entries import apply, encode_entry
 
 KEYS = ("a", "a/", "a/b", "a/b/c", "a/bc", "ab", "b/x")

@@ -22,7 +22,7 @@ from rostra.server.state.tables import Tables
 from rostra.server.state.watch_keys import granule_hash
 from rostra.wire.codec import Vocabulary
 from rostra.wire.errors import BadRequest, Conflict, Internal
-from rostra.wire.level import FIRST_LEVEL, LEVEL
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.support.entries import apply, encode_entry
 from tests.unit.server.state.conftest import CLUSTER
 

@@ -26,7 +26,7 @@ from rostra.server.state.txn import (
 )
 from rostra.wire.codec import Unknown, encode_value
 from rostra.wire.errors import BadRequest
-from rostra.wire.level import Needs
+from rostra.wire.feature_level import Needs
 from tests.support.authorizers import Only
 
 

@@ -15,11 +15,11 @@ import uvloop
 
 from rostra.agent.config import Config
 from rostra.agent.envoy.ads_ports import AdsPorts
-from rostra.runtime import tls_port
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import Secret
-from rostra.runtime.tls import own_https_context
-from rostra.wire.turns import turns
+from rostra.runtime.tls import listener as tls_port
+from rostra.runtime.tls.contexts import own_https_context
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import Secret
+from rostra.wire.scheduler import turns
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import make_api
 from tests.unit.runtime.test_handshakes import hello_of
@@ -83,7 +83,7 @@ def new_loop(request):
 @pytest.fixture(params=[https, grpc])
 def run(request, new_loop, tmp_path, monkeypatch):
     """Runs `test(port, address, strangers)`. The strangers are connected, and have said nothing."""
-    monkeypatch.setattr("rostra.runtime.tls_port.HANDSHAKE_S", 600.0)
+    monkeypatch.setattr("rostra.runtime.tls.listener.HANDSHAKE_S", 600.0)
 
     async def main(test):
         port = Port(NodeIdentity.open(tmp_path / "a", "a", [Secret(os.urandom(32))]), request.param is https)
@@ -138,7 +138,7 @@ def test_stalled_handshakes_that_go_on_at_once_are_handled_in_turns(run):
 
 
 def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.DAWDLERS_MAX", 4)
+    monkeypatch.setattr("rostra.runtime.tls.contexts.DAWDLERS_MAX", 4)
 
     async def test(port, address, strangers):
         hello = hello_of(port.node)
@@ -151,7 +151,7 @@ def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
 
 
 def test_stalled_handshakes_of_one_address_end_none_of_another(run, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.DAWDLERS_MAX", 4)
+    monkeypatch.setattr("rostra.runtime.tls.contexts.DAWDLERS_MAX", 4)
 
     async def test(port, address, strangers):
         hello = hello_of(port.node)
@@ -167,7 +167,7 @@ def test_stalled_handshakes_of_one_address_end_none_of_another(run, monkeypatch)
 
 
 def test_a_handshake_does_not_wait_for_all_readers_of_a_busy_agent(run, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.GIVE_WAY_S", 600)
+    monkeypatch.setattr("rostra.runtime.tls.contexts.GIVE_WAY_S", 600)
 
     async def test(port, address, strangers):
         waiting = 5000
@@ -206,7 +206,7 @@ def test_a_client_does_not_wait_for_all_greetings_of_another_address(run):
 
 
 async def test_a_client_that_has_too_many_connections_cannot_keep_those_that_are_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls_port.CLOSING_S", 600.0)
+    monkeypatch.setattr("rostra.runtime.tls.listener.CLOSING_S", 600.0)
     node = NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))])
     api = await make_api(config=Config(http_max_conns_per_client=1))
     address = await api.server.listen_tcp("127.0.0.1", 0, tls=node.server_context())
@@ -243,7 +243,7 @@ class Large(asyncio.Protocol):
 
 
 def test_a_slow_reader_holds_the_writer_back_and_gets_all_that_was_written(new_loop, tmp_path, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls_layer.CLOSING_S", 0.0)
+    monkeypatch.setattr("rostra.runtime.tls.transport.CLOSING_S", 0.0)
     node, large = NodeIdentity.open(tmp_path, "a", [Secret(os.urandom(32))]), Large()
 
     async def main():

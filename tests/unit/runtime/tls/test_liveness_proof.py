@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.proof import NONCE_BYTES, PROOF_BYTES_MAX, Prover, is_proof
-from rostra.runtime.secret import generate_secret
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.liveness_proof import NONCE_BYTES, PROOF_BYTES_MAX, Prover, is_proof
+from rostra.runtime.tls.secret import generate_secret
 
 
 def test_a_proof_is_of_one_name_key_and_nonce(tmp_path: Path) -> None:

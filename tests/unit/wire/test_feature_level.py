@@ -9,7 +9,7 @@ from rostra.server.state.commands import COMMANDS
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import encode_value
-from rostra.wire.level import FIRST_LEVEL, LEVEL, Needs, Since, level_in, newer_fields, version_in, width_at
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Needs, Since, level_in, newer_fields, version_in, width_at
 
 
 class Row(NamedTuple):

@@ -10,13 +10,13 @@ import ssl
 import pytest
 import uvloop
 
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import Secret
-from rostra.runtime.tls import Handshakes
-from rostra.runtime.tls_layer import Buffers, TlsLayer
+from rostra.runtime.tls.contexts import Handshakes
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import Secret
+from rostra.runtime.tls.transport import Buffers, TlsLayer
 from rostra.wire.connection import FrameConnection
 from rostra.wire.frames import frame
-from rostra.wire.turns import CLUSTER, turns
+from rostra.wire.scheduler import CLUSTER, turns
 from tests.support.shares import before, counted_work
 from tests.support.waiting import eventually
 
@@ -148,7 +148,7 @@ class Flood(asyncio.Protocol):
 
 @pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_a_peer_that_ends_its_side_and_takes_nothing_is_cut_off(identity, loop, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls_layer.CLOSING_S", 0.05)
+    monkeypatch.setattr("rostra.runtime.tls.transport.CLOSING_S", 0.05)
 
     async def main():
         (ours, theirs), above = socket.socketpair(), Flood()

@@ -13,10 +13,10 @@ import ssl
 from collections.abc import Callable
 from weakref import WeakValueDictionary
 
-from rostra.runtime import notify
+from rostra.runtime import systemd
 from rostra.runtime.accept import accept
-from rostra.runtime.service import Tasks
-from rostra.runtime.tls import Handshakes, Pace
+from rostra.runtime.tasks import Tasks
+from rostra.runtime.tls.contexts import Handshakes, Pace
 
 #: A stranger who says nothing holds a connection for as long.
 HANDSHAKE_S = 10.0
@@ -31,7 +31,7 @@ def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
     """A listener that systemd keeps over a restart. Raises OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.create_server((host, port), family=family, backlog=backlog)
-    notify.keep_socket(what, host, port, listener.fileno())
+    systemd.keep_socket(what, host, port, listener.fileno())
     return listener
 
 

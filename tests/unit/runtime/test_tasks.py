@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from rostra.runtime.service import Tasks, backoff
+from rostra.runtime.tasks import Tasks, backoff
 from tests.support.waiting import eventually
 
 
@@ -161,7 +161,7 @@ async def test_an_owner_that_ends_the_process_hears_of_kept_work_that_returns():
 def test_a_thread_that_dies_ends_the_process_and_is_named():
     code = """
 import threading
-from rostra.runtime.service import end_with_threads
+from rostra.runtime.tasks import end_with_threads
 end_with_threads()
 threading.Thread(target=lambda: {}["gone"], name="journal").start()
 threading.Event().wait(20)
@@ -174,8 +174,8 @@ threading.Event().wait(20)
 def test_a_thread_waits_for_the_interpreter_no_longer_than_one_reader_has_of_a_turn_of_the_loop():
     code = """
 import sys
-from rostra.runtime.service import take_turns_with_threads
-from rostra.wire.turns import SLICE_S
+from rostra.runtime.tasks import take_turns_with_threads
+from rostra.wire.scheduler import SLICE_S
 before = sys.getswitchinterval()
 take_turns_with_threads()
 print(before > SLICE_S > sys.getswitchinterval())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from rostra.runtime.wall import Wall
+from rostra.runtime.wall_clock import Wall
 from tests.support.waiting import eventually
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dnslib
 import pytest
 
-from rostra.dns import strangers
-from rostra.dns.strangers import Strangers, over_tcp
+from rostra.dns import rate_limit
+from rostra.dns.rate_limit import Strangers, over_tcp
 from tests.support.dns_floods import query
 
 
@@ -37,7 +37,7 @@ def test_a_network_shares_its_answers_of_a_second_and_takes_nobody_elses(one: st
 
 
 def test_forged_addresses_fill_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(strangers, "PREFIXES_MAX", 10)
+    monkeypatch.setattr(rate_limit, "PREFIXES_MAX", 10)
     limits = Strangers((), 2)
     assert sum(limits.admits(f"203.0.{n}.1") for n in range(100)) == 10
     assert limits.admits("203.0.0.1")

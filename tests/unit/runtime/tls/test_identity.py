@@ -16,10 +16,10 @@ import pytest
 from cryptography import x509
 
 from rostra.runtime.data_directory import DataDirectory, UnusableData
-from rostra.runtime.enrolment_ca import LAPSED_S, enrolment_authority, split_pem
 from rostra.runtime.files import write_durably
-from rostra.runtime.identity import NodeIdentity
-from rostra.runtime.secret import (
+from rostra.runtime.tls.enrolment_ca import LAPSED_S, enrolment_authority, split_pem
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import (
     Secret,
     generate_secret,
     local_secret,
@@ -121,7 +121,7 @@ def test_the_enrolment_ca_is_byte_identical_on_every_holder():
 
 def test_identity_is_imported_without_cryptography():
     code = (
-        "import sys; from rostra.runtime.secret import generate_secret; generate_secret();"
+        "import sys; from rostra.runtime.tls.secret import generate_secret; generate_secret();"
         "sys.exit(any(m.startswith('cryptography') for m in sys.modules))"
     )
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0
@@ -312,7 +312,7 @@ def test_a_key_that_others_could_read_is_refused(tmp_path):
 
 def test_agent_and_core_that_open_a_new_directory_at_once_get_the_same_identity(tmp_path):
     code = (
-        "import sys; from rostra.runtime.identity import *;"
+        "import sys; from rostra.runtime.tls.identity import *;"
         "n = NodeIdentity.open(sys.argv[1], 'n', [Secret(bytes.fromhex(sys.argv[2]))]); print(n.node_id, n.key_hash)"
     )
     argv = [sys.executable, "-c", code, str(tmp_path), FIXED.value.hex()]

@@ -1,6 +1,6 @@
 """Who is answered while a socket overflows."""
 
-from rostra.dns.backlog import OVERFLOWS, SHARE, WINDOW_S, Backlog
+from rostra.dns.load_shedding import OVERFLOWS, SHARE, WINDOW_S, Backlog
 
 MANY = "a" * 100
 

@@ -12,7 +12,7 @@ import hashlib
 import re
 from typing import TYPE_CHECKING
 
-from rostra.runtime.secret import Secret
+from rostra.runtime.tls.secret import Secret
 
 if TYPE_CHECKING:
     from cryptography import x509

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rostra.wire.errors import NoLeader
-from rostra.wire.rounds import Rounds as SharedRounds
+from rostra.wire.single_flight import Rounds as SharedRounds
 
 
 class Rounds:

@@ -3,8 +3,8 @@ from __future__ import annotations
 import asyncio
 import time
 
+from rostra.runtime.loop_lag import LoopSteps
 from rostra.runtime.metrics import Histogram
-from rostra.runtime.steps import LoopSteps
 
 
 async def ticks(steps: LoopSteps, n: int) -> None:

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from rostra.wire.connection import FrameConnection
-from rostra.wire.turns import HANDSHAKES, Turns, turns
+from rostra.wire.scheduler import HANDSHAKES, Turns, turns
 
 #: A peer that does not end its side after ours is cut off then.
 CLOSING_S = 1.0

@@ -27,7 +27,7 @@ STEADY_S = 30.0
 SAY_AGAIN_S = 600.0
 #: A thread died, or a promise cannot be kept: the supervisor of this process starts it again.
 EXIT_FAIL_STOP = 70
-#: How long one thread may run Python while another waits. It is shorter than any turn of a loop (wire/turns.py).
+#: How long one thread may run Python while another waits. It is shorter than any turn of a loop (wire/scheduler.py).
 THREAD_TURN_S = 0.0001
 
 

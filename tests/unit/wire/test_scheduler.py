@@ -9,9 +9,9 @@ from collections.abc import Callable
 import pytest
 import uvloop
 
-from rostra.wire.turns import PARTS_OF_A_BURST, TURNS_OF_A_REST, Turns, turns
-from rostra.wire.turns import SLICE_S as SLICE_S_REAL
-from rostra.wire.turns import TURN_S as TURN_S_REAL
+from rostra.wire.scheduler import PARTS_OF_A_BURST, TURNS_OF_A_REST, Turns, turns
+from rostra.wire.scheduler import SLICE_S as SLICE_S_REAL
+from rostra.wire.scheduler import TURN_S as TURN_S_REAL
 
 TURN_S, REST_S, SLICE_S, UNIT_S = 1.0, 0.5, 0.25, 0.0625
 

@@ -27,10 +27,10 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from rostra.runtime import inputs
-from rostra.runtime.enrolment_ca import JOIN_NAME, LAPSED_S, split_pem
-from rostra.runtime.tls_group import GROUP
-from rostra.runtime.tls_layer import Buffers, TlsLayer
-from rostra.wire.turns import turns
+from rostra.runtime.tls.enrolment_ca import JOIN_NAME, LAPSED_S, split_pem
+from rostra.runtime.tls.group import GROUP
+from rostra.runtime.tls.transport import Buffers, TlsLayer
+from rostra.wire.scheduler import turns
 
 NODE_URI = "rostra://node/"
 

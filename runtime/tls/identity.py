@@ -26,7 +26,8 @@ from typing import TYPE_CHECKING, Any
 
 from rostra.runtime import log as _log
 from rostra.runtime.data_directory import UnusableData
-from rostra.runtime.enrolment_ca import (
+from rostra.runtime.files import exclusive, write_durably, write_if_changed
+from rostra.runtime.tls.enrolment_ca import (
     LAPSED_S,
     NODE_URI,
     cross_certify,
@@ -38,9 +39,8 @@ from rostra.runtime.enrolment_ca import (
     pem_to_der,
     split_pem,
 )
-from rostra.runtime.files import exclusive, write_durably, write_if_changed
-from rostra.runtime.join_token import JoinToken
-from rostra.runtime.secret import Secret, parse_secret
+from rostra.runtime.tls.join_token import JoinToken
+from rostra.runtime.tls.secret import Secret, parse_secret
 from rostra.wire.bounds import NODE_NAME_RULE, is_node_name
 from rostra.wire.errors import BadRequest
 
@@ -50,8 +50,8 @@ if TYPE_CHECKING:
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    from rostra.runtime.enrolment_ca import Authority
-    from rostra.runtime.tls import Reloading
+    from rostra.runtime.tls.contexts import Reloading
+    from rostra.runtime.tls.enrolment_ca import Authority
 
 log = _log.get("identity")
 
@@ -187,17 +187,17 @@ class NodeIdentity:
     def server_context(self) -> ssl.SSLContext:
         """The context for listeners; the same one at each call, it follows `version` by itself."""
         if self._server_context is None:
-            from rostra.runtime import tls
+            from rostra.runtime.tls import contexts
 
-            self._server_context = tls.server_context(self)
+            self._server_context = contexts.server_context(self)
         return self._server_context
 
     def client_context(self) -> ssl.SSLContext:
         """The context for connecting to other nodes; the same one at each call."""
         if self._client_context is None:
-            from rostra.runtime import tls
+            from rostra.runtime.tls import contexts
 
-            self._client_context = tls.client_context(self)
+            self._client_context = contexts.client_context(self)
         return self._client_context
 
     def install_certificate(self, pem_chain: str, anchors_pem: str, *, trust_enrolment: bool = True) -> None:
