@@ -47,10 +47,11 @@ torture: venv  ## real processes, MINUTES=10 of kill -9, stops, partitions, torn
 mutants: venv  ## each rule of the Raft layer switched off in turn, in a copy: a test must notice; ONLY="H2 LEASE"
 	@$(VENV)/bin/python -m tests.mutants.run $(ONLY)
 
-check: venv  ## lint and types
+check: venv  ## lint, types and import layers
 	$(VENV)/bin/ruff check .
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/mypy
+	$(VENV)/bin/lint-imports --no-cache
 
 check-ansible:  ## the collection by ansible-lint's production profile, and by ansible-test sanity
 	@sh deploy/ansible/tests/check.sh
