@@ -29,9 +29,18 @@ CONFIG = {
 }
 PERMISSIONS = ({"Action": "allow", "HTTP": {"PathPrefix": "/"}},)
 #: The modules whose work is counted. The others keep connections and Raft going, at a rate that depends on time.
-COUNTED = ("/server/state/", "/server/logins", "/agent/http/", "/agent/cluster/results", "/mesh/", "/acl/")
+COUNTED = (
+    "/server/state/",
+    "/server/methods/login",
+    "/agent/http/",
+    "/agent/api/",
+    "/agent/views/",
+    "/agent/cluster/cache",
+    "/mesh/",
+    "/acl/",
+)
 #: The leader's periodic duties. What they call is not counted: a slower request would see more of their runs.
-DUTIES = ("/server/leader.py", "/server/ca/")
+DUTIES = ("/server/leader/duties.py", "/server/ca/")
 
 
 class Client:

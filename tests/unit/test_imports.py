@@ -26,7 +26,7 @@ ALLOWED = {
     "server.state": ("acl", "mesh", "wire.errors", "wire.frames", "wire.codec", "wire.feature_level"),
     "server": ("acl", "mesh", "runtime", "wire"),
     "agent": ("acl", "mesh", "connect_proxy", "dns", "runtime", "server.state", "wire"),
-    "connect_proxy": ("acl", "mesh", "runtime", "wire"),
+    "connect_proxy": ("acl", "runtime", "wire"),
     "connect": ("acl", "connect_proxy", "runtime.client_settings", "runtime.inputs"),
     "dns": ("acl", "runtime", "wire"),
     "cli": (
