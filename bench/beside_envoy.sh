@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The built-in proxy and Envoy (L4, one worker) in one run of the shared cli/commands/mesh.py. ROSTRA_SHARED, RUNS and DUR are as in
+# The built-in proxy and Envoy (L4, one worker) in one run of the shared mesh.py. ROSTRA_SHARED, RUNS and DUR are as in
 # side_by_side.sh. With FULL=1 neither of the two resumes a session, so each new connection is a full handshake.
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 : "${ROSTRA_SHARED:?set ROSTRA_SHARED to the folder that holds bench/ and peers/}"
 runs=${RUNS:-2} dur=${DUR:-3} out=${OUT:-bench/out}
 mkdir -p "$out"
-out=$(cd "$out" && pwd)  # cli/commands/mesh.py runs in its own folder
+out=$(cd "$out" && pwd)  # mesh.py runs in its own folder
 sh "$ROSTRA_SHARED/peers/unpack.sh" .peers >/dev/null
 PATH=$PWD/.venv/bin:$PATH
 export PATH CONSUL_BIN=$PWD/.peers/usr/bin/consul ROSTRA_BIN=$PWD/.venv/bin/rostra ENVOY_BIN=$PWD/.venv/bin/envoy

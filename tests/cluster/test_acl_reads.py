@@ -26,7 +26,7 @@ ROOT = {"X-Consul-Token": MANAGEMENT_TOKEN}
 @pytest.fixture
 async def api(tmp_path, monkeypatch):
     for module in ("ui", "acl"):
-        monkeypatch.setattr(f"rostra.agent.http.{module}.LOOK_EVERY_S", 0.01)
+        monkeypatch.setattr(f"rostra.agent.api.{module}.LOOK_EVERY_S", 0.01)
     async with acl_cluster(tmp_path) as (core, (api,)):
         await eventually(lambda: core.node.level.in_force == LEVEL)
         yield api

@@ -138,10 +138,10 @@ def test_an_invalid_token_does_not_appear_in_the_error(agent, rostra_cli, monkey
 
 def test_no_command_reads_stdin_or_a_text_file_by_itself():
     #: Files of the host that are edited in place, a log of our own, and files in /proc.
-    exempt = {"cli/commands/completion.py", "dns.py", "cli/commands/init.py", "cli/commands/mesh_probes.py"}
+    exempt = {"completion.py", "dns.py", "init.py", "mesh_probes.py"}
     found = [
         f"{path.name}:{node.lineno}"
-        for path in Path(rostra.cli.__file__).parent.glob("*.py")
+        for path in Path(rostra.cli.__file__).parent.rglob("*.py")
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Attribute)
         if ast.unparse(node) == "sys.stdin" or (node.attr in ("read_text", "read_bytes") and path.name not in exempt)

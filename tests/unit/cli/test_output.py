@@ -12,7 +12,7 @@ import pytest
 import rostra.cli
 from rostra.cli.output import as_json, block, columns, note, say
 
-MODULES = {path.name: ast.parse(path.read_text()) for path in Path(rostra.cli.__file__).parent.glob("*.py")}
+MODULES = {path.name: ast.parse(path.read_text()) for path in Path(rostra.cli.__file__).parent.rglob("*.py")}
 BIDI = "\u061c\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069"
 CONTROLS = BIDI + "".join(c for c in map(chr, range(0x3000)) if unicodedata.category(c) in ("Cc", "Zl", "Zp"))
 
