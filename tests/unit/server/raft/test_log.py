@@ -426,7 +426,7 @@ async def test_a_disk_that_is_at_its_first_write_does_not_hang(
             assert not raft._elections.disk_hangs
     finally:
         release.set()
-    assert "hangs" not in told.getvalue()
+    assert "stalled" not in told.getvalue()
 
 
 async def test_a_server_each_of_whose_turns_is_long_works_all_the_same(machine: Machine, tmp_path: Path) -> None:
