@@ -1,4 +1,4 @@
-"""Where this node lies: how far it is from each server is its coordinate (docs/internals/adr/0021).
+"""Compute this node's network coordinate from its distance to each server (docs/internals/adr/0021).
 
 Nodes beside each other are equally far from every server, and others are not. The kernel measures the way while a
 connection opens, so a busy agent measures right, and nothing is said over it. Servers log what has moved.

@@ -59,7 +59,7 @@ class _Leg(NamedTuple):
 
 @dataclass
 class Tally:
-    """What has been counted of one leg since this agent first saw it."""
+    """The counters of one split since this agent first saw it."""
 
     last: _Counts | None = None
     total: _Counts = field(default_factory=Counter)

@@ -35,7 +35,7 @@ log = _log.get("agent.proxies")
 
 
 class Host(Protocol):
-    """What a handover needs of `envoys.Envoys`."""
+    """The part of `instances.Envoys` that a handover uses."""
 
     configs: ProxyConfigs
     tasks: Tasks
@@ -158,7 +158,7 @@ class Handover:
 
 
 class _Look:
-    """What the two proxies of a sidecar report at one moment. Each is asked at most once, for all listeners."""
+    """The state of a sidecar's two proxies at one moment. Each is asked at most once, for all listeners."""
 
     def __init__(self, host: Host, proxy_id: str) -> None:
         self._host, self._id = host, proxy_id

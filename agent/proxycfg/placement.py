@@ -1,4 +1,4 @@
-"""Which proxy has each listener of a sidecar, and the steps by which a listener moves to the other one. Pure.
+"""Assign each listener of a sidecar to a proxy, and plan the steps that move it to the other one. Pure.
 
 The built-in proxy's snapshot and Envoy's resources are both made from this, so they agree at every moment.
 `envoy/handover.py` moves listeners from step to step.

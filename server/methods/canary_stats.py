@@ -6,9 +6,9 @@ new leader knows them after the next reports.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from typing import Any
 
+from rostra.server.methods.node_reports import LatestReports
 from rostra.wire.errors import BadRequest
 
 KEPT_S = 30.0
@@ -32,23 +32,11 @@ def _is_row(row: Any) -> bool:
     return False
 
 
-class Figures:
-    """Times are monotonic seconds."""
-
+class Figures(LatestReports[Row]):
     def __init__(self) -> None:
-        self._of_node: OrderedDict[str, tuple[float, tuple[Row, ...]]] = OrderedDict()
-        self._rows = 0
-
-    def take(self, node: str, rows: tuple[Row, ...], now: float) -> None:
-        """In the place of that node's last ones. The oldest reports make room."""
-        self._rows += len(rows) - len(self._of_node.pop(node, (0.0, ()))[1])
-        if rows:
-            self._of_node[node] = now, rows
-        while self._rows > ROWS_MAX:
-            self._rows -= len(self._of_node.popitem(last=False)[1][1])
+        super().__init__(ROWS_MAX, KEPT_S)
 
     def of(self, service: str, now: float) -> list[Row]:
         """With the node in the place of the service."""
         wanted = service.lower()
-        fresh = ((node, rows) for node, (at, rows) in self._of_node.items() if now - at < KEPT_S)
-        return [(node, *row[1:]) for node, rows in fresh for row in rows if row[0] == wanted][: 8 * OF_NODE_MAX]
+        return [(node, *row[1:]) for node, row in self.current(now) if row[0] == wanted][: 8 * OF_NODE_MAX]

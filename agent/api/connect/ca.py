@@ -1,4 +1,4 @@
-"""What changes the mesh's CA, and how far a change is. Its public side is in intentions.py."""
+"""The routes that configure and rotate the mesh CA, and report its status."""
 
 from __future__ import annotations
 

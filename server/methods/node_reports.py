@@ -1,0 +1,30 @@
+"""The latest report of each node, kept in the leader's memory with a limit on their total size."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+from typing import Generic, TypeVar
+
+Row = TypeVar("Row")
+
+
+class LatestReports(Generic[Row]):
+    """Times are monotonic seconds. A report expires after `kept_s`."""
+
+    def __init__(self, rows_max: int, kept_s: float) -> None:
+        self._rows_max, self._kept_s = rows_max, kept_s
+        self._of_node: OrderedDict[str, tuple[float, tuple[Row, ...]]] = OrderedDict()
+        self._rows = 0
+
+    def take(self, node: str, rows: tuple[Row, ...], now: float) -> None:
+        """Replace that node's report. Beyond the limit, the oldest reports are dropped."""
+        self._rows += len(rows) - len(self._of_node.pop(node, (0.0, ()))[1])
+        if rows:
+            self._of_node[node] = now, rows
+        while self._rows > self._rows_max:
+            self._rows -= len(self._of_node.popitem(last=False)[1][1])
+
+    def current(self, now: float) -> Iterator[tuple[str, Row]]:
+        """Yield each row that has not expired, with its node."""
+        return ((node, row) for node, (at, rows) in self._of_node.items() if now - at < self._kept_s for row in rows)
