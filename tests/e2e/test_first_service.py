@@ -55,6 +55,7 @@ def site(module_processes: Processes) -> Site:
     (client.directory / "config/billing.hcl").write_text('service { name = "billing", port = 80 }')
     client.start()
     eventually("the client is registered", lambda: len(found.get("/v1/catalog/nodes")) == 2, 20)
+    eventually("the client serves HTTP", lambda: found.at_client("members").status == 0, 20)
     return found
 
 
