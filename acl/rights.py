@@ -1,4 +1,4 @@
-"""What the rules of a token allow: `Rights` answers the questions of authorizer.py.
+"""What the rules of a token allow: `PolicyAuthorizer` answers the questions of authorizer.py.
 
 The rule of exactly that name decides; without one, that of the longest prefix; without any, the default. Of two rules
 for the same the stronger counts, so no order matters: deny, write, list, read. Names that the registry does not tell
@@ -62,21 +62,21 @@ _NONE = _Names()
 
 
 def _may(verb: str, resource: str) -> Callable[..., bool]:
-    def may(self: Rights, name: str = "", /) -> bool:
+    def may(self: PolicyAuthorizer, name: str = "", /) -> bool:
         return self.may(verb, resource, name)
 
     return may
 
 
 def _may_all(verb: str, resource: str) -> Callable[..., bool]:
-    def may_all(self: Rights, prefix: str, /) -> bool:
+    def may_all(self: PolicyAuthorizer, prefix: str, /) -> bool:
         return self.may_all(verb, resource, prefix)
 
     return may_all
 
 
 @dataclass(frozen=True, slots=True)
-class Rights:
+class PolicyAuthorizer:
     """`default_allow`: what holds where no rule speaks; never of ACLs themselves. Equal ones allow the same.
 
     `lists_keys`: to list keys takes the level `list`. Else it takes no right, and shows the keys that can be read.

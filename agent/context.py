@@ -23,7 +23,7 @@ from rostra.wire.caller import Caller
 if TYPE_CHECKING:
     from rostra.agent.cluster.cache import Results
     from rostra.agent.cluster.interface import Servers
-    from rostra.agent.cluster.server_process import CoreProcess
+    from rostra.agent.cluster.server_process import ServerProcess
     from rostra.agent.envoy.instances import Envoys
     from rostra.agent.flows.collector import HostFlows
     from rostra.agent.proxycfg.leaf import Leaves
@@ -36,7 +36,7 @@ _LEFT_OUT: Any = cast(Any, None)
 
 
 @dataclass(slots=True)
-class CoreNumbers:
+class ServerStats:
     """What the core of this host said of itself last, and when (monotonic seconds)."""
 
     asked_at: float = -1.0
@@ -74,7 +74,7 @@ class Agent:
     flows: HostFlows = _LEFT_OUT
     telemetry: Inbox = field(default_factory=Inbox)
     sync: Sync | None = None
-    core: CoreProcess | None = None
+    core: ServerProcess | None = None
     tokens: Tokens = field(default_factory=Tokens)
     token_watches: TokenWatches = field(default_factory=TokenWatches)
     force_leave: Callable[[str, bool, Caller], Awaitable[Any]] = _LEFT_OUT
@@ -85,7 +85,7 @@ class Agent:
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
     fast_path: FastPath = field(default_factory=FastPath)
     api_differences: ApiDifferences = field(default_factory=ApiDifferences)
-    core_numbers: CoreNumbers = field(default_factory=CoreNumbers)
+    server_stats: ServerStats = field(default_factory=ServerStats)
     #: Anybody may have the services summed up, and a session has few streams: snapshots need theirs.
     summing: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))
     #: Held from the creation of a service's token until the service is registered with it.

@@ -19,8 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from rostra.agent.cluster.node_settings import core_settings, data_dir, log_outputs
-from rostra.agent.cluster.server_process import CoreProcess
+from rostra.agent.cluster.node_settings import data_dir, log_outputs, server_settings
+from rostra.agent.cluster.server_process import ServerProcess
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.runtime import core_dumps, systemd
 from rostra.runtime import log as logging
@@ -88,7 +88,7 @@ def main_server(argv: Sequence[str]) -> int:
             print(escape(f"rostra server: {problem}"), file=sys.stderr)
         return 1
     from rostra.server.run import run
-    from rostra.server.settings import CoreSettings
+    from rostra.server.settings import ServerSettings
 
     def ready(message: dict[str, Any]) -> None:
         if "error" in message:
@@ -99,7 +99,7 @@ def main_server(argv: Sequence[str]) -> int:
     try:
         _check_python()
         _join(config)
-        return run(CoreSettings.from_map(core_settings(config)), ready, None)
+        return run(ServerSettings.from_map(server_settings(config)), ready, None)
     except RostraError as e:
         print(escape(f"rostra server: {e.message}"), file=sys.stderr)
         return 1
@@ -140,9 +140,9 @@ def _run(config: Config, read: Callable[[Config], Config]) -> int:
     _join(config)
     end_with_threads()
     take_turns_with_threads()
-    core: CoreProcess | None = None
+    core: ServerProcess | None = None
     if config.server or config.dev:
-        core = CoreProcess(core_settings(config))
+        core = ServerProcess(server_settings(config))
         core.begin()  # it starts while the imports below go on
     import uvloop
 
@@ -213,7 +213,7 @@ def import_parts() -> None:
         import rostra.agent.wiring  # noqa: F401
 
 
-async def _serve(config: Config, core: CoreProcess | None, read: Callable[[Config], Config]) -> int:
+async def _serve(config: Config, core: ServerProcess | None, read: Callable[[Config], Config]) -> int:
     stop, hang_up = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
     stopped_by: set[int] = set()

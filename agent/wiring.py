@@ -27,7 +27,7 @@ from rostra import __version__
 from rostra.agent.api.agent.dns import in_lines
 from rostra.agent.auto_encrypt import AutoEncrypt
 from rostra.agent.checks.tls import AgentTls, use_agent_tls
-from rostra.agent.cluster.authorizers import AgentRights, with_recovery_token
+from rostra.agent.cluster.authorizers import AgentAuthorizers, with_recovery_token
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.coordinate import Place
 from rostra.agent.cluster.discovery import Discovery
@@ -38,7 +38,7 @@ from rostra.agent.cluster.known_servers import EVERY_AT_SERVER_S, EVERY_S, FILE_
 from rostra.agent.cluster.node_settings import api_socket, data_dir, keeps_tokens, secrets
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
 from rostra.agent.cluster.server_order import go_to_replicas, in_order
-from rostra.agent.cluster.server_process import CoreProcess
+from rostra.agent.cluster.server_process import ServerProcess
 from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.config import Config
@@ -107,7 +107,7 @@ class RunningAgent:
     def __init__(
         self,
         config: Config,
-        core: CoreProcess | None,
+        core: ServerProcess | None,
         give_up: Callable[[], None],
         *,
         read: Callable[[Config], Config],
@@ -246,7 +246,7 @@ class RunningAgent:
         reload = Reload(local, in_force, self._read)
         authorize = None
         if config.acl_enabled:
-            rights = AgentRights(session, config.acl_down_policy)
+            rights = AgentAuthorizers(session, config.acl_down_policy)
             authorize = with_recovery_token(rights, config.node_name, lambda: tokens.recovery)
         envoys = Envoys(local, proxies, lambda: in_force.config, authorize)
         agent = Agent(

@@ -240,7 +240,7 @@ class Others:
 
 
 def resident_mb(nodes: list[Node]) -> float:
-    return sum(rss_mb(pid) for node in nodes for pid in {node.process.pid, node.core_pid()} - {0} if node.process)
+    return sum(rss_mb(pid) for node in nodes for pid in {node.process.pid, node.server_pid()} - {0} if node.process)
 
 
 def sidecar() -> dict[str, Any]:

@@ -97,7 +97,7 @@ class Node:
         self.pids.update(found)
         return found
 
-    def core_pid(self) -> int:
+    def server_pid(self) -> int:
         """The core that the agent spawned, 0 while there is none."""
         for pid in self.tree():
             try:

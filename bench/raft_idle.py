@@ -40,7 +40,7 @@ def standing(fleet: Fleet) -> dict[str, tuple[int, int]]:
 
 def stall(node: Node, disk: SlowSync, what: str, ms: int) -> None:
     if what == "loop":
-        pid = node.core_pid()
+        pid = node.server_pid()
         send(pid, signal.SIGSTOP)
         time.sleep(ms / 1000)
         send(pid, signal.SIGCONT)

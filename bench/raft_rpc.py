@@ -32,7 +32,7 @@ from typing import Any
 import etcd
 
 from rostra.runtime.lifeline import Child, spawn
-from rostra.server.settings import CoreSettings
+from rostra.server.settings import ServerSettings
 from rostra.wire.frames import FrameDecoder, frame, pack, unpack
 from rostra.wire.rpc import check_hello, hello
 
@@ -53,7 +53,7 @@ class Servers:
         ports = _free_ports(count)
         self.directories = [directory / f"s{i + 1}" for i in range(count)]
         self.settings = [
-            CoreSettings(
+            ServerSettings(
                 node_name=where.name,
                 data_dir=str(where),
                 bind="127.0.0.1",

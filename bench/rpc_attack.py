@@ -91,7 +91,7 @@ def main() -> int:
             # Everyone has its certificate, so that nothing of its own is under way when the attacks begin.
             eventually("certificates", 30, lambda: has_certificates(fleet))
             tries = Tries(target, kinds)
-            pid = leader.core_pid()
+            pid = leader.server_pid()
             tries.run(WARM_UP, options.at_once)
             time.sleep(1.0)
             before, rss, began = figures(fleet), rss_mb(pid), time.monotonic()
@@ -102,7 +102,7 @@ def main() -> int:
             after, rss_after = figures(fleet), rss_mb(pid)
             new_lines = len(rejections(leader.log)) - lines
             log = leader.log.read_text(errors="replace")
-            if fleet.leader() is not leader or leader.core_pid() != pid:
+            if fleet.leader() is not leader or leader.server_pid() != pid:
                 raise Failure("the leader is another one")
         verdicts = Verdicts(f"Attacks on the RPC port: {len(kinds)} kinds")
         verdicts.add("tries", f"{options.tries} in {took_s:.0f} s, {options.at_once} at once")

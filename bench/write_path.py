@@ -58,7 +58,7 @@ async def load(node: Node, connections: int, seconds: float) -> list[float]:
 
 
 def measure(fleet: Fleet, node: Node, leader: Node, connections: int, seconds: float) -> str:
-    cores = {server.name: server.core_pid() for server in fleet.servers}
+    cores = {server.name: server.server_pid() for server in fleet.servers}
     agent = node.process.pid if node.process is not None else 0
     asyncio.run(load(node, connections, 1))
     before = {name: cpu_us(pid) for name, pid in cores.items()}

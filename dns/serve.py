@@ -34,7 +34,7 @@ from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.tasks import Tasks
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, RostraError
-from rostra.wire.scheduler import Turns, turns
+from rostra.wire.scheduler import Scheduler, turns
 
 #: Of the answers of one second that wait for nothing. Timing all of a flood would slow it down.
 TIMED_MAX = 500
@@ -103,7 +103,7 @@ class DnsServer:
         self._parked_count = 0
         self._line: deque[tuple[bytes, Reply]] = deque()
         self._line_bytes = 0
-        self.turns: Turns  # the loop's, from `start` on
+        self.turns: Scheduler  # the loop's, from `start` on
         self._tasks = Tasks("dns")
         self._udp: list[asyncio.BaseTransport] = []
         self._tcp: list[asyncio.Server] = []

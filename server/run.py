@@ -65,7 +65,7 @@ from rostra.server.methods.recovery_key import RecoveryKeys
 from rostra.server.methods.streams import Streams
 from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.methods.ui import Glance
-from rostra.server.node.authorizers import AclSettings, TokenRights
+from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers, dial
 from rostra.server.raft.configuration import LEARNER, REPLICA, Members, voters
@@ -76,8 +76,8 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
 from rostra.server.rpc.listeners import listen, socket_path
 from rostra.server.rpc.method import Act
-from rostra.server.settings import CoreSettings
-from rostra.server.state.watch_keys import hide_granules
+from rostra.server.settings import ServerSettings
+from rostra.server.state.watch_keys import hide_watch_keys
 from rostra.wire.errors import Conflict, NoLeader, RostraError
 from rostra.wire.rpc import RpcClient, hello
 
@@ -99,11 +99,11 @@ GREETING_S = 30.0
 KNOCK_LATE_MS = 3_600_000
 
 
-class Core:
+class Server:
     """One running server."""
 
     def __init__(
-        self, settings: CoreSettings, stop: Callable[[], None], *, exit: Callable[[int], Any] = os._exit
+        self, settings: ServerSettings, stop: Callable[[], None], *, exit: Callable[[int], Any] = os._exit
     ) -> None:
         """`exit` ends the process with a status, at once."""
         self.settings = settings
@@ -166,7 +166,9 @@ class Core:
 
     def _make_parts(self) -> None:
         s = self.settings
-        rights = TokenRights(lambda: self.node.store, AclSettings(s.acl_default_allow, s.acl_lists_keys), s.datacenter)
+        rights = TokenAuthorizers(
+            lambda: self.node.store, AclSettings(s.acl_default_allow, s.acl_lists_keys), s.datacenter
+        )
         self._resolving = rights.resolving
         node = self.node = ServerNode(
             node_id=self._identity.node_id,
@@ -658,8 +660,8 @@ def _refusing() -> Iterator[None]:
         raise UnusableData(e.message) from None
 
 
-async def serve(settings: CoreSettings, ready: Callable[[dict[str, Any]], None], stop: asyncio.Event) -> None:
-    core = Core(settings, stop.set)
+async def serve(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], stop: asyncio.Event) -> None:
+    core = Server(settings, stop.set)
     try:
         ready({"ready": await core.start()})
         await stop.wait()
@@ -669,7 +671,7 @@ async def serve(settings: CoreSettings, ready: Callable[[dict[str, Any]], None],
             await core.stop()
 
 
-def run(settings: CoreSettings, ready: Callable[[dict[str, Any]], None], watch: Callable[[Any], Any] | None) -> int:
+def run(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], watch: Callable[[Any], Any] | None) -> int:
     """Run a server until SIGTERM, SIGINT (outside child mode) or the end of the lifeline. The exit status."""
     import uvloop
 
@@ -678,7 +680,7 @@ def run(settings: CoreSettings, ready: Callable[[dict[str, Any]], None], watch: 
     end_with_threads()
     take_turns_with_threads()
     core_dumps.switch_off()
-    hide_granules(os.urandom(16))
+    hide_watch_keys(os.urandom(16))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -712,7 +714,7 @@ def main_child() -> NoReturn:
 
     lifeline = Lifeline(int(sys.argv[sys.argv.index(FLAG) + 1]))
     try:
-        settings = CoreSettings.from_map(lifeline.receive())
+        settings = ServerSettings.from_map(lifeline.receive())
     except LifelineClosed:  # the agent was stopped while both were starting
         sys.exit(0)
     sys.exit(run(settings, lifeline.send, lambda on_end: lifeline.watch(on_end, grace_s=1.0)))

@@ -9,7 +9,7 @@ from rostra.wire.errors import BadRequest
 
 
 @dataclass(frozen=True, slots=True)
-class CoreSettings:
+class ServerSettings:
     """Times in seconds. `secrets` are base64 as in `encrypt`; they never reach a log or a command line."""
 
     node_name: str
@@ -49,7 +49,7 @@ class CoreSettings:
     version: str = ""
 
     @classmethod
-    def from_map(cls, message: Any) -> CoreSettings:
+    def from_map(cls, message: Any) -> ServerSettings:
         """Raises BadRequest where the agent is of another version and sends what this one does not know."""
         known = {f.name for f in fields(cls)}
         if not isinstance(message, dict) or not set(message) <= known:

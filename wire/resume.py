@@ -86,4 +86,4 @@ class Held:
             del rows[offered[place]]
         rows.update(came)
         self._came = None
-        return Chunk(chunk.flags | FULL, chunk.index, chunk.granules, rows.items(), ())
+        return Chunk(chunk.flags | FULL, chunk.index, chunk.watch_keys, rows.items(), ())

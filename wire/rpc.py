@@ -80,10 +80,10 @@ def hello_error(error: RostraError) -> bytes:
 class Chunk:
     """One `rows` frame as the caller sees it."""
 
-    __slots__ = ("flags", "granules", "index", "removed", "rows")
+    __slots__ = ("flags", "watch_keys", "index", "removed", "rows")
 
-    def __init__(self, flags: int, index: int, granules: Any, rows: Any, removed: Any) -> None:
-        self.flags, self.index, self.granules, self.rows, self.removed = flags, index, granules, rows, removed
+    def __init__(self, flags: int, index: int, watch_keys: Any, rows: Any, removed: Any) -> None:
+        self.flags, self.index, self.watch_keys, self.rows, self.removed = flags, index, watch_keys, rows, removed
 
 
 # -- the two ends of a stream, in whichever direction it goes --------------------------------------------------------
@@ -306,11 +306,11 @@ class RpcClient:
         if kind == "rows":
             stream = self.streams.get(request_id)
             if stream is not None:
-                _, _, flags, index, granules, rows, removed = message
+                _, _, flags, index, watch_keys, rows, removed = message
                 if flags & END:
                     del self.streams[request_id]
                     stream.is_over = True
-                stream._feed(Chunk(flags, index, granules, rows, removed))
+                stream._feed(Chunk(flags, index, watch_keys, rows, removed))
             return
         outcome = self._calls.pop(request_id, None)
         if outcome is not None:
@@ -490,15 +490,15 @@ class _Taken(Taking):
         return True
 
 
-def pack_rows(flags: int, index: int, granules: Any, rows: Any, removed: Any) -> bytes:
+def pack_rows(flags: int, index: int, watch_keys: Any, rows: Any, removed: Any) -> bytes:
     """The elements of a `rows` frame behind its id."""
-    return b"".join((pack("rows"), pack(flags), pack(index), pack(granules), pack(rows), pack(removed)))
+    return b"".join((pack("rows"), pack(flags), pack(index), pack(watch_keys), pack(rows), pack(removed)))
 
 
-def join_rows(flags: int, index: int, granules: Any, rows: Sequence[bytes], removed: Any) -> bytes:
+def join_rows(flags: int, index: int, watch_keys: Any, rows: Sequence[bytes], removed: Any) -> bytes:
     """As `pack_rows`, of fewer than 65,536 rows that are packed already."""
     head = b"\xdc" + len(rows).to_bytes(2, "big")
-    return b"".join((pack("rows"), pack(flags), pack(index), pack(granules), head, *rows, pack(removed)))
+    return b"".join((pack("rows"), pack(flags), pack(index), pack(watch_keys), head, *rows, pack(removed)))
 
 
 class Served:

@@ -1,10 +1,10 @@
 """A reader's share of the loop: so much per turn, then reading is paused and the rest waits its turn.
 
 One piece for everything that reads what others send: RPC and Raft frames, DNS, HTTP, check targets, proxies' snapshots.
-All readers of a loop share one `Turns`, so that eight hostile connections hold a loop no longer than one. The cluster's
-own traffic has a second one, and waits for none of them. A reader asks `begin` when bytes arrive and `room` before each
-further unit. Where the answer is no, it pauses its transport and keeps the rest. It gives `queue` the function that
-goes on. Knows no transport, and no loop but `call_soon`.
+All readers of a loop share one `Scheduler`, so that eight hostile connections hold a loop no longer than one. The
+cluster's own traffic has a second one, and waits for none of them. A reader asks `begin` when bytes arrive and `room`
+before each further unit. Where the answer is no, it pauses its transport and keeps the rest. It gives `queue` the
+function that goes on. Knows no transport, and no loop but `call_soon`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ PARTS_OF_A_BURST = 20
 PAUSE_S = 0.002
 
 
-class Turns:
+class Scheduler:
     """`call_soon(f)` calls `f` in the next turn of the loop; `clock()` is in seconds and only ever grows.
 
     With `pause_s` and the loop's `call_later`, the parts of a flood are so far apart.
@@ -174,11 +174,11 @@ CLUSTER_TURN_S = 0.004
 #: Handshakes of TLS that have begun wait only for each other: one of them may be a server's.
 HANDSHAKES = "handshakes"
 
-_of_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, Turns]] = WeakKeyDictionary()
+_of_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, Scheduler]] = WeakKeyDictionary()
 
 
-def turns(whose: str = EVERYBODY) -> Turns:
-    """The one `Turns` of the running loop for `whose` share."""
+def turns(whose: str = EVERYBODY) -> Scheduler:
+    """The one `Scheduler` of the running loop for `whose` share."""
     loop = asyncio.get_running_loop()
     shares = _of_loop.get(loop)
     if shares is None:
@@ -187,8 +187,8 @@ def turns(whose: str = EVERYBODY) -> Turns:
     if found is None:
         if whose == CLUSTER:
             part = CLUSTER_TURN_S
-            found = Turns(loop.call_soon, turn_s=part, rest_s=part, slice_s=part, turns_of_a_rest=1)
+            found = Scheduler(loop.call_soon, turn_s=part, rest_s=part, slice_s=part, turns_of_a_rest=1)
         else:
-            found = Turns(loop.call_soon, pause_s=PAUSE_S, call_later=loop.call_later)
+            found = Scheduler(loop.call_soon, pause_s=PAUSE_S, call_later=loop.call_later)
         shares[whose] = found
     return found

@@ -16,7 +16,7 @@ from rostra.wire.errors import NoLeader, RostraError
 T = TypeVar("T")
 
 
-class Rounds(Generic[T]):
+class SingleFlight(Generic[T]):
     """`run(since)` is one round; `since`: when the first of those who wait for it came, by `clock`."""
 
     def __init__(

@@ -14,18 +14,18 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.interface import Servers
-from rostra.server.state.acl import RIGHTS
-from rostra.server.state.watch_keys import granule_hash
+from rostra.server.state.acl import PERMISSIONS_KEY
+from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader, Timeout
 
 KNOWN_MAX = 4096
 #: How long a question waits for servers that do not answer: one whose answer is known, and another.
 FRESH_S, ASK_S = 0.2, 2.0
-_RIGHTS = granule_hash(RIGHTS)
+_PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
 class Known(NamedTuple):
@@ -33,7 +33,7 @@ class Known(NamedTuple):
     who: str  # as refusals call it
 
 
-class AgentRights:
+class AgentAuthorizers:
     def __init__(self, servers: Servers, down_policy: str = "extend-cache") -> None:
         """`down_policy`: "deny" or "allow" all while no server answers; with others, what was known last holds."""
         self._servers, self._down_policy = servers, down_policy
@@ -42,7 +42,7 @@ class AgentRights:
         servers.on_touched(self._touched)
 
     def _touched(self, index: int, hashes: frozenset[int] | None) -> None:
-        self._is_old |= hashes is None or _RIGHTS in hashes
+        self._is_old |= hashes is None or _PERMISSIONS_HASH in hashes
 
     async def __call__(self, caller: Caller) -> Known:
         """Raises Denied for a token that does not exist, and NoLeader for a new one while no leader can confirm it."""
@@ -75,7 +75,7 @@ class AgentRights:
         if len(self._known) >= KNOWN_MAX:
             self._known.clear()
         grants = frozenset(Grant(*grant) for grant in told["grants"])
-        rights = Rights(grants, told["default_allow"], told["lists_keys"])
+        rights = PolicyAuthorizer(grants, told["default_allow"], told["lists_keys"])
         known = self._known[caller.token] = Known(rights, told["who"])
         return known
 
@@ -89,7 +89,7 @@ def with_recovery_token(
     keep its permissions.
     """
     grants = frozenset({Grant("agent", node, False, "write"), Grant("node", "", True, "read")})
-    recovery = Known(Rights(grants, False, False), "the agent recovery token")
+    recovery = Known(PolicyAuthorizer(grants, False, False), "the agent recovery token")
 
     async def check(caller: Caller) -> Known:
         secret = token().encode("utf-8", "surrogatepass")
@@ -97,7 +97,7 @@ def with_recovery_token(
             return await authorize(caller)
         with suppress(Denied, NoLeader, Timeout):
             known = await authorize(caller)
-            if known.can.agent_write(node) or not isinstance(known.can, Rights):
+            if known.can.agent_write(node) or not isinstance(known.can, PolicyAuthorizer):
                 return known
             return known._replace(can=replace(known.can, grants=known.can.grants | grants))
         return recovery

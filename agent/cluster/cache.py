@@ -28,8 +28,8 @@ from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, ReadAnswer
 from rostra.runtime.log import get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks
-from rostra.server.state.acl import RIGHTS
-from rostra.server.state.watch_keys import granule_hash
+from rostra.server.state.acl import PERMISSIONS_KEY
+from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.errors import Denied, NoLeader, RostraError
 
 log = get("agent.results")
@@ -51,7 +51,7 @@ REFUSED_IDLE_S = 2.0
 #: How long a cached read waits for the barrier that reports changed permissions. After that, the servers count as
 #: unreachable and no cached read waits until they answer again.
 CHECK_S = 0.5
-_RIGHTS = granule_hash(RIGHTS)
+_PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -198,9 +198,9 @@ class Entry(RowSet):
         # A server that keeps the list for watches has new keys at its end.
         self.rows = dict(sorted(answer.rows, key=itemgetter(0)))
         self.keys = list(self.rows)
-        self.granules = answer.granules
+        self.watch_keys = answer.watch_keys
         self.valid = True
-        self.rights_version = -1  # that of `Results` when the read was sent
+        self.permissions_version = -1  # that of `Results` when the read was sent
         self.bytes_used = 256 + _estimate(answer.rows)
         self._on_grown: Callable[[Entry, int], None] | None = None
 
@@ -246,11 +246,11 @@ class Live(RowSet):
         self.error: RostraError | None = None
         self.refusal: Denied | None = None  # of its token, until the next answer; the rows stay as they were
         self.epoch = 0
-        self._rights_version = results.rights_version  # the last one at which its token could see these rows
+        self._permissions_version = results.permissions_version  # the last one at which its token could see these rows
         self.last_used = self._loop.time()
         #: Keys of the rows that the latest change added, replaced or removed. For callbacks of `on_change`.
         self.changed_keys: list[Key] = []
-        self.granules: tuple[int, ...] = ()
+        self.watch_keys: tuple[int, ...] = ()
         self._fresh_at = self._loop.time()
         self._callbacks: dict[object, Callable[[], None]] = {}
         self._waiters: dict[asyncio.Future[bool], int] = {}  # → the version that it has seen
@@ -268,12 +268,15 @@ class Live(RowSet):
     @property
     def is_confirmed(self) -> bool:
         """Whether no barrier has reported changed permissions since the watch began, or since `confirm` succeeded."""
-        return self._rights_version == self._results.rights_version
+        return self._permissions_version == self._results.permissions_version
 
     def confirm(self, entry: Entry) -> bool:
         """As `is_confirmed`, after comparing the rows with `entry`, a new answer to the same query and token."""
-        if entry.rights_version > self._rights_version and (self.hides, self.rows) == (entry.hides, entry.rows):
-            self._rights_version = entry.rights_version
+        if entry.permissions_version > self._permissions_version and (self.hides, self.rows) == (
+            entry.hides,
+            entry.rows,
+        ):
+            self._permissions_version = entry.permissions_version
         return self.is_confirmed
 
     @property
@@ -386,7 +389,7 @@ class Live(RowSet):
         self._building = None
         if full:
             self.hides = delta.hides
-        self.granules = delta.granules or self.granules
+        self.watch_keys = delta.watch_keys or self.watch_keys
         if full:
             self._replace(delta.index, rows)
         else:
@@ -503,7 +506,7 @@ class _Read:
     """A read on its way. Requests may join it whose barrier it satisfies."""
 
     min_index: int
-    rights_version: int
+    permissions_version: int
     task: asyncio.Task[Entry]
 
 
@@ -518,12 +521,12 @@ class Results:
         self.bytes_used = 0
         self.last_barrier = Barrier(index=0, known_leader=False, last_contact_ms=0)
         self._entries: dict[tuple[Any, bytes], Entry] = {}  # least recently used first
-        self._by_granule: dict[int, dict[tuple[Any, bytes], None]] = {}
+        self._by_watch_key: dict[int, dict[tuple[Any, bytes], None]] = {}
         self._touched: dict[int, int] = {}  # granule → index at or after its last touch; oldest first
         self._floor = 0  # every granule not in _touched may have been touched up to here
         #: Grows whenever the permissions of any token may have changed, which includes every new connection.
-        self.rights_version = 0
-        self._awaiting_servers: asyncio.Task[None] | None = None  # since a barrier of `check_rights` was late
+        self.permissions_version = 0
+        self._awaiting_servers: asyncio.Task[None] | None = None  # since a barrier of `check_permissions` was late
         self._reads: dict[tuple[Any, bytes], _Read] = {}
         self._lives: dict[tuple[Any, bytes], Live] = {}
         self._token_keys: dict[str, bytes] = {"": b""}
@@ -556,20 +559,22 @@ class Results:
             return entry, barrier
         self.misses += 1
         read = self._reads.get(key)
-        if read is None or read.min_index < barrier.index or read.rights_version != self.rights_version:
-            task = asyncio.create_task(self._read(key, token, barrier.index, self.rights_version), name="read")
-            read = self._reads[key] = _Read(barrier.index, self.rights_version, task)
+        if read is None or read.min_index < barrier.index or read.permissions_version != self.permissions_version:
+            task = asyncio.create_task(self._read(key, token, barrier.index, self.permissions_version), name="read")
+            read = self._reads[key] = _Read(barrier.index, self.permissions_version, task)
             task.add_done_callback(lambda _: self._read_done(key, read))
         return await asyncio.shield(read.task), barrier
 
-    async def _read(self, key: tuple[Any, bytes], token: str, min_index: int, rights_version: int) -> Entry:
+    async def _read(self, key: tuple[Any, bytes], token: str, min_index: int, permissions_version: int) -> Entry:
         answer = await self.servers.read(key[0], min_index=min_index, token=token)
         entry = Entry(answer)
-        entry.rights_version = rights_version
+        entry.permissions_version = permissions_version
         # The answer was evaluated at min_index or later, and every touch up to there was reported before the read left.
         evaluated_at = max(answer.index, min_index)
-        is_outdated = rights_version != self.rights_version or not self._untouched_since(answer.granules, evaluated_at)
-        if is_outdated or not answer.granules:
+        is_outdated = permissions_version != self.permissions_version or not self._untouched_since(
+            answer.watch_keys, evaluated_at
+        )
+        if is_outdated or not answer.watch_keys:
             entry.valid = False
         else:
             self._store(key, entry)
@@ -583,21 +588,21 @@ class Results:
 
     # -- validity -------------------------------------------------------------------------------------------------
 
-    def _untouched_since(self, granules: tuple[int, ...], index: int) -> bool:
+    def _untouched_since(self, watch_keys: tuple[int, ...], index: int) -> bool:
         touched, floor = self._touched, self._floor
-        return all(touched.get(granule, floor) <= index for granule in granules)
+        return all(touched.get(watch_key, floor) <= index for watch_key in watch_keys)
 
     def _on_touched(self, index: int, hashes: frozenset[int] | None) -> None:
         if hashes is None:
             self._forget_everything(index)
             return
-        if _RIGHTS in hashes:
-            self.rights_version += 1
-        touched, by_granule = self._touched, self._by_granule
-        for granule in hashes:
+        if _PERMISSIONS_HASH in hashes:
+            self.permissions_version += 1
+        touched, by_watch_key = self._touched, self._by_watch_key
+        for watch_key in hashes:
             # Barriers of two modes can overlap: what the later one reports may be older.
-            touched[granule] = max(index, touched.pop(granule, 0))
-            keys = by_granule.get(granule)
+            touched[watch_key] = max(index, touched.pop(watch_key, 0))
+            keys = by_watch_key.get(watch_key)
             if keys:
                 for key in list(keys):
                     self._drop(key)
@@ -611,10 +616,10 @@ class Results:
             entry.valid = False
             entry._on_grown = None
         self._entries.clear()
-        self._by_granule.clear()
+        self._by_watch_key.clear()
         self._touched.clear()
         self._floor = index
-        self.rights_version += 1
+        self.permissions_version += 1
         self.bytes_used = 0
 
     def _store(self, key: tuple[Any, bytes], entry: Entry) -> None:
@@ -626,8 +631,8 @@ class Results:
         self._entries[key] = entry
         self.bytes_used += entry.bytes_used
         entry._on_grown = self._grown
-        for granule in entry.granules:
-            self._by_granule.setdefault(granule, {})[key] = None
+        for watch_key in entry.watch_keys:
+            self._by_watch_key.setdefault(watch_key, {})[key] = None
         self._evict()
 
     def _grown(self, entry: Entry, n: int) -> None:
@@ -643,12 +648,12 @@ class Results:
         entry.valid = False
         entry._on_grown = None
         self.bytes_used -= entry.bytes_used
-        for granule in entry.granules:
-            keys = self._by_granule.get(granule)
+        for watch_key in entry.watch_keys:
+            keys = self._by_watch_key.get(watch_key)
             if keys is not None:
                 keys.pop(key, None)
                 if not keys:
-                    del self._by_granule[granule]
+                    del self._by_watch_key[watch_key]
 
     def _token_key(self, token: str) -> bytes:
         found = self._token_keys.get(token)
@@ -687,7 +692,7 @@ class Results:
         With `has_acls`, raises Denied for a token that has lost the permission. While the servers are unreachable, the
         watch is returned unchecked.
         """
-        is_checked = has_acls and await self.check_rights()
+        is_checked = has_acls and await self.check_permissions()
         live = self.live(query, token=token)
         if not live.is_ready or live.error is not None:
             return None
@@ -697,8 +702,8 @@ class Results:
                     return None
         return live
 
-    async def check_rights(self) -> bool:
-        """Bring `rights_version` up to date with all acknowledged writes. False if no server answers in time."""
+    async def check_permissions(self) -> bool:
+        """Bring `permissions_version` up to date with all acknowledged writes. False if no server answers in time."""
         if not self.servers.connected or self._awaiting_servers is not None:
             return False
         try:

@@ -20,13 +20,13 @@ Mode = Literal["default", "consistent", "stale"]
 
 @dataclass(frozen=True, slots=True)
 class ReadAnswer:
-    """One evaluation of a query. `rows` come in any order; `granules` are the 64-bit hashes of its read set.
+    """One evaluation of a query. `rows` come in any order; `watch_keys` are the 64-bit hashes of its read set.
 
     `hides`: there are rows that the token may not see.
     """
 
     index: int
-    granules: tuple[int, ...]
+    watch_keys: tuple[int, ...]
     rows: list[tuple[Key, Row]]
     hides: bool = False
 
@@ -51,7 +51,7 @@ class Delta:
     index: int
     full: bool
     done: bool
-    granules: tuple[int, ...]
+    watch_keys: tuple[int, ...]
     rows: list[tuple[Key, Row]]
     removed: list[Key]
     hides: bool = False

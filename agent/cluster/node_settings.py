@@ -31,7 +31,7 @@ def api_socket(directory: str) -> Path:
     return Path(directory) / "agent.sock"
 
 
-def core_settings(config: Config) -> dict[str, Any]:
+def server_settings(config: Config) -> dict[str, Any]:
     """What the core of this node is told; see `server/settings.py`."""
     advertise = config.advertise_addr or config.bind_addr
     joins = (*config.retry_join, *config.start_join)

@@ -34,7 +34,7 @@ from rostra.wire.jitter import patience_s, respite_s, spread_s
 from rostra.wire.outcome import Outcome
 from rostra.wire.resume import Held
 from rostra.wire.rpc import CHUNK_BYTES, DONE, END, FULL, HIDES, ByteStream, Lost, RpcClient, check_hello, hello
-from rostra.wire.single_flight import Rounds
+from rostra.wire.single_flight import SingleFlight
 
 log = get("servers")
 
@@ -104,7 +104,9 @@ class ServerLink:
         self._sequence = 0
         self._outstanding: dict[int, _Begun | None] = {}  # by sequence; those of `begin_write` are looked after here
         self._since = 0
-        self._barriers = {m: Rounds(partial(self._barrier, m), self._spawn) for m in ("default", "consistent", "stale")}
+        self._barriers = {
+            m: SingleFlight(partial(self._barrier, m), self._spawn) for m in ("default", "consistent", "stale")
+        }
         self._touched: list[Callable[[int, frozenset[int] | None], None]] = []
         self.on_connected: list[Callable[[], None]] = []
         self.on_refused: list[Callable[[str], None]] = []
@@ -223,7 +225,7 @@ class ServerLink:
             while (chunk := await stream.next()) is not None:
                 rows += chunk.rows
                 if chunk.flags & END:
-                    return ReadAnswer(chunk.index, chunk.granules, rows, bool(chunk.flags & HIDES))
+                    return ReadAnswer(chunk.index, chunk.watch_keys, rows, bool(chunk.flags & HIDES))
             raise Lost
         finally:
             stream.close()
@@ -254,7 +256,7 @@ class ServerLink:
                         seen,
                         bool(chunk.flags & FULL),
                         bool(chunk.flags & DONE),
-                        chunk.granules,
+                        chunk.watch_keys,
                         list(chunk.rows),
                         list(chunk.removed),
                         bool(chunk.flags & HIDES),

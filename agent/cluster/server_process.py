@@ -29,7 +29,7 @@ READY_S = 60.0
 COMMAND = (sys.executable, "-P", "-m", "rostra.server")
 
 
-class CoreProcess:
+class ServerProcess:
     """The core of this host, and where it answers."""
 
     def __init__(self, settings: dict[str, Any]) -> None:

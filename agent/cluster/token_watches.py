@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.interface import Servers
 from rostra.runtime.tasks import Tasks, backoff
@@ -30,13 +30,13 @@ LINGER_S = 60.0
 #: The longest pause before a refused token is tried again. It may be created again, or come back with a snapshot.
 RETRY_MAX_S = 5.0
 ASK_S = 2.0
-_NOTHING = Rights(frozenset())
+_NOTHING = PolicyAuthorizer(frozenset())
 
 
 class TokenState(NamedTuple):
     """What the servers say about a token. `who` names it by its AccessorID, and is "" if they never knew it."""
 
-    can: Rights
+    can: PolicyAuthorizer
     who: str
     exists: bool = True
 
@@ -132,7 +132,7 @@ class TokenWatches:
             before = self.state(token)
             return TokenState(_NOTHING, before.who if before else "", exists=False)
         grants = frozenset(Grant(*grant) for grant in told["grants"])
-        return TokenState(Rights(grants, told["default_allow"], told["lists_keys"]), told["who"])
+        return TokenState(PolicyAuthorizer(grants, told["default_allow"], told["lists_keys"]), told["who"])
 
     async def _watch(self, servers: Servers, token: str, watched: _Watched) -> None:
         async def update() -> None:

@@ -45,9 +45,9 @@ from rostra.agent.http.indent import indented
 from rostra.agent.http.interrupt import blocking_answer, next_piece
 from rostra.agent.http.not_found import clean_path, moved, no_endpoint, origin_form, other_method
 from rostra.agent.http.parameters import WARNING_HEADER, check_parameters, warning
-from rostra.agent.http.permissions import May, anybody, at_servers, check_rights
+from rostra.agent.http.permissions import May, anybody, at_servers, check_permissions
 from rostra.agent.http.rate_limit import Parked, Rates, RpcRate, TooMany
-from rostra.agent.http.reply import REASONS, Reply, WriteTurns, date_line, header_lines, response_head
+from rostra.agent.http.reply import REASONS, Reply, WriteScheduler, date_line, header_lines, response_head
 from rostra.agent.http.routing import (
     JSON_TYPE,
     TEXT_TYPE,
@@ -96,7 +96,7 @@ class HttpServer:
         self._agent = agent
         self._routes = list(routes)
         self._clients: dict[str, int] = {}
-        self.write_turns = WriteTurns()
+        self.write_turns = WriteScheduler()
         self._deadlines = Deadlines()
         self._guesses, self._rightless = Guesses(), Guesses(each_second=RIGHTLESS_EACH_SECOND)
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
@@ -379,14 +379,14 @@ class HttpServer:
         agent, may = self._agent, route.may
         if not self._rpc_rate.is_open:
             self._rpc_rate.check(request, route.path)
-        await check_rights(request, agent, may)
+        await check_permissions(request, agent, may)
         if agent.authorize is None or may in (at_servers, anybody):
             return await route.handler(request, agent)
         blocks = request.query.get("index") not in ("", "0") or request.query.get("hash")
         response = await (blocking_answer(request, agent, route) if blocks else route.handler(request, agent))
         while any(request.query.has(name) for name in _BLOCKS):
             judged = request.can
-            await check_rights(request, agent, may)
+            await check_permissions(request, agent, may)
             if request.can == judged:
                 break
             response = await route.handler(request, agent)
@@ -401,7 +401,7 @@ class HttpServer:
             try:
                 while (piece := await next_piece(request, self._agent, may, anext(pieces, None))) is not None:
                     if time.monotonic() - checked > JUDGED_EVERY_S:
-                        await check_rights(request, self._agent, may)
+                        await check_permissions(request, self._agent, may)
                         checked = time.monotonic()
                     yield piece
             except HttpError as e:
@@ -483,7 +483,7 @@ class _CloseAfter(HttpError):
 
 class _Connection(Connection):
     __slots__ = ("write_turns",)
-    write_turns: WriteTurns
+    write_turns: WriteScheduler
 
     def handle_error(
         self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None

@@ -29,7 +29,7 @@ from rostra.agent.http.fast_reads import HotReads
 from rostra.agent.http.fast_writes import BEGINNING as HOT_WRITE
 from rostra.agent.http.fast_writes import HotWrites
 from rostra.agent.http.routing import from_elsewhere
-from rostra.wire.scheduler import Turns, turns
+from rostra.wire.scheduler import Scheduler, turns
 
 #: The parser gets so much at a time: one-byte chunks and small requests cost it much work.
 PIECE_BYTES = 2048
@@ -223,7 +223,7 @@ class Connection(RequestHandler):
         self._hot = hot
         self._hot_writes = hot_writes
         self._answers = hot.answers
-        self._turns: Turns = turns()
+        self._turns: Scheduler = turns()
         self.client = ""  # see `Asker`
         self._plain = plain  # aiohttp's insides are not as we know them: it gets all as it comes
         self._refused = False
@@ -657,7 +657,7 @@ async def insides_fit(make_connection: Callable[[], Connection]) -> bool:
         transport = _FakeTransport()
         connection = make_connection()
         try:
-            connection._turns = Turns(asyncio.get_running_loop().call_soon, turn_s=60, rest_s=60, slice_s=60)
+            connection._turns = Scheduler(asyncio.get_running_loop().call_soon, turn_s=60, rest_s=60, slice_s=60)
             connection.connection_made(transport)
             if not await _soon(connection._idle) or not await trial(connection, transport):
                 return False

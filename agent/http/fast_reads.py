@@ -121,12 +121,14 @@ class HotReads:
         if mode is None:
             self._write_some(self._results.last_barrier, self._waiting.pop(mode))
             return
-        asked = asyncio.ensure_future(self._check_rights() if mode == "rights" else self._results.servers.barrier(mode))
+        asked = asyncio.ensure_future(
+            self._check_permissions() if mode == "rights" else self._results.servers.barrier(mode)
+        )
         self._asked.add(asked)
         asked.add_done_callback(partial(self._answer, self._waiting.pop(mode)))
 
-    async def _check_rights(self) -> Barrier:
-        await self._results.check_rights()
+    async def _check_permissions(self) -> Barrier:
+        await self._results.check_permissions()
         return self._results.last_barrier
 
     def _answer(self, batch: list[tuple[Asker, bytes, StoredAnswer]], asked: asyncio.Future[Barrier]) -> None:

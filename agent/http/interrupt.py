@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from rostra.agent.cluster.token_watches import TokenState
 from rostra.agent.context import Agent
-from rostra.agent.http.permissions import May, check_rights
+from rostra.agent.http.permissions import May, check_permissions
 from rostra.agent.http.routing import Request, Response, Route
 
 T = TypeVar("T")
@@ -23,15 +23,15 @@ class _Interrupted(Exception):
 
 
 async def blocking_answer(request: Request, agent: Agent, route: Route) -> Response:
-    """Run the handler, and run it again whenever the token's permissions change. Raises as `check_rights` does."""
+    """Run the handler, and run it again whenever the token's permissions change. Raises as `check_permissions` does."""
     known = agent.token_watches.state(request.token)
     if known is not None and known.can != request.can:  # the change may have come while the request was authorized
-        await check_rights(request, agent, route.may)
+        await check_permissions(request, agent, route.may)
     while True:
         try:
             return await _unless(request, agent, route.handler(request, agent), lambda now: now.can != request.can)
         except _Interrupted:
-            await check_rights(request, agent, route.may)
+            await check_permissions(request, agent, route.may)
 
 
 async def next_piece(request: Request, agent: Agent, may: May, piece: Awaitable[bytes | None]) -> bytes | None:
@@ -39,7 +39,7 @@ async def next_piece(request: Request, agent: Agent, may: May, piece: Awaitable[
     try:
         return await _unless(request, agent, piece, lambda now: not may(now.can, request, agent))
     except _Interrupted:
-        await check_rights(request, agent, may)
+        await check_permissions(request, agent, may)
         return None
 
 

@@ -89,7 +89,7 @@ def holds_key_of_proxy(can: Authorizer, request: Request, agent: Agent) -> bool:
     return can.service_write(service_of(found.row))
 
 
-async def check_rights(request: Request, agent: Agent, may: May) -> None:
+async def check_permissions(request: Request, agent: Agent, may: May) -> None:
     """Raises HttpError where the caller may not ask for this. The handler has what it may do in `request.can`."""
     if agent.authorize is None:
         return

@@ -49,7 +49,7 @@ class ReadOptions:
 class Hot:
     """Why the same bytes may be answered again: what was read, and what a request has to wait for first.
 
-    That is a barrier of its mode, or for a watch "rights" (`Results.check_rights`), or without ACLs nothing.
+    That is a barrier of its mode, or for a watch "rights" (`Results.check_permissions`), or without ACLs nothing.
     """
 
     source: Entry | Moment

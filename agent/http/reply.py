@@ -31,7 +31,7 @@ REASONS = {s.value: s.phrase for s in HTTPStatus} | {413: "Request Entity Too La
 
 
 @dataclass(eq=False)
-class WriteTurns:
+class WriteScheduler:
     """Shares the loop among large bodies: few are written at once, and so many bytes per turn, in order of arrival.
 
     When 300 watchers of a service are answered together, their sockets would all take more in the same turn.
@@ -94,7 +94,7 @@ class Reply:
 
     __slots__ = ("_base", "_response", "_turns", "keep_alive", "status")
 
-    def __init__(self, base: BaseRequest, response: Response, keep_alive: bool, turns: WriteTurns) -> None:
+    def __init__(self, base: BaseRequest, response: Response, keep_alive: bool, turns: WriteScheduler) -> None:
         self._base = base
         self._response = response
         self._turns = turns

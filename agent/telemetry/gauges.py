@@ -52,21 +52,21 @@ async def as_json(agent: Agent) -> Json:
 
 async def seen_now(agent: Agent) -> Metrics:
     """All that was counted, and what nobody counts until somebody asks. A thread may show it."""
-    config, core = agent.config, await core_numbers(agent)
+    config, core = agent.config, await server_stats(agent)
     found = Metrics(config.metrics_prefix, config.metrics_filter, config.metrics_filter_default)
     found.take("server", {name: core[name] for name in core if name not in APART}, counters=COUNTERS)
-    measure_core(core, agent.core_numbers.timers, found)
+    measure_core(core, agent.server_stats.timers, found)
     await measure_host(agent, found)
     found.include(agent.metrics)
     return found
 
 
-async def core_numbers(agent: Agent) -> Json:
+async def server_stats(agent: Agent) -> Json:
     """Those of the core on this host; another host's would be shown in the wrong place."""
     if agent.core is None and not (agent.config.server or agent.config.dev):
         return {}
     now = time.monotonic()
-    core = agent.core_numbers
+    core = agent.server_stats
     if now - core.asked_at >= CORE_METRICS_EVERY_S:
         core.numbers = await ask_servers(agent, "server.metrics", {})
         core.asked_at = now

@@ -94,7 +94,7 @@ class Real:
 
     def used(self, server: str) -> Used:
         node = self.fleet[server]
-        if not (core := node.core_pid()):
+        if not (core := node.server_pid()):
             raise Failure(f"the core of {server} does not run")
         return Used(sum(map(cpu_s, node.tree())), rss_mb(core))
 

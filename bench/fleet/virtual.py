@@ -1,4 +1,4 @@
-"""The stage on the virtual clock: three of the product's `Core` and all light agents in this process, see `busy.py`.
+"""The stage on the virtual clock: three of the product's `Server` and all light agents in this process, see `busy.py`.
 
 Log, state, sessions, codec, watches and the leader's duties are the product's. TLS is left out and paid for by
 `costs.py`; the disk is the simulator's. The members are written into the log before their agents start, and setting up
@@ -43,7 +43,7 @@ from rostra.server import run
 from rostra.server.raft.log import RaftLog
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
-from rostra.server.settings import CoreSettings
+from rostra.server.settings import ServerSettings
 from rostra.server.state.catalog import SERF_HEALTH, Register
 from rostra.server.state.cluster import BindNode
 from rostra.wire.connection import FrameConnection
@@ -91,7 +91,7 @@ class Server:
         loop.process = {"disk": disk, "clock": loop.boottime_ns, "retire": lambda path: None}
         loop.executor = partial(disk.submit, EXECUTOR)
         loop.dial = lambda factory, address, is_tls: self.host.dial(stage.hosts[address], factory, is_tls)
-        settings = CoreSettings(
+        settings = ServerSettings(
             node_name=name,
             data_dir=str(directory / name),
             bind=SERVERS[name],
@@ -101,7 +101,7 @@ class Server:
             secrets=(secret,),
             version=__version__,
         )
-        self.core = run.Core(settings, lambda: None, exit=lambda status: stage.world.violated(name, "has stopped"))
+        self.core = run.Server(settings, lambda: None, exit=lambda status: stage.world.violated(name, "has stopped"))
 
     async def start(self) -> None:
         await self.core.start()

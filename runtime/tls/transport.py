@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from rostra.wire.connection import FrameConnection
-from rostra.wire.scheduler import HANDSHAKES, Turns, turns
+from rostra.wire.scheduler import HANDSHAKES, Scheduler, turns
 
 #: A peer that does not end its side after ours is cut off then.
 CLOSING_S = 1.0
@@ -90,7 +90,7 @@ class TlsLayer(asyncio.Protocol):
         if not self._below.is_closing():
             self._below.resume_reading()
 
-    def _turns(self) -> Turns:
+    def _turns(self) -> Scheduler:
         """Handshakes have their own, for peers that have dawdled may all go on at once. Then those of `above` count."""
         if not self._is_open:
             return turns(HANDSHAKES)

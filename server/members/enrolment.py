@@ -23,7 +23,7 @@ from rostra.server.leader.duties import UNUSED_S, is_unused, serf_health
 from rostra.server.leader.failure_detector import SILENT_S
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import About, Peer, about_node
-from rostra.server.settings import CoreSettings
+from rostra.server.settings import ServerSettings
 from rostra.server.state.catalog import SERF_HEALTH, Register
 from rostra.server.state.cluster import BindNode, SetMemberStatus
 from rostra.server.state.rows import MemberRow
@@ -70,7 +70,7 @@ class Enrolment:
     def __init__(
         self,
         node: ServerNode,
-        settings: CoreSettings,
+        settings: ServerSettings,
         *,
         server_id: Callable[[str], str | None],
         holds: Callable[..., bool],

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import RESOURCES
 from rostra.runtime.inputs import read_text
 from rostra.runtime.log import get
 from rostra.server.methods.token_secrets import TokenSecrets
-from rostra.server.node.authorizers import TokenRights, granted, secret_hash
+from rostra.server.node.authorizers import TokenAuthorizers, granted, secret_hash
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Act
@@ -62,7 +62,7 @@ class Acls:
     """`management` is the secret of a token that may do everything, from the configuration; "": none is made."""
 
     def __init__(
-        self, node: ServerNode, rights: TokenRights, token_secrets: TokenSecrets, management: str = ""
+        self, node: ServerNode, rights: TokenAuthorizers, token_secrets: TokenSecrets, management: str = ""
     ) -> None:
         self._node, self._rights, self._management = node, rights, management
         self._token_secrets = token_secrets
@@ -105,7 +105,7 @@ class Acls:
         """{} -> {who, grants, default_allow, lists_keys}: what the caller's token may do. Raises Denied."""
         caller = caller or Caller()
         rights = self._rights(caller)
-        assert isinstance(rights, Rights)
+        assert isinstance(rights, PolicyAuthorizer)
         return {
             "who": self._rights.who(caller),
             "grants": [tuple(grant) for grant in rights.grants],

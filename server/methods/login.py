@@ -36,7 +36,7 @@ from rostra.runtime.filter import ByName, Fields, Kind, Paths, compiled
 from rostra.runtime.log import RateLimited, get
 from rostra.server.http_client import Unreachable
 from rostra.server.methods.identity_provider import PROVIDER_S, ErrorResponse, Providers, User
-from rostra.server.node.authorizers import TokenRights
+from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Act
@@ -45,7 +45,7 @@ from rostra.server.state.auth_method import BindingRow, MethodRow, token_name
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError
-from rostra.wire.single_flight import Rounds
+from rostra.wire.single_flight import SingleFlight
 
 log = get("acl")
 
@@ -77,7 +77,7 @@ class Logins:
     def __init__(
         self,
         node: ServerNode,
-        rights: TokenRights,
+        rights: TokenAuthorizers,
         spawn: Callable[..., asyncio.Task[Any]],
         wall: Callable[[], float] = time.time,
     ) -> None:
@@ -89,7 +89,7 @@ class Logins:
         self._turns: dict[str, asyncio.Semaphore] = {}
         self._refusals = RateLimited(log, 10.0)
         self._leaving: set[str] = set()
-        self._left: Rounds[None] = Rounds(lambda _: self._leave(), spawn)
+        self._left: SingleFlight[None] = SingleFlight(lambda _: self._leave(), spawn)
         self.table: dict[str, Act] = {
             "acl.check-method": Act(self.check_method, _who_writes_acls),
             "acl.login": Act(self.login, _anybody),

@@ -1,7 +1,8 @@
 """What each caller may do, by the tokens, roles and policies in this server's state.
 
-`TokenRights` answers for every read, write and act. It caches the result until a token, or a role or policy in use,
-changes, so a revoked permission is gone with the next request. Tokens with equal rules have one `Rights`.
+`TokenAuthorizers` answers for every read, write and act. It caches the result until a token, or a role or policy in
+use, changes, so a revoked permission is gone with the next request. Tokens with equal rules have one
+`PolicyAuthorizer`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import Grant, read_rules
 from rostra.acl.templates import grants_of
 from rostra.runtime.metrics import durations
@@ -78,7 +79,7 @@ def _of_identities(identities: Iterable[Identity], datacenter: str, via: str) ->
             yield from (Granted(grant, source) for grant in grants_of(template, name))
 
 
-class TokenRights:
+class TokenAuthorizers:
     """`store()` is the state at the moment; `wall()` gives seconds since 1970."""
 
     def __init__(
@@ -86,8 +87,10 @@ class TokenRights:
     ) -> None:
         self._store, self._settings, self._datacenter, self._wall = store, settings, datacenter, wall
         self._of: tuple[Tables | None, int] = (None, -1)  # the state of which `_known` tells
-        self._known: dict[str, tuple[Rights, int, str]] = {}  # secret -> (its rights, when it ends, its accessor)
-        self._equal: dict[Rights, Rights] = {}
+        self._known: dict[
+            str, tuple[PolicyAuthorizer, int, str]
+        ] = {}  # secret -> (its rights, when it ends, its accessor)
+        self._equal: dict[PolicyAuthorizer, PolicyAuthorizer] = {}
         self.resolving = durations()  # of tokens that were not remembered
 
     def __call__(self, caller: Caller) -> Authorizer:
@@ -115,9 +118,9 @@ class TokenRights:
             self.token(caller)  # says so
         return rights
 
-    def rights(self, tables: Tables, row: TokenRow | RoleRow) -> Rights:
+    def rights(self, tables: Tables, row: TokenRow | RoleRow) -> PolicyAuthorizer:
         grants = frozenset(one.grant for one in granted(tables, row, self._datacenter))
-        return Rights(grants, self._settings.default_allow, self._settings.lists_keys)
+        return PolicyAuthorizer(grants, self._settings.default_allow, self._settings.lists_keys)
 
     def token(self, caller: Caller) -> TokenRow:
         """Raises Denied."""

@@ -44,7 +44,7 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraErr
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.outcome import Outcome
 from rostra.wire.scheduler import turns
-from rostra.wire.single_flight import Rounds
+from rostra.wire.single_flight import SingleFlight
 
 log = get("server")
 
@@ -106,8 +106,8 @@ class ServerNode:
         #: who waits until the state has come to an index, and the first of these indexes
         self._ahead: dict[asyncio.Future[None], int] = {}
         self._ahead_first: float = math.inf
-        self._default_round: Rounds[None] = Rounds(lambda _: self._round("default"), spawn)
-        self._consistent_round: Rounds[None] = Rounds(lambda _: self._round("consistent"), spawn)
+        self._default_round: SingleFlight[None] = SingleFlight(lambda _: self._round("default"), spawn)
+        self._consistent_round: SingleFlight[None] = SingleFlight(lambda _: self._round("consistent"), spawn)
         #: key -> monotonic time until which it may not be acquired again; outside the state, see architecture 'Time'
         self.lock_delays: dict[str, float] = {}
         self._lock_delays_room = LOCK_DELAYS_MIN
@@ -207,7 +207,7 @@ class ServerNode:
                 log.warn("the whole state was replaced", index=self.store.index)
                 self._begin_anew(effect[1])
             elif what == "rights-changed":
-                self.watches.rights_changed()
+                self.watches.permissions_changed()
             elif what == "state-differs":
                 log.err(
                     "this server's state differs from the leader's: stop it and keep its data directory for"

@@ -19,9 +19,9 @@ from typing import Any
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.log import RateLimited, get
 from rostra.server.node.watch_queue import SLICE_ROWS, Answer, Answers, Offer
-from rostra.server.state.acl import RIGHTS
+from rostra.server.state.acl import PERMISSIONS_KEY
 from rostra.server.state.store import Store, Touches
-from rostra.server.state.watch_keys import granule_hash, parent_directories
+from rostra.server.state.watch_keys import parent_directories, watch_key_hash
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout
 from rostra.wire.rpc import CHUNK_BYTES, DONE, ServedStream, pack_rows
@@ -41,12 +41,12 @@ Removals = list[tuple[Any, Any]]
 #: What a caller may see now of the rows of a query. Raises Denied.
 MaySee = Callable[[Any, Caller], Authorizer]
 
-_RIGHTS = granule_hash(RIGHTS)
+_PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
 
 
-def hashes_of(granules: Iterable[str]) -> tuple[int, ...]:
+def hashes_of(watch_keys: Iterable[str]) -> tuple[int, ...]:
     """What an answer depends on, as agents are told: on rights in any case."""
-    return (*map(granule_hash, granules), _RIGHTS)
+    return (*map(watch_key_hash, watch_keys), _PERMISSIONS_HASH)
 
 
 class _Subscriber:
@@ -97,7 +97,7 @@ class SharedWatch:
         self.rows: dict[Any, tuple[Any, ...]] = {}
         self._copy: dict[Any, Any] | None = None  # of `rows`, for those who get their first answer
         self._moment = object()  # another one after each refresh
-        self.granules: tuple[str, ...] = ()
+        self.watch_keys: tuple[str, ...] = ()
         self.index = 0
         self._touched_index = 0
         self.subscribers: dict[_Subscriber, None] = {}
@@ -141,7 +141,7 @@ class SharedWatch:
             subscriber.stream.fail(NoLeader("the state was replaced: retry the request"))
             self._unsubscribe(subscriber)
 
-    async def rights_changed(self) -> None:
+    async def permissions_changed(self) -> None:
         """Who may see something else now asks again, and is refused where it may see nothing."""
         for at, subscriber in enumerate([s for s in self.subscribers if s.caller is not None]):
             if at % SLICE_SUBSCRIBERS == 0:
@@ -245,7 +245,7 @@ class SharedWatch:
         rows: dict[Any, tuple[Any, ...]] = {}
         answers = self._hub.answers
         evaluation = self._hub.store.evaluate(self.query)
-        self._listen(evaluation.granules)
+        self._listen(evaluation.watch_keys)
         if not self._filled:
             self.index = evaluation.index
         self._touched_index = max(self._touched_index, evaluation.index)
@@ -263,11 +263,11 @@ class SharedWatch:
             if not subscriber.started:
                 self._call(subscriber)
 
-    def _listen(self, granules: Iterable[str]) -> None:
-        new = tuple(granules)
-        if new != self.granules and self.subscribers:
-            self._hub.move(self, self.granules, new)
-            self.granules = new
+    def _listen(self, watch_keys: Iterable[str]) -> None:
+        new = tuple(watch_keys)
+        if new != self.watch_keys and self.subscribers:
+            self._hub.move(self, self.watch_keys, new)
+            self.watch_keys = new
 
     def _look_again(self, keys: Iterable[Any]) -> tuple[Changes, Removals]:
         """Bring `rows` up to date for `keys`; what changed and what went."""
@@ -358,7 +358,7 @@ class SharedWatch:
     def _delta(
         self, changed: list[tuple[Any, Any]], removed: list[Any], index: int, *, done: bool = True
     ) -> Iterator[bytes]:
-        hashes = hashes_of(self.granules)
+        hashes = hashes_of(self.watch_keys)
         parts: list[tuple[Any, Any]] = [(part, ()) for part in _slices(changed)]
         parts += [((), [key for key, _ in part]) for part in _slices([(key, ()) for key in removed])]
         for i, (rows, gone) in enumerate(parts, 1):
@@ -385,7 +385,7 @@ class SharedWatch:
             self._copy = self.rows.copy()
         visible = None if subscriber.can is EVERYTHING else partial(self.query.visible, subscriber.can)
         offer, subscriber.offer = subscriber.offer, None
-        hashes, is_shared = hashes_of(self.granules), len(self.subscribers) > 1
+        hashes, is_shared = hashes_of(self.watch_keys), len(self.subscribers) > 1
         edition = self._moment, subscriber.can
         answer = Answer(self._copy, self.index, hashes, visible, offer, subscriber.once, is_shared, edition)
         subscriber.answering = self._hub.spawn(self._first_answer(subscriber, answer))
@@ -456,7 +456,7 @@ class Watches:
         self.turns = turns()
         self.defects = RateLimited(get("watches"), 60.0)
         self._by_query: dict[Any, SharedWatch] = {}
-        self._by_granule: dict[str, set[SharedWatch]] = {}
+        self._by_watch_key: dict[str, set[SharedWatch]] = {}
         self._asking: asyncio.Task[None] | None = None  # who may see something else now
         self._is_to_ask = False
         self._until_whole: list[asyncio.Future[None]] = []
@@ -487,21 +487,21 @@ class Watches:
     def forget(self, watch: SharedWatch) -> None:
         if self._by_query.get(watch.query) is watch:
             del self._by_query[watch.query]
-        self.move(watch, watch.granules, ())
+        self.move(watch, watch.watch_keys, ())
 
     def move(self, watch: SharedWatch, old: Iterable[str], new: Iterable[str]) -> None:
-        for granule in old:
-            watches = self._by_granule.get(granule)
+        for watch_key in old:
+            watches = self._by_watch_key.get(watch_key)
             if watches is not None:
                 watches.discard(watch)
                 if not watches:
-                    del self._by_granule[granule]
-                    self._of_keys -= granule.startswith(_OF_KEYS)
-        for granule in new:
-            if granule not in self._by_granule:
-                self._by_granule[granule] = set()
-                self._of_keys += granule.startswith(_OF_KEYS)
-            self._by_granule[granule].add(watch)
+                    del self._by_watch_key[watch_key]
+                    self._of_keys -= watch_key.startswith(_OF_KEYS)
+        for watch_key in new:
+            if watch_key not in self._by_watch_key:
+                self._by_watch_key[watch_key] = set()
+                self._of_keys += watch_key.startswith(_OF_KEYS)
+            self._by_watch_key[watch_key].add(watch)
 
     async def until_whole(self) -> None:
         """Until no command is half done: nobody is shown that."""
@@ -517,19 +517,19 @@ class Watches:
                 if not waiter.done():
                     waiter.set_result(None)
             self._until_whole.clear()
-        by_granule = self._by_granule
-        if not by_granule:
+        by_watch_key = self._by_watch_key
+        if not by_watch_key:
             return
         for index, touched, keys in touches:
-            for granule, row_key in touched:
-                for watch in by_granule.get(granule, ()):
+            for watch_key, row_key in touched:
+                for watch in by_watch_key.get(watch_key, ()):
                     watch.touched(row_key, index)
             if keys and self._of_keys:
                 for key in keys:
-                    for watch in by_granule.get("kv:" + key, ()):
+                    for watch in by_watch_key.get("kv:" + key, ()):
                         watch.touched(key, index)
                     for directory in parent_directories(key):
-                        for watch in by_granule.get("kvdir:" + directory, ()):
+                        for watch in by_watch_key.get("kvdir:" + directory, ()):
                             watch.touched(key, index)
 
     def touch_all(self) -> None:
@@ -537,7 +537,7 @@ class Watches:
         for watch in self._by_query.values():
             watch.touch_all()
 
-    def rights_changed(self) -> None:
+    def permissions_changed(self) -> None:
         """Of the token of somebody who may be watching."""
         if self._by_query and not self.is_checking:
             self._asking = self.spawn(self._ask_again())
@@ -552,7 +552,7 @@ class Watches:
         while self._is_to_ask:
             self._is_to_ask = False
             for watch in list(self._by_query.values()):
-                await watch.rights_changed()
+                await watch.permissions_changed()
 
     def end_followers(self) -> None:
         """All ask again, and so have a new index also where no row differs."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from rostra.runtime import log as logging
 from rostra.server.raft.messages import Message
 from rostra.server.raft.peer_history import Witness
-from rostra.server.raft.pysyncobj_adapter import Core, server
+from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
 from rostra.server.raft.replication import Replication
 from rostra.server.raft.transport import Links
 
@@ -22,7 +22,12 @@ class Lives:
     """`outlived(reason)`: a member says that this server has lost what it promised."""
 
     def __init__(
-        self, core: Core, links: Links, replication: Replication, witness: Witness, outlived: Callable[[str], None]
+        self,
+        core: SyncObjAdapter,
+        links: Links,
+        replication: Replication,
+        witness: Witness,
+        outlived: Callable[[str], None],
     ) -> None:
         self._core, self._links, self._replication = core, links, replication
         self._witness, self._outlived = witness, outlived

@@ -15,7 +15,7 @@ from typing import Any
 from rostra.server.raft.configuration import MEMBERSHIP
 from rostra.server.raft.journal import Journal
 from rostra.server.raft.proposals import Proposals
-from rostra.server.raft.pysyncobj_adapter import BATCH, NO_OP, Core
+from rostra.server.raft.pysyncobj_adapter import BATCH, NO_OP, SyncObjAdapter
 from rostra.server.raft.snapshotting import Snapshots
 from rostra.wire.errors import Internal, NoLeader, Timeout
 
@@ -33,7 +33,7 @@ class Applying:
 
     def __init__(
         self,
-        core: Core,
+        core: SyncObjAdapter,
         journal: Journal,
         proposals: Proposals,
         snapshots: Snapshots,

@@ -13,14 +13,14 @@ from rostra.server.raft.active_configuration import Membership
 from rostra.server.raft.configuration import Members, check_change, encode_members, voters
 from rostra.server.raft.journal import Journal
 from rostra.server.raft.proposals import fail_all
-from rostra.server.raft.pysyncobj_adapter import Core
+from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter
 from rostra.wire.errors import Conflict, NoLeader, Timeout
 
 
 class Changes:
     """At most one is on its way."""
 
-    def __init__(self, core: Core, journal: Journal, membership: Membership, node_id: str) -> None:
+    def __init__(self, core: SyncObjAdapter, journal: Journal, membership: Membership, node_id: str) -> None:
         self._core, self._journal, self._membership, self._node_id = core, journal, membership, node_id
         self._waiting: dict[int, asyncio.Future[None]] = {}  # by index
 

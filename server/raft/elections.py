@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 
 from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import Message
-from rostra.server.raft.pysyncobj_adapter import Core, Timing
+from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, Timing
 
 LOYALTY, LEASE = 0.9, 0.8
 
@@ -36,7 +36,7 @@ class Elections:
 
     def __init__(
         self,
-        core: Core,
+        core: SyncObjAdapter,
         journal: Journal,
         *,
         node_id: str,

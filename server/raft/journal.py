@@ -28,7 +28,7 @@ from functools import partial
 from pathlib import Path
 from typing import overload
 
-from pysyncobj.journal import Journal as CoreJournal
+from pysyncobj.journal import Journal as SyncObjJournal
 
 from rostra.server.raft.configuration import MEMBERSHIP, Members, decode_members
 from rostra.server.raft.disk import JOURNAL, Disk, File
@@ -506,7 +506,7 @@ class _Job:
 # -- the log --------------------------------------------------------------------------------------------------------
 
 
-class Journal(CoreJournal):  # type: ignore[misc]
+class Journal(SyncObjJournal):  # type: ignore[misc]
     """The log in memory and its files. Without a disk (`-dev`) everything counts as durable at once."""
 
     def __init__(self, disk: Disk | None, writer: _Writer | None, found: Replay, segment_bytes: int) -> None:

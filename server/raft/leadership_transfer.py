@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 
 from rostra.server.raft.journal import Journal
-from rostra.server.raft.pysyncobj_adapter import Core, Timing
+from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, Timing
 from rostra.server.raft.replication import PeerStatus, Replication
 from rostra.server.raft.transport import Links
 from rostra.wire.errors import Conflict, Timeout
@@ -19,7 +19,9 @@ from rostra.wire.errors import Conflict, Timeout
 class Handover:
     """One at a time: while `is_on`, nothing new goes into the log, so that the successor can be level."""
 
-    def __init__(self, core: Core, journal: Journal, links: Links, replication: Replication, timing: Timing) -> None:
+    def __init__(
+        self, core: SyncObjAdapter, journal: Journal, links: Links, replication: Replication, timing: Timing
+    ) -> None:
         self._core, self._journal, self._links, self._replication = core, journal, links, replication
         self._timing = timing
         self.is_on = False

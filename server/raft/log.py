@@ -32,7 +32,7 @@ from rostra.server.raft.message_filter import Guard
 from rostra.server.raft.messages import Message
 from rostra.server.raft.peer_history import Witness
 from rostra.server.raft.proposals import Proposals
-from rostra.server.raft.pysyncobj_adapter import LEADER, Core, Timing, check_library
+from rostra.server.raft.pysyncobj_adapter import LEADER, SyncObjAdapter, Timing, check_library
 from rostra.server.raft.read_index import Reads
 from rostra.server.raft.replication import PeerStatus, Replication
 from rostra.server.raft.snapshots import Snapshot
@@ -204,7 +204,9 @@ class RaftLog:
 
     def _make_core(self) -> None:
         journal = self._journal
-        self._core = Core(self._node_id, [], journal=journal, transport=self._links, timing=self._timing, owner=self)
+        self._core = SyncObjAdapter(
+            self._node_id, [], journal=journal, transport=self._links, timing=self._timing, owner=self
+        )
         self._replication = Replication(
             self._core,
             journal,

@@ -16,7 +16,7 @@ from rostra.server.raft.active_configuration import Membership
 from rostra.server.raft.elections import Elections
 from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import BadMessage, Message
-from rostra.server.raft.pysyncobj_adapter import BATCH, Core, server
+from rostra.server.raft.pysyncobj_adapter import BATCH, SyncObjAdapter, server
 from rostra.server.raft.replication import Replication
 
 #: No cluster holds so many elections while one of its servers is away.
@@ -33,7 +33,7 @@ class BrokenInvariant(Exception):
 class Guard:
     def __init__(
         self,
-        core: Core,
+        core: SyncObjAdapter,
         journal: Journal,
         elections: Elections,
         replication: Replication,

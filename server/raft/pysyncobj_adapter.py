@@ -22,7 +22,7 @@ from typing import Any, Protocol
 
 import pysyncobj.syncobj as library
 from pysyncobj.config import SyncObjConf
-from pysyncobj.journal import Journal as CoreJournal
+from pysyncobj.journal import Journal as SyncObjJournal
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
@@ -52,7 +52,7 @@ def check_library() -> None:
 
 def _create_journal(journal: Any = None, _original: Any = library.createJournal) -> Any:
     """The library makes a journal from a file name; ours is made already."""
-    return journal if isinstance(journal, CoreJournal) else _original(journal)
+    return journal if isinstance(journal, SyncObjJournal) else _original(journal)
 
 
 library.createJournal = _create_journal
@@ -105,7 +105,7 @@ class Owner(Protocol):
     def state_changed(self, old: int, new: int) -> None: ...
 
 
-class Core(library.SyncObj):  # type: ignore[misc]
+class SyncObjAdapter(library.SyncObj):  # type: ignore[misc]
     """One server's consensus state."""
 
     def __init__(
@@ -113,7 +113,7 @@ class Core(library.SyncObj):  # type: ignore[misc]
         node_id: str,
         peer_ids: Iterable[str],
         *,
-        journal: CoreJournal,
+        journal: SyncObjJournal,
         transport: Transport,
         timing: Timing,
         owner: Owner,

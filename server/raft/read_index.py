@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 
 from rostra.server.raft.proposals import fail_all
-from rostra.server.raft.pysyncobj_adapter import Core
+from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter
 from rostra.server.raft.replication import Replication
 from rostra.wire.errors import NoLeader
 
@@ -18,7 +18,7 @@ from rostra.wire.errors import NoLeader
 class Reads:
     """Those who wait for a round, on the leader."""
 
-    def __init__(self, core: Core, replication: Replication) -> None:
+    def __init__(self, core: SyncObjAdapter, replication: Replication) -> None:
         self._core, self._replication = core, replication
         self.waiting: list[asyncio.Future[int]] = []  # for the next round
         self.rounds: deque[tuple[int, int, list[asyncio.Future[int]]]] = deque()  # (round, index, waiters)

@@ -18,7 +18,7 @@ from pysyncobj.node import Node
 from rostra.server.raft.configuration import Member
 from rostra.server.raft.journal import Journal
 from rostra.server.raft.messages import Message
-from rostra.server.raft.pysyncobj_adapter import Core, server
+from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
 
 #: One append carries up to this much (at least one entry), and this much is on its way unanswered per follower.
 MESSAGE_BYTES, WINDOW_BYTES = 128 << 10, 512 << 10
@@ -65,7 +65,7 @@ class Replication:
 
     def __init__(
         self,
-        core: Core,
+        core: SyncObjAdapter,
         journal: Journal,
         *,
         clock: Callable[[], int],

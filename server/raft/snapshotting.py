@@ -22,7 +22,7 @@ from rostra.server.raft.disk import SNAPSHOT, Disk, Done, File
 from rostra.server.raft.journal import DamagedJournal, Journal
 from rostra.server.raft.message_filter import BrokenInvariant
 from rostra.server.raft.messages import Message
-from rostra.server.raft.pysyncobj_adapter import Core
+from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter
 from rostra.server.raft.replication import Replication
 from rostra.server.raft.snapshots import (
     Incoming,
@@ -119,7 +119,7 @@ class Snapshots:
         self._cluster_id, self._node_id, self._limits = cluster_id, node_id, limits
         self._send, self._schedule, self._is_idle = send, schedule, is_idle
         self._installed, self._failed = installed, failed
-        self._core: Core
+        self._core: SyncObjAdapter
         self._replication: Replication
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -175,7 +175,7 @@ class Snapshots:
             journal.setCurrentTerm(found.term, None)
         self._adopt(found)
 
-    def attach(self, core: Core, replication: Replication) -> None:
+    def attach(self, core: SyncObjAdapter, replication: Replication) -> None:
         self._core, self._replication = core, replication
         if self.newest is not None:
             core.set_applied_index(self.newest.index)

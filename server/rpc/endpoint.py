@@ -43,13 +43,13 @@ from rostra.server.rpc.capacity import Capacity
 from rostra.server.rpc.listeners import has_hung_up, listen_locally
 from rostra.server.rpc.method import Act
 from rostra.server.rpc.outcomes import AgentWrite, Proposed
-from rostra.server.state.acl import RIGHTS, last_expiry_ms
+from rostra.server.state.acl import PERMISSIONS_KEY, last_expiry_ms
 from rostra.server.state.cluster_ca import is_trusted
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
 from rostra.server.state.dedup import clients_max
 from rostra.server.state.operator import SetAutopilot
 from rostra.server.state.txn import Transact
-from rostra.server.state.watch_keys import granule_hash
+from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.bounds import NAME_CHARS_MAX, NODE_NAME_RULE, check_arguments, is_node_name
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.codec import Unknown
@@ -582,7 +582,7 @@ class Endpoint:
             stream.fail(e)
             return
         flags = FULL | DONE | END | (HIDES if evaluation.hides else 0)
-        stream.send(pack_rows(flags, evaluation.index, hashes_of(evaluation.granules), rows, ()), end=True)
+        stream.send(pack_rows(flags, evaluation.index, hashes_of(evaluation.watch_keys), rows, ()), end=True)
 
     def _barrier(self, served: Served, request_id: int, mode: str, since: int) -> None:
         node = self._node
@@ -617,7 +617,7 @@ class Endpoint:
             expiry_ms = last_expiry_ms(store.tables, self._node.wall_ms())
             if touched is not None and expiry_ms > served.peer.reported_expiry_ms:
                 served.peer.reported_expiry_ms = expiry_ms
-                touched |= {granule_hash(RIGHTS)}
+                touched |= {watch_key_hash(PERMISSIONS_KEY)}
         known, contact_ms = self._node.contact()
         packed = None if touched is None else b"".join(h.to_bytes(8, "big") for h in touched)
         served.reply(request_id, (store.index, packed, known, contact_ms))

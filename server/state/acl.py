@@ -2,8 +2,8 @@
 
 Of a token's secret there is a keyed hash. The leader makes it before the log, so that the secret is in none. If the
 cluster seals secrets (`server/methods/token_secrets.py`), the leader adds an encrypted copy, which no query reads. A
-policy keeps its text; `Rights` of it are made when somebody is asked for, and are no part of the state. All that
-changes what a token may do touches RIGHTS: what was answered with it is not valid any more.
+policy keeps its text; `PolicyAuthorizer` of it are made when somebody is asked for, and are no part of the state. All
+that changes what a token may do touches RIGHTS: what was answered with it is not valid any more.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied
 from rostra.wire.feature_level import Since
 
-RIGHTS = "table:rights"
+PERMISSIONS_KEY = "table:rights"
 NO_ACLS = "this cluster has no ACLs yet: servers need acl.enabled = true"
 #: Built in, with Consul's ids.
 MANAGEMENT, READ_ONLY = "00000000-0000-0000-0000-000000000001", "00000000-0000-0000-0000-000000000002"
@@ -126,7 +126,7 @@ class BeginAcls(OfServers):
             tx.put(tables.policies, policy_id, row)
         anonymous = TokenRow(ANONYMOUS, description="Anonymous Token", created_ms=tx.at_ms)
         tx.put(tables.tokens, ANONYMOUS, anonymous._replace(create_index=tx.index, modify_index=tx.index))
-        rights_changed(tx)
+        permissions_changed(tx)
         return True
 
 
@@ -183,7 +183,7 @@ class BootstrapAcls:
         tx.put(tables.tokens, row.accessor, row)
         _keep_secret(tx, row.accessor, self.sealed)
         tx.put(tables.acl, "", state._replace(bootstrapped=tx.index))
-        rights_changed(tx)
+        permissions_changed(tx)
         return _as_result(tx.tables, row)
 
 
@@ -225,7 +225,7 @@ class SetPolicy:
                 f"Invalid Policy: its rules have more than {RULES_CHARS_MAX} characters, or its description"
             )
         tx.put(table, row.id, row)
-        rights_changed(tx, rights=old is not None)
+        permissions_changed(tx, rights=old is not None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +248,7 @@ class DeletePolicy:
             name = old.name if old is not None else ""
             raise BadRequest(f"Delete operation not permitted on the builtin {name} policy")
         tx.delete(tx.tables.policies, self.id)
-        rights_changed(tx, rights=old is not None)
+        permissions_changed(tx, rights=old is not None)
         return old is not None
 
 
@@ -283,7 +283,7 @@ class SetRole:
             raise BadRequest(f'Invalid Role: A Role with Name "{row.name}" already exists')
         _check_links(tx.tables, row)
         tx.put(table, row.id, row)
-        rights_changed(tx, rights=old is not None)
+        permissions_changed(tx, rights=old is not None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,7 +302,7 @@ class DeleteRole:
         """Whether there was one."""
         _check_index(tx.tables.roles.get(self.id), self.cas)
         was_there = tx.delete(tx.tables.roles, self.id) is not None
-        rights_changed(tx, rights=was_there)
+        permissions_changed(tx, rights=was_there)
         return was_there
 
 
@@ -373,7 +373,7 @@ class SetToken:
         tx.put(tables.tokens, row.accessor, row)
         if old is None or old.hash == self.token.get("hash"):  # another token may have taken its place meanwhile
             _keep_secret(tx, row.accessor, self.sealed)
-        rights_changed(tx, rights=old is not None)
+        permissions_changed(tx, rights=old is not None)
         return _as_result(tables, row)
 
 
@@ -395,7 +395,7 @@ class DeleteToken:
         if self.accessor == ANONYMOUS:
             raise BadRequest("Delete operation not permitted on the anonymous token")
         was_there = delete_token(tx, self.accessor)
-        rights_changed(tx, rights=was_there)
+        permissions_changed(tx, rights=was_there)
         return was_there
 
 
@@ -410,7 +410,7 @@ class DeleteTokens(OfServers):
     def apply(self, tx: Tx) -> None:
         for accessor in self.accessors:
             delete_token(tx, accessor)
-        rights_changed(tx)
+        permissions_changed(tx)
 
 
 @dataclass(frozen=True, slots=True)
@@ -602,11 +602,11 @@ class AclResource(
                 self.ends.add((new.expires_ms, key))
 
 
-def rights_changed(tx: Tx, *, rights: bool = True) -> None:
+def permissions_changed(tx: Tx, *, rights: bool = True) -> None:
     """`rights`: what a token that exists may do is perhaps something else now."""
     tx.touch("table:acl")
     if rights:
-        tx.touch(RIGHTS)
+        tx.touch(PERMISSIONS_KEY)
         tx.effect("rights-changed")
 
 

@@ -17,7 +17,7 @@ from rostra.server.state.acl import (
     begun,
     delete_token,
     keys_among,
-    rights_changed,
+    permissions_changed,
 )
 from rostra.server.state.resource import Resource, Table, regroup
 from rostra.server.state.transaction import Leader, Tables, Tx, View
@@ -158,7 +158,7 @@ class DeleteMethod:
             tx.delete(tables.bindings, binding)
         for accessor in list(tables.tokens_of_method.get(self.name, ())):
             delete_token(tx, accessor)
-        rights_changed(tx)
+        permissions_changed(tx)
         return True
 
 

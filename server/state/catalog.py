@@ -372,8 +372,8 @@ class CatalogResource(
         self.services: Table[Pair, ServiceRow] = Table(
             "services", ServiceRow, self._service_changed, key=lambda row: (row.node, row.id)
         )
-        self.has_granules("nodes", node=self.node_by_fold)
-        self.has_granules("services", service=self.instances_of, connect=self.meshed_for)
+        self.has_watch_keys("nodes", node=self.node_by_fold)
+        self.has_watch_keys("services", service=self.instances_of, connect=self.meshed_for)
 
     def set_check_status(self, tx: Tx, key: Pair, status: str, output: str) -> None:
         """Change an existing check. The caller ends the sessions that rely on it."""

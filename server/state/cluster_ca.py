@@ -20,7 +20,7 @@ from rostra.server.state.rows import MemberRow
 from rostra.server.state.transaction import OfServers, OpenToAll, Tables, Tx, Undivided, View
 from rostra.wire.errors import Conflict
 
-GRANULE = "table:cluster-ca"
+WATCH_KEY = "table:cluster-ca"
 
 
 class ClusterCaRow(NamedTuple):
@@ -141,7 +141,7 @@ class TrustSecret(OfServers):
 
 def _put(tx: Tx, row: ClusterCaRow) -> None:
     tx.put(tx.tables.cluster_ca, "", row)
-    tx.touch(GRANULE, "")
+    tx.touch(WATCH_KEY, "")
     tx.effect("trust-changed")
 
 
@@ -152,7 +152,7 @@ class Trust(OpenToAll, Undivided):
     kind: ClassVar[str] = "cluster-ca.trust"
 
     def keys(self, view: View) -> list[str]:
-        view.reads(GRANULE)
+        view.reads(WATCH_KEY)
         view.reads("table:cluster")  # the founding
         return [""]
 

@@ -25,7 +25,7 @@ from rostra.server.state.intention import DeleteIntention, SetIntention, touch_e
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
-from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View, granule_index
+from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View, watch_key_index
 from rostra.wire.errors import BadRequest, Conflict
 
 #: The granule of all that gateways are made of. It is touched without a key: one entry binds or unbinds others.
@@ -174,8 +174,8 @@ class ProxyEntries(Undivided):
         tables, name = view.tables, self.service.lower()
         keys = {(kind, name) for kind in ("service-defaults", "service-resolver", "fault-injection", "rate-limit")}
         keys |= {GLOBAL, ("mesh", "mesh"), *(("jwt-provider", one.lower()) for one in self.providers)}
-        for granule in sorted({f"config:{named}" for _, named in keys}):
-            view.reads(granule)
+        for watch_key in sorted({f"config:{named}" for _, named in keys}):
+            view.reads(watch_key)
         gateway = gateway_named(tables, name)
         if gateway is not None and gateway["Name"] == self.service:  # rights tell spellings apart
             view.reads(OF_ALL_GATEWAYS)
@@ -197,7 +197,7 @@ class ConfigEntryResource(Resource, commands=(ChangeEntries,), queries=(ConfigEn
         self.entries: Table[EntryKey, ConfigEntryRow] = Table(
             "config-entries", ConfigEntryRow, self._entry_changed, key=lambda row: key_of(row.entry)
         )
-        self.has_granules("config-entries", config=self.entries_named)
+        self.has_watch_keys("config-entries", config=self.entries_named)
 
     def _entry_changed(self, key: EntryKey, old: ConfigEntryRow | None, new: ConfigEntryRow | None) -> None:
         for row, change in ((old, take), (new, add)):
@@ -228,7 +228,7 @@ def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
         return None
     head = row.entry if row else {"Kind": INTENTIONS, "Name": intentions[0].destination}
     created = row.create_index if row else min(one.create_index for one in intentions)
-    modified = granule_index(tables, f"intention:{key[1]}")
+    modified = watch_key_index(tables, f"intention:{key[1]}")
     return ConfigEntryRow(head | {"Sources": tuple(map(source_of, intentions))}, created, modified)
 
 

@@ -30,8 +30,8 @@ class GatewayInstances(OpenToAll):
     is_ingress: bool = False
 
     def keys(self, view: View) -> list[Pair]:
-        for granule in (OF_ALL_GATEWAYS, "config:global", f"config:{self.service.lower()}"):
-            view.reads(granule)
+        for watch_key in (OF_ALL_GATEWAYS, "config:global", f"config:{self.service.lower()}"):
+            view.reads(watch_key)
         gateways = [one for one in entries_of(view.tables, *GATEWAYS) if self._leads(view.tables, one)]
         return sorted(key for one in gateways for key in ServiceInstances(one["Name"]).keys(view))
 

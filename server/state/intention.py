@@ -282,7 +282,7 @@ class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), quer
             key=lambda row: (row.source, row.destination),
             ordered=True,
         )
-        self.has_granules("intentions", intention=self.intentions_for)
+        self.has_watch_keys("intentions", intention=self.intentions_for)
         self.spelling["intention"] = str.lower
 
     def intentions_like(self, source: str, destination: str) -> list[Pair]:

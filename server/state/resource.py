@@ -155,7 +155,7 @@ class Resource:
         cls.queries = sum((part.queries for part in parts), queries)
 
     def __init__(self) -> None:
-        #: Family of granules -> the index of a thing of that name which has no row among `granules`.
+        #: Family of granules -> the index of a thing of that name which has no row among `watch_keys`.
         self.index_of: dict[str, Callable[[str], int]] = {}
         self.deletions: dict[str, Deletions] = {}  # by floor
         #: Family -> how its granules are spelled, where older versions did not keep to that.
@@ -163,7 +163,7 @@ class Resource:
         #: Family -> the names of the things that exist, and (index, granule) of those that are gone. An entry of a
         #: thing that came back is out of date: its granule has another index.
         self._things: dict[str, tuple[Container[str], SortedList]] = {}
-        self.granules: Table[str, int] = Table("granules", load=self._load_granules)
+        self.watch_keys: Table[str, int] = Table("granules", load=self._load_watch_keys)
         self.floors: Table[str, int] = Table("floors", load=self._load_floors)
         for resource in type(self).__mro__[:-1]:
             if "declare" in vars(resource):
@@ -180,42 +180,42 @@ class Resource:
     def declare(self) -> None:
         """Make the tables of this resource, in the order of loading, and what is derived from them."""
 
-    def has_granules(self, floor: str, **families: Container[str]) -> None:
+    def has_watch_keys(self, floor: str, **families: Container[str]) -> None:
         """Each thing has a granule of its own. `families`: the names of those that exist, as granules spell them."""
         gone: SortedList = SortedList()
-        rows = self.granules.rows
+        rows = self.watch_keys.rows
 
         def oldest() -> Iterator[tuple[int, str]]:
             outdated = 0
-            for index, granule in gone:
-                if rows.get(granule) == index:
+            for index, watch_key in gone:
+                if rows.get(watch_key) == index:
                     break
                 outdated += 1
             del gone[:outdated]
             return (entry for entry in gone if rows.get(entry[1]) == entry[0])
 
-        self.deletions[floor] = Deletions(self.granules, oldest)
+        self.deletions[floor] = Deletions(self.watch_keys, oldest)
         for family, things in families.items():
             self._things[family] = things, gone
             self.index_of[family] = lambda _: self.floors.rows[floor]
 
-    def touched(self, granule: str, index: int) -> None:
-        """What `granule` names was changed at `index`, or has come or gone."""
-        rows = self.granules.rows
-        if rows.get(granule) == index:
+    def touched(self, watch_key: str, index: int) -> None:
+        """What `watch_key` names was changed at `index`, or has come or gone."""
+        rows = self.watch_keys.rows
+        if rows.get(watch_key) == index:
             return
-        rows[granule] = index
-        family, _, name = granule.partition(":")
+        rows[watch_key] = index
+        family, _, name = watch_key.partition(":")
         if family in self._things:
             things, gone = self._things[family]
             if name not in things:
-                gone.add((index, granule))
+                gone.add((index, watch_key))
 
-    def _load_granules(self, rows: Any) -> None:
-        known, spelling = self.granules.rows, self.spelling
-        for granule, index in rows:
-            family = granule.partition(":")[0]
-            spelled = spelling[family](granule) if family in spelling else granule
+    def _load_watch_keys(self, rows: Any) -> None:
+        known, spelling = self.watch_keys.rows, self.spelling
+        for watch_key, index in rows:
+            family = watch_key.partition(":")[0]
+            spelled = spelling[family](watch_key) if family in spelling else watch_key
             if index > known.get(spelled, 0):
                 self.touched(spelled, index)
 

@@ -205,7 +205,7 @@ class SessionResource(
             "sessions", session_row, self._session_changed, key=lambda row: row.id, ordered=True
         )
         self.renewals: Table[str, int] = Table("renewals")  # session -> index of its last logged renewal
-        self.has_granules("sessions", session=self.sessions.rows)
+        self.has_watch_keys("sessions", session=self.sessions.rows)
 
     def _session_changed(self, key: str, old: SessionRow | None, new: SessionRow | None) -> None:
         if old is not None:

@@ -26,7 +26,7 @@ from rostra.server.state.entry import UnknownEntry, read_entry
 from rostra.server.state.session import seen_index
 from rostra.server.state.tables import Tables
 from rostra.server.state.transaction import Key, Tx, View
-from rostra.server.state.watch_keys import granule_hash, parent_directories
+from rostra.server.state.watch_keys import parent_directories, watch_key_hash
 from rostra.wire.codec import Unknown, Vocabulary
 from rostra.wire.errors import RostraError
 
@@ -55,14 +55,14 @@ class Evaluation:
     owner sees the touches of its granules and evaluates those keys again with `query.row(view, key)`.
     """
 
-    __slots__ = ("_at", "_can", "granules", "hides", "index", "keys", "query", "view")
+    __slots__ = ("_at", "_can", "watch_keys", "hides", "index", "keys", "query", "view")
 
     def __init__(self, query: Any, view: View, can: Authorizer) -> None:
         self.query = query
         self._can = can
         self.view = view
         self.keys: list[Key] = query.keys(view)
-        self.granules: tuple[str, ...] = tuple(view.granules)
+        self.watch_keys: tuple[str, ...] = tuple(view.watch_keys)
         self.index = view.index
         self.hides = False  # rows were left out that `can` may not see
         self._at = 0
@@ -273,8 +273,8 @@ class Store:
         if tx.touched:
             touched = tuple(dict.fromkeys(tx.touched))
             tx.touched.clear()
-            for granule, _ in touched:
-                tables.touched(granule, index)
+            for watch_key, _ in touched:
+                tables.touched(watch_key, index)
         if len(keys) > 1:
             keys = list(dict.fromkeys(keys))
         highest = tables.kv_directories
@@ -314,17 +314,17 @@ class Store:
         """Hashes of the granules touched by entries after `index`; None when that is not known: forget everything."""
         if index > self.index or index < self._ring_after:
             return None
-        granules: set[str] = set()
+        watch_keys: set[str] = set()
         parents: set[str] = set()
         for at, touched, keys in reversed(self._ring):
             if at <= index:
                 break
-            granules.update([granule for granule, _ in touched])
-            granules.update(["kv:" + key for key in keys])
+            watch_keys.update([watch_key for watch_key, _ in touched])
+            watch_keys.update(["kv:" + key for key in keys])
             parents.update([key[: key.rfind("/") + 1] for key in keys])
         for parent in parents:
-            granules.update(["kvdir:" + directory for directory in parent_directories(parent)])
-        return frozenset(map(granule_hash, granules))
+            watch_keys.update(["kvdir:" + directory for directory in parent_directories(parent)])
+        return frozenset(map(watch_key_hash, watch_keys))
 
     def secret(self, name: str) -> str | None:
         """A private key, for the server itself: "cluster-ca" or "root:<root id>"."""

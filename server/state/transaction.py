@@ -138,9 +138,9 @@ class Tx:
             self.changes.append((table, key, old, None))
         return old
 
-    def touch(self, granule: str, key: Key | None = None) -> None:
-        """Answers that read `granule` may differ from now on; only in row `key`, unless it is None."""
-        self.touched.append((granule, key))
+    def touch(self, watch_key: str, key: Key | None = None) -> None:
+        """Answers that read `watch_key` may differ from now on; only in row `key`, unless it is None."""
+        self.touched.append((watch_key, key))
 
     def effect(self, *effect: Any) -> None:
         """Something that each server's own clock has to know; no part of the state."""
@@ -165,25 +165,25 @@ class Tx:
 
 
 class View:
-    """The state as one evaluation of a query sees it. `granules` and `index` are complete after `query.keys(view)`."""
+    """The state that one query evaluation sees. `watch_keys` and `index` are complete after `query.keys(view)`."""
 
-    __slots__ = ("granules", "index", "tables")
+    __slots__ = ("watch_keys", "index", "tables")
 
     def __init__(self, tables: Tables) -> None:
         self.tables = tables
-        self.granules: list[str] = []
+        self.watch_keys: list[str] = []
         self.index = tables.replaced.rows.get("", 1)
 
-    def reads(self, granule: str) -> None:
-        """The answer depends on `granule`."""
-        self.granules.append(granule)
-        index = granule_index(self.tables, granule)
+    def reads(self, watch_key: str) -> None:
+        """The answer depends on `watch_key`."""
+        self.watch_keys.append(watch_key)
+        index = watch_key_index(self.tables, watch_key)
         if index > self.index:
             self.index = index
 
     def reads_keys_under(self, prefix: str) -> list[str]:
         """The keys under `prefix`; the answer depends on them and on those that may come."""
-        self.granules.append("kvdir:" + directory_of(prefix))
+        self.watch_keys.append("kvdir:" + directory_of(prefix))
         keys = self.tables.keys_under(prefix)
         index = self.tables.prefix_index(prefix, keys)
         if index > self.index:
@@ -191,11 +191,11 @@ class View:
         return keys
 
 
-def granule_index(tables: Tables, granule: str) -> int:
-    """The index of the last change to what `granule` names; its floor when nothing is known of it."""
-    index = tables.granules.rows.get(granule)
+def watch_key_index(tables: Tables, watch_key: str) -> int:
+    """The index of the last change to what `watch_key` names; its floor when nothing is known of it."""
+    index = tables.watch_keys.rows.get(watch_key)
     if index is not None:
         return index
-    family, _, name = granule.partition(":")
+    family, _, name = watch_key.partition(":")
     index_of = tables.index_of.get(family)
     return index_of(name) if index_of is not None else 1

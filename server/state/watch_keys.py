@@ -19,7 +19,7 @@ LEVELS_MAX = 16
 _secret = b""
 
 
-def hide_granules(secret: bytes) -> None:
+def hide_watch_keys(secret: bytes) -> None:
     """Make hashes that nobody can guess who does not know `secret`: once in a process, before the first is made.
 
     An agent compares those of one session with each other. Else it could try out which keys are written.
@@ -29,10 +29,10 @@ def hide_granules(secret: bytes) -> None:
 
 
 @functools.lru_cache(maxsize=65536)
-def granule_hash(granule: str) -> int:
+def watch_key_hash(watch_key: str) -> int:
     """The 64 bits by which a server names a granule to agents. Those of tables are the same everywhere."""
-    key = b"" if granule.startswith("table:") else _secret
-    return int.from_bytes(blake2b(granule.encode(), digest_size=8, key=key).digest(), "big")
+    key = b"" if watch_key.startswith("table:") else _secret
+    return int.from_bytes(blake2b(watch_key.encode(), digest_size=8, key=key).digest(), "big")
 
 
 def directories(key: str) -> list[str]:

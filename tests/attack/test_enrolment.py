@@ -21,7 +21,7 @@ from rostra.server.leader import duties, failure_detector
 from rostra.server.members import enrolment
 from rostra.server.members.enrolment import BURST, Pace
 from rostra.server.node.server_pool import dial
-from rostra.server.run import Core
+from rostra.server.run import Server
 from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.rpc import RpcClient, hello
@@ -35,7 +35,7 @@ def identity_of(cluster: Cluster, name: str, directory: str) -> NodeIdentity:
     return NodeIdentity.open(cluster.directory / directory, name, parse_secrets([cluster.secret]))
 
 
-async def enter(core: Core, identity: NodeIdentity) -> RpcClient:
+async def enter(core: Server, identity: NodeIdentity) -> RpcClient:
     """The session of a node that answers no probe. Raises what it is refused with."""
     said = {"name": identity.node_name, "node_id": identity.node_id, "address": "127.0.0.1", "serf_port": 1}
     connection, _, _ = await dial(
@@ -46,7 +46,7 @@ async def enter(core: Core, identity: NodeIdentity) -> RpcClient:
     return caller
 
 
-async def comes_in(core: Core, identity: NodeIdentity) -> None:
+async def comes_in(core: Server, identity: NodeIdentity) -> None:
     """It is let in in the end; what it was refused with is remembered for a second."""
 
     async def is_in() -> bool:
@@ -74,7 +74,7 @@ async def pinging(caller: RpcClient) -> AsyncIterator[None]:
         task.cancel()
 
 
-def row(core: Core, name: str) -> Any:
+def row(core: Server, name: str) -> Any:
     return core.node.store.tables.members.get(name)
 
 
@@ -102,7 +102,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failure_detector, "RETRY_S", 0.0)
 
 
-async def leader_and_others(cluster: Cluster) -> tuple[Core, list[Core]]:
+async def leader_and_others(cluster: Cluster) -> tuple[Server, list[Server]]:
     found = await cluster.leading()
     return found, cluster.followers()
 

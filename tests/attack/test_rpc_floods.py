@@ -160,7 +160,7 @@ class Honest:
 
     def __init__(self, victim: Victim) -> None:
         self._api, self._stop = victim.agent.api, threading.Event()
-        self._core = victim.agent.core_pid()
+        self._core = victim.agent.server_pid()
         self._thread = threading.Thread(target=self._run)
         self.slowest_s, self.done = 0.0, 0
         self.failed: list[str] = []

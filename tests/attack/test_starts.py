@@ -127,7 +127,7 @@ def test_no_process_that_holds_keys_leaves_a_core_dump(processes: Processes) -> 
     eventually("it answers", agent.answers, 20)
     agent.api.done("/v1/agent/service/register", {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}})
     proxy = eventually("the proxy runs", lambda: next(iter(agent.proxy_pids()), 0))
-    pids = [agent.process.pid, agent.core_pid(), proxy]
+    pids = [agent.process.pid, agent.server_pid(), proxy]
 
     def limits() -> list[str]:
         found = [Path(f"/proc/{pid}/limits").read_text().splitlines() for pid in pids]

@@ -77,7 +77,7 @@ def came_back(agent: Agent, old_pid: int) -> bool:
 
 def test_a_core_that_was_killed_while_no_descriptor_was_free_comes_back(processes: Processes) -> None:
     agent = processes.dev()
-    asking, pid = KeptConnection(agent), agent.core_pid()
+    asking, pid = KeptConnection(agent), agent.server_pid()
     assert (asking.core_up(), asking.core_state()) == (1.0, "up")
     with no_descriptors(agent.process.pid):
         send(pid, signal.SIGKILL)
@@ -115,7 +115,7 @@ def test_a_core_that_was_killed_while_its_program_was_moved_away_comes_back(proc
     process = processes.start([python, "-P", "-m", "rostra.cli.main", *argv])
     agent = Agent("moved", host, ports, process, argv, None, processes.env)
     eventually("the agent is ready", agent.is_registered, 15)
-    pid = agent.core_pid()
+    pid = agent.server_pid()
     with moved_away(python.parent):
         send(pid, signal.SIGKILL)
         eventually("the failed start is said", lambda: failures_said(agent, "No such file or directory"))
@@ -141,7 +141,7 @@ def test_a_proxy_that_was_killed_while_no_descriptor_was_free_comes_back(process
 @pytest.mark.long
 def test_the_core_comes_back_from_a_fault_of_a_minute_that_is_said_once(processes: Processes) -> None:
     agent = processes.dev()
-    pid = agent.core_pid()
+    pid = agent.server_pid()
     with no_descriptors(agent.process.pid):
         send(pid, signal.SIGKILL)
         over_at = time.monotonic() + 60

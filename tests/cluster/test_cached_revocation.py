@@ -84,7 +84,7 @@ REVOCATIONS = {
 
 
 async def test_no_cached_read_shows_the_old_rows_after_a_revocation_at_any_agent(world, monkeypatch):
-    monkeypatch.setattr(world.core.node.watches, "rights_changed", lambda: None)  # the watches are told late
+    monkeypatch.setattr(world.core.node.watches, "permissions_changed", lambda: None)  # the watches are told late
     for number, (how, revoke) in enumerate(REVOCATIONS.items()):
         await world.new_token()
         await revoke(world, world.api if number % 2 else world.other)
@@ -134,9 +134,9 @@ async def test_cached_reads_go_on_without_a_leader_and_are_checked_again_afterwa
     assert await world.showing(cached) == list(cached)
 
     monkeypatch.setattr(cache, "CHECK_S", 60.0)
-    monkeypatch.setattr(world.core.node.watches, "rights_changed", lambda: None)
+    monkeypatch.setattr(world.core.node.watches, "permissions_changed", lambda: None)
     back.set()
-    await eventually(world.api.agent.results.check_rights)
+    await eventually(world.api.agent.results.check_permissions)
     await REVOCATIONS["rules replaced"](world, world.other)
     assert await world.showing() == []
 

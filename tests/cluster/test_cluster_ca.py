@@ -10,7 +10,7 @@ import pytest
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.ca.issue import sign_node
-from rostra.server.run import Core
+from rostra.server.run import Server
 from rostra.server.state.cluster import CLUSTER_CA_KEY
 from rostra.server.state.cluster_ca import awaited, trust_of
 from rostra.server.state.kv import SetKey
@@ -30,12 +30,14 @@ async def _has_begun(cluster: Cluster) -> None:
     await eventually(lambda: all(core._identity.is_enrolled for core in cluster.cores.values()))
 
 
-def _is_done(core: Core) -> bool:
+def _is_done(core: Server) -> bool:
     row = core.node.store.tables.cluster_ca.get("")
     return row is not None and not (row.next_pem or row.former_pem)
 
 
-def _issued(core: Core, identity: NodeIdentity, *, ended_s_ago: float = 0.0, ca: tuple[str, str] | None = None) -> str:
+def _issued(
+    core: Server, identity: NodeIdentity, *, ended_s_ago: float = 0.0, ca: tuple[str, str] | None = None
+) -> str:
     """A certificate for that node, by the cluster CA or by `ca`; with `ended_s_ago` it lasted a day until then."""
     store = core.node.store
     cert_pem, key_pem = ca or (store.tables.cluster.rows[""].ca_cert_pem, str(store.secret(CLUSTER_CA_KEY)))

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.proxies.connections import Host, read_host
 from rostra.runtime.tasks import Tasks
@@ -64,7 +64,7 @@ async def test_an_order_reaches_the_hosts_of_all_servers_with_just_the_services_
 
         rules = RULES
         for core in cluster.cores.values():
-            core.node._authorize = lambda caller: Rights(frozenset(grants_in(rules)), False, False)
+            core.node._authorize = lambda caller: PolicyAuthorizer(frozenset(grants_in(rules)), False, False)
         assert await orders() == {"a": {"web", "db"}, "b": {"web", "db"}}
         assert await orders(ends=True) == {"a": {"web"}, "b": {"web"}}
         assert sorted(name for name, _ in await ask()) == ["a", "…", "…"]

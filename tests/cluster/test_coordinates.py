@@ -12,7 +12,7 @@ from rostra.agent.cluster.coordinate import Place
 from rostra.agent.cluster.known_servers import KnownServers
 from rostra.runtime import log
 from rostra.server.leader import duties
-from rostra.server.run import Core
+from rostra.server.run import Server
 from rostra.server.state.coordinate import Coordinates
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.cluster
 
 
-def located(core: Core) -> tuple[list[Any], int]:
+def located(core: Server) -> tuple[list[Any], int]:
     found = core.node.store.evaluate(Coordinates())
     return [key for key, _ in found.rows()], found.index
 

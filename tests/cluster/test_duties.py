@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from rostra.server.leader import duties, failure_detector
-from rostra.server.run import Core
+from rostra.server.run import Server
 from rostra.server.state.catalog import Register
 from rostra.server.state.cluster import BindNode
 from rostra.server.state.kv import DeleteKey, ListKeys, SetKey
@@ -35,19 +35,19 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(failure_detector, name, 0.02)
 
 
-def server_of(cluster: Cluster) -> tuple[Core, Any, duties.LeaderDuties]:
+def server_of(cluster: Cluster) -> tuple[Server, Any, duties.LeaderDuties]:
     core = cluster.cores["s1"]
     return core, core.node, core._leader
 
 
-def status(core: Core, node: str) -> tuple[str, str]:
+def status(core: Server, node: str) -> tuple[str, str]:
     """(of the member, of its serfHealth)."""
     tables = core.node.store.tables
     member, check = tables.members.get(node), tables.checks.get((node, "serfHealth"))
     return member.status if member else "", check.status if check else ""
 
 
-async def enrol(core: Core, name: str) -> None:
+async def enrol(core: Server, name: str) -> None:
     """A member that answers no probe."""
     await core.node.own_write(
         BindNode(name=name, key_hash=name, role="client", address="127.0.0.1", node_id=str(uuid.uuid4()), serf_port=1)
@@ -348,7 +348,7 @@ async def test_deletions_are_forgotten_once_they_are_old_and_no_index_goes_back(
         before = [node.store.evaluate(query).index for query in queries]
         monkeypatch.setattr(duties, "TOMBSTONE_S", 0.6)
         await eventually(lambda: not any(list(each.oldest()) for each in deletions))
-        assert not any("gone-" in name for name in (*tables.tombstones.rows, *tables.granules.rows))
+        assert not any("gone-" in name for name in (*tables.tombstones.rows, *tables.watch_keys.rows))
         assert all(node.store.evaluate(query).index >= was for query, was in zip(queries, before, strict=True))
         # Nothing is left to write.
         assert not any(node.store.reapable(floor, node.store.index + 1, 1) for floor in tables.deletions)
@@ -371,10 +371,10 @@ async def test_while_a_server_of_the_first_release_is_there_only_deleted_keys_ar
             await node.own_write(SetKey(key, b""))
             await node.own_write(DeleteKey(key))
             await eventually(lambda: not node.store.tables.tombstones.rows)
-        assert "session:gone" in node.store.tables.granules.rows
+        assert "session:gone" in node.store.tables.watch_keys.rows
         monkeypatch.undo()
         monkeypatch.setattr(duties, "TOMBSTONE_S", 0.1)
-        await eventually(lambda: "session:gone" not in node.store.tables.granules.rows)
+        await eventually(lambda: "session:gone" not in node.store.tables.watch_keys.rows)
 
 
 async def test_lock_delays_that_are_over_are_forgotten(tmp_path: Path) -> None:

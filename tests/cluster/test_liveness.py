@@ -21,7 +21,7 @@ from rostra.runtime.tls.join_token import parse_join_token
 from rostra.server.leader import duties, failure_detector
 from rostra.server.leader.failure_detector import Round
 from rostra.server.rpc.arguments import Peer
-from rostra.server.run import Core
+from rostra.server.run import Server
 from rostra.server.state.catalog import Deregister
 from rostra.server.state.cluster import BindNode
 from rostra.server.state.rows import MemberRow
@@ -35,7 +35,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.cluster
 
 
-def status(core: Core, name: str) -> tuple[str, str]:
+def status(core: Server, name: str) -> tuple[str, str]:
     """(of the member, of its serfHealth). Raises KeyError."""
     tables = core.node.store.tables
     return tables.members.rows[name].status, tables.checks.rows[name, "serfHealth"].status
@@ -60,7 +60,7 @@ async def never(*_: Any) -> bool:
     return False
 
 
-async def is_vouched_for(core: Core, round_: Round) -> bool:
+async def is_vouched_for(core: Server, round_: Round) -> bool:
     alive = asyncio.Event()
     await core._probing.carry_out(round_, alive.set, lambda: None)
     return alive.is_set()

@@ -21,7 +21,7 @@ from rostra.server.members.rediscovery import Standing
 from rostra.server.raft import Limits, Member, RaftLog
 from rostra.server.raft.configuration import LEARNER, Members
 from rostra.server.rpc.arguments import Peer
-from rostra.server.run import FOUND_MAX, Core, UnusableData
+from rostra.server.run import FOUND_MAX, Server, UnusableData
 from rostra.server.state.cluster import CLUSTER_CA_KEY, BindNode
 from rostra.server.state.kv import SetKey
 from rostra.server.state.operator import SetAutopilot
@@ -39,7 +39,7 @@ PROMPT = {"server_stabilization_time_ms": 300, "last_contact_threshold_ms": 2000
 PEER = Peer(key_hash="", address="", level=LEVEL)
 
 
-def leader(cluster: Cluster) -> Core:
+def leader(cluster: Cluster) -> Server:
     """Who leads; in the moment of an election anyone, for those who ask again."""
     found = cluster.leader()
     return found if found is not None else next(iter(cluster.cores.values()))
@@ -58,7 +58,7 @@ async def write(cluster: Cluster, key: str) -> None:
     await eventually(lambda: leader(cluster).node.own_write(SetKey(key, b"x")))
 
 
-async def no_longer_leads(core: Core) -> None:
+async def no_longer_leads(core: Server) -> None:
     await eventually(lambda: not core.node.is_leader)
 
 
@@ -72,7 +72,7 @@ async def looked_at(cluster: Cluster) -> None:
     await eventually(lambda: rounds() > before + 3 * len(cluster.cores))
 
 
-def members(core: Core) -> dict[str, Any]:
+def members(core: Server) -> dict[str, Any]:
     assert core.node.raft is not None
     return {m.name: m for m in core.node.raft.members}
 

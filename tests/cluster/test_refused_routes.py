@@ -41,7 +41,7 @@ from rostra.server.state.session import CreateSession
 from rostra.wire.caller import Caller
 from rostra.wire.feature_level import LEVEL
 from tests.support.authorizers import Nothing
-from tests.support.cores import Cluster, Core
+from tests.support.cores import Cluster, Server
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
 
@@ -138,7 +138,7 @@ def path_of(template: str) -> str:
 class Refusing(NamedTuple):
     """A server and an agent that do nothing for anybody but the owner."""
 
-    core: Core
+    core: Server
     results: Results
     local: LocalAgent
     api: Api

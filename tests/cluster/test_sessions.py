@@ -20,7 +20,7 @@ from rostra.agent.cluster.server_link import ServerAddress
 from rostra.runtime import log
 from rostra.server.node.server_pool import dial
 from rostra.server.raft.log import RaftLog
-from rostra.server.run import Core
+from rostra.server.run import Server
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
 from rostra.wire.errors import Denied, NoLeader, RostraError, TooLarge
 from rostra.wire.frames import RPC_FRAME_BYTES_MAX
@@ -47,7 +47,7 @@ except ConnectionError:
 """
 
 
-def isolate(core: Core) -> None:
+def isolate(core: Server) -> None:
     """Cut `core` off from the other servers, and from nobody else."""
 
     async def refuse(*_: Any) -> Any:

@@ -31,8 +31,8 @@ from rostra.server.ca.own_certificate import OwnCertificate
 from rostra.server.members import enrolment
 from rostra.server.node.server_pool import dial
 from rostra.server.rpc.arguments import Peer
-from rostra.server.run import Core, UnusableData
-from rostra.server.settings import CoreSettings
+from rostra.server.run import Server, UnusableData
+from rostra.server.settings import ServerSettings
 from rostra.server.state.catalog import Register
 from rostra.server.state.cluster import SetMemberStatus
 from rostra.server.state.kv import GetKey, SetKey
@@ -86,7 +86,7 @@ class Client:
 
 
 @contextlib.asynccontextmanager
-async def line(core: Core, identity: NodeIdentity, protocol: str = "rpc", **about: Any) -> AsyncIterator[RpcClient]:
+async def line(core: Server, identity: NodeIdentity, protocol: str = "rpc", **about: Any) -> AsyncIterator[RpcClient]:
     """A connection of a node that says what it likes. Raises what the server refuses it with."""
     said = {"name": identity.node_name, "node_id": identity.node_id, **about}
     connection, _, _ = await dial(
@@ -104,7 +104,7 @@ def enrolled(cluster: Cluster, name: str, directory: str = "") -> NodeIdentity:
     return NodeIdentity.open(cluster.directory / (directory or name), name, parse_secrets([cluster.secret]))
 
 
-def leader(cluster: Cluster) -> Core:
+def leader(cluster: Cluster) -> Server:
     """For conditions, which are asked again: raises AssertionError in an election."""
     core = cluster.leader()
     assert core is not None
@@ -335,7 +335,7 @@ async def test_a_node_listed_by_others_under_another_id_is_refused_and_holds_up_
 # -- founding, and what a server's data says -------------------------------------------------------------------------
 
 
-def settings(cluster: Cluster, name: str, **changed: Any) -> CoreSettings:
+def settings(cluster: Cluster, name: str, **changed: Any) -> ServerSettings:
     fields = {
         "node_name": name,
         "data_dir": str(cluster.directory / name),
@@ -346,11 +346,11 @@ def settings(cluster: Cluster, name: str, **changed: Any) -> CoreSettings:
         "secrets": (cluster.secret,),
         "version": "test",
     }
-    return CoreSettings(**{**fields, **changed})
+    return ServerSettings(**{**fields, **changed})
 
 
-async def started(wanted: CoreSettings) -> Core:
-    core = Core(wanted, lambda: None)
+async def started(wanted: ServerSettings) -> Server:
+    core = Server(wanted, lambda: None)
     await core.start()
     return core
 
@@ -458,7 +458,7 @@ async def test_what_the_hello_says_must_be_what_the_certificate_says(tmp_path: P
 
 
 async def test_a_node_that_knocks_is_told_whether_it_would_be_let_in_and_leaves_nothing_behind(tmp_path: Path) -> None:
-    async def knock(core: Core, identity: NodeIdentity) -> dict[str, Any]:
+    async def knock(core: Server, identity: NodeIdentity) -> dict[str, Any]:
         said = hello("knock", name=identity.node_name, node_id=identity.node_id)
         connection, answer, _ = await dial("127.0.0.1", core.rpc_port, identity.client_context(), said, key_hash=None)
         connection.abort("test over")

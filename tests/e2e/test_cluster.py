@@ -256,5 +256,5 @@ def test_a_second_server_on_a_data_directory_in_use_is_refused(processes: Proces
     second = processes.start([*ROSTRA, "server", *[f for f in agent.argv[1:] if f != "-server"]])
     assert second.wait(10) != 0
     [line] = second.log.splitlines()
-    assert line == f"rostra server: data directory {agent.data_dir}/server is in use by process {agent.core_pid()}"
+    assert line == f"rostra server: data directory {agent.data_dir}/server is in use by process {agent.server_pid()}"
     assert agent.api.write_key("still", "here")

@@ -144,11 +144,11 @@ def test_kill_9_of_the_agent_takes_its_children_with_it(processes: Processes) ->
 def test_a_killed_core_is_started_again_and_nothing_is_lost(processes: Processes) -> None:
     agent = processes.server()
     agent.api.write_key("before", "1")
-    core = agent.core_pid()
+    core = agent.server_pid()
     send(core, signal.SIGKILL)
     eventually("the core is gone", lambda: gone([core]), 2)
     eventually("it answers again", lambda: agent.api.write_key("after", "2"), 10)
-    assert agent.core_pid() != core
+    assert agent.server_pid() != core
     assert is_alive(agent.process.pid)
     assert agent.api.keys("") == {"before": "1", "after": "2"}
     eventually("its node passes again", agent.is_registered, 10)
@@ -157,7 +157,7 @@ def test_a_killed_core_is_started_again_and_nothing_is_lost(processes: Processes
 def test_a_dev_core_that_was_killed_is_started_again(processes: Processes) -> None:
     agent = processes.dev()
     agent.api.done("/v1/agent/service/register", {"Name": "web", "Port": 80})
-    core = agent.core_pid()
+    core = agent.server_pid()
     send(core, signal.SIGKILL)
     eventually("the core is gone", lambda: gone([core]), 2)
     eventually("it answers again", lambda: agent.api.write_key("after", "2"), 10)
@@ -352,7 +352,7 @@ def test_the_agent_makes_no_session_or_group_and_children_hang_on_its_lifeline(p
     agent = processes.dev()
     for pid in agent.process.tree():
         assert os.getpgid(pid) == agent.process.pid  # the group that the test made for it
-    assert "-lifeline-fd" in command_line(agent.core_pid())
+    assert "-lifeline-fd" in command_line(agent.server_pid())
 
 
 def test_a_python_that_was_built_for_an_old_linux_is_refused_in_one_line(processes: Processes) -> None:

@@ -453,7 +453,7 @@ def test_proxies_outlive_an_outage_but_not_a_token_deleted_while_the_agent_was_a
         for at in upstreams:
             eventually("web reaches it", lambda at=at: ask(at).status == 200, 20, 0.1)
 
-        core = server.core_pid()
+        core = server.server_pid()
         os.kill(core, signal.SIGSTOP)
         try:
             client.process.stop()  # the proxies have to ask again, and no server can vouch for their token

@@ -59,7 +59,7 @@ class House:
 
     def _pids(self) -> list[int]:
         agent = self.agents["s2"]
-        return [agent.core_pid(), agent.process.pid]
+        return [agent.server_pid(), agent.process.pid]
 
     def lines(self, *words: str) -> list[str]:
         return [
@@ -174,7 +174,7 @@ def test_bombs_and_pickles_are_closed_and_leave_nothing(unmoved: House) -> None:
 
 def test_refused_connections_are_counted_and_leave_no_memory_behind(unmoved: House) -> None:
     target, server = unmoved.target("rpc"), unmoved.agents["s2"]
-    pid = server.core_pid()
+    pid = server.server_pid()
 
     def closed() -> int:
         counters = server.api.get("/v1/agent/metrics").json()["Counters"]

@@ -52,7 +52,7 @@ class Fleet:
 
     def _pids_of(self, name: str) -> tuple[int, ...]:
         agent = self.cluster.agents[name]
-        return (agent.process.pid, agent.core_pid()) if name in SERVERS else (agent.process.pid,)
+        return (agent.process.pid, agent.server_pid()) if name in SERVERS else (agent.process.pid,)
 
     def change(self, version: Mapping[str, str], *names: str) -> None:
         """These, one after the other, stop and start again as that version."""

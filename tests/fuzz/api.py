@@ -279,7 +279,7 @@ def fuzz(agent: Agent, seed: int, count: int, *, clients: int = 8, tell: Any = N
     """Send `count` requests; how often each status and reason was told. Raises Wrong."""
     told: Counter[str] = Counter()
     chance = random.Random(seed)
-    core, sizes, sent = agent.core_pid(), [], 0
+    core, sizes, sent = agent.server_pid(), [], 0
     while sent < count:
         size = min(ROUND, count - sent)
         asyncio.run(_round(agent, chance, size, clients, told))
@@ -287,7 +287,7 @@ def fuzz(agent: Agent, seed: int, count: int, *, clients: int = 8, tell: Any = N
         tidy(agent)
         if defect := DEFECTS.search(log := agent.process.log.encode()):
             raise Wrong(f"a defect: {log[max(0, defect.start() - 500) : defect.end() + 3000].decode(errors='replace')}")
-        if agent.core_pid() != core:
+        if agent.server_pid() != core:
             raise Wrong(f"another core: {agent.process.log[-3000:]}")
         each = memory_mib(agent, core)
         sizes.append((sent, sum(each)))

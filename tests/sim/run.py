@@ -271,7 +271,7 @@ def _virtual(world: World) -> Iterator[None]:
         (library, "monotonicTime", _Time.monotonic),
         (library, "random", world.chance),
         (library, "logger", _Logger(world)),
-        (pysyncobj_adapter.Core, "set_peers", _in_order(pysyncobj_adapter.Core.set_peers)),
+        (pysyncobj_adapter.SyncObjAdapter, "set_peers", _in_order(pysyncobj_adapter.SyncObjAdapter.set_peers)),
         (raft_log, "check_library", lambda: None),
         (raft_log, "Links", ObservedLinks),
         (endpoint, "time", _Time),

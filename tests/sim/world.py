@@ -125,7 +125,7 @@ class World:
             self.note("", f"VIOLATION {invariant}: {detail}")
 
 
-class Unhurried(scheduler.Turns):
+class Unhurried(scheduler.Scheduler):
     """No time passes within a turn, so there is always room in it."""
 
     def begin(self) -> bool:

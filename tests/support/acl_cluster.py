@@ -8,13 +8,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from rostra.agent.cluster.authorizers import AgentRights
+from rostra.agent.cluster.authorizers import AgentAuthorizers
 from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import Agent, InForce
 from rostra.agent.http.app import HttpServer
 from rostra.agent.routes import all_routes
-from rostra.server.run import Core
+from rostra.server.run import Server
 from tests.support.cores import Cluster
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import Api
@@ -28,13 +28,13 @@ class AclCluster(Cluster):
         super().__init__(directory, size)
         self._settings = settings
 
-    async def start(self, name: str, **changed: Any) -> Core:
+    async def start(self, name: str, **changed: Any) -> Server:
         acls = {"acl_enabled": True, "acl_default_allow": False, "acl_management": MANAGEMENT_TOKEN}
         return await super().start(name, **acls | self._settings | changed)
 
 
 @asynccontextmanager
-async def acl_cluster(directory: Path, agents: int = 1, **settings: Any) -> AsyncIterator[tuple[Core, list[Api]]]:
+async def acl_cluster(directory: Path, agents: int = 1, **settings: Any) -> AsyncIterator[tuple[Server, list[Api]]]:
     """The server, and an API for each agent. Every agent has its own connection and its own caches."""
     async with AclCluster(directory, size=1, **settings) as cluster, AsyncExitStack() as stack:
         core = await cluster.leading()
@@ -43,7 +43,7 @@ async def acl_cluster(directory: Path, agents: int = 1, **settings: Any) -> Asyn
         for _ in range(agents):
             link: Any = cluster.session(core)
             in_force = InForce(Config(acl_enabled=True, acl_default_policy="deny"))
-            parts: Any = {"authorize": AgentRights(link), "proxies": SimpleNamespace(has_envoy=True)}
+            parts: Any = {"authorize": AgentAuthorizers(link), "proxies": SimpleNamespace(has_envoy=True)}
             agent = Agent(link, Results(link), node_name="s1", in_force=in_force, **parts)
             server = HttpServer(agent, routes=all_routes())
             await server.start()

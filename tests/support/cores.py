@@ -1,4 +1,4 @@
-"""Real servers in one process: three `Core`s on loopback with everything but the processes, and an agent's session.
+"""Real servers in one process: three `Server`s on loopback with everything but the processes, and an agent's session.
 
 What a test does to them is what happens to real ones: `kill` drops a server without a goodbye and keeps its data.
 """
@@ -15,8 +15,8 @@ from typing import Any
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.contexts import client_context, peer_key_hash
-from rostra.server.run import Core
-from rostra.server.settings import CoreSettings
+from rostra.server.run import Server
+from rostra.server.settings import ServerSettings
 from rostra.wire.errors import Conflict, NotFound, Timeout
 from tests.support.ports import kept_port
 from tests.support.waiting import POLL_S, eventually
@@ -29,9 +29,9 @@ class Cluster:
         self.secret = base64.b64encode(os.urandom(32)).decode()
         self.directory = directory
         self.names = [f"s{i + 1}" for i in range(size)]  # of those that found it
-        self.cores: dict[str, Core] = {}
+        self.cores: dict[str, Server] = {}
         self._ports: dict[str, int] = {}
-        self._sessions: dict[Core, ServerLink] = {}
+        self._sessions: dict[Server, ServerLink] = {}
         self._tasks = Tasks("test")
 
     async def __aenter__(self) -> Cluster:
@@ -58,7 +58,7 @@ class Cluster:
         for name in list(self.cores):
             await self.stop(name)
 
-    async def start(self, name: str, **changed: Any) -> Core:
+    async def start(self, name: str, **changed: Any) -> Server:
         """Start a server, with its data and on its port if it was here before. `changed`: other settings."""
         options: dict[str, Any] = {
             "node_name": name,
@@ -72,19 +72,19 @@ class Cluster:
         }
         options |= changed
         options["rpc_port"] = options["rpc_port"] or kept_port()  # nobody else gets it while the server is stopped
-        core = Core(CoreSettings(**options), lambda: None)
+        core = Server(ServerSettings(**options), lambda: None)
         await core.start()
         self._ports[name] = core.rpc_port
         self.cores[name] = core
         return core
 
-    async def add(self, name: str, **changed: Any) -> Core:
+    async def add(self, name: str, **changed: Any) -> Server:
         """Start one more server that knows where the others are, as `retry_join` would tell it."""
         core = await self.start(name, **changed)
         core.learn([f"127.0.0.1:{c.rpc_port}" for c in self.cores.values() if c is not core])
         return core
 
-    async def grow(self, name: str, **changed: Any) -> Core:
+    async def grow(self, name: str, **changed: Any) -> Server:
         """As `add`, and an operator lets it in; it is a learner then, or what it asked to be."""
         core = await self.add(name, **changed)
         await eventually(lambda: name in [w["name"] for w in self.waiting()], what=f"{name} waits")
@@ -132,22 +132,22 @@ class Cluster:
     async def stop(self, name: str) -> None:
         await self.cores.pop(name).stop()
 
-    def leader(self) -> Core | None:
-        def leads(core: Core) -> bool:
+    def leader(self) -> Server | None:
+        def leads(core: Server) -> bool:
             raft = core.node.raft
             return raft is not None and raft.is_leader and raft.lease_valid()
 
         return next(filter(leads, self.cores.values()), None)
 
-    async def leading(self) -> Core:
+    async def leading(self) -> Server:
         """Who leads, once somebody does."""
-        leader: Core = await eventually(self.leader)
+        leader: Server = await eventually(self.leader)
         return leader
 
-    def followers(self) -> list[Core]:
+    def followers(self) -> list[Server]:
         return [c for c in self.cores.values() if not c.node.is_leader]
 
-    def session(self, core: Core, name: str = "") -> ServerLink:
+    def session(self, core: Server, name: str = "") -> ServerLink:
         """What the agent on `core`'s own host holds; with a name, a client agent's over mTLS."""
         path = str(self.directory / core.settings.node_name / "server" / "core.sock")
 

@@ -19,7 +19,7 @@ from rostra.server.ca.issue import create_root, sign_leaf
 from rostra.server.state.ca import SetRoot
 from rostra.server.state.cluster import Bootstrap
 from rostra.server.state.store import Store
-from rostra.server.state.watch_keys import granule_hash
+from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import NoLeader, from_wire
 from rostra.wire.outcome import Outcome
@@ -48,7 +48,7 @@ class LocalServers:
 
     def apply(self, command: Any) -> Any:
         applied = apply(self.store, encode_entry(command, cluster_id=CLUSTER, at_ms=1))
-        touched = frozenset(granule_hash(granule) for granule, _ in applied.touched)
+        touched = frozenset(watch_key_hash(watch_key) for watch_key, _ in applied.touched)
         for callback in self._touched:
             callback(applied.index, touched)
         self._wake()
@@ -113,11 +113,11 @@ class LocalServers:
                 answer = self._answer(query)
                 rows = dict(answer.rows)
                 if known is None:
-                    yield Delta(answer.index, True, True, answer.granules, answer.rows, [])
+                    yield Delta(answer.index, True, True, answer.watch_keys, answer.rows, [])
                 elif rows != known:
                     new = [(k, r) for k, r in answer.rows if known.get(k) != r]
                     gone = [k for k in known if k not in rows]
-                    yield Delta(answer.index, False, True, answer.granules, new, gone)
+                    yield Delta(answer.index, False, True, answer.watch_keys, new, gone)
                 known = rows
             else:
                 known = None
@@ -178,5 +178,5 @@ class LocalServers:
     def _answer(self, query: Any) -> ReadAnswer:
         evaluation = self.store.evaluate(query, self.reader)
         rows = msgpack.unpackb(msgpack.packb(evaluation.rows()), use_list=False, strict_map_key=False)
-        granules = tuple(granule_hash(granule) for granule in evaluation.granules)
-        return ReadAnswer(evaluation.index, granules, list(rows), hides=evaluation.hides)
+        watch_keys = tuple(watch_key_hash(watch_key) for watch_key in evaluation.watch_keys)
+        return ReadAnswer(evaluation.index, watch_keys, list(rows), hides=evaluation.hides)

@@ -2,7 +2,7 @@
 
 `prepare` leaves their directories as kill -9 would: w3 was stopped first, then w1 and w2 have acknowledged 200 writes.
 `Older` copies of w2's directory were taken before: in the life before, and in the same life. `play` starts w2, damaged,
-and w3, while w1 is down, and lets w1 come back then. Real `Core`s with real disks in one process.
+and w3, while w1 is down, and lets w1 come back then. Real `Server`s with real disks in one process.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from rostra.server.members.incarnation import noted_places
-from rostra.server.run import Core
-from rostra.server.settings import CoreSettings
+from rostra.server.run import Server
+from rostra.server.settings import ServerSettings
 from rostra.server.state.kv import SetKey
 from rostra.wire.errors import RostraError
 from tests.support.processes import free_port, new_host
@@ -41,12 +41,12 @@ class Servers:
     directory: Path
     places: dict[str, tuple[str, int]]
     secret: str
-    cores: dict[str, Core] = field(default_factory=dict)
+    cores: dict[str, Server] = field(default_factory=dict)
     exits: dict[str, int] = field(default_factory=dict)
 
-    async def start(self, name: str) -> Core:
+    async def start(self, name: str) -> Server:
         host, port = self.places[name]
-        settings = CoreSettings(
+        settings = ServerSettings(
             node_name=name,
             data_dir=str(self.directory / name),
             bind=host,
@@ -61,12 +61,12 @@ class Servers:
         def ends(status: int) -> None:
             self.exits[name] = status
 
-        core = Core(settings, lambda: None, exit=ends)
+        core = Server(settings, lambda: None, exit=ends)
         await core.start()
         self.cores[name] = core
         return core
 
-    def leader(self) -> Core | None:
+    def leader(self) -> Server | None:
         for name, core in self.cores.items():
             raft = core.node.raft
             if name not in self.exits and raft is not None and raft.is_leader and raft.lease_valid():

@@ -365,7 +365,7 @@ class Agent:
     def api(self) -> Api:
         return Api(self.host, self.ports.http)
 
-    def core_pid(self) -> int:
+    def server_pid(self) -> int:
         """The core that is this agent's child."""
         return next(p for p in descendants(self.process.pid) if "rostra.server" in command_line(p))
 

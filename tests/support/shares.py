@@ -35,7 +35,7 @@ class Work:
 def counted_work() -> Iterator[Work]:
     """On the running loop, which does not rest meanwhile."""
     loop, work = asyncio.get_running_loop(), Work()
-    shared = scheduler.Turns(loop.call_soon, lambda: work.units * scheduler.TURN_S / UNITS_OF_A_TURN)
+    shared = scheduler.Scheduler(loop.call_soon, lambda: work.units * scheduler.TURN_S / UNITS_OF_A_TURN)
 
     counting: asyncio.Handle
 

@@ -20,7 +20,7 @@ from rostra.server.state.lock import about_lock
 from rostra.server.state.session import SessionInfo
 from rostra.server.state.store import Store
 from rostra.server.state.txn import Looks
-from rostra.server.state.watch_keys import granule_hash
+from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import NoLeader, RostraError, from_wire
 from rostra.wire.feature_level import LEVEL
@@ -37,7 +37,7 @@ def over_the_wire(value: Any) -> Any:
 class _Watch:
     def __init__(self, query: Any) -> None:
         self.query = query
-        self.granules: frozenset[str] = frozenset()
+        self.watch_keys: frozenset[str] = frozenset()
         self.events: asyncio.Queue[Delta | None] = asyncio.Queue()
 
 
@@ -115,7 +115,7 @@ class StoreServers:
         self.reads += 1
         evaluation = self.store.evaluate(query)
         rows = over_the_wire([(key, row) for key, row in evaluation.rows()])
-        answer = ReadAnswer(evaluation.index, tuple(map(granule_hash, evaluation.granules)), list(rows))
+        answer = ReadAnswer(evaluation.index, tuple(map(watch_key_hash, evaluation.watch_keys)), list(rows))
         if self.read_gate is not None:
             await self.read_gate.wait()
         return answer
@@ -141,13 +141,13 @@ class StoreServers:
         try:
             while True:
                 evaluation = self.store.evaluate(query)
-                watch.granules = frozenset(evaluation.granules)
-                granules = tuple(map(granule_hash, evaluation.granules))
+                watch.watch_keys = frozenset(evaluation.watch_keys)
+                watch_keys = tuple(map(watch_key_hash, evaluation.watch_keys))
                 rows = list(over_the_wire([(key, row) for key, row in evaluation.rows()]))
                 full = True
                 while full or rows:
                     chunk, rows = rows[: self._chunk_rows], rows[self._chunk_rows :]
-                    yield Delta(evaluation.index, full, not rows, granules, chunk, [])
+                    yield Delta(evaluation.index, full, not rows, watch_keys, chunk, [])
                     full = False
                 while (delta := await watch.events.get()) is not None:
                     yield delta
@@ -210,7 +210,7 @@ class StoreServers:
 
     def _tell_watches(self, applied: Applied) -> None:
         for watch in self._watches:
-            keys = dict.fromkeys(key for granule, key in applied.touched if granule in watch.granules)
+            keys = dict.fromkeys(key for watch_key, key in applied.touched if watch_key in watch.watch_keys)
             if not keys:
                 continue
             view = self.store.view()
@@ -223,5 +223,5 @@ class StoreServers:
                 else:
                     rows.append(over_the_wire((key, row)))
             watch.events.put_nowait(
-                Delta(applied.index, False, True, tuple(map(granule_hash, watch.granules)), rows, removed)
+                Delta(applied.index, False, True, tuple(map(watch_key_hash, watch.watch_keys)), rows, removed)
             )

@@ -169,7 +169,7 @@ class Faults:
 
     async def _kill_core(self) -> str:
         async with self._victims(1, leader=0.7) as (host,):
-            pid = await asyncio.to_thread(host.core_pid)
+            pid = await asyncio.to_thread(host.server_pid)
             assert pid, f"{host.name} has no core"
             send(pid, signal.SIGKILL)
             await self._hold(0.5, 1.0)
@@ -280,7 +280,7 @@ class Faults:
         """A sync that failed once: the core must stop and not try it again."""
         async with self._victims(1, leader=0.6) as (host,):
             assert host.disk is not None
-            pid, logs = await asyncio.to_thread(host.core_pid), len(host.logs) - 1
+            pid, logs = await asyncio.to_thread(host.server_pid), len(host.logs) - 1
             host.disk.slow(0, errno.EIO)
             try:
                 await asyncio.to_thread(self._ended, host, pid, 15.0)
@@ -297,7 +297,7 @@ class Faults:
             raise Busy
         host.busy = True
         try:
-            pid, logs = await asyncio.to_thread(host.core_pid), len(host.logs) - 1
+            pid, logs = await asyncio.to_thread(host.server_pid), len(host.logs) - 1
             began = time.monotonic()
             await asyncio.to_thread(host.fill_disk)
             try:
@@ -412,7 +412,7 @@ class Faults:
 
 
 def _is_core(host: Host, pid: int) -> bool:
-    return bool(pid) and host.core_pid() == pid
+    return bool(pid) and host.server_pid() == pid
 
 
 def _names(hosts: list[Host]) -> str:

@@ -72,7 +72,7 @@ class Host:
     def tree(self) -> list[int]:
         return self.process.tree() if self.process is not None and self.process.popen.poll() is None else []
 
-    def core_pid(self) -> int:
+    def server_pid(self) -> int:
         """The core's pid, 0 while there is none."""
         below = descendants(self.process.pid) if self.process is not None else []
         return next((p for p in below if "rostra.server" in command_line(p)), 0)
@@ -98,7 +98,7 @@ class Host:
         if self.ask("GET", "/v1/agent/self", timeout_s=3).status != 200:
             return False
         return not self.is_server or (
-            self.core_pid() > 0 and self.ask("GET", "/v1/kv/up?stale", timeout_s=3).status in (200, 404)
+            self.server_pid() > 0 and self.ask("GET", "/v1/kv/up?stale", timeout_s=3).status in (200, 404)
         )
 
     def wait_up(self, within_s: float = 40.0) -> None:

@@ -22,7 +22,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import agent_read, anybody, operator_read
 from rostra.agent.http.routing import Request, Response, Route, from_elsewhere, json_response
-from rostra.agent.telemetry.gauges import ASK_SERVERS_S, ask_servers, core_numbers
+from rostra.agent.telemetry.gauges import ASK_SERVERS_S, ask_servers, server_stats
 from rostra.agent.xds.program import VERSIONS
 from rostra.runtime.consul_version import ANNOUNCED, node_meta
 from rostra.server.state.cluster import Members
@@ -48,7 +48,7 @@ async def self_(request: Request, agent: Agent) -> Response:
         _rows(agent, Members()),
         _rows(agent, Coordinates()),
         ask_servers(agent, "status.leader", ""),
-        core_numbers(agent),
+        server_stats(agent),
     )
     members = {str(name): read_row(MemberRow, row) for name, row in known.items()}
     place = places.get(agent.node_name.lower())

@@ -22,7 +22,7 @@ from rostra.agent.definitions.fields import ENTERPRISE, listed
 from rostra.agent.definitions.schema import Table, Type, api_name, fields
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
-from rostra.agent.http.permissions import at_servers, check_rights
+from rostra.agent.http.permissions import at_servers, check_permissions
 from rostra.agent.http.reads import answer, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
@@ -276,7 +276,7 @@ async def match(request: Request, agent: Agent) -> Response:
         name = _name("name", names[0])
         asked = IntentionsFor(name) if by == "destination" else Intentions(source=name)
     if not isinstance(asked, IntentionsFor):  # the servers would only filter, and an empty list would hide denies
-        await check_rights(request, agent, _reads_named_intentions)
+        await check_permissions(request, agent, _reads_named_intentions)
     return await answer(request, agent, asked, _matched(names, by), cacheable=True)
 
 

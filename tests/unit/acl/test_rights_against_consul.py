@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import NAMED, PREFIX, read_rules
 from tests.support.processes import eventually
 from tests.support.real_consul import Asked, needs_consul, running_consul
@@ -61,7 +61,7 @@ def questions() -> list[dict[str, str]]:
     return asked + [{"Resource": one, "Access": access} for one in SINGLE for access in ("read", "write")]
 
 
-def ours(rights: Rights, question: dict[str, str]) -> bool:
+def ours(rights: PolicyAuthorizer, question: dict[str, str]) -> bool:
     resource, access, name = question["Resource"], question["Access"], question.get("Segment", "")
     if resource == "intention":
         return rights.intention_write(name) if access == "write" else rights.intention_read(name)
@@ -80,7 +80,7 @@ def test_random_policies_allow_the_same(consul: tuple[Asked, str]) -> None:
             assert status == 200, answer
         token = ask("PUT", "/v1/acl/token", {"Policies": names})[1]["SecretID"]
         grants = [grant for rules in policies for grant in read_rules(rules).grants]
-        rights = Rights(frozenset(grants), default_allow=default == "allow", lists_keys=True)
+        rights = PolicyAuthorizer(frozenset(grants), default_allow=default == "allow", lists_keys=True)
         asked = questions()
         for at in range(0, len(asked), 64):
             status, answers = ask(

@@ -6,7 +6,7 @@ import uuid
 
 import pytest
 
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import BadRule, read_rules
 from rostra.server.node.authorizers import grants_in
 from rostra.wire.hcl import parse_entries
@@ -40,13 +40,13 @@ def read(text):
 @pytest.mark.parametrize("text", DENY_A + DENY_A_ONLY_HERE)
 def test_deny_applies_in_every_spelling(text):
     assert grants_in(text) == read(text).grants
-    rights = Rights(frozenset(grants_in(text)))
+    rights = PolicyAuthorizer(frozenset(grants_in(text)))
     assert (rights.key_read("a"), rights.key_write("b")) == (False, True)
 
 
 @pytest.mark.parametrize("text", ['operator = "DENY"', 'operator = "deny" OPERATOR = "write"'])
 def test_deny_of_an_unnamed_resource_applies_in_every_spelling(text):
-    assert not Rights(frozenset(read(text).grants), default_allow=True).operator_read()
+    assert not PolicyAuthorizer(frozenset(read(text).grants), default_allow=True).operator_read()
 
 
 def test_null_in_place_of_named_rules_is_no_rule():
@@ -122,7 +122,7 @@ def test_spellings_grant_the_same_as_in_consul(consul):  # noqa: F811
         status, policy = ask("PUT", "/v1/acl/policy", {"Name": uuid.uuid4().hex, "Rules": text})
         assert status == 200, (text, policy)
         token = ask("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})[1]["SecretID"]
-        rights = Rights(frozenset(read(text).grants), default_allow=default == "allow", lists_keys=True)
+        rights = PolicyAuthorizer(frozenset(read(text).grants), default_allow=default == "allow", lists_keys=True)
         asked = [one for one in questions() if one["Resource"] not in ("agent", "event", "query", "session")]
         answers = ask("POST", "/v1/internal/acl/authorize", asked, **{"X-Consul-Token": token})[1]
         assert [one for one in answers if one["Allow"] != ours(rights, one)] == [], text

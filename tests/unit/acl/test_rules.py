@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rostra.acl.refusal import refusal
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import NAMED, SINGLE, BadRule, Grant, read_rules
 from rostra.acl.templates import TEMPLATES, grants_of, problem
 from rostra.wire.hcl import parse_hcl
@@ -69,7 +69,7 @@ def test_a_rule_without_a_level_is_refused(text: str, said: str) -> None:
 def test_the_order_of_rules_means_nothing(found: list[Grant], name: str, chance: random.Random) -> None:
     shuffled = found[:]
     chance.shuffle(shuffled)
-    one, other = Rights(frozenset(found)), Rights(frozenset(shuffled))
+    one, other = PolicyAuthorizer(frozenset(found)), PolicyAuthorizer(frozenset(shuffled))
     assert one == other
     for resource in RESOURCES:
         for verb in ("read", "write"):
@@ -78,25 +78,25 @@ def test_the_order_of_rules_means_nothing(found: list[Grant], name: str, chance:
 
 @given(st.lists(GRANTS, max_size=8), st.text("ab/", max_size=2), st.lists(st.text("ab/", max_size=4), max_size=8))
 def test_who_may_write_a_tree_may_write_each_key_in_it(found: list[Grant], prefix: str, more: list[str]) -> None:
-    rights = Rights(frozenset(found))
+    rights = PolicyAuthorizer(frozenset(found))
     if rights.key_write_all(prefix):
         assert all(rights.key_write(prefix + rest) for rest in more if prefix + rest)
 
 
 def test_a_service_or_node_is_protected_in_whatever_case_it_is_written() -> None:
-    rights = Rights(frozenset([Grant("service", "", True, "write"), Grant("service", "DB", False, "deny")]))
+    rights = PolicyAuthorizer(frozenset([Grant("service", "", True, "write"), Grant("service", "DB", False, "deny")]))
     assert rights.service_write("web")
     assert not rights.service_write("db")
     assert not rights.service_write("Db")
 
 
 def test_identities_may_what_consuls_may() -> None:
-    api = Rights(frozenset(grants_of("service", "api")))
+    api = PolicyAuthorizer(frozenset(grants_of("service", "api")))
     assert api.service_write("api")
     assert api.service_write("api-sidecar-proxy")
     assert api.service_read("any")
     assert not api.service_write("any")
-    node = Rights(frozenset(grants_of("node", "n1")))
+    node = PolicyAuthorizer(frozenset(grants_of("node", "n1")))
     assert (node.node_write("n1"), node.node_write("n2"), node.service_read("x")) == (True, False, True)
     for name in TEMPLATES:
         assert grants_of(name, "x")
@@ -106,7 +106,7 @@ def test_identities_may_what_consuls_may() -> None:
 
 
 def test_a_refusal_names_the_missing_right_and_nothing_that_was_not_asked_for() -> None:
-    nobody = Rights(frozenset())
+    nobody = PolicyAuthorizer(frozenset())
     told = refusal("anonymous token", nobody, lambda can: can.key_write("app/x"), "{'key': 'app/x'}")
     assert told == (
         "Permission denied: anonymous token lacks permission 'key:write' on \"app/x\", which a policy with"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.authorizers import Known, with_recovery_token
 from rostra.agent.cluster.tokens import Tokens
@@ -32,7 +32,7 @@ async def test_recovery_token_opens_only_this_agent(error):
 
 async def test_real_token_with_the_same_secret_keeps_its_permissions():
     async def servers(caller):
-        return Known(Rights(frozenset({Grant("service", "web", False, "write")})), "token")
+        return Known(PolicyAuthorizer(frozenset({Grant("service", "web", False, "write")})), "token")
 
     can = (await with_recovery_token(servers, "n1", lambda: "both")(Caller("both"))).can
     assert (can.service_write("web"), can.agent_write("n1")) == (True, True)

@@ -21,7 +21,7 @@ from rostra.dns.load_shedding import OVERFLOWS, WINDOW_S
 from rostra.dns.serve import DnsServer, way_out
 from rostra.dns.source import Instance
 from rostra.wire.errors import Conflict, NoLeader
-from rostra.wire.scheduler import SLICE_S, TURN_S, Turns
+from rostra.wire.scheduler import SLICE_S, TURN_S, Scheduler
 from tests.support.waiting import eventually
 
 both_loops = pytest.mark.parametrize(
@@ -286,7 +286,7 @@ class Shares:
         self.turn = 0
         self.answered: list[tuple[int, bytes]] = []  # (turn of the loop, packet)
         loop = asyncio.get_running_loop()
-        shared = Turns(loop.call_soon, lambda: self.now)
+        shared = Scheduler(loop.call_soon, lambda: self.now)
         monkeypatch.setattr(serve, "turns", lambda: shared)
         answer = DnsServer.answer
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 import uvloop
 
-from rostra.wire.scheduler import PARTS_OF_A_BURST, TURNS_OF_A_REST, Turns, turns
+from rostra.wire.scheduler import PARTS_OF_A_BURST, TURNS_OF_A_REST, Scheduler, turns
 from rostra.wire.scheduler import SLICE_S as SLICE_S_REAL
 from rostra.wire.scheduler import TURN_S as TURN_S_REAL
 
@@ -42,7 +42,7 @@ class Loop:
 class Reader:
     """Handles units that cost UNIT_S each, as a connection does."""
 
-    def __init__(self, loop: Loop, shared: Turns) -> None:
+    def __init__(self, loop: Loop, shared: Scheduler) -> None:
         self.loop, self.shared = loop, shared
         self.left = 0
         self.handled = 0
@@ -78,11 +78,13 @@ def loop() -> Loop:
 
 
 @pytest.fixture
-def shared(loop: Loop) -> Turns:
-    return Turns(lambda call: loop.soon.append(call), lambda: loop.now, turn_s=TURN_S, rest_s=REST_S, slice_s=SLICE_S)
+def shared(loop: Loop) -> Scheduler:
+    return Scheduler(
+        lambda call: loop.soon.append(call), lambda: loop.now, turn_s=TURN_S, rest_s=REST_S, slice_s=SLICE_S
+    )
 
 
-def test_a_reader_with_little_to_do_is_never_delayed(loop: Loop, shared: Turns) -> None:
+def test_a_reader_with_little_to_do_is_never_delayed(loop: Loop, shared: Scheduler) -> None:
     reader = Reader(loop, shared)
     for n in range(1, 5):
         reader.receive(1)
@@ -90,7 +92,7 @@ def test_a_reader_with_little_to_do_is_never_delayed(loop: Loop, shared: Turns) 
         loop.turn()
 
 
-def test_a_flood_is_handled_over_many_turns_and_all_of_it(loop: Loop, shared: Turns) -> None:
+def test_a_flood_is_handled_over_many_turns_and_all_of_it(loop: Loop, shared: Scheduler) -> None:
     flood = Reader(loop, shared)
     flood.receive(200)
     while flood.left:
@@ -102,7 +104,7 @@ def test_a_flood_is_handled_over_many_turns_and_all_of_it(loop: Loop, shared: Tu
     assert not loop.soon  # nothing spins when nobody waits
 
 
-def test_many_floods_together_take_no_more_of_a_turn_than_one(loop: Loop, shared: Turns) -> None:
+def test_many_floods_together_take_no_more_of_a_turn_than_one(loop: Loop, shared: Scheduler) -> None:
     floods = [Reader(loop, shared) for _ in range(50)]
     before = loop.now
     for flood in floods:
@@ -114,7 +116,7 @@ def test_many_floods_together_take_no_more_of_a_turn_than_one(loop: Loop, shared
         assert loop.now - before <= TURN_S + UNIT_S
 
 
-def test_who_comes_with_little_waits_for_no_flood_that_has_waited_already(loop: Loop, shared: Turns) -> None:
+def test_who_comes_with_little_waits_for_no_flood_that_has_waited_already(loop: Loop, shared: Scheduler) -> None:
     floods = [Reader(loop, shared) for _ in range(20)]
     for flood in floods:
         flood.receive(1000)
@@ -128,7 +130,7 @@ def test_who_comes_with_little_waits_for_no_flood_that_has_waited_already(loop: 
     assert sum(flood.handled for flood in floods) >= 10 * REST_S / UNIT_S  # nor do those who come starve them
 
 
-def test_those_who_come_all_the_time_leave_their_part_to_those_that_wait(loop: Loop, shared: Turns) -> None:
+def test_those_who_come_all_the_time_leave_their_part_to_those_that_wait(loop: Loop, shared: Scheduler) -> None:
     flood = Reader(loop, shared)
     flood.receive(1000)
     for _ in range(10):
@@ -142,7 +144,7 @@ def test_those_who_come_all_the_time_leave_their_part_to_those_that_wait(loop: L
         assert flood.handled - handled >= SLICE_S / UNIT_S
 
 
-def test_who_came_too_late_for_a_turn_waits_for_no_flood(loop: Loop, shared: Turns) -> None:
+def test_who_came_too_late_for_a_turn_waits_for_no_flood(loop: Loop, shared: Scheduler) -> None:
     floods = [Reader(loop, shared) for _ in range(20)]
     for flood in floods:
         flood.receive(1000)
@@ -161,14 +163,14 @@ def test_who_came_too_late_for_a_turn_waits_for_no_flood(loop: Loop, shared: Tur
     assert waited > TURNS_OF_A_REST
 
 
-def test_a_reader_that_is_alone_may_use_the_whole_turn(loop: Loop, shared: Turns) -> None:
+def test_a_reader_that_is_alone_may_use_the_whole_turn(loop: Loop, shared: Scheduler) -> None:
     reader = Reader(loop, shared)
     reader.receive(int(TURN_S / UNIT_S))
     assert reader.left == 0
 
 
 def test_a_flood_leaves_the_processor_to_others_between_its_parts(loop: Loop) -> None:
-    shared = Turns(
+    shared = Scheduler(
         lambda call: loop.soon.append(call),
         lambda: loop.now,
         turn_s=TURN_S,
@@ -201,7 +203,7 @@ def test_a_flood_leaves_the_processor_to_others_between_its_parts(loop: Loop) ->
     assert others.handled == 1  # nobody else waits for that
 
 
-def test_readers_that_wait_are_served_in_turn(loop: Loop, shared: Turns) -> None:
+def test_readers_that_wait_are_served_in_turn(loop: Loop, shared: Scheduler) -> None:
     floods = [Reader(loop, shared) for _ in range(6)]
     for flood in floods:
         flood.receive(1000)
@@ -212,7 +214,7 @@ def test_readers_that_wait_are_served_in_turn(loop: Loop, shared: Turns) -> None
     assert max(handled) - min(handled) <= (TURN_S + 2 * SLICE_S) / UNIT_S
 
 
-def test_a_reader_that_raises_stops_nobody(loop: Loop, shared: Turns) -> None:
+def test_a_reader_that_raises_stops_nobody(loop: Loop, shared: Scheduler) -> None:
     def bad() -> None:
         raise ValueError("a reader's fault")
 

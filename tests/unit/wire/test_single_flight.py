@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from rostra.wire.errors import NoLeader
-from rostra.wire.single_flight import Rounds as SharedRounds
+from rostra.wire.single_flight import SingleFlight as SharedRounds
 
 
-class Rounds:
+class SingleFlight:
     """Rounds that last until the test ends them."""
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class Rounds:
 
 
 async def test_requests_that_come_together_share_a_round() -> None:
-    rounds = Rounds()
+    rounds = SingleFlight()
     requests = [rounds.join() for _ in range(10)]
     await rounds.turns()
     assert len(rounds.begun) == 1
@@ -40,7 +40,7 @@ async def test_requests_that_come_together_share_a_round() -> None:
 
 
 async def test_a_request_never_joins_a_round_that_has_begun() -> None:
-    rounds = Rounds()
+    rounds = SingleFlight()
     first = rounds.join()
     await rounds.turns()
     second = rounds.join()
@@ -55,7 +55,7 @@ async def test_a_request_never_joins_a_round_that_has_begun() -> None:
 
 @pytest.mark.parametrize("error", [NoLeader(), ZeroDivisionError()])
 async def test_who_waits_for_a_round_that_fails_is_told(error: Any) -> None:
-    rounds = Rounds()
+    rounds = SingleFlight()
     request = rounds.join()
     await rounds.turns()
     rounds.begun[0].set_exception(error)

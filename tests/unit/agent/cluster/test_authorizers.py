@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.cluster.authorizers import AgentRights
+from rostra.agent.cluster.authorizers import AgentAuthorizers
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader
 
@@ -36,7 +36,7 @@ class Servers:
 @pytest.mark.parametrize("policy", ["extend-cache", "async-cache"])
 async def test_without_servers_what_was_known_last_goes_on_to_hold(policy: str) -> None:
     servers = Servers()
-    rights = AgentRights(servers, policy)  # type: ignore[arg-type]
+    rights = AgentAuthorizers(servers, policy)  # type: ignore[arg-type]
     assert (await rights(Caller("known"))).can.service_write("web")
     servers.is_there = False
     can = (await rights(Caller("known"))).can
@@ -47,7 +47,7 @@ async def test_without_servers_what_was_known_last_goes_on_to_hold(policy: str) 
 
 async def test_the_down_policy_may_deny_or_allow_everything_instead() -> None:
     servers = Servers()
-    strict, open_ = AgentRights(servers, "deny"), AgentRights(servers, "allow")  # type: ignore[arg-type]
+    strict, open_ = AgentAuthorizers(servers, "deny"), AgentAuthorizers(servers, "allow")  # type: ignore[arg-type]
     assert not (await strict(Caller("known"))).can.service_write("db")
     assert not (await open_(Caller("known"))).can.service_write("db")
     servers.is_there = False
@@ -62,7 +62,7 @@ async def test_a_server_without_a_leader_cannot_say_that_a_token_does_not_exist(
             raise Denied("ACL not found")
 
     servers = Lagging()
-    rights = AgentRights(servers)  # type: ignore[arg-type]
+    rights = AgentAuthorizers(servers)  # type: ignore[arg-type]
     with pytest.raises(Denied):
         await rights(Caller("new"))
     servers.is_there = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from pathlib import Path
 
-from rostra.agent.cluster.server_process import CoreProcess
+from rostra.agent.cluster.server_process import ServerProcess
 
 
 def test_a_core_that_moved_when_it_started_anew_is_found_again(tmp_path: Path) -> None:
@@ -16,7 +16,7 @@ def test_a_core_that_moved_when_it_started_anew_is_found_again(tmp_path: Path) -
         listener.bind(str(tmp_path / "first.sock"))
         listener.listen()
         noted.write_text(str(tmp_path / "first.sock"))
-        core = CoreProcess({"data_dir": str(tmp_path)})
+        core = ServerProcess({"data_dir": str(tmp_path)})
         core.begin()
     assert core.attached
     assert core.socket_path == str(tmp_path / "first.sock")

@@ -9,7 +9,7 @@ import pytest
 from rostra.agent.config import Config
 from rostra.agent.http.app import Deadlines
 from rostra.agent.http.permissions import anybody
-from rostra.agent.http.reply import WriteTurns
+from rostra.agent.http.reply import WriteScheduler
 from rostra.agent.http.routing import Response, Route, text_response
 from tests.unit.agent.conftest import make_api
 
@@ -275,7 +275,7 @@ async def test_close_lets_an_answer_in_flight_finish():
 
 
 async def test_write_turns_let_the_loop_turn_between_large_writes():
-    turns, order = WriteTurns(bytes_per_turn=10), list[int | str]()
+    turns, order = WriteScheduler(bytes_per_turn=10), list[int | str]()
 
     async def writer(name: int) -> None:
         for _ in range(3):

@@ -28,7 +28,7 @@ from rostra.dns.resolver import Resolver, Wait
 from rostra.server.state.catalog import Register
 from rostra.server.state.prepared_query import SetQuery
 from rostra.wire.errors import BadRequest
-from rostra.wire.scheduler import Turns
+from rostra.wire.scheduler import Scheduler
 from tests.support.store_servers import StoreServers
 from tests.support.waiting import eventually
 from tests.unit.agent.http.test_reads import parked
@@ -305,7 +305,7 @@ async def test_a_name_with_many_instances_is_explained_in_turns(api, monkeypatch
     for number in range(250):
         api.servers.apply(Register("n1", "10.0.0.1", service={"id": f"w{number}", "name": "web"}))
     at_once, most = 0, 0
-    make_instance, turn = dns.make_instance, Turns.turn
+    make_instance, turn = dns.make_instance, Scheduler.turn
 
     def counted(*args: Any) -> Any:
         nonlocal at_once, most
@@ -313,13 +313,13 @@ async def test_a_name_with_many_instances_is_explained_in_turns(api, monkeypatch
         most = max(most, at_once)
         return make_instance(*args)
 
-    async def next_turn(turns: Turns) -> None:
+    async def next_turn(turns: Scheduler) -> None:
         nonlocal at_once
         at_once = 0
         await turn(turns)
 
     monkeypatch.setattr(dns, "make_instance", counted)
-    monkeypatch.setattr(Turns, "turn", next_turn)
+    monkeypatch.setattr(Scheduler, "turn", next_turn)
     assert len((await api.get("/v1/agent/dns/web.service.consul")).json["Candidates"]) == 250
     assert 0 < most <= 100
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster import token_watches
 from rostra.agent.cluster.cache import Results
@@ -56,10 +56,10 @@ class Servers(LocalServers):
         self.tokens[token] = left
         self._wake()
 
-    def _rights(self, token: str) -> Rights:
+    def _rights(self, token: str) -> PolicyAuthorizer:
         if (found := self.tokens.get(token)) is None:
             raise Denied("ACL not found")
-        return Rights(frozenset(found))
+        return PolicyAuthorizer(frozenset(found))
 
     async def barrier(self, mode: Any) -> Any:
         self.barriers += 1

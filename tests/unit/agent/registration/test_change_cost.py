@@ -45,14 +45,14 @@ class Servers(LocalServers):
         applied = apply(self.store, encode_entry(command, cluster_id=CLUSTER, at_ms=1))
         for callback in self._touched:
             callback(applied.index, None)
-        for granules, queue in self.queues:
-            if keys := [key for granule, key in applied.touched if granule in granules]:
+        for watch_keys, queue in self.queues:
+            if keys := [key for watch_key, key in applied.touched if watch_key in watch_keys]:
                 queue.put_nowait(keys)
 
     async def watch(self, query, *, token=""):
         answer, queue = self._answer(query), asyncio.Queue()
-        self.queues.append((self.store.evaluate(query).granules, queue))
-        yield Delta(answer.index, True, True, answer.granules, answer.rows, [])
+        self.queues.append((self.store.evaluate(query).watch_keys, queue))
+        yield Delta(answer.index, True, True, answer.watch_keys, answer.rows, [])
         while True:
             rows = {key: query.row(self.store.view(), key) for key in await queue.get()}
             changed = [(key, tuple(row)) for key, row in rows.items() if row is not None]

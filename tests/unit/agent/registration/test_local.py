@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.checks import flaps
 from rostra.agent.definitions.definition import Scripts, ScriptsDisabled
@@ -180,8 +180,8 @@ async def test_scripts_run_only_where_they_are_allowed() -> None:
 
 
 async def test_who_may_write_a_service_may_not_run_programs_on_its_host() -> None:
-    web = Rights(frozenset({Grant("service", "web", False, "write")}))
-    operator = Rights(web.grants | {Grant("agent", "", True, "write")})
+    web = PolicyAuthorizer(frozenset({Grant("service", "web", False, "write")}))
+    operator = PolicyAuthorizer(web.grants | {Grant("agent", "", True, "write")})
     program = {"Args": ["true"], "Interval": "1h"}
     checked = {"Name": "web", "Check": program}
     async with agent(scripts=Scripts(remote=True)) as local:

@@ -24,7 +24,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.frames import pack, unpack
 from rostra.wire.resume import MARK_BYTES, ROWS_MAX
 from rostra.wire.rpc import CREDIT_CHUNKS, DONE, END, FULL, ServedStream
-from rostra.wire.scheduler import TURN_S, Turns
+from rostra.wire.scheduler import TURN_S, Scheduler
 from tests.support.authorizers import Nothing, Only
 from tests.support.entries import encode_entry
 
@@ -221,7 +221,7 @@ async def test_a_watch_that_is_given_up_before_its_first_answer_leaves_nothing_b
         server.cancel(number)
         await server.settled()
         assert not server.watches._by_query
-        assert not server.watches._by_granule
+        assert not server.watches._by_watch_key
 
 
 async def test_a_first_answer_is_complete_although_what_it_reads_changes_all_the_time() -> None:
@@ -255,7 +255,7 @@ async def test_a_first_answer_is_complete_although_what_it_reads_changes_all_the
 async def test_an_answer_is_of_one_moment_also_while_the_loop_is_busy() -> None:
     server = Server()
     loop = asyncio.get_running_loop()
-    busy = server.watches.turns = Turns(loop.call_soon, turn_s=0, rest_s=60, slice_s=0)
+    busy = server.watches.turns = Scheduler(loop.call_soon, turn_s=0, rest_s=60, slice_s=0)
     for i in range(SLICE_ROWS * 3):
         server.do(SetKey(f"k/{i}", b"0"))
     server.watch(ListKeys("k/"))
@@ -415,7 +415,7 @@ async def test_a_watcher_whose_caller_has_other_rights_now_asks_again_and_the_ot
     for token, stream in streams.items():
         server.watches.subscribe(Nodes(), stream, EVERYTHING, caller=Caller(token))
     rights["other"] = Nothing()
-    server.watches.rights_changed()
+    server.watches.permissions_changed()
     await server.until(lambda: not server.tasks)
     assert list(server.wire.failed) == [streams["other"].id]
 
@@ -573,7 +573,7 @@ async def test_what_is_evaluated_for_nobody_any_more_is_not_evaluated_to_its_end
     class Counted:
         def __init__(self, query: Any) -> None:
             self._inner = evaluate(query)
-            self.granules, self.index = self._inner.granules, self._inner.index
+            self.watch_keys, self.index = self._inner.watch_keys, self._inner.index
 
         def step(self, rows: int) -> Any:
             nonlocal steps

@@ -20,7 +20,7 @@ from rostra.server.raft.elections import LEASE, Elections
 from rostra.server.raft.journal import Journal
 from rostra.server.raft.message_filter import BrokenInvariant, Guard
 from rostra.server.raft.messages import BadMessage, Message
-from rostra.server.raft.pysyncobj_adapter import CANDIDATE, FOLLOWER, LEADER, Core, Timing
+from rostra.server.raft.pysyncobj_adapter import CANDIDATE, FOLLOWER, LEADER, SyncObjAdapter, Timing
 from rostra.server.raft.replication import Replication
 from rostra.wire.errors import Internal
 from tests.support.rpc_attack import Bomb
@@ -62,7 +62,7 @@ class Server(Transport):  # type: ignore[misc]
         self.needing: list[str] = []  # followers that only a snapshot can help
         self.journal = Journal.memory() if journal is None else journal
         peers = list(others)
-        self.core = Core(node_id, [], journal=self.journal, transport=self, timing=TIMING, owner=self)
+        self.core = SyncObjAdapter(node_id, [], journal=self.journal, transport=self, timing=TIMING, owner=self)
         self.replication = Replication(
             self.core,
             self.journal,

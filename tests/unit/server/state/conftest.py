@@ -50,7 +50,7 @@ class Log:
         return [effect[1:] for effect in self.last.effects if effect[0] == name]
 
     def touched(self) -> set[str]:
-        return {granule for granule, _ in self.last.touched}
+        return {watch_key for watch_key, _ in self.last.touched}
 
     def replayed(self) -> Store:
         store = Store()

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.server.node.authorizers import AclSettings, TokenRights, secret_hash
+from rostra.server.node.authorizers import AclSettings, TokenAuthorizers, secret_hash
 from rostra.server.state.acl import (
     ANONYMOUS,
     HIDDEN,
     MANAGEMENT,
-    RIGHTS,
+    PERMISSIONS_KEY,
     BeginAcls,
     BootstrapAcls,
     DeletePolicy,
@@ -42,7 +42,7 @@ def token(log, accessor, secret="", **given):
 
 
 def rights(log, *, wall=lambda: 0.0, **settings):
-    return TokenRights(lambda: log.store, AclSettings(False, **settings), "dc1", wall)
+    return TokenAuthorizers(lambda: log.store, AclSettings(False, **settings), "dc1", wall)
 
 
 def test_acls_begin_once_with_what_is_built_in(acls):
@@ -143,7 +143,7 @@ def test_a_right_that_is_taken_back_is_gone_with_the_next_question(acls):
     assert of(Caller("a1")).service_write("web")
     for command in (SetPolicy("p1", {"name": "web"}, exists=True), DeletePolicy("p1")):
         acls.do(command)
-        assert RIGHTS in acls.touched()
+        assert PERMISSIONS_KEY in acls.touched()
         assert acls.effects("rights-changed")
         assert not of(Caller("a1")).service_write("web")
     acls.do(DeleteToken("a1"))
@@ -155,7 +155,7 @@ def test_what_is_new_changes_nobodys_rights(acls):
     acls.do(SetPolicy("p1", {"name": "web", "rules": WEB}))
     acls.do(SetRole("r1", {"name": "ops"}))
     token(acls, "a1")
-    assert RIGHTS not in acls.touched()
+    assert PERMISSIONS_KEY not in acls.touched()
     assert acls.do(DeleteRole("r1")) is True
     assert acls.do(DeleteRole("r1")) is False
 

@@ -140,7 +140,7 @@ def test_reaping_sessions_forgets_dead_ones_only(log):
     assert log.do(ReapTombstones("sessions", log.store.index + 1)) == 1
     assert log.index_of(SessionInfo("live")) == live
     assert log.index_of(SessionInfo("dead")) >= dead
-    assert "session:dead" not in log.store.tables.granules.rows
+    assert "session:dead" not in log.store.tables.watch_keys.rows
 
 
 def test_the_oldest_deletions_are_reaped_first_and_so_many_at_a_time(log):
@@ -233,7 +233,7 @@ def test_what_came_back_is_not_forgotten(log):
     before = [log.index_of(query) for query in queries]
     reap(log)
     assert [log.index_of(query) for query in queries] == before
-    assert {"session:x", "node:x", "service:x"} <= log.store.tables.granules.rows.keys()
+    assert {"session:x", "node:x", "service:x"} <= log.store.tables.watch_keys.rows.keys()
 
 
 def test_sessions_that_come_and_go_take_no_room(log):

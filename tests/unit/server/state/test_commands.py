@@ -99,4 +99,4 @@ def test_agents_can_ask_for_these_commands_and_no_others():
 
 def test_every_query_reads_at_most_sixteen_granules(log):
     for cls in QUERIES:
-        assert 1 <= len(log.store.evaluate(sample(cls)).granules) <= 16
+        assert 1 <= len(log.store.evaluate(sample(cls)).watch_keys) <= 16

@@ -69,7 +69,7 @@ def test_a_look_at_what_a_change_reaches_refuses_just_what_a_look_at_all_does(lo
         is_taken = log.apply(command).result[0] == "ok"
         assert is_taken == (not contradictions_among(wanted)), command
         if log.ask(chain) != rows:
-            assert log.touched() & set(read.granules)
+            assert log.touched() & set(read.watch_keys)
             assert log.index_of(chain) > read.index
         entries, refused = wanted if is_taken else entries, refused + (not is_taken)
     assert all_entries(reloaded(log.store).tables) == entries

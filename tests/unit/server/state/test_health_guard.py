@@ -196,8 +196,8 @@ class Watcher:
 
     def after(self, command: Any, now: float, *, is_health: bool) -> None:
         log, checks = self.log, set(self.log.store.tables.checks.rows)
-        for granule, key in log.apply(command).touched:
-            if granule == "service:web":
+        for watch_key, key in log.apply(command).touched:
+            if watch_key == "service:web":
                 self.rows[key] = WEB.row(log.store.view(), key)  # type: ignore[arg-type]
         self.rows = {key: row for key, row in self.rows.items() if row is not None}
         assert self.rows == log.ask(WEB)

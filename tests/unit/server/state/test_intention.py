@@ -53,7 +53,7 @@ def test_those_for_a_destination_include_the_ones_for_any(log):
     assert list(log.ask(IntentionsFor("db"))) == [("*", "*"), ("*", "db"), ("web", "*"), ("web", "db")]
     assert list(log.ask(IntentionsFor("*"))) == [("*", "*"), ("web", "*")]
     assert IntentionsFor("db").row(log.store.view(), ("web", "api")) is None
-    assert log.store.evaluate(IntentionsFor("db")).granules == ("intention:*", "intention:db")
+    assert log.store.evaluate(IntentionsFor("db")).watch_keys == ("intention:*", "intention:db")
 
 
 def test_a_deletion_leaves_its_index(log):
@@ -102,10 +102,10 @@ def test_an_update_by_id_moves_the_intention_and_never_takes_the_place_of_anothe
 def test_intentions_that_an_older_version_kept_apart_are_all_found_and_replaced_by_one(log, reloaded):
     """What its snapshot holds: rows and the index of a destination, each as they were spelled."""
     log.do(SetIntention("web", "DB", "deny", id="x"))
-    table, granules = log.store.tables.intentions, log.store.tables.granules
+    table, watch_keys = log.store.tables.intentions, log.store.tables.watch_keys
     table.put(("web", "db"), table.rows["web", "DB"]._replace(destination="db", action="allow", id="y"))
-    index = granules.rows.pop("intention:db")
-    granules.put("intention:DB", index)
+    index = watch_keys.rows.pop("intention:db")
+    watch_keys.put("intention:DB", index)
     log.store = reloaded(log.store)
     assert list(log.ask(IntentionsFor("db"))) == [("web", "DB"), ("web", "db")]
     assert log.index_of(IntentionsFor("db")) == index

@@ -194,7 +194,7 @@ def test_a_deep_key_touches_sixteen_directories_and_a_deep_prefix_reads_one_of_t
     touched = log.touched()
     assert len([g for g in touched if g.startswith("kvdir:")]) == 16
     for depth in range(0, len(key), 2):
-        assert set(log.store.evaluate(ListKeys(key[:depth])).granules) <= touched
+        assert set(log.store.evaluate(ListKeys(key[:depth])).watch_keys) <= touched
         assert log.index_of(ListKeys(key[:depth])) == log.store.index
 
 

@@ -27,7 +27,7 @@ from rostra.server.state.session import (
     Sessions,
 )
 from rostra.server.state.txn import LookAtKey, LookAtTree, transact
-from rostra.server.state.watch_keys import granule_hash
+from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.feature_level import LEVEL
 from tests.support.entries import apply, encode_entry
 
@@ -323,14 +323,14 @@ def test_tracked_reads_keep_their_promises(make_log, commands):
         start = log.store.index
         applied = log.apply(as_command(command))
         hashes = log.store.touched_since(start)
-        assert hashes == {granule_hash(granule) for granule, _ in applied.touched}
+        assert hashes == {watch_key_hash(watch_key) for watch_key, _ in applied.touched}
         for query in QUERIES:
             before, evaluation = seen[query], log.store.evaluate(query)
             rows = dict(evaluation.rows())
             assert list(rows) == sorted(rows)
             assert evaluation.index >= before.index, "indexes never fall"
-            assert evaluation.granules == before.granules
-            touches = [(granule, key) for granule, key in applied.touched if granule in before.granules]
+            assert evaluation.watch_keys == before.watch_keys
+            touches = [(watch_key, key) for watch_key, key in applied.touched if watch_key in before.watch_keys]
             if rows != answers[query]:
                 assert touches, f"{query} changed without a touch by {command}"
                 assert evaluation.index == log.store.index > before.index, "the index moves when rows change"
@@ -372,7 +372,7 @@ def test_a_server_restored_from_a_snapshot_goes_on_like_the_others(make_log, loa
         assert apply(copy, data) == apply(log.store, data)
     for query in QUERIES:
         ours, theirs = log.store.evaluate(query), copy.evaluate(query)
-        assert (ours.index, ours.granules, ours.rows()) == (theirs.index, theirs.granules, theirs.rows())
+        assert (ours.index, ours.watch_keys, ours.rows()) == (theirs.index, theirs.watch_keys, theirs.rows())
 
 
 @settings(deadline=None, max_examples=100)

@@ -19,7 +19,7 @@ from rostra.server.state.session import CreateSession, DestroySession, Sessions
 from rostra.server.state.snapshot import Loader
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
-from rostra.server.state.watch_keys import granule_hash
+from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.codec import Vocabulary
 from rostra.wire.errors import BadRequest, Conflict, Internal
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
@@ -490,7 +490,7 @@ def test_barriers_learn_which_granules_were_touched(log):
     middle = log.store.index
     log.do(SetKey("b", b""))
     log.do(SetKey("b", b""))
-    hashes = {name: granule_hash(name) for name in ("kv:a", "kv:b", "kvdir:")}
+    hashes = {name: watch_key_hash(name) for name in ("kv:a", "kv:b", "kvdir:")}
     assert log.store.touched_since(start) == frozenset(hashes.values())
     assert log.store.touched_since(middle) == {hashes["kv:b"], hashes["kvdir:"]}
     assert log.store.touched_since(log.store.index) == frozenset()
@@ -512,7 +512,7 @@ def test_a_long_answer_is_taken_in_steps(log):
     for i in range(10):
         log.do(SetKey(f"k{i}", b"old"))
     evaluation = log.store.evaluate(ListKeys("k"))
-    assert evaluation.granules == ("kvdir:",)
+    assert evaluation.watch_keys == ("kvdir:",)
     assert evaluation.index == log.store.index
     first = evaluation.step(4)
     log.do(SetKey("k5", b"new"))

@@ -7,7 +7,7 @@ import msgpack
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.acl.rights import Rights
+from rostra.acl.rights import PolicyAuthorizer
 from rostra.server.state import txn
 from rostra.server.state.catalog import Deregister, NodeServices, Register
 from rostra.server.state.kv import NEVER, DeleteKey, DeleteTree, GetKey, KeyNames, SetKey
@@ -242,7 +242,7 @@ def test_read_only_transaction_skips_a_limited_number_of_unreadable_keys(log, mo
     monkeypatch.setattr("rostra.server.state.txn.SKIPPED_ROWS_MAX", 2)
     for key in ("a", "b", "c"):
         log.do(SetKey(key, b"1"))
-    nobody = Rights(frozenset())
+    nobody = PolicyAuthorizer(frozenset())
     assert Looks([encode_value(LookAtTree("a"))] * 2).outcome(log.store.tables, nobody) == ((), ())
     ((_, error),), _ = Looks([encode_value(LookAtTree(""))]).outcome(log.store.tables, nobody)
     assert "keys that the token may not read" in error

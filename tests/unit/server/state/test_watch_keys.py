@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rostra.server.state.watch_keys import LEVELS_MAX, after_prefix, directories, directory_of, granule_hash
+from rostra.server.state.watch_keys import LEVELS_MAX, after_prefix, directories, directory_of, watch_key_hash
 
 paths = st.text(alphabet="ab/\U0010ffff", max_size=50)
 
@@ -43,5 +43,5 @@ def test_the_range_of_a_prefix_is_exactly_what_begins_with_it(prefix, key):
 
 
 def test_the_hash_of_a_granule_is_the_same_everywhere():
-    assert granule_hash("service:web") == 0x61D3186788214B99
-    assert granule_hash("service:web") != granule_hash("service:web2")
+    assert watch_key_hash("service:web") == 0x61D3186788214B99
+    assert watch_key_hash("service:web") != watch_key_hash("service:web2")
