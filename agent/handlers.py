@@ -46,7 +46,7 @@ class Handlers:
             self._running.cancel()
             self._running = None
         if settings["watches"] or settings["remote_exec"]:
-            self._running = self._tasks.keep("program of the handlers", partial(self._run_once, settings))
+            self._running = self._tasks.supervise("program of the handlers", partial(self._run_once, settings))
 
     async def stop(self) -> None:
         """Its process has ended when this returns."""

@@ -156,7 +156,7 @@ class RunningAgent:
         await sync.start()
         self._sync = sync
         self._ends.append(("sync", sync.stop))
-        self._tasks.keep("report refused registrations", partial(report_refusals, sync))
+        self._tasks.supervise("report refused registrations", partial(report_refusals, sync))
         dns_port = await self._serve_dns(agent, reload)
         await self._serve_mesh(agent, reload, own_url)
         handlers = Handlers(http_url or own_url)
@@ -164,13 +164,13 @@ class RunningAgent:
         self._ends.append(("handlers", handlers.stop))
         reload.parts.append(handlers.follow)
         if is_server and not config.dev:
-            self._tasks.keep("tell the core where to join", self._tell_core_where)
+            self._tasks.supervise("tell the core where to join", self._tell_core_where)
         if self._automatic is not None and max(config.https_port, config.grpc_tls_port) >= 0:
-            self._tasks.keep("auto_encrypt", partial(self._automatic.keep, session, agent.results))
-        self._tasks.keep("reload at SIGHUP", partial(reload.at_each, self._hang_up))
-        self._tasks.keep("reload when files change", reload.when_files_change)
-        self._tasks.keep("push to statsd", partial(push_to_statsd, agent))
-        self._tasks.keep("tell systemd", systemd.live)
+            self._tasks.supervise("auto_encrypt", partial(self._automatic.keep, session, agent.results))
+        self._tasks.supervise("reload at SIGHUP", partial(reload.at_each, self._hang_up))
+        self._tasks.supervise("reload when files change", reload.when_files_change)
+        self._tasks.supervise("push to statsd", partial(push_to_statsd, agent))
+        self._tasks.supervise("tell systemd", systemd.live)
         gc.collect()
         gc.freeze()
         log.info("agent is running", node=config.node_name, http=http_url, dns=dns_port, server=is_server)
@@ -305,11 +305,11 @@ class RunningAgent:
         self._ends += [("envoys", envoys.stop), ("flows", agent.flows.stop), ("ads", ports.stop)]
         await self._listen_grpc(ports, reload)
         self._tasks.start("try Envoy", envoys.try_program())
-        self._tasks.keep("problems of Envoy", partial(tell_problems, envoys))
-        self._tasks.keep("figures of Envoy", partial(tell_figures, envoys, agent.servers))
-        self._tasks.keep("pages of the proxies", partial(serve_pages, envoys))
-        self._tasks.keep("bundles of the mesh", lambda: tell_bundles(agent))
-        self._tasks.keep("orders about connections", partial(obey_servers, agent))
+        self._tasks.supervise("problems of Envoy", partial(tell_problems, envoys))
+        self._tasks.supervise("figures of Envoy", partial(tell_figures, envoys, agent.servers))
+        self._tasks.supervise("pages of the proxies", partial(serve_pages, envoys))
+        self._tasks.supervise("bundles of the mesh", lambda: tell_bundles(agent))
+        self._tasks.supervise("orders about connections", partial(obey_servers, agent))
         processes, is_shared = find_processes(data_dir(config)), bool(config.proxy_shared)
         sidecars = Sidecars(agent.local, processes, own_url, config.log_level, agent.tokens, is_shared, envoys)
         sidecars.start()
@@ -334,21 +334,25 @@ class RunningAgent:
     def _meet_the_cluster(self, tokens: Tokens) -> None:
         session = self._session
         if self._core is not None:
-            self._tasks.keep("core", self._core.live)
-        self._tasks.keep("session with a server", session.run)
+            self._tasks.supervise("core", self._core.live)
+        self._tasks.supervise("session with a server", session.run)
         session.on_connected.append(self._connected)
         session.fleet = lambda: self._known.fleet
-        self._tasks.keep("follow the servers", self._known.keep)
+        self._tasks.supervise("follow the servers", self._known.keep)
         if not self.config.disable_coordinates:
-            self._tasks.keep("place among the nodes", Place(self.config.node_name, session, self._known, tokens).keep)
+            self._tasks.supervise(
+                "place among the nodes", Place(self.config.node_name, session, self._known, tokens).keep
+            )
         if self._core is None:
-            self._tasks.keep("go to replicas", partial(go_to_replicas, session, self._known, self.config.node_name))
+            self._tasks.supervise(
+                "go to replicas", partial(go_to_replicas, session, self._known, self.config.node_name)
+            )
             assert self._identity is not None
             certificate = Certificate(self._identity, session, wall=self._wall, prove=session.prove)
             session.on_connected.append(certificate.kick)
             session.on_refused.append(certificate.refused)
-            self._tasks.keep("node certificate", certificate.keep)
-            self._tasks.keep("cluster CA", certificate.follow_trust)
+            self._tasks.supervise("node certificate", certificate.keep)
+            self._tasks.supervise("cluster CA", certificate.follow_trust)
 
     @staticmethod
     def _dns_source(agent: Agent) -> CatalogSource:
@@ -505,8 +509,8 @@ class RunningAgent:
         config, identity = self.config, await self._own_identity()
         is_server = self._core is not None
         if is_server:
-            self._tasks.keep("node certificate", partial(follow_core, identity, self._wall))
-            self._tasks.keep("cluster CA", partial(follow_trust_of_core, identity, self._session))
+            self._tasks.supervise("node certificate", partial(follow_core, identity, self._wall))
+            self._tasks.supervise("cluster CA", partial(follow_trust_of_core, identity, self._session))
         info = AgentInfo(
             node_id=identity.node_id,
             name=config.node_name,
@@ -532,7 +536,7 @@ class RunningAgent:
                 f"{_in_the_way(e, '-serf-lan-port or ports.serf_lan', flag)}"
             ) from None
         self._ends.append(("join port", listener.stop))
-        self._tasks.keep("probe for the leader", partial(witness, self._session, identity))
+        self._tasks.supervise("probe for the leader", partial(witness, self._session, identity))
 
     async def _join_at(self, address: str) -> None:
         """Ask that agent for servers now, and later as if it were in `retry_join`. Raises Conflict, NoLeader."""

@@ -1,7 +1,7 @@
 """Tasks with an owner, a name and an end, and the delays between attempts.
 
 Every part that runs something in the background owns a `Tasks`. `start` is for work that ends: where it ends by an
-exception, that is logged with its name and told to the owner. `keep` is for work that must not end while its owner
+exception, that is logged with its name and told to the owner. `supervise` is for work that must not end while its owner
 lives: it is started again with back-off, or the owner's `on_crash` ends the process. Nothing fails silently, nothing
 outlives `stop`, and no task is made anywhere else (tests/unit/test_owners.py). Threads have no owner: one that dies by
 an exception ends the process (`end_with_threads`).
@@ -39,7 +39,7 @@ class Tasks:
     """The background tasks of one owner. Use as `async with Tasks("sync") as tasks`, or call `stop` yourself."""
 
     def __init__(self, owner: str, on_crash: Callable[[str, BaseException], None] | None = None) -> None:
-        """`on_crash(name, error)` runs on the loop after the crash was logged; with it, `keep` starts nothing again."""
+        """`on_crash(name, error)` runs on the loop after the crash was logged; with it, nothing is restarted."""
         self._log = _log.get(owner)
         self._on_crash = on_crash
         self._running: dict[asyncio.Task[Any], str] = {}
@@ -55,7 +55,7 @@ class Tasks:
         task.add_done_callback(self._ended)
         return task
 
-    def keep(
+    def supervise(
         self,
         name: str,
         work: Callable[[], Coroutine[Any, Any, Any]],

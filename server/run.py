@@ -154,12 +154,12 @@ class Server:
         (directory / "server" / "socket").write_text(str(path))
         self._steps.start()
         self._tasks.start("join the cluster", self._join())
-        self._tasks.keep("own certificate", self._own_certificate.keep)
-        self._tasks.keep("mesh CA", self._mesh_ca.keep)
-        self._tasks.keep("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys))
+        self._tasks.supervise("own certificate", self._own_certificate.keep)
+        self._tasks.supervise("mesh CA", self._mesh_ca.keep)
+        self._tasks.supervise("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys))
         if s.acl_enabled:
-            self._tasks.keep("token secrets", self._token_secrets.keep)
-        self._tasks.keep("tell systemd", systemd.live)
+            self._tasks.supervise("token secrets", self._token_secrets.keep)
+        self._tasks.supervise("tell systemd", systemd.live)
         if self._temporary is not None:
             self._tasks.start("remove stale directories", asyncio.to_thread(remove_stale, self._temporary.parent))
         return {"socket": str(path), "node_id": self._identity.node_id, "rpc_port": self.rpc_port, "pid": os.getpid()}
@@ -468,10 +468,10 @@ class Server:
             return
         self._raft = self.node.raft = raft
         self._follow_servers()
-        self._tasks.keep("guard", lambda: keep_guard(self.node))
-        self._tasks.keep("audit trail", self._audit.keep)
-        self._tasks.keep("leader duties", self._leader.run)
-        self._tasks.keep("autopilot", self._autopilot.run)
+        self._tasks.supervise("guard", lambda: keep_guard(self.node))
+        self._tasks.supervise("audit trail", self._audit.keep)
+        self._tasks.supervise("leader duties", self._leader.run)
+        self._tasks.supervise("autopilot", self._autopilot.run)
         standing = self._standing = Standing(
             self.node,
             raft,
@@ -485,7 +485,7 @@ class Server:
             introduce=self._introduce,
             hear=self._roster.hear,
         )
-        self._tasks.keep("standing", standing.keep)
+        self._tasks.supervise("standing", standing.keep)
 
     # -- who the servers are ------------------------------------------------------------------------------------
 

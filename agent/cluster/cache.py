@@ -256,7 +256,7 @@ class Live(RowSet):
         self._waiters: dict[asyncio.Future[bool], int] = {}  # → the version that it has seen
         self._waking = False
         self._building: tuple[bool, list[tuple[Key, Row]], list[Key]] | None = None
-        self._task = results.tasks.keep(f"watch {type(query).__name__}", self._follow)
+        self._task = results.tasks.supervise(f"watch {type(query).__name__}", self._follow)
 
     # -- for readers ----------------------------------------------------------------------------------------------
 
@@ -674,7 +674,7 @@ class Results:
                 self._end_one()
             found = self._lives[key] = Live(self, query, token)
             if self._janitor is None:
-                self._janitor = self.tasks.keep("watch janitor", self._sweep)
+                self._janitor = self.tasks.supervise("watch janitor", self._sweep)
         found.touch()
         return found
 

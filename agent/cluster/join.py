@@ -110,7 +110,7 @@ class JoinListener:
         listener.setblocking(False)
         self._sockets.append(listener)
         bound: int = listener.getsockname()[1]
-        self._tasks.keep(f"accept {host}:{bound}", partial(self._accept, listener))
+        self._tasks.supervise(f"accept {host}:{bound}", partial(self._accept, listener))
         return bound
 
     async def stop(self) -> None:

@@ -95,7 +95,7 @@ class ServerProcess:
         self._path, self.pid, self.node_id = about["socket"], about["pid"], about["node_id"]
 
     async def live(self) -> None:
-        """One life of the core, begun here unless it runs already: raises how it ended. To be run again (`Tasks.keep`).
+        """One life of the core, begun here unless it runs already: raises how it ended. For `Tasks.supervise`.
 
         Does not come back where it must not be started again: it is not our child, or it refuses its data.
         """

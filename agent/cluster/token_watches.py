@@ -122,7 +122,7 @@ class TokenWatches:
 
     def _start(self, token: str, watched: _Watched) -> None:
         if self._servers is not None and not self._tasks.stopped:
-            watched.task = self._tasks.keep("watch a token", partial(self._watch, self._servers, token, watched))
+            watched.task = self._tasks.supervise("watch a token", partial(self._watch, self._servers, token, watched))
 
     async def _ask(self, servers: Servers, token: str) -> TokenState:
         await servers.barrier("default")  # afterwards this agent's server knows every token that the leader knows

@@ -30,7 +30,7 @@ class AdsPorts:
         self._envoys = envoys
         self._sockets: list[socket.socket] = []
         self._tasks = Tasks("agent.ads")
-        self._tasks.keep("ADS for this host's Envoys", self._serve_own)
+        self._tasks.supervise("ADS for this host's Envoys", self._serve_own)
 
     def listen(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
         """For Envoys that are started by hand. `host` may be unix://PATH. Raises OSError."""
@@ -39,7 +39,7 @@ class AdsPorts:
         else:
             sock = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
         self._sockets.append(sock)
-        self._tasks.keep(f"ADS on {host}:{port}", partial(self._serve, sock, tls, is_own=False))
+        self._tasks.supervise(f"ADS on {host}:{port}", partial(self._serve, sock, tls, is_own=False))
 
     async def stop(self) -> None:
         await self._tasks.stop()

@@ -113,8 +113,8 @@ class HostFlows:
         if self._is_on and not self._is_begun and not self._tasks.stopped:
             self._is_begun = True
             self._thread.submit(self._ledger.open)
-            self._tasks.keep("count flows", self._count)
-            self._tasks.keep("answer questions about flows", self._listen)
+            self._tasks.supervise("count flows", self._count)
+            self._tasks.supervise("answer questions about flows", self._listen)
 
     def _heard(self, lines: bytes) -> None:
         if len(self._text) > WAITING_BYTES_MAX:

@@ -165,7 +165,7 @@ class HttpServer:
             from rostra.runtime.tls import listener as tls_port
 
             sock = sock or tls_port.listen("http", host, port, BACKLOG)
-            serving = self._tls_ports.keep(
+            serving = self._tls_ports.supervise(
                 f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._server, handshake_s)
             )
             serving.add_done_callback(lambda _: sock.close())

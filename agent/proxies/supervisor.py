@@ -104,7 +104,7 @@ class ProxyProcesses:
             if name not in self._envoys:
                 envoy = self._envoys[name] = EnvoyProcess(how, lambda: self.command[0])
                 pauses = {"first_s": self._first_delay_s, "most_s": self._most_delay_s}
-                envoy.task = self._tasks.keep(f"Envoy {name}", envoy.live, **pauses)
+                envoy.task = self._tasks.supervise(f"Envoy {name}", envoy.live, **pauses)
             elif how != self._envoys[name].wanted:
                 self._envoys[name].wanted, self._envoys[name].is_stale = how, True
 
@@ -119,7 +119,7 @@ class ProxyProcesses:
 
     def _begin(self, proxy_id: str, succeeds: _Running | None = None) -> None:
         running = self._running[proxy_id] = _Running(succeeds=succeeds)
-        running.task = self._tasks.keep(
+        running.task = self._tasks.supervise(
             f"proxy {proxy_id or 'of all services'}",
             partial(self._run, proxy_id, running),
             first_s=self._first_delay_s,
@@ -187,7 +187,7 @@ class ProxiesUnit:
         self._wanted = Wanted()
         self._is_other = asyncio.Event()
         self._tasks = Tasks("agent.proxies")
-        self._tasks.keep("tell the unit of the proxies", self._write)
+        self._tasks.supervise("tell the unit of the proxies", self._write)
 
     def follow(self, wanted: Wanted) -> None:
         if wanted != self._wanted:
@@ -253,8 +253,8 @@ async def _serve(config: Config) -> None:
 
     loop.add_signal_handler(signal.SIGHUP, renew)
     async with Tasks("agent.proxies") as tasks:
-        tasks.keep("follow the agent", partial(_follow, Path(config.data_dir) / FILE, processes.follow))
-        tasks.keep("tell systemd", systemd.live)
+        tasks.supervise("follow the agent", partial(_follow, Path(config.data_dir) / FILE, processes.follow))
+        tasks.supervise("tell systemd", systemd.live)
         systemd.ready(f"proxies of {config.node_name}")
         await stop.wait()
         systemd.stopping()

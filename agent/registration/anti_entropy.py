@@ -448,8 +448,8 @@ class Sync:
         )
 
     async def start(self) -> None:
-        self._tasks.keep("sync", self._run)
-        self._tasks.keep("full sync", self._full_timer)
+        self._tasks.supervise("sync", self._run)
+        self._tasks.supervise("full sync", self._full_timer)
 
     async def stop(self) -> None:
         self._unfollow()

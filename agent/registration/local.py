@@ -155,7 +155,7 @@ class LocalAgent:
         for kept in await self._files.load("checks"):
             self._restore("check", kept, self._restore_check)
         await self._rename_files()
-        self._tasks.keep("reap critical services", self._reap)
+        self._tasks.supervise("reap critical services", self._reap)
         self._refresh_aliases("")
         self._started.set()
 
@@ -580,7 +580,7 @@ class LocalAgent:
                 random=self.random,
             )
             most_s = max(AGAIN_MAX_S, spec.interval_s)
-            check.task = self._tasks.keep(f"check {spec.id}", work, first_s=spec.interval_s, most_s=most_s)
+            check.task = self._tasks.supervise(f"check {spec.id}", work, first_s=spec.interval_s, most_s=most_s)
 
     async def _probe(self, probe: kinds.Probe, spec: CheckSpec) -> Result:
         return await probe(self.exposed_checks.routed(spec), self.targets)

@@ -68,11 +68,11 @@ class Sending:
         await self._of_entry.stop()
         self._running, self._of_entry = wanted, Tasks("agent.telemetry")
         if "Enabled" in metrics:
-            self._of_entry.keep("push metrics", partial(self._push, metrics.get("Interval", 30 * SECOND) / SECOND))
+            self._of_entry.supervise("push metrics", partial(self._push, metrics.get("Interval", 30 * SECOND) / SECOND))
         if level:
-            self._of_entry.keep("send the log", partial(self._send_log, level))
+            self._of_entry.supervise("send the log", partial(self._send_log, level))
         if self._agent.core is not None and (level or tracing):
-            self._of_entry.keep("telemetry of the core", partial(self._follow_core, level))
+            self._of_entry.supervise("telemetry of the core", partial(self._follow_core, level))
 
     async def stop(self) -> None:
         with suppress(TimeoutError):
@@ -98,7 +98,7 @@ class Sending:
         for signal, box in self._boxes.items():
             box.reset()
             if backend:
-                self._of_backend.keep(f"send {signal}", box.run)
+                self._of_backend.supervise(f"send {signal}", box.run)
 
     async def _deliver(self, dialect: Dialect | None, batch: Batch) -> PartialSuccess | None:
         url = self._backend.get("OTLP" if dialect else self._tracer)

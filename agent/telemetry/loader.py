@@ -29,7 +29,7 @@ class Telemetry:
         self._tasks, self._pipes = Tasks("agent.telemetry"), Pipes(agent.telemetry.hear)
         self._limited = _log.RateLimited(_log.get("agent.telemetry"), 60.0)
         agent.envoys.on_change.append(self._follow_envoys)
-        self._tasks.keep("telemetry", self._run)
+        self._tasks.supervise("telemetry", self._run)
 
     async def stop(self) -> None:
         await self._tasks.stop()
@@ -56,7 +56,7 @@ class Telemetry:
             proxies = loaded.Proxies(self._agent, sending)
             ends.push_async_callback(sending.stop)
             ends.push_async_callback(proxies.lines.flush)
-            (await ends.enter_async_context(Tasks("agent.telemetry"))).keep("write access logs", proxies.lines.run)
+            (await ends.enter_async_context(Tasks("agent.telemetry"))).supervise("write access logs", proxies.lines.run)
             while True:
                 if live.version != version:
                     version = live.version

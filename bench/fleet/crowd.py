@@ -36,7 +36,7 @@ class Crowd:
         self._tasks = Tasks("crowd")
         self._made: dict[str, float] = {}  # stamp -> when
         self._late_s, self._sessions = 0.0, 0
-        self._tasks.keep("how late the loop is", self._feel_pulse)
+        self._tasks.supervise("how late the loop is", self._feel_pulse)
 
     # -- the start
 

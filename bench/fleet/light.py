@@ -113,8 +113,8 @@ class LightAgent(wiring.RunningAgent):
     async def _serve_mesh(self, agent: Agent, *_: Any) -> None:
         agent.flows.start()
         await agent.proxies.start()
-        self._tasks.keep("bundles of the mesh", partial(tell_bundles, agent))
-        self._tasks.keep("orders about connections", partial(obey_servers, agent))
+        self._tasks.supervise("bundles of the mesh", partial(tell_bundles, agent))
+        self._tasks.supervise("orders about connections", partial(obey_servers, agent))
 
     def _gauges(self, *_: Any) -> None:
         pass

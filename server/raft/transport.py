@@ -113,7 +113,7 @@ class Links(Transport):  # type: ignore[misc]
                 self._dial_for_ever(link)
 
     def _dial_for_ever(self, link: Link) -> None:
-        link.dialer = self._tasks.keep(f"dial {link.member.name}", partial(self._keep_dialled, link))
+        link.dialer = self._tasks.supervise(f"dial {link.member.name}", partial(self._keep_dialled, link))
 
     async def stop(self) -> None:
         self._closed = True

@@ -53,7 +53,7 @@ async def test_an_order_reaches_the_hosts_of_all_servers_with_just_the_services_
                 proxy["proxy"] = {"destination_service_name": service}
                 await session.write(Register(node=name, address="10.0.0.1", service=proxy))
             if name != "mute":
-                tasks.keep(name, partial(host, session, name))
+                tasks.supervise(name, partial(host, session, name))
         await eventually(lambda: all(len(core.node.tables.services.rows) >= 9 for core in cluster.cores.values()))
         with pytest.raises(NotFound, match="no node 'c' has a sidecar"):
             await ask(node="c")

@@ -43,7 +43,7 @@ async def test_a_wrong_clock_is_corrected_and_a_broken_answer_spoils_no_other(tm
         names, told = {"right", "ahead", *BROKEN}, dict[str, Any]()
         for name in names:
             session = cluster.session(cluster.cores["s1"], name)
-            tasks.keep(name, partial(host, session, name))
+            tasks.supervise(name, partial(host, session, name))
         while answered != names:
             await asyncio.sleep(POLL_S)
             answered.clear()

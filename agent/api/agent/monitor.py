@@ -37,7 +37,7 @@ async def _lines(agent: Agent, level: str, as_json: bool, caller: Caller) -> Asy
     with follow_log(level, as_json=as_json) as lines:
         async with Tasks("monitor") as tasks:
             if agent.core is not None:
-                tasks.keep("log of the core", partial(_follow_core, agent, level, as_json, caller, lines))
+                tasks.supervise("log of the core", partial(_follow_core, agent, level, as_json, caller, lines))
             yield b""  # the client is told that it follows from now on
             while True:
                 yield await lines.take()

@@ -109,7 +109,7 @@ async def test_kept_work_is_run_again_however_it_ends_and_the_same_end_is_said_o
         await asyncio.Event().wait()
 
     async with Tasks("owner") as tasks:
-        tasks.keep("journal", work, first_s=0.001, most_s=0.002)
+        tasks.supervise("journal", work, first_s=0.001, most_s=0.002)
         await eventually(lambda: len(lives) == 7)
         assert list(tasks._running.values()) == ["journal"]
     said = [line for line in capsys.readouterr().err.splitlines() if "task exited; restarting" in line]
@@ -132,7 +132,7 @@ async def test_the_end_of_kept_work_that_was_steady_is_said_each_time_and_its_pa
         raise OSError("again")
 
     async with Tasks("owner") as tasks:
-        tasks.keep("steady", work, first_s=0.001, most_s=60.0, steady_s=0.001)
+        tasks.supervise("steady", work, first_s=0.001, most_s=60.0, steady_s=0.001)
         await eventually(lambda: len(lives) >= 12)  # the pause before the 12th would be seconds
     assert capsys.readouterr().err.count("reason=again") >= 11
 
@@ -145,7 +145,7 @@ async def test_kept_work_ends_with_its_owner_even_where_it_takes_no_notice():
             return
 
     tasks = Tasks("owner")
-    task = tasks.keep("deaf", deaf)
+    task = tasks.supervise("deaf", deaf)
     await asyncio.sleep(0)
     await tasks.stop()
     assert task.done()
@@ -154,7 +154,7 @@ async def test_kept_work_ends_with_its_owner_even_where_it_takes_no_notice():
 async def test_an_owner_that_ends_the_process_hears_of_kept_work_that_returns():
     told = asyncio.get_running_loop().create_future()
     async with Tasks("owner", lambda name, error: told.set_result((name, str(error)))) as tasks:
-        tasks.keep("duties", lambda: asyncio.sleep(0))
+        tasks.supervise("duties", lambda: asyncio.sleep(0))
         assert await asyncio.wait_for(told, 60) == ("duties", "duties exited unexpectedly")
 
 
