@@ -136,7 +136,7 @@ async def many(fleet: Fleet, verdicts: Verdicts) -> None:
             async with one_at_a_time:  # else this process would send no pings for seconds
                 told = packed(ledgers[i % 50].answer(Question.read(fields), time.time()))
                 await asyncio.sleep(0)
-            await session.act("flows.answer", told | {"id": number, "now_ms": int(time.time() * 1000)})
+            await session.call("flows.answer", told | {"id": number, "now_ms": int(time.time() * 1000)})
 
     async with Tasks("hosts") as tasks:
         one_at_a_time = asyncio.Lock()

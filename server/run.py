@@ -55,7 +55,7 @@ from rostra.server.members.rediscovery import Standing
 from rostra.server.members.roster import Roster
 from rostra.server.methods.acl import Acls, reset_index
 from rostra.server.methods.audit import Audit
-from rostra.server.methods.cluster import Acts
+from rostra.server.methods.cluster import ClusterMethods
 from rostra.server.methods.connections import Connections
 from rostra.server.methods.flows import Flows
 from rostra.server.methods.join import Joining
@@ -75,7 +75,7 @@ from rostra.server.recovery.disk import peers_files
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
 from rostra.server.rpc.listeners import listen, socket_path
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.settings import ServerSettings
 from rostra.server.state.watch_keys import hide_watch_keys
 from rostra.wire.errors import Conflict, NoLeader, RostraError
@@ -226,7 +226,7 @@ class Server:
             probe=self._probing.answers,
             on_enrolled=self._leader.kick,
         )
-        self._acts = Acts(
+        self._cluster_methods = ClusterMethods(
             node,
             self._leader,
             self._peers.client,
@@ -246,7 +246,7 @@ class Server:
         of_acls = {**acls.table, **logins.table, **self._token_secrets.table} if s.acl_enabled else {}
         self._endpoint = self._make_endpoint({**cluster_ca.table, **self._probing.table, **of_acls})
 
-    def _make_endpoint(self, more_acts: dict[str, Act]) -> Endpoint:
+    def _make_endpoint(self, more_handlers: dict[str, MethodHandler]) -> Endpoint:
         node, s = self.node, self.settings
         self._audit = Audit(node, None if s.dev else self._directory)
         joining = Joining(
@@ -266,8 +266,8 @@ class Server:
             refusal=joining.refusal,
             accept_raft=self._accept_raft,
             bootstrap=self._greeted,
-            acts={
-                **self._acts.table,
+            handlers={
+                **self._cluster_methods.table,
                 **self._certificates.table,
                 **joining.table,
                 **self._audit.table,
@@ -279,7 +279,7 @@ class Server:
                 **Streams(node, self._seal_keys, () if s.secrets_are_local else parse_secrets(s.secrets)).table,
                 **Flows(node, self._peers.clients, lambda peer: self._endpoint.agents.is_heard(peer)).table,
                 **Connections(node, self._peers.clients, lambda peer: self._endpoint.agents.is_heard(peer)).table,
-                **more_acts,
+                **more_handlers,
             },
             about=self._about,
             met=self._met,

@@ -479,7 +479,7 @@ async def _secrets(request: Request, agent: Agent, accessors: list[str]) -> dict
     for at in range(0, len(accessors), SECRETS_AT_ONCE_MAX):
         asked = {"accessors": accessors[at : at + SECRETS_AT_ONCE_MAX]}
         try:
-            found = await agent.servers.act("acl.secrets", asked, caller=request.caller)
+            found = await agent.servers.call("acl.secrets", asked, caller=request.caller)
         except (BadRequest, Conflict, Denied):
             return None  # an older server; or the caller has just lost acl:write
         if found is None:
@@ -534,7 +534,7 @@ async def own_token(request: Request, agent: Agent) -> Response:
     until = time.monotonic() + options.wait_s
     while True:
         barrier = await agent.servers.barrier("consistent" if options.mode == "consistent" else "stale")
-        found = await agent.servers.act("acl.token", {}, caller=request.caller)
+        found = await agent.servers.call("acl.token", {}, caller=request.caller)
         row, left_s = read_row(TokenRow, found["token"]), until - time.monotonic()
         if row.modify_index > options.index or left_s <= 0:
             break
@@ -559,7 +559,7 @@ async def token_shown(request: Request, agent: Agent, row: Any, secret: str, **m
             }
         else:
             await agent.servers.barrier("default")  # a follower may not have the token yet
-            found = await agent.servers.act("acl.token", {}, caller=Caller(secret))
+            found = await agent.servers.call("acl.token", {}, caller=Caller(secret))
             named = {i: (i, name) for i, name in found["names"].items()}
     except RostraError:
         named = {i: (i, "global-management" if i == MANAGEMENT else i) for i in (*token.policies, *token.roles)}
@@ -675,7 +675,7 @@ async def _check_immutable_fields(request: Request, agent: Agent, accessor: str,
 async def _accessor_of(agent: Agent, secret: str) -> str:
     """Return the AccessorID of the token with this secret, or "". Only the servers have the hashes to compare with."""
     try:
-        found = await agent.servers.act("acl.token", {}, caller=Caller(secret))
+        found = await agent.servers.call("acl.token", {}, caller=Caller(secret))
     except Denied:
         return ""
     return read_row(TokenRow, found["token"]).accessor
@@ -742,7 +742,7 @@ async def explain(request: Request, agent: Agent) -> Response:
     Better: Consul reports only the result.
     """
     asked = {name: request.query.get(name) for name in ("accessor", "resource", "verb", "name")}
-    return json_response(await agent.servers.act("acl.explain", asked, caller=request.caller))
+    return json_response(await agent.servers.call("acl.explain", asked, caller=request.caller))
 
 
 async def who_can(request: Request, agent: Agent) -> Response:
@@ -751,7 +751,7 @@ async def who_can(request: Request, agent: Agent) -> Response:
     Better: Consul has no equivalent.
     """
     asked = {name: request.query.get(name) for name in ("resource", "verb", "name")}
-    found = await agent.servers.act("acl.who-can", asked, caller=request.caller, timeout_s=30.0)
+    found = await agent.servers.call("acl.who-can", asked, caller=request.caller, timeout_s=30.0)
     tokens = [{"AccessorID": i, "Description": text, "Source": source} for i, text, source in found["tokens"]]
     roles = [{"ID": i, "Name": name, "Source": source} for i, name, source in found["roles"]]
     return json_response({"Tokens": tokens, "Roles": roles, "NotShown": found["more"]})

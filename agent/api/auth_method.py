@@ -112,7 +112,7 @@ async def set_method(request: Request, agent: Agent) -> Response:
         shown = f"MaxTokenTTL {format_duration(ttl_ms * MILLISECOND)} cannot"
         raise HttpError(500, problem.partition(" (was")[0].replace("MaxTokenTTL cannot", shown))
     try:
-        await agent.servers.act("acl.check-method", {"type": given["type"], "config": config}, caller=request.caller)
+        await agent.servers.call("acl.check-method", {"type": given["type"], "config": config}, caller=request.caller)
     except BadRequest as e:
         raise HttpError(500, e.message) from None
     await write(agent.servers, SetMethod(name, given), request.caller)
@@ -206,7 +206,7 @@ async def login(request: Request, agent: Agent) -> Response:
     """
     body = _asked(request, _LOGIN)
     asked = {"method": body["auth_method"], "bearer": body["bearer_token"], "meta": dict(body["meta"] or {})}
-    made = await agent.servers.act("acl.login", asked, once=True)
+    made = await agent.servers.call("acl.login", asked, once=True)
     return await token_shown(request, agent, made["token"], made["secret"])
 
 
@@ -214,7 +214,7 @@ async def logout(request: Request, agent: Agent) -> Response:
     """Deletes the request's own token, which must have been created by a login."""
     if not request.own_token:  # the agent's is not the caller's to end
         raise HttpError(403, "Permission denied")
-    await agent.servers.act("acl.logout", {}, caller=request.caller)
+    await agent.servers.call("acl.logout", {}, caller=request.caller)
     return json_response(True)
 
 
@@ -223,7 +223,7 @@ async def auth_url(request: Request, agent: Agent) -> Response:
     body = _asked(request, _AUTH_URL)
     asked = {"method": body["auth_method"], "redirect": body["redirect_uri"], "nonce": body["client_nonce"]}
     asked["meta"] = dict(body["meta"] or {})
-    return json_response({"AuthURL": await agent.servers.act("acl.oidc-url", asked)})
+    return json_response({"AuthURL": await agent.servers.call("acl.oidc-url", asked)})
 
 
 async def callback(request: Request, agent: Agent) -> Response:
@@ -231,7 +231,7 @@ async def callback(request: Request, agent: Agent) -> Response:
     body = _asked(request, _CALLBACK)
     asked = {"method": body["auth_method"], "nonce": body["client_nonce"]}
     asked |= {"state": body["state"], "code": body["code"]}
-    made = await agent.servers.act("acl.oidc-callback", asked, once=True)
+    made = await agent.servers.call("acl.oidc-callback", asked, once=True)
     return await token_shown(request, agent, made["token"], made["secret"])
 
 

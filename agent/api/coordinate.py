@@ -68,7 +68,7 @@ async def update(request: Request, agent: Agent) -> Response:
         raise BadRequest("Request decode failed: Coord must have a list of numbers Vec, and numbers")
     coordinate = CoordinateRow(body["node"], tuple(map(float, vec)), *map(float, others))
     try:
-        await agent.servers.act("coordinate.update", coordinate._asdict(), caller=request.caller)
+        await agent.servers.call("coordinate.update", coordinate._asdict(), caller=request.caller)
     except BadRequest as e:
         raise HttpError(500, e.message) from None
     return Response()

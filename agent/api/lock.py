@@ -25,7 +25,7 @@ _REASONS = {
 
 
 async def why(request: Request, agent: Agent, key: str) -> Response:
-    about = await agent.servers.act("lock.why", {"key": key}, caller=request.caller)
+    about = await agent.servers.call("lock.why", {"key": key}, caller=request.caller)
     if about["key"] is None and about["past"] is None:
         return Response(404)
     row = read_row(KVRow, about["key"]) if about["key"] is not None else KVRow(key, b"")

@@ -24,7 +24,7 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
     own = refused_rows(agent.sync) if agent.sync is not None and request.can.node_read(node) else []
     rows = [(node, *row) for row in own if service.lower() in ("", row[1].lower()) and request.can.service_read(row[1])]
     with suppress(BadRequest, NoLeader, Timeout):  # older servers, or none: this agent still knows its own
-        reported = await agent.servers.act("refusals.list", {"service": service}, caller=request.caller)
+        reported = await agent.servers.call("refusals.list", {"service": service}, caller=request.caller)
         rows += [tuple(row) for row in reported if row[0] != node]
     return json_response([dict(zip(_FIELDS, row)) for row in sorted(rows)])
 

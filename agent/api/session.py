@@ -86,7 +86,7 @@ async def destroy(request: Request, agent: Agent) -> Response:
 async def renew(request: Request, agent: Agent) -> Response:
     """Resets the TTL of a session."""
     session_id = _session_id(request)
-    row = await agent.servers.act("session.renew", {"id": session_id}, caller=request.caller)
+    row = await agent.servers.call("session.renew", {"id": session_id}, caller=request.caller)
     if row is None:
         raise HttpError(404, f"Session id '{session_id}' not found")
     return json_response([session_json(row)])

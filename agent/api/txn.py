@@ -76,7 +76,7 @@ async def transaction(request: Request, agent: Agent) -> Response:
         outcome = await _write(request, agent, valid, is_aborted=bool(invalid))
         return _answer(names, _with_errors(outcome, list(parts), invalid))
     args = {"parts": tuple(map(encode_value, valid)), "mode": read_options(request, agent).mode}
-    answer = await agent.servers.act("txn.read", args, caller=request.caller)
+    answer = await agent.servers.call("txn.read", args, caller=request.caller)
     if invalid:
         return _answer(names, _with_errors(answer["outcome"], list(parts), invalid))
     known, contact_ms = answer["known_leader"], answer["last_contact_ms"]
@@ -109,7 +109,7 @@ async def _write(request: Request, agent: Agent, parts: list[Any], *, is_aborted
 async def _denied(request: Request, agent: Agent, parts: list[Any]) -> Any:
     """Return (position, message) for each part that the caller lacks a permission for."""
     try:
-        return await agent.servers.act("txn.denied", {"parts": transact(parts).parts}, caller=request.caller)
+        return await agent.servers.call("txn.denied", {"parts": transact(parts).parts}, caller=request.caller)
     except RostraError:  # the token is unknown, or the server is of an older version
         return ()
 

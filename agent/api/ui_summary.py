@@ -92,20 +92,20 @@ async def members(request: Request, agent: Agent) -> Response:
 
 async def changes(request: Request, agent: Agent) -> Response:
     """Lists the last hour's changes to readable nodes, instances, health and entries, at most 200."""
-    found = await agent.servers.act("glance.changes", {}, caller=request.caller)
+    found = await agent.servers.call("glance.changes", {}, caller=request.caller)
     return json_response([api_names(dict(zip(Change._fields, row))) for row in found])
 
 
 async def disks(request: Request, agent: Agent) -> Response:
     """Returns the disk space of each responding server's data directory, by server ID. It needs `operator:read`."""
-    found = await agent.servers.act("glance.disks", {}, caller=request.caller)
+    found = await agent.servers.call("glance.disks", {}, caller=request.caller)
     return json_response({server: {"Size": disk[0], "Free": disk[1]} for server, disk in found.items()})
 
 
 async def certificate(request: Request, agent: Agent) -> Response:
     """Returns when a node's current certificate expires. It needs `operator:read` and `node:read`."""
     asked = {"node": request.require("node", "Missing node name")}
-    return json_response({"EndsMs": await agent.servers.act("glance.certificate", asked, caller=request.caller)})
+    return json_response({"EndsMs": await agent.servers.call("glance.certificate", asked, caller=request.caller)})
 
 
 ROUTES = (

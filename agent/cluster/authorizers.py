@@ -64,7 +64,7 @@ class AgentAuthorizers:
         if known is not None:
             return known
         try:
-            told = await self._servers.act("acl.rights", {}, caller=Caller(caller.token), timeout_s=ASK_S)
+            told = await self._servers.call("acl.rights", {}, caller=Caller(caller.token), timeout_s=ASK_S)
         except Denied:
             if has_leader:
                 raise

@@ -60,7 +60,7 @@ class Place:
         self.coordinate = located([min(kept[s.key_hash]) for s in servers], self.coordinate)
         try:
             coordinate = {"node": self._node, **self.coordinate._asdict()}
-            told = await self._session.act("coordinate.update", coordinate, caller=Caller(self._tokens.agent))
+            told = await self._session.call("coordinate.update", coordinate, caller=Caller(self._tokens.agent))
         except RostraError:
             return False
         return told is True

@@ -102,7 +102,7 @@ class Certificate:
         identity, trust = self._identity, self._trust
         if self._wall.now() >= identity.renew_at or not (trust is None or identity.trusts(*trust)):
             self._is_proven = not identity.is_enrolled
-            answer = await self._servers.act("node.certificate", {})
+            answer = await self._servers.call("node.certificate", {})
             try:
                 pem, anchors = str(answer["cert_pem"]), str(answer["anchors_pem"])
             except (TypeError, KeyError):
@@ -113,7 +113,7 @@ class Certificate:
         if not self._is_proven and self._prove is not None:
             await self._prove()
             self._is_proven = True
-        await self._servers.act("node.report", {"anchors": identity.anchor_hashes, "issuer": identity.issuer})
+        await self._servers.call("node.report", {"anchors": identity.anchor_hashes, "issuer": identity.issuer})
 
     async def _fall_back(self) -> None:
         """A certificate that has expired (the clock may have jumped) opens no door: enrol again, with the secret."""

@@ -46,4 +46,4 @@ async def _probe(servers: Servers, identity: NodeIdentity, host: str, port: int,
     with suppress(OSError, ValueError, RostraError):
         proof = await fetch_proof(host, port, key_hash, nonce, identity, PROBE_S)
         if type(proof) is bytes and len(proof) <= PROOF_BYTES_MAX:
-            await servers.act("probe.proof", {"nonce": nonce, "proof": proof}, timeout_s=PROBE_S, once=True)
+            await servers.call("probe.proof", {"nonce": nonce, "proof": proof}, timeout_s=PROBE_S, once=True)

@@ -77,7 +77,7 @@ class Servers(Protocol):
     def watch(self, query: Any, *, token: str = "") -> AsyncIterator[Delta]:
         """A first answer, then changes. Never ends by itself; after a lost session it starts again with full=True."""
 
-    async def act(
+    async def call(
         self,
         kind: str,
         args: dict[str, Any],

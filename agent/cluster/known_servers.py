@@ -59,7 +59,7 @@ class KnownServers:
     async def learn(self) -> None:
         """Ask once. If nobody answers, the known ones stay."""
         with contextlib.suppress(RostraError):
-            rows = await self._session.act("servers", {})
+            rows = await self._session.call("servers", {})
             self.replicas = {r["key_hash"] for r in rows if r.get("suffrage") == "replica"}
             self.now = [ServerAddress(host=r["host"], port=r["port"], key_hash=r["key_hash"]) for r in rows]
             self.fleet = max((r.get("fleet", 0) for r in rows), default=0)

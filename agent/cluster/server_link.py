@@ -282,7 +282,7 @@ class ServerLink:
             finally:
                 stream.close()
 
-    async def act(
+    async def call(
         self,
         kind: str,
         args: dict[str, Any],

@@ -128,7 +128,7 @@ class ServerProcess:
         """Now, through the session with it, and from its next start on."""
         self._settings |= {"log_level": level, "log_json": as_json}
         try:
-            await servers.act("log.configure", {"level": level, "as_json": as_json})
+            await servers.call("log.configure", {"level": level, "as_json": as_json})
         except RostraError as e:
             log.warn("the server process keeps its log settings until it is restarted", reason=e.message)
 

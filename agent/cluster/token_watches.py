@@ -127,7 +127,7 @@ class TokenWatches:
     async def _ask(self, servers: Servers, token: str) -> TokenState:
         await servers.barrier("default")  # afterwards this agent's server knows every token that the leader knows
         try:
-            told = await servers.act("acl.rights", {}, caller=Caller(token), timeout_s=ASK_S)
+            told = await servers.call("acl.rights", {}, caller=Caller(token), timeout_s=ASK_S)
         except Denied:
             before = self.state(token)
             return TokenState(_NOTHING, before.who if before else "", exists=False)

@@ -103,7 +103,7 @@ async def tell_figures(envoys: Envoys, servers: Servers) -> None:
                     tallies[leg].take(found.get(key, Counter()), denied[leg.source, leg.service])
         with suppress(RostraError):  # `rostra traffic` says if it has no counts
             if tallies:
-                await servers.act("traffic.report", {"rows": _rows(tallies)[:ROWS_MAX]})
+                await servers.call("traffic.report", {"rows": _rows(tallies)[:ROWS_MAX]})
 
 
 def counted(page: bytes) -> dict[tuple[str, ...], _Counts]:

@@ -175,7 +175,9 @@ class HostFlows:
     async def _tell(self, number: int, fields: Any) -> None:
         with suppress(RostraError):
             told = await self._run(packed, await self.answer(Question.read(fields)))
-            await self._servers.act("flows.answer", told | {"id": number, "now_ms": int(time.time() * 1000)}, once=True)
+            await self._servers.call(
+                "flows.answer", told | {"id": number, "now_ms": int(time.time() * 1000)}, once=True
+            )
 
     async def _asked(self, work: Callable[[], T]) -> T:
         if not self._is_begun:

@@ -92,7 +92,7 @@ async def _obey(agent: Agent, number: int, source: str, destination: str, ends: 
     about = pack((host.open, *(unpack(_as_fit(ids, about_max // 2 - 16)) for ids in (host.silent, host.of_envoy))))
     with suppress(RostraError):
         told = {"id": number, "about": about, "rows": _as_fit(host.rows[:_ROWS_MAX], rows_max)}
-        await agent.servers.act("connections.answer", told, once=True)
+        await agent.servers.call("connections.answer", told, once=True)
 
 
 def _as_fit(items: tuple[Any, ...], bytes_max: int) -> bytes:

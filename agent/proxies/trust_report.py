@@ -38,7 +38,7 @@ async def tell_bundles(agent: Agent) -> None:
             holders = [holder._asdict() for holder in some_of_each(_holders(agent, roots))]
             report = {"edition": edition_of(roots), "holders": holders}
             if told != (now := (report, live.version)):
-                await agent.servers.act("ca.bundles", report)
+                await agent.servers.call("ca.bundles", report)
                 told = now
         except RostraError as error:
             log.debug("cannot say which roots this host trusts", error=error.message)

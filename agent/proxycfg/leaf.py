@@ -260,7 +260,7 @@ class Leaves:
         service, token = key
         uri = self._uri(service, roots)
         key_pem, csr_pem = await asyncio.to_thread(create_csr, uri)
-        signed: dict[str, Any] = await self.servers.act(
+        signed: dict[str, Any] = await self.servers.call(
             "connect.sign", {"csr_pem": csr_pem, "service": service}, caller=Caller(token)
         )
         return Leaf(

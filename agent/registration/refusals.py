@@ -24,7 +24,7 @@ async def report_refusals(sync: Sync) -> None:
         while True:
             rows = refused_rows(sync)
             with suppress(RostraError):  # an older server, or no leader: the previous report expires by itself
-                await sync.servers.act("refusals.report", {"rows": rows})
+                await sync.servers.call("refusals.report", {"rows": rows})
             if not rows:
                 break
             with suppress(TimeoutError):

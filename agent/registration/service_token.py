@@ -59,7 +59,7 @@ class ServiceToken:
             return ""
         await servers.barrier("default")  # a follower may not have heard of a new or deleted token yet
         try:
-            found = await servers.act("acl.token", {}, caller=Caller(service.token))
+            found = await servers.call("acl.token", {}, caller=Caller(service.token))
         except Denied:
             return ""
         row = read_row(TokenRow, found["token"])

@@ -76,7 +76,7 @@ async def server_stats(agent: Agent) -> Json:
 async def ask_servers(agent: Agent, what: str, default: Any) -> Any:
     """What they say, or `default`: a page about this agent must not fail for want of a server."""
     try:
-        return await agent.servers.act(what, {}, timeout_s=ASK_SERVERS_S) or default
+        return await agent.servers.call(what, {}, timeout_s=ASK_SERVERS_S) or default
     except (RostraError, TimeoutError):
         return default
 

@@ -201,7 +201,7 @@ class Crowd:
         await _write_all(self._link(), map(register, range(first, last)))
 
     async def act(self, kind: str) -> Any:
-        return await self._link().act(kind, {}, timeout_s=60)
+        return await self._link().call(kind, {}, timeout_s=60)
 
     async def health(self) -> dict[str, tuple[str, int]]:
         """Status of serfHealth, and the index of its last change, by the name of each light agent."""

@@ -1,7 +1,7 @@
 """Exchanges the cluster CA while the cluster works, and says for whom that waits.
 
 An operator begins it at any server. The leader takes each next step when all nodes are ready for it, see
-`state/cluster_ca.py`. `table` is as that of `Acts`.
+`state/cluster_ca.py`. `table` is as that of `ClusterMethods`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from rostra.server.ca.issue import create_cluster_ca
 from rostra.server.leader.duties import in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act, operator_read, operator_write
+from rostra.server.rpc.method import MethodHandler, operator_read, operator_write
 from rostra.server.state.cluster_ca import (
     BeginClusterCa,
     ClusterCaRow,
@@ -36,10 +36,10 @@ SHOWN_MAX = 256
 class ClusterCa:
     def __init__(self, node: ServerNode) -> None:
         self._node = node
-        self.table: dict[str, Act] = {
-            "cluster-ca.status": Act(self.status, operator_read),
-            "cluster-ca.rotate": Act(self.rotate, operator_write),
-            "cluster-ca.trust-secret": Act(self.trust_secret, operator_write),
+        self.table: dict[str, MethodHandler] = {
+            "cluster-ca.status": MethodHandler(self.status, operator_read),
+            "cluster-ca.rotate": MethodHandler(self.rotate, operator_write),
+            "cluster-ca.trust-secret": MethodHandler(self.trust_secret, operator_write),
         }
 
     async def care(self) -> None:

@@ -19,7 +19,7 @@ from rostra.server.ca.settings import Settings, settings_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.timers import SIGN
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act, by_its_key, text_in
+from rostra.server.rpc.method import MethodHandler, by_its_key, text_in
 from rostra.server.state.authority import Authority, authority_of, signing_key_name
 from rostra.server.state.config_entry import find_entry
 from rostra.server.state.tables import Tables
@@ -48,7 +48,7 @@ def _of_the_service(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bo
 
 
 class LeafSigner:
-    """`table` is as that of `Acts`."""
+    """`table` is as that of `ClusterMethods`."""
 
     def __init__(self, node: ServerNode, keys: SealKeys, *, signs_agents: bool = False) -> None:
         self._node, self._keys, self._signs_agents = node, keys, signs_agents
@@ -56,8 +56,8 @@ class LeafSigner:
         self._free_at = 0.0
         self._done = asyncio.Event()
         self.table = {
-            "connect.sign": Act(self.sign, _of_the_service),
-            "connect.sign-agent": Act(self.sign_agent, by_its_key),
+            "connect.sign": MethodHandler(self.sign, _of_the_service),
+            "connect.sign-agent": MethodHandler(self.sign_agent, by_its_key),
         }
 
     async def sign(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:

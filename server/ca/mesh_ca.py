@@ -35,7 +35,7 @@ from rostra.server.ca.settings import (
 from rostra.server.ca.status import health_of, status_of, warnings_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act, by_its_key, operator_read, operator_write, text_in
+from rostra.server.rpc.method import MethodHandler, by_its_key, operator_read, operator_write, text_in
 from rostra.server.state.authority import (
     HOLDERS_MAX,
     INTERMEDIATE_KEY,
@@ -74,7 +74,7 @@ class _Outcome(NamedTuple):
 
 
 class MeshCa:
-    """`table` is as that of `Acts`. `bound` gives the member whose key a peer has proved.
+    """`table` is as that of `ClusterMethods`. `bound` gives the member whose key a peer has proved.
 
     `first_config`: for the first root, in JSON; "" is the usual one. `trust_domain`: of that root; "" derives it from
     the cluster's ID. `token_dirs`: if not empty, the only directories from which credentials for Vault are read.
@@ -98,12 +98,12 @@ class MeshCa:
         self._changing = asyncio.Lock()  # keys are costly: one at a time is made
         self._walking = asyncio.Lock()  # one thread walks all nodes, however many ask
         self.table = {
-            "ca.status": Act(self.status, operator_read),
-            "ca.configure": Act(self.configure, operator_write),
-            "ca.rotate": Act(self.rotate, operator_write),
-            "ca.request": Act(self.request, operator_write),
-            "ca.import": Act(self.take_chain, operator_write),
-            "ca.bundles": Act(self.take_bundles, by_its_key),
+            "ca.status": MethodHandler(self.status, operator_read),
+            "ca.configure": MethodHandler(self.configure, operator_write),
+            "ca.rotate": MethodHandler(self.rotate, operator_write),
+            "ca.request": MethodHandler(self.request, operator_write),
+            "ca.import": MethodHandler(self.take_chain, operator_write),
+            "ca.bundles": MethodHandler(self.take_bundles, by_its_key),
         }
 
     # -- by itself ----------------------------------------------------------------------------------------------------

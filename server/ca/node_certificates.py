@@ -15,7 +15,7 @@ from typing import Any
 
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act, by_its_key
+from rostra.server.rpc.method import MethodHandler, by_its_key
 from rostra.server.state.cluster import CLUSTER_CA_KEY, NodeReports
 from rostra.server.state.cluster_ca import trust_of
 from rostra.server.state.rows import MemberRow
@@ -50,8 +50,8 @@ class NodeCertificates:
         #: Recently issued certificates: their subject and trust -> (time of issue, response).
         self._certificates: OrderedDict[tuple[Any, ...], tuple[float, dict[str, Any]]] = OrderedDict()
         self.table = {
-            "node.certificate": Act(self.node_certificate, by_its_key),
-            "node.report": Act(self.node_report, by_its_key),
+            "node.certificate": MethodHandler(self.node_certificate, by_its_key),
+            "node.report": MethodHandler(self.node_report, by_its_key),
         }
 
     async def node_certificate(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:

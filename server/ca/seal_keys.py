@@ -21,7 +21,7 @@ from rostra.server.ca.sealing import seal, unseal
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import voters
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act, by_its_key
+from rostra.server.rpc.method import MethodHandler, by_its_key
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError
 
@@ -46,13 +46,16 @@ def first_sealer(data_dir: Path) -> Sealer:
 
 
 class SealKeys:
-    """Those of one server. `table` is as that of `Acts`."""
+    """Those of one server. `table` is as that of `ClusterMethods`."""
 
     def __init__(self, node: ServerNode, data_dir: Path) -> None:
         self._node, self._directory = node, data_dir / DIRECTORY
         self._keys: dict[str, bytes] = {}
         self._fetching = asyncio.Lock()
-        self.table = {"seal-key.give": Act(self._give, by_its_key), "seal-key.take": Act(self._take, by_its_key)}
+        self.table = {
+            "seal-key.give": MethodHandler(self._give, by_its_key),
+            "seal-key.take": MethodHandler(self._take, by_its_key),
+        }
 
     async def sealer(self) -> Sealer:
         """With a new key. Raises NoLeader where no quorum has taken it."""

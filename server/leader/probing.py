@@ -20,7 +20,7 @@ from rostra.server.leader.failure_detector import Rota, Round
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import answers
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act, by_its_key
+from rostra.server.rpc.method import MethodHandler, by_its_key
 from rostra.server.state.rows import MemberRow
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError
@@ -29,7 +29,7 @@ from rostra.wire.rpc import ServedBytes
 
 
 class Probing:
-    """`table` is as that of `Acts`. `is_heard`: whether an agent lives; a cut network ends no stream."""
+    """`table` is as that of `ClusterMethods`. `is_heard`: whether an agent lives; a cut network ends no stream."""
 
     def __init__(
         self, node: ServerNode, context: Callable[[], ssl.SSLContext], is_heard: Callable[[Peer], bool]
@@ -38,10 +38,10 @@ class Probing:
         self._rota = Rota()
         self._witnesses: dict[str, tuple[Peer, ServedBytes]] = {}
         self._awaited: dict[tuple[str, bytes], asyncio.Future[bytes]] = {}  # by witness and nonce
-        self.table: dict[str, Act] = {
-            "probe.orders": Act(self.orders, by_its_key, streams=True),
-            "probe.proof": Act(self.proof, by_its_key),
-            "probe.ask": Act(self.ask, by_its_key),
+        self.table: dict[str, MethodHandler] = {
+            "probe.orders": MethodHandler(self.orders, by_its_key, streams=True),
+            "probe.proof": MethodHandler(self.proof, by_its_key),
+            "probe.ask": MethodHandler(self.ask, by_its_key),
         }
 
     async def answers(self, member: MemberRow, timeout_s: float = 1.0) -> bool:

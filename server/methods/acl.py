@@ -1,7 +1,7 @@
 """What servers do about ACLs by themselves, and what agents ask of them.
 
 The leader begins them, makes the token of the configuration and removes those whose time is over. `table` is as that of
-`Acts`: an agent asks what a token may do, for what it answers on its own.
+`ClusterMethods`: an agent asks what a token may do, for what it answers on its own.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.node.authorizers import TokenAuthorizers, granted, secret_hash
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.state.acl import MANAGEMENT, BeginAcls, BootstrapAcls, DeleteTokens, RoleRow, SetToken, TokenRow
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
@@ -66,11 +66,11 @@ class Acls:
     ) -> None:
         self._node, self._rights, self._management = node, rights, management
         self._token_secrets = token_secrets
-        self.table: dict[str, Act] = {
-            "acl.rights": Act(self.own_rights, _anybody),
-            "acl.token": Act(self.own_token, _anybody),
-            "acl.explain": Act(self.explain, _of_that_token),
-            "acl.who-can": Act(self.who_can, _who_reads_acls),
+        self.table: dict[str, MethodHandler] = {
+            "acl.rights": MethodHandler(self.own_rights, _anybody),
+            "acl.token": MethodHandler(self.own_token, _anybody),
+            "acl.explain": MethodHandler(self.explain, _of_that_token),
+            "acl.who-can": MethodHandler(self.who_can, _who_reads_acls),
         }
 
     async def care(self) -> None:

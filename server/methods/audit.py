@@ -18,7 +18,7 @@ from rostra.server.audit.trail import Trail
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.disk import delete
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Conflict, Internal
@@ -50,7 +50,7 @@ class Audit:
             self._trail = Trail(directory / "server" / "audit", lambda data: signer(directory)(data), time.time)
             self.retire = self._trail.retire
         self._readers = asyncio.Semaphore(READERS_MAX)
-        self.table = {"audit.read": Act(self.read, _who_reads_all, streams=True)}
+        self.table = {"audit.read": MethodHandler(self.read, _who_reads_all, streams=True)}
 
     async def keep(self) -> None:
         """Ends only by cancellation."""

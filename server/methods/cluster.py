@@ -26,7 +26,7 @@ from rostra.server.node.forwarding import HOLD_S, on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import Member
 from rostra.server.rpc.arguments import Peer, about_node, coordinate_in
-from rostra.server.rpc.method import Act, by_its_key, operator_read, operator_write, text_in
+from rostra.server.rpc.method import MethodHandler, by_its_key, operator_read, operator_write, text_in
 from rostra.server.state.tables import Tables
 from rostra.server.state.txn import Looks, denied_parts
 from rostra.wire import refusals
@@ -69,7 +69,7 @@ def _part_by_part(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool
     return True
 
 
-class Acts:
+class ClusterMethods:
     """`table` maps the kind of an act to its function and to who may ask for it."""
 
     def __init__(
@@ -91,37 +91,37 @@ class Acts:
         self._figures = canary_stats.Figures()
         self._refusals = Refusals()
         #: What each may be asked by: the only place where that is said.
-        self.table: dict[str, Act] = {
-            "ping": Act(self.ping, _anybody),
-            "heard": Act(self.heard, by_its_key),
-            "session.held": Act(self.session_held, by_its_key),
-            "session.renew": Act(self.renew_session, _of_the_session),
-            "coordinate.update": Act(self.update_coordinate, _of_the_node),
-            "lock.why": Act(self.why_locked, _of_the_lock),
-            "txn.read": Act(self.read_together, _part_by_part),
-            "txn.denied": Act(self.denied_operations, _part_by_part),
-            "member.force-leave": Act(self.force_leave, operator_write),
-            "member.leave": Act(self.leave, by_its_key),
-            "member.restart": Act(self.restart, by_its_key),
-            "member.revoke": Act(self.revoke, operator_write),
-            "traffic.report": Act(self.report_figures, by_its_key),
-            "traffic.figures": Act(self.show_figures, _reads_the_service),
-            "refusals.report": Act(self.report_refusals, by_its_key),
-            "refusals.list": Act(self.list_refusals, _part_by_part),
-            "status.leader": Act(self.status_leader, _anybody),
-            "status.peers": Act(self.status_peers, _anybody),
-            "server.metrics": Act(self.server_metrics, by_its_key),
-            "servers": Act(self.list_servers, by_its_key),
-            "join.found": Act(self.join_found, by_its_key),
-            "log.configure": Act(self.configure_log, by_its_key),
-            "raft.configuration": Act(self.raft_configuration, operator_read),
-            "raft.waiting": Act(self.raft_waiting, operator_read),
-            "raft.add-peer": Act(self.raft_add_peer, operator_write),
-            "raft.remove-peer": Act(self.raft_remove_peer, operator_write),
-            "raft.transfer-leader": Act(self.raft_transfer_leader, operator_write),
-            "raft.moved": Act(self.raft_moved, by_its_key),
-            "autopilot.health": Act(self.autopilot_health, operator_read),
-            "feature.list": Act(self.feature_list, operator_read),
+        self.table: dict[str, MethodHandler] = {
+            "ping": MethodHandler(self.ping, _anybody),
+            "heard": MethodHandler(self.heard, by_its_key),
+            "session.held": MethodHandler(self.session_held, by_its_key),
+            "session.renew": MethodHandler(self.renew_session, _of_the_session),
+            "coordinate.update": MethodHandler(self.update_coordinate, _of_the_node),
+            "lock.why": MethodHandler(self.why_locked, _of_the_lock),
+            "txn.read": MethodHandler(self.read_together, _part_by_part),
+            "txn.denied": MethodHandler(self.denied_operations, _part_by_part),
+            "member.force-leave": MethodHandler(self.force_leave, operator_write),
+            "member.leave": MethodHandler(self.leave, by_its_key),
+            "member.restart": MethodHandler(self.restart, by_its_key),
+            "member.revoke": MethodHandler(self.revoke, operator_write),
+            "traffic.report": MethodHandler(self.report_figures, by_its_key),
+            "traffic.figures": MethodHandler(self.show_figures, _reads_the_service),
+            "refusals.report": MethodHandler(self.report_refusals, by_its_key),
+            "refusals.list": MethodHandler(self.list_refusals, _part_by_part),
+            "status.leader": MethodHandler(self.status_leader, _anybody),
+            "status.peers": MethodHandler(self.status_peers, _anybody),
+            "server.metrics": MethodHandler(self.server_metrics, by_its_key),
+            "servers": MethodHandler(self.list_servers, by_its_key),
+            "join.found": MethodHandler(self.join_found, by_its_key),
+            "log.configure": MethodHandler(self.configure_log, by_its_key),
+            "raft.configuration": MethodHandler(self.raft_configuration, operator_read),
+            "raft.waiting": MethodHandler(self.raft_waiting, operator_read),
+            "raft.add-peer": MethodHandler(self.raft_add_peer, operator_write),
+            "raft.remove-peer": MethodHandler(self.raft_remove_peer, operator_write),
+            "raft.transfer-leader": MethodHandler(self.raft_transfer_leader, operator_write),
+            "raft.moved": MethodHandler(self.raft_moved, by_its_key),
+            "autopilot.health": MethodHandler(self.autopilot_health, operator_read),
+            "feature.list": MethodHandler(self.feature_list, operator_read),
         }
 
     async def ping(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:

@@ -19,7 +19,7 @@ from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import SERVER_S, Hosts
-from rostra.server.rpc.method import Act, by_its_key
+from rostra.server.rpc.method import MethodHandler, by_its_key
 from rostra.server.state.tables import Tables
 from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
 from rostra.wire.caller import Caller
@@ -47,7 +47,7 @@ def _row_by_row(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
 
 
 class Connections:
-    """`table` is as that of `Acts`, `is_heard` as that of `Hosts`."""
+    """`table` is as that of `ClusterMethods`, `is_heard` as that of `Hosts`."""
 
     def __init__(
         self,
@@ -58,10 +58,10 @@ class Connections:
         self._node, self._servers = node, servers
         self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
         self._under_way = Counter[bool]()  # by whether they end connections: who only looks keeps nobody from that
-        self.table: dict[str, Act] = {
-            "connections.orders": Act(self._hosts.hold, by_its_key, streams=True),
-            "connections.answer": Act(self.answer, by_its_key),
-            "connections.gather": Act(self.gather, _row_by_row),
+        self.table: dict[str, MethodHandler] = {
+            "connections.orders": MethodHandler(self._hosts.hold, by_its_key, streams=True),
+            "connections.answer": MethodHandler(self.answer, by_its_key),
+            "connections.gather": MethodHandler(self.gather, _row_by_row),
         }
 
     async def answer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:

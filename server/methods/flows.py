@@ -19,7 +19,7 @@ from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import SERVER_S, Hosts
-from rostra.server.rpc.method import Act, by_its_key
+from rostra.server.rpc.method import MethodHandler, by_its_key
 from rostra.server.state.tables import Tables
 from rostra.wire.blocks import ROWS_MAX, blocks_of, rows_in
 from rostra.wire.caller import Caller
@@ -90,7 +90,7 @@ class _Merged:
 
 
 class Flows:
-    """`table` is as that of `Acts`, `is_heard` as that of `Hosts`."""
+    """`table` is as that of `ClusterMethods`, `is_heard` as that of `Hosts`."""
 
     def __init__(
         self,
@@ -101,10 +101,10 @@ class Flows:
         self._node, self._servers = node, servers
         self._hosts = Hosts(is_heard, host_s=HOST_S, at_once=HOSTS_AT_ONCE)
         self._room, self._waiting = asyncio.Semaphore(AT_ONCE_MAX), 0
-        self.table: dict[str, Act] = {
-            "flows.questions": Act(self._hosts.hold, by_its_key, streams=True),
-            "flows.answer": Act(self.answer, by_its_key),
-            "flows.gather": Act(self.gather, _row_by_row),
+        self.table: dict[str, MethodHandler] = {
+            "flows.questions": MethodHandler(self._hosts.hold, by_its_key, streams=True),
+            "flows.answer": MethodHandler(self.answer, by_its_key),
+            "flows.gather": MethodHandler(self.gather, _row_by_row),
         }
 
     async def answer(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:

@@ -1,6 +1,6 @@
 """New nodes that come with a join token: what they are told, and what operators are told of them.
 
-`Joining.table` is as that of `Acts`. The endpoint lets a node that shows a join token ask for `JOIN_ACT` alone.
+A node that presents a join token may call only `node.join`.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from rostra.server.ca.node_certificates import NodeCertificates
 from rostra.server.members.enrolment import Enrolment, Pace, enrolment_problem
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.endpoint import JOIN_ACT
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.endpoint import JOIN_METHOD
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.state.acl import DeleteTokens, SetToken
 from rostra.server.state.join_token import SetJoinToken, UseJoinToken, in_use, of_agent, refusal
 from rostra.server.state.tables import Tables
@@ -69,10 +69,10 @@ class Joining:
         self._servers, self._others, self._has_acls = servers, others, has_acls
         self._pace, self._refusals = Pace(), RateLimited(log, 10.0)
         self._attempts: deque[dict[str, Any]] = deque(maxlen=ATTEMPTS_MAX)
-        self.table: dict[str, Act] = {
-            JOIN_ACT: Act(self.join, _by_its_certificate),
-            "join-token.create": Act(self.create, _of_operators),
-            "join.attempts": Act(self.attempts, _operator_read),
+        self.table: dict[str, MethodHandler] = {
+            JOIN_METHOD: MethodHandler(self.join, _by_its_certificate),
+            "join-token.create": MethodHandler(self.create, _of_operators),
+            "join.attempts": MethodHandler(self.attempts, _operator_read),
         }
 
     async def create(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:

@@ -1,6 +1,6 @@
 """Logins: a token of this cluster for what an identity provider has signed.
 
-`Logins.table` is as that of `Acts`. `server/methods/identity_provider.py` talks to the providers, in threads.
+`Logins.table` is as that of `ClusterMethods`. `server/methods/identity_provider.py` talks to the providers, in threads.
 A login with a browser (OIDC) keeps nothing here between its two steps: what the second has to know comes back in
 `state`, sealed with a key that all servers have.
 """
@@ -39,7 +39,7 @@ from rostra.server.methods.identity_provider import PROVIDER_S, ErrorResponse, P
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.state.acl import ANONYMOUS, LINKS_MAX, DeleteTokens, Identity, SetToken, begun
 from rostra.server.state.auth_method import BindingRow, MethodRow, token_name
 from rostra.server.state.tables import Tables
@@ -90,12 +90,12 @@ class Logins:
         self._refusals = RateLimited(log, 10.0)
         self._leaving: set[str] = set()
         self._left: SingleFlight[None] = SingleFlight(lambda _: self._leave(), spawn)
-        self.table: dict[str, Act] = {
-            "acl.check-method": Act(self.check_method, _who_writes_acls),
-            "acl.login": Act(self.login, _anybody),
-            "acl.logout": Act(self.logout, _anybody),
-            "acl.oidc-url": Act(self.oidc_url, _anybody),
-            "acl.oidc-callback": Act(self.oidc_callback, _anybody),
+        self.table: dict[str, MethodHandler] = {
+            "acl.check-method": MethodHandler(self.check_method, _who_writes_acls),
+            "acl.login": MethodHandler(self.login, _anybody),
+            "acl.logout": MethodHandler(self.logout, _anybody),
+            "acl.oidc-url": MethodHandler(self.oidc_url, _anybody),
+            "acl.oidc-callback": MethodHandler(self.oidc_callback, _anybody),
         }
 
     async def check_method(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:

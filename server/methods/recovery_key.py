@@ -1,4 +1,4 @@
-"""The RPC methods that show and set the cluster's recovery key. `RecoveryKeys.table` is like that of `Acts`.
+"""The RPC methods that show and set the cluster's recovery key. `RecoveryKeys.table` is like that of `ClusterMethods`.
 
 The private key never reaches a server: the CLI generates it, and sends the public half.
 """
@@ -11,7 +11,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.runtime.log import get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.state.recovery_key import SetRecoveryKey
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
@@ -32,7 +32,10 @@ def _may_set(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
 class RecoveryKeys:
     def __init__(self, node: ServerNode) -> None:
         self._node = node
-        self.table = {"recovery-key.status": Act(self.status, _may_read), "recovery-key.set": Act(self.set, _may_set)}
+        self.table = {
+            "recovery-key.status": MethodHandler(self.status, _may_read),
+            "recovery-key.set": MethodHandler(self.set, _may_set),
+        }
 
     async def status(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:
         """{} -> {cluster_id, id, created_ms}. `id` is "" if the cluster has no recovery key."""

@@ -23,7 +23,7 @@ from rostra.server.backup.recovery_data import with_recovery_data
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.state.acl import TOKEN_KEY
 from rostra.server.state.authority import SetAuthority, signing_key_name
 from rostra.server.state.config_entry import find_entry
@@ -56,18 +56,18 @@ def _is_exported(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
 
 
 class Streams:
-    """`table` is as that of `Acts`."""
+    """`table` is as that of `ClusterMethods`."""
 
     def __init__(self, node: ServerNode, keys: SealKeys, secrets: Sequence[Secret]) -> None:
         """`secrets`: the cluster's, under which private keys go into snapshots."""
         self._node, self._keys, self._secrets = node, keys, secrets
         self._may_copy = asyncio.Semaphore()
-        self.table: dict[str, Act] = {
-            "server.log": Act(self.follow_log, self._agent_read, streams=True),
-            "server.telemetry": Act(self.follow_telemetry, _is_exported, streams=True),
+        self.table: dict[str, MethodHandler] = {
+            "server.log": MethodHandler(self.follow_log, self._agent_read, streams=True),
+            "server.telemetry": MethodHandler(self.follow_telemetry, _is_exported, streams=True),
             # Whoever reads all reads every key, and whoever replaces all writes them.
-            "snapshot.save": Act(self.save, _acl_write, streams=True),
-            "snapshot.restore": Act(self.restore, _acl_write, streams=True),
+            "snapshot.save": MethodHandler(self.save, _acl_write, streams=True),
+            "snapshot.restore": MethodHandler(self.restore, _acl_write, streams=True),
         }
 
     def _agent_read(self, can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:

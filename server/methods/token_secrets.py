@@ -22,7 +22,7 @@ from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.sealing import seal, unseal
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.state.acl import SECRETS_AT_ONCE_MAX, TOKEN_KEY, AddTokenKey, EraseTokenSecrets, TokenKeyRow
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
@@ -45,7 +45,7 @@ def _acl_read(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
 
 
 class TokenSecrets:
-    """`wants_sealed` is this server's setting. `table` is as that of `Acts`."""
+    """`wants_sealed` is this server's setting. `table` is as that of `ClusterMethods`."""
 
     def __init__(self, node: ServerNode, keys: SealKeys, wants_sealed: bool) -> None:
         self._node, self._keys, self._wants_sealed = node, keys, wants_sealed
@@ -54,8 +54,8 @@ class TokenSecrets:
         self._settling = asyncio.Lock()
         self._warnings = RateLimited(log, WARN_AGAIN_S)
         self.table = {
-            "acl.secrets": Act(self._reveal, _acl_write),
-            "acl.seals-secrets": Act(self._setting, _acl_read),
+            "acl.secrets": MethodHandler(self._reveal, _acl_write),
+            "acl.seals-secrets": MethodHandler(self._setting, _acl_read),
         }
 
     def seal(self, accessor: str, secret: str) -> str:

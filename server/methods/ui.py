@@ -17,7 +17,7 @@ from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Act, operator_read
+from rostra.server.rpc.method import MethodHandler, operator_read
 from rostra.server.state.catalog import mesh_destination
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
@@ -59,10 +59,10 @@ class Glance:
         self._node, self._directory, self._others = node, directory, others
         self._identity, self._dialling = identity, asyncio.Semaphore(DIALS_MAX)
         self.table = {
-            "glance.certificate": Act(self.certificate, operator_read),
-            "glance.changes": Act(self.changes, _row_by_row),
-            "glance.services": Act(self.services, _row_by_row, streams=True),
-            "glance.disks": Act(self.disks, operator_read),
+            "glance.certificate": MethodHandler(self.certificate, operator_read),
+            "glance.changes": MethodHandler(self.changes, _row_by_row),
+            "glance.services": MethodHandler(self.services, _row_by_row, streams=True),
+            "glance.disks": MethodHandler(self.disks, operator_read),
         }
 
     async def services(self, peer: Peer, args: dict[str, Any], caller: Caller | None, stream: ServedBytes) -> Any:

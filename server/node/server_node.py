@@ -271,7 +271,7 @@ class ServerNode:
                 "No cluster leader: this server cannot resolve tokens yet: it is starting or waiting to be admitted"
             ) from None
 
-    def act_for(self, caller: Caller | None) -> None:
+    def set_audit_caller(self, caller: Caller | None) -> None:
         """What this task writes from now on, that caller has asked for: one that `can` was asked about just before."""
         _acting_for.set(self._accessor(caller) if caller is not None else "")
 

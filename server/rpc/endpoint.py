@@ -41,7 +41,7 @@ from rostra.server.rpc.agent_sessions import Agents
 from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in, text_in
 from rostra.server.rpc.capacity import Capacity
 from rostra.server.rpc.listeners import has_hung_up, listen_locally
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.rpc.outcomes import AgentWrite, Proposed
 from rostra.server.state.acl import PERMISSIONS_KEY, last_expiry_ms
 from rostra.server.state.cluster_ca import is_trusted
@@ -85,7 +85,7 @@ CONNECTIONS_OF_A_NODE_MAX = 8
 #: Streams (watches and large reads) of one connection. An agent has one for each distinct query of its host.
 STREAMS_MAX = 8192
 #: What a node asks for that shows a join token.
-JOIN_ACT = "node.join"
+JOIN_METHOD = "node.join"
 #: Of these a connection has few: an agent opens one for a person who waits for it.
 BYTE_STREAMS_MAX = 16
 #: An agent is one client of the log. Each remembered client costs every server memory, and the oldest is forgotten.
@@ -114,7 +114,7 @@ class Endpoint:
         refusal: Callable[[Peer], Awaitable[str]] = lambda peer: asyncio.sleep(0, ""),
         accept_raft: Callable[[str, FrameConnection], None],
         bootstrap: Callable[[str, dict[str, Any], Peer], dict[str, Any]],
-        acts: dict[str, Act],
+        handlers: dict[str, MethodHandler],
         about: Callable[[], dict[str, Any]],
         met: Callable[[str, dict[str, Any]], None] = lambda server_id, hello: None,
         mesh_enabled: bool = True,
@@ -126,7 +126,7 @@ class Endpoint:
         self._stranger_key = stranger_key  # the same of servers that were introduced: for Raft only
         self._enrol, self._accept_raft, self._bootstrap = enrol, accept_raft, bootstrap
         self._refusal = refusal  # why a node would not be let in, or ""
-        self._acts, self._about = acts, about
+        self._handlers, self._about = handlers, about
         self._rejects = RateLimited(log, 10.0)
         #: Connections that were closed: at the door, and later for what their peer sent or did not do.
         self.rejected = self.dropped = 0
@@ -471,7 +471,7 @@ class Endpoint:
             self._once_at(min_index, subscribe, query, served.open_stream(request_id), can, may_see)
         elif verb == "act":
             kind, args, caller = arguments
-            self._act(served, request_id, kind, args, read_caller(caller))
+            self._call_method(served, request_id, kind, args, read_caller(caller))
         elif verb == "stream":
             kind, args, caller = arguments
             self._stream(served, request_id, kind, args, read_caller(caller))
@@ -497,14 +497,14 @@ class Endpoint:
             self._spawn(self._settle(*_answers(served, request_id), partial(self._node.leader_index, mode)))
         elif verb == "act":
             kind, args, *caller = arguments
-            self._act(served, request_id, kind, args, caller_of_peer(caller))
+            self._call_method(served, request_id, kind, args, caller_of_peer(caller))
         else:
             raise Unknown(f"unknown verb {verb[:64]!r} between servers")
 
     def _handle_join(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
         if verb != "join":
             raise Denied("a join token can only be used to join")
-        self._act(served, request_id, JOIN_ACT, {}, None)
+        self._call_method(served, request_id, JOIN_METHOD, {}, None)
 
     def _handle_bootstrap(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
         (args,) = arguments
@@ -622,38 +622,46 @@ class Endpoint:
         packed = None if touched is None else b"".join(h.to_bytes(8, "big") for h in touched)
         served.reply(request_id, (store.index, packed, known, contact_ms))
 
-    def _act(self, served: Served, request_id: int, kind: str, args: dict[str, Any], caller: Caller | None) -> None:
+    def _call_method(
+        self, served: Served, request_id: int, kind: str, args: dict[str, Any], caller: Caller | None
+    ) -> None:
         work = partial(self._run, self._named("act", kind, args), kind, args, caller, served.peer)
         self._spawn(self._settle(*_answers(served, request_id), work))
 
     def _stream(self, served: Served, request_id: int, kind: str, args: dict[str, Any], caller: Caller) -> None:
-        act = self._named("stream", kind, args)
+        handler = self._named("stream", kind, args)
         if served.byte_streams >= BYTE_STREAMS_MAX:
             raise TooLarge(f"more than {BYTE_STREAMS_MAX} streams of bytes on one connection")
         stream = served.open_bytes(request_id)
 
         async def work() -> Any:
             stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
-            return None if stream.cancelled else await self._run(act, kind, args, caller, served.peer, stream)
+            return None if stream.cancelled else await self._run(handler, kind, args, caller, served.peer, stream)
 
         self._spawn(self._settle(stream.end, stream.fail, work))
 
-    def _named(self, what: str, kind: str, args: dict[str, Any]) -> Act:
-        act = self._acts.get(kind)
-        if act is None or act.streams is not (what == "stream"):
+    def _named(self, what: str, kind: str, args: dict[str, Any]) -> MethodHandler:
+        handler = self._handlers.get(kind)
+        if handler is None or handler.streams is not (what == "stream"):
             raise Unknown(f"unknown {what} {str(kind)[:64]!r}")
         if not isinstance(args, dict):
             raise BadRequest(f"{kind}: the arguments are a map")
-        return act
+        return handler
 
     async def _run(
-        self, act: Act, kind: str, args: dict[str, Any], caller: Caller | None, peer: Peer, *stream: ServedBytes
+        self,
+        handler: MethodHandler,
+        kind: str,
+        args: dict[str, Any],
+        caller: Caller | None,
+        peer: Peer,
+        *stream: ServedBytes,
     ) -> Any:
         can, tables = self._node.can(caller), self._node.store.tables
-        if can is not EVERYTHING and not act.may(can, tables, args):
-            raise self._node.refused(caller, can, lambda can: act.may(can, tables, args), repr(args))
-        self._node.act_for(caller)
-        return await act.run(peer, args, caller, *stream)
+        if can is not EVERYTHING and not handler.may(can, tables, args):
+            raise self._node.refused(caller, can, lambda can: handler.may(can, tables, args), repr(args))
+        self._node.set_audit_caller(caller)
+        return await handler.run(peer, args, caller, *stream)
 
     async def _settle(
         self, reply: Callable[[Any], None], fail: Callable[[RostraError], None], work: Callable[[], Awaitable[Any]]

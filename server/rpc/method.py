@@ -12,7 +12,7 @@ from rostra.wire.errors import BadRequest
 
 
 @dataclass(frozen=True, slots=True)
-class Act:
+class MethodHandler:
     """An RPC method: `run(peer, arguments, caller)` handles it, and `may(can, tables, arguments)` authorizes it.
 
     With `streams`, agents ask for it by the verb `stream`, and `run` gets the `ServedBytes` as well.

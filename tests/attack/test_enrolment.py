@@ -168,7 +168,7 @@ async def test_a_join_token_for_the_name_does_not_wait_for_the_end_of_a_silent_c
         former = identity_of(cluster, "c2", "former")
         sessions = [await eventually(partial(enter, core, former)) for core in cores]  # then it lost power
         await fails(cluster, "c2")
-        made = await cluster.act("join-token.create", {"ttl_ms": 3_600_000, "node": "c2"})
+        made = await cluster.call("join-token.create", {"ttl_ms": 3_600_000, "node": "c2"})
         await eventually(lambda: not any(c._endpoint.agents.holds("c2", former.key_hash, 2.0) for c in cores))
         await eventually(lambda: join(parse_join_token(made["token"]), tmp_path / "rebuilt", "c2"))
         await eventually(lambda: all(row(core, "c2").key_hash != former.key_hash for core in cores))

@@ -22,10 +22,10 @@ from tests.unit.server.state.test_commands import sample
 
 #: What anybody may know: it is in every handshake, or clients need it before they have a token.
 PUBLIC = {Roots.kind, Trust.kind}
-OPEN_ACTS = {"ping", "status.leader", "status.peers"}
+OPEN_METHODS = {"ping", "status.leader", "status.peers"}
 #: Everybody may ask, and the answer has only what the caller may see.
-FILTERED_ACTS = {"connections.gather", "flows.gather", "glance.changes", "glance.services", "txn.read", "txn.denied"}
-FILTERED_ACTS |= {"refusals.list"}
+FILTERED_METHODS = {"connections.gather", "flows.gather", "glance.changes", "glance.services", "txn.read", "txn.denied"}
+FILTERED_METHODS |= {"refusals.list"}
 #: What one act or another takes.
 ARGUMENTS: dict[str, Any] = {
     "name": "s1",
@@ -36,7 +36,7 @@ ARGUMENTS: dict[str, Any] = {
     "parts": (("look.tree", {"prefix": "x"}),),
 }
 #: The node asks for itself by the key that it shows, and what it is decides.
-ACTS_OF_NODES = {
+NODE_METHODS = {
     *(
         "flows.answer",
         "flows.questions",
@@ -100,38 +100,48 @@ async def test_who_may_do_nothing_gets_nothing_by_any_verb(tmp_path: Path) -> No
                 continue
             with pytest.raises(Denied, match="Permission denied: "):
                 await session.write(command, caller=Caller("t"))
-        assert not await session.act("glance.changes", {}, caller=Caller("t"))
+        assert not await session.call("glance.changes", {}, caller=Caller("t"))
         assert not [piece async for piece in session.download("glance.services", {}, caller=Caller("t"))]
         tree = {"parts": ARGUMENTS["parts"], "mode": "default"}
-        read = await session.act("txn.read", tree, caller=Caller("t"))
+        read = await session.call("txn.read", tree, caller=Caller("t"))
         assert (any(read["outcome"]), read["filtered"]) == (False, True)
-        ((position, message),) = await session.act("txn.denied", tree, caller=Caller("t"))
+        ((position, message),) = await session.call("txn.denied", tree, caller=Caller("t"))
         assert (position, "Permission denied" in message, "secret" in message) == (0, True, False)
-        acts = {kind: act for kind, act in core._endpoint._acts.items() if kind not in FILTERED_ACTS | ACTS_OF_NODES}
-        for kind in [kind for kind, act in acts.items() if act.streams]:
+        handlers = {
+            kind: handler
+            for kind, handler in core._endpoint._handlers.items()
+            if kind not in FILTERED_METHODS | NODE_METHODS
+        }
+        for kind in [kind for kind, handler in handlers.items() if handler.streams]:
             with pytest.raises(Denied, match="Permission denied: "):
                 await anext(
                     session.download(kind, {**ARGUMENTS, "level": "info", "as_json": False}, caller=Caller("t"))
                 )
-        for kind in [kind for kind, act in acts.items() if not act.streams and kind not in OPEN_ACTS | ACTS_OF_NODES]:
+        for kind in [
+            kind
+            for kind, handler in handlers.items()
+            if not handler.streams and kind not in OPEN_METHODS | NODE_METHODS
+        ]:
             arguments = {**ARGUMENTS, "csr_pem": "x", "prune": True}
             if kind == "session.renew":
-                assert await session.act(kind, arguments, caller=Caller("t")) is None  # as above
+                assert await session.call(kind, arguments, caller=Caller("t")) is None  # as above
                 continue
             with pytest.raises(Denied, match="Permission denied: "):
-                await session.act(kind, arguments, caller=Caller("t"))
+                await session.call(kind, arguments, caller=Caller("t"))
         assert stored() == before
         assert not tables.nodes.get("x")
         assert asked
         assert set(asked) == {Caller("t")}
 
 
-async def test_every_act_says_who_may_ask_for_it(tmp_path: Path) -> None:
+async def test_every_rpc_method_is_authorized(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         core = await cluster.leading()
         tables = core.node.store.tables
-        granted = {kind for kind, act in core._endpoint._acts.items() if act.may(Nothing(), tables, ARGUMENTS)}
-        assert granted == OPEN_ACTS | ACTS_OF_NODES | FILTERED_ACTS | {"session.renew"}
+        granted = {
+            kind for kind, handler in core._endpoint._handlers.items() if handler.may(Nothing(), tables, ARGUMENTS)
+        }
+        assert granted == OPEN_METHODS | NODE_METHODS | FILTERED_METHODS | {"session.renew"}
 
 
 async def test_callers_reach_the_leader_through_a_follower(tmp_path: Path) -> None:
@@ -149,5 +159,5 @@ async def test_callers_reach_the_leader_through_a_follower(tmp_path: Path) -> No
         with pytest.raises(RostraError, match=r"Permission denied: .*key:write"):
             await session.write(SetKey("a", b""), caller=Caller("secret", "00-trace"))
         with pytest.raises(RostraError, match=r"Permission denied: .*operator:read"):
-            await session.act("autopilot.health", {}, caller=Caller("other"))
+            await session.call("autopilot.health", {}, caller=Caller("other"))
         assert set(seen) == {Caller("secret", "00-trace"), Caller("other")}

@@ -58,15 +58,15 @@ async def test_another_ca_takes_the_place_of_the_first_one_and_nobody_notices(tm
         async with Client(cluster, "c2", secrets=[]) as bare:
             await eventually(lambda: tables.members.rows["c2"].issuer != "")
             nodes = [*(core._identity for core in cluster.cores.values()), with_secret.identity, bare.identity]
-            await bare.session.act("cluster-ca.rotate", {})
+            await bare.session.call("cluster-ca.rotate", {})
             with pytest.raises(Conflict, match="is being changed already"):
-                await bare.session.act("cluster-ca.rotate", {})
+                await bare.session.call("cluster-ca.rotate", {})
             written = 0
             while not _is_done(core):
                 written += await bare.session.write(SetKey(f"k{written}", b""))
             assert written
             assert tables.cluster.rows[""].ca_cert_pem != before[0]
-            assert await bare.session.act("cluster-ca.status", {}) | {"since_ms": 0, "ca": ""} == {
+            assert await bare.session.call("cluster-ca.status", {}) | {"since_ms": 0, "ca": ""} == {
                 "ca": "",
                 "step": "",
                 "since_ms": 0,
@@ -100,10 +100,10 @@ async def test_a_change_waits_for_a_node_that_is_away_until_it_is_made_to_leave(
         async with Client(cluster, "c1") as client:
             await eventually(lambda: tables.members.rows["c1"].issuer != "")
             session = cluster.session(core)
-        await session.act("cluster-ca.rotate", {})
+        await session.call("cluster-ca.rotate", {})
         await eventually(lambda: [member.name for member in awaited(tables, tables.members.rows.values())] == ["c1"])
         await eventually(lambda: tables.members.rows["c1"].status == "failed", 20)
-        await session.act("member.force-leave", {"name": "c1", "prune": False})
+        await session.call("member.force-leave", {"name": "c1", "prune": False})
         await eventually(lambda: _is_done(core))
         async with Client(cluster, "c1") as client:  # with `encrypt` it finds back by itself
             await eventually(lambda: client.identity.trusts(*trust_of(tables)))
@@ -132,14 +132,14 @@ async def test_the_secret_can_be_dropped_once_nobody_needs_it(tmp_path: Path) ->
         session = cluster.session(core)
         async with Client(cluster, "c1") as client:
             await eventually(lambda: core.node.store.tables.members.rows["c1"].issuer != "")
-            await session.act("cluster-ca.trust-secret", {"trusts": False})
+            await session.call("cluster-ca.trust-secret", {"trusts": False})
             await eventually(lambda: len(client.identity.anchor_hashes) == len(core._identity.anchor_hashes) == 1)
             stranger = NodeIdentity.open(tmp_path / "stranger", "c2", parse_secrets([cluster.secret]))
             with pytest.raises((OSError, RostraError)):
                 async with line(core, stranger):
                     pass
-            await session.act("cluster-ca.trust-secret", {"trusts": True})
+            await session.call("cluster-ca.trust-secret", {"trusts": True})
             await eventually(lambda: len(core._identity.anchor_hashes) == 2)
             async with line(core, stranger):
                 with pytest.raises(Conflict, match="1 nodes have no certificate"):
-                    await session.act("cluster-ca.trust-secret", {"trusts": False})
+                    await session.call("cluster-ca.trust-secret", {"trusts": False})

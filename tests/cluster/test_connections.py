@@ -31,12 +31,12 @@ async def test_an_order_reaches_the_hosts_of_all_servers_with_just_the_services_
         async for order in session.download("connections.orders", {}):
             number, *_, services = unpack(order)
             given[name] = set(services)
-            await session.act("connections.answer", {"id": number, "about": pack((2, (), ())), "rows": pack((ROW,))})
+            await session.call("connections.answer", {"id": number, "about": pack((2, (), ())), "rows": pack((ROW,))})
 
     async def ask(**fields: Any) -> list[tuple[str, Host | None]]:
         given.clear()
         args = {"source": "job", "destination": "", "node": "", "ends": False} | fields
-        told = await cluster.act("connections.gather", args, at="s1")
+        told = await cluster.call("connections.gather", args, at="s1")
         return [(name, read_host(*parts)) for name, *parts in told["hosts"]]
 
     async def orders(**fields: Any) -> dict[str, set[str]]:

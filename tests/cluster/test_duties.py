@@ -172,11 +172,11 @@ async def test_a_node_made_to_leave_is_left_and_out_of_the_catalog_until_it_come
         await eventually(lambda: status(core, "c1") == ("alive", "passing"))
         await core.node.own_write(Register(node="c1", address="127.0.0.1", skip_node_update=True, service=WEB))
         session = cluster.session(cluster.followers()[0])  # the act is passed on to the leader
-        await session.act("member.force-leave", {"name": "c1", "prune": False})
+        await session.call("member.force-leave", {"name": "c1", "prune": False})
         assert tables.members.rows["c1"].status == "left"
         assert "c1" not in tables.nodes.rows
         assert ("c1", "web") not in tables.services.rows
-        await session.act("member.force-leave", {"name": "c1", "prune": False})
+        await session.call("member.force-leave", {"name": "c1", "prune": False})
         core._leader.heard([("c1", "")])
         await eventually(lambda: status(core, "c1") == ("alive", "passing"))
 
@@ -200,7 +200,7 @@ async def test_a_pruned_node_is_no_member_and_its_name_is_free(tmp_path: Path) -
         core, node, _ = server_of(cluster)
         await enrol(core, "c1")
         session = cluster.session(core)
-        await session.act("member.force-leave", {"name": "c1", "prune": True})
+        await session.call("member.force-leave", {"name": "c1", "prune": True})
         assert "c1" not in node.store.tables.members.rows
         await node.own_write(BindNode(name="c1", key_hash="another", role="client", address="127.0.0.1"))
 
@@ -212,11 +212,11 @@ async def test_who_is_alive_a_server_or_unknown_is_not_made_to_leave(tmp_path: P
         await enrol(core, "c1")
         leader.heard([("c1", "")])
         with pytest.raises(Conflict, match=r"'c1' .* is alive: stop its agent first"):
-            await session.act("member.force-leave", {"name": "c1", "prune": False})
+            await session.call("member.force-leave", {"name": "c1", "prune": False})
         with pytest.raises(Conflict, match=r"'s1' .* is alive: stop its agent first, or .*remove-peer"):
-            await session.act("member.force-leave", {"name": "s1", "prune": True})
+            await session.call("member.force-leave", {"name": "s1", "prune": True})
         with pytest.raises(NotFound, match="no member is called 'c9'"):
-            await session.act("member.force-leave", {"name": "c9", "prune": False})
+            await session.call("member.force-leave", {"name": "c9", "prune": False})
         assert node.store.tables.members.rows["c1"].status == "alive"
 
 
@@ -228,7 +228,7 @@ async def test_a_node_that_leaves_is_not_taken_for_alive_while_it_stops(
         core, _, leader = server_of(cluster)
         session = cluster.session(core, "c1")
         await eventually(lambda: status(core, "c1") == ("alive", "passing"))
-        await session.act("member.leave", {})
+        await session.call("member.leave", {})
         assert status(core, "c1") == ("left", "")
         seen = []
 
@@ -276,13 +276,13 @@ async def test_the_last_server_leaves_nothing_and_the_agent_of_its_host_says_how
         core, _, _ = server_of(cluster)
         own, other = cluster.session(core), cluster.session(core, "c1")
         await eventually(lambda: status(core, "s1") == ("alive", "passing"))
-        await own.act("member.leave", {})
+        await own.call("member.leave", {})
         assert status(core, "s1") == ("alive", "passing")
-        await own.act("log.configure", {"level": "info", "as_json": False})
+        await own.call("log.configure", {"level": "info", "as_json": False})
         with pytest.raises(BadRequest, match="log level 'loud' is not one of"):
-            await own.act("log.configure", {"level": "loud", "as_json": False})
+            await own.call("log.configure", {"level": "loud", "as_json": False})
         with pytest.raises(Denied, match="only this host's agent"):
-            await other.act("log.configure", {"level": "info", "as_json": False})
+            await other.call("log.configure", {"level": "info", "as_json": False})
 
 
 async def test_a_node_that_answers_a_probe_is_alive_although_nobody_heard_it(

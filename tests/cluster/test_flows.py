@@ -37,7 +37,7 @@ async def test_a_wrong_clock_is_corrected_and_a_broken_answer_spoils_no_other(tm
             blocks = BROKEN.get(name) or [*blocks_of([(FLOW, [now_ms, now_ms, 3, 3, 0, 0, 0])])]
             answered.add(name)
             told = {"id": unpack(packed)[0], "now_ms": now_ms, "blocks": blocks, "is_partial": False}
-            await session.act("flows.answer", told)
+            await session.call("flows.answer", told)
 
     async with Cluster(tmp_path, 1) as cluster, Tasks("hosts") as tasks, asyncio.timeout(120):
         names, told = {"right", "ahead", *BROKEN}, dict[str, Any]()
@@ -47,7 +47,7 @@ async def test_a_wrong_clock_is_corrected_and_a_broken_answer_spoils_no_other(tm
         while answered != names:
             await asyncio.sleep(POLL_S)
             answered.clear()
-            told = await cluster.act("flows.gather", {"question": Question()})
+            told = await cluster.call("flows.gather", {"question": Question()})
         ((flow, tally),) = (read_row(row) for block in told["blocks"] for row in rows_in(block))
         assert (told["answered"], flow, tally[COUNT]) == (2, FLOW, 6)
         assert {name: round(skew_ms / HOUR_MS, 1) for name, skew_ms in told["hosts"].items()} == {"ahead": 1}

@@ -103,7 +103,7 @@ async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path
             while True:
                 with suppress(NoLeader, Timeout):  # on a busy machine it loses its session
                     async for order in liar.download("probe.orders", {}):
-                        told.append(await liar.act("probe.proof", {"nonce": unpack(order)[3], "proof": stale}))
+                        told.append(await liar.call("probe.proof", {"nonce": unpack(order)[3], "proof": stale}))
 
         tasks.start("lie", lie())
         answers = []
@@ -115,7 +115,7 @@ async def test_a_witness_vouches_for_nobody_by_lies_and_gives_no_orders(tmp_path
         await eventually(has_lied)
         assert not any(answers)
         with pytest.raises(Denied, match="only servers may request a probe"):
-            await liar.act("probe.ask", {"name": "dead", "nonce": b"n" * 16})
+            await liar.call("probe.ask", {"name": "dead", "nonce": b"n" * 16})
 
 
 async def test_the_port_of_an_agent_that_stands_still_tells_that_its_host_is_up(
@@ -180,12 +180,12 @@ async def test_a_join_token_for_its_name_lets_a_rebuilt_host_take_over_at_once_a
         await core.node.own_write(CreateSession(id=str(uuid.uuid4()), node="db"))
 
         async def joins(**token: Any) -> Any:
-            made = await cluster.act("join-token.create", {"ttl_ms": 3_600_000, **token})
+            made = await cluster.call("join-token.create", {"ttl_ms": 3_600_000, **token})
             return await eventually(lambda: join(parse_join_token(made["token"]), tmp_path / "rebuilt", "db"))
 
         async def knocks(**token: Any) -> str:
             """What `doctor` is told."""
-            made = await cluster.act("join-token.create", {"ttl_ms": 3_600_000, **token})
+            made = await cluster.call("join-token.create", {"ttl_ms": 3_600_000, **token})
             peer = Peer("key", "127.0.0.1", name="db", node_id="id", join_token=made["id"])
             return await core._endpoint._refusal(peer)
 

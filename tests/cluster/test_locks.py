@@ -44,7 +44,7 @@ async def test_locks_keep_their_holders_and_their_delays_when_the_leader_changes
 
         before = leader.node.store.index
         renewed = await asyncio.gather(
-            *(agent.act("session.renew", {"id": "kept"}, timeout_s=60.0) for _ in range(RENEWALS))
+            *(agent.call("session.renew", {"id": "kept"}, timeout_s=60.0) for _ in range(RENEWALS))
         )
         assert {row[0] for row in renewed} == {"kept"}
         await eventually(lambda: "kept" in leader.node.store.tables.renewals.rows)
@@ -55,11 +55,11 @@ async def test_locks_keep_their_holders_and_their_delays_when_the_leader_changes
         errors, _ = await write(transact([SetKey("closed", b"2", acquire="next")]))
         assert errors == ((0, 'failed to lock key "closed" due to lock delay'),)
         assert await write(SetKey("held", b"2", acquire="next")) is False
-        held = await agent.act("lock.why", {"key": "held"}, timeout_s=60.0)
+        held = await agent.call("lock.why", {"key": "held"}, timeout_s=60.0)
         assert (held["session"][0], held["ends_in_ms"] <= 120_000) == ("kept", True)
-        closed = await agent.act("lock.why", {"key": "closed"}, timeout_s=60.0)
+        closed = await agent.call("lock.why", {"key": "closed"}, timeout_s=60.0)
         assert (closed["session"], closed["past"][1], closed["closed_ms"] <= 60_000) == (None, "lost", True)
 
         looks = {"parts": [encode_value(LookAtKey("held"))], "mode": "consistent"}
-        answer = await agent.act("txn.read", looks, timeout_s=60.0)
+        answer = await agent.call("txn.read", looks, timeout_s=60.0)
         assert answer["outcome"][1][0][1][1] == b"1"

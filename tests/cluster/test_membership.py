@@ -85,7 +85,7 @@ async def test_a_server_that_waits_calls_no_token_unknown(tmp_path: Path) -> Non
         waiting = await cluster.add("s2", acl_enabled=True, bootstrap_expect=0)
         await eventually(cluster.waiting)
         with pytest.raises(NoLeader, match="cannot resolve tokens yet"):
-            await cluster.session(waiting).act("raft.configuration", {}, caller=Caller("of the cluster"), once=True)
+            await cluster.session(waiting).call("raft.configuration", {}, caller=Caller("of the cluster"), once=True)
 
 
 async def test_a_fourth_server_waits_and_gets_nothing_until_an_operator_lets_it_in(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ async def test_a_fourth_server_waits_and_gets_nothing_until_an_operator_lets_it_
         assert not (tmp_path / "s4" / "server" / "raft").exists()
         assert set(cluster.suffrages()) == {"s1", "s2", "s3"}
 
-        added = await cluster.act("raft.add-peer", {"name": "s4"})
+        added = await cluster.call("raft.add-peer", {"name": "s4"})
         assert (added["name"], added["id"], added["suffrage"]) == ("s4", fourth._identity.node_id, "learner")
         await votes(cluster, "s1", "s2", "s3", "s4")
         await eventually(lambda: "k" in fourth.node.store.tables.kv.rows)
@@ -133,7 +133,7 @@ async def test_of_four_servers_that_start_together_three_found_the_cluster_and_o
         assert len({c.node.cluster_id for c in cluster.cores.values()} - {""}) == 1
         await prompt(cluster)
         (fourth,) = (n for n in four if n not in founders)
-        await cluster.act("raft.add-peer", {"name": fourth})
+        await cluster.call("raft.add-peer", {"name": fourth})
         await votes(cluster, *four)
     finally:
         await cluster.__aexit__()
@@ -145,14 +145,14 @@ async def test_a_server_is_let_in_through_a_follower_and_by_its_id(tmp_path: Pat
         await eventually(cluster.waiting)
         follower = cluster.followers()[0]
         assert follower.settings.node_name != "s4"
-        rows = await cluster.act("raft.waiting", {}, at=follower.settings.node_name)
+        rows = await cluster.call("raft.waiting", {}, at=follower.settings.node_name)
         assert [r["name"] for r in rows] == ["s4"]
-        await cluster.act("raft.add-peer", {"id": fourth._identity.node_id}, at=follower.settings.node_name)
+        await cluster.call("raft.add-peer", {"id": fourth._identity.node_id}, at=follower.settings.node_name)
         await eventually(lambda: cluster.suffrages().get("s4") == "learner")
         await eventually(lambda: fourth.node.raft is not None)
 
         async def is_described() -> bool:  # another server may lead by now
-            described = await cluster.act("raft.configuration", {})
+            described = await cluster.call("raft.configuration", {})
             suffrages = {(m["name"], m["suffrage"], m["leader"]) for m in described["members"]}
             led_by = (await cluster.leading()).settings.node_name
             names = ("s1", "s2", "s3", "s4")
@@ -179,7 +179,7 @@ async def test_a_replica_gets_everything_and_never_votes(tmp_path: Path) -> None
         await looked_at(cluster)
         assert cluster.suffrages() == {"s1": "voter", "r1": "replica"}
         with pytest.raises(Conflict, match="does not vote"):
-            await cluster.act("raft.transfer-leader", {"name": "r1"})
+            await cluster.call("raft.transfer-leader", {"name": "r1"})
         await cluster.stop("s1")
         assert replica.node.raft is not None
         raft, term = replica.node.raft, replica.node.raft.term
@@ -191,11 +191,11 @@ async def test_a_replica_gets_everything_and_never_votes(tmp_path: Path) -> None
 async def test_who_is_not_waiting_or_is_there_already_is_not_let_in(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         with pytest.raises(NotFound, match="no server 's9' is waiting"):
-            await cluster.act("raft.add-peer", {"name": "s9"})
+            await cluster.call("raft.add-peer", {"name": "s9"})
         with pytest.raises(Conflict, match="already"):
-            await cluster.act("raft.add-peer", {"name": "s1"})
+            await cluster.call("raft.add-peer", {"name": "s1"})
         with pytest.raises(BadRequest, match="specify the server"):
-            await cluster.act("raft.add-peer", {})
+            await cluster.call("raft.add-peer", {})
 
 
 async def test_only_from_a_servers_host_can_a_server_be_let_in(tmp_path: Path) -> None:
@@ -205,12 +205,12 @@ async def test_only_from_a_servers_host_can_a_server_be_let_in(tmp_path: Path) -
         await eventually(cluster.waiting)
         client = cluster.session(await cluster.leading(), name="c1")
         with pytest.raises(Denied, match="a server's host"):
-            await client.act("raft.add-peer", {"name": "s2"})
+            await client.call("raft.add-peer", {"name": "s2"})
         with pytest.raises(Denied, match="a server's host"):
             await client.write(SetAutopilot(auto_admit_servers=True))
         assert await client.write(SetAutopilot(min_quorum=1)) is True
         with pytest.raises(Denied, match="only servers"):
-            await client.act("raft.moved", {"host": "127.0.0.1", "port": 1})
+            await client.call("raft.moved", {"host": "127.0.0.1", "port": 1})
         assert cluster.suffrages() == {"s1": "voter"}
 
 
@@ -382,7 +382,7 @@ async def test_h21_who_was_away_while_all_others_changed_hears_the_only_one_that
         await cluster.stop(away)
         await cluster.grow("s4")
         await votes(cluster, "s1", "s2", "s3", "s4")
-        await cluster.act("raft.remove-peer", {"id": cluster.cores[gone]._identity.node_id}, at=first)
+        await cluster.call("raft.remove-peer", {"id": cluster.cores[gone]._identity.node_id}, at=first)
         await votes(cluster, first, away, "s4")
         await cluster.stop(gone)
         await cluster.stop(first)
@@ -407,7 +407,7 @@ async def test_h21_who_comes_back_to_a_cluster_of_none_that_it_knows_follows_it(
         for name in known:
             await eventually(cluster.leader)
             at = next(n for n in ("s4", "s5", *known) if n in cluster.cores and n != name)
-            await cluster.act("raft.remove-peer", {"id": cluster.cores[name]._identity.node_id}, at=at)
+            await cluster.call("raft.remove-peer", {"id": cluster.cores[name]._identity.node_id}, at=at)
             await cluster.stop(name)
         await votes(cluster, away, "s4", "s5")
         core = await cluster.start(away)
@@ -478,7 +478,7 @@ async def test_a_removed_follower_is_told_so_and_can_be_let_in_again(tmp_path: P
         await prompt(cluster)
         gone = cluster.followers()[0].settings.node_name
         core = cluster.cores[gone]
-        removed = await cluster.act("raft.remove-peer", {"name": gone})
+        removed = await cluster.call("raft.remove-peer", {"name": gone})
         assert removed["name"] == gone
         await votes(cluster, *({"s1", "s2", "s3"} - {gone}))
         rows = (await cluster.leading()).node.store.tables.members.rows
@@ -498,7 +498,7 @@ async def test_a_removed_follower_is_told_so_and_can_be_let_in_again(tmp_path: P
         await looked_at(cluster)
         assert gone not in cluster.suffrages()  # by itself it does not come back
         assert not core.node.is_leader
-        await cluster.act("raft.add-peer", {"name": gone})
+        await cluster.call("raft.add-peer", {"name": gone})
         await votes(cluster, "s1", "s2", "s3")
         await eventually(lambda: "meanwhile" in core.node.store.tables.kv.rows)
 
@@ -526,7 +526,7 @@ async def test_a_server_that_is_removed_while_the_rows_follow_the_list_has_left(
         for member in members(lead).values():
             lead._roster.note_version(member.id, {"version": "9.9.9"})  # each row is to be written again
         await eventually(reached.is_set)
-        await cluster.act("raft.remove-peer", {"name": gone})
+        await cluster.call("raft.remove-peer", {"name": gone})
         go_on.set()
         await looked_at(cluster)
         row = (await cluster.leading()).node.store.tables.members.rows[gone]
@@ -537,7 +537,7 @@ async def test_the_leader_hands_over_before_it_is_removed(tmp_path: Path) -> Non
     async with Cluster(tmp_path) as cluster:
         old = await cluster.leading()
         name = old.settings.node_name
-        await cluster.act("raft.remove-peer", {"id": old._identity.node_id}, at=name)
+        await cluster.call("raft.remove-peer", {"id": old._identity.node_id}, at=name)
         await votes(cluster, *({"s1", "s2", "s3"} - {name}))
         await no_longer_leads(old)
         await write(cluster, "k")
@@ -552,15 +552,15 @@ async def test_a_server_that_cannot_be_spared_is_not_removed(tmp_path: Path) -> 
             lambda: [m["name"] for m in leader(cluster)._roster.configuration()["members"] if not m["up"]] == [first]
         )
         with pytest.raises(Conflict, match=f"bring back {first}"):
-            await eventually(lambda: cluster.act("raft.remove-peer", {"name": second}))
+            await eventually(lambda: cluster.call("raft.remove-peer", {"name": second}))
         assert (await cluster.leading()).node.store.tables.members.rows[second].status == "alive"
-        await cluster.act("raft.remove-peer", {"name": first})
+        await cluster.call("raft.remove-peer", {"name": first})
         await votes(cluster, (await cluster.leading()).settings.node_name, second)
     async with Cluster(tmp_path / "one", size=1) as cluster:
         with pytest.raises(Conflict, match="last voting server"):
-            await cluster.act("raft.remove-peer", {"name": "s1"})
+            await cluster.call("raft.remove-peer", {"name": "s1"})
         with pytest.raises(NotFound, match="its servers are s1"):
-            await cluster.act("raft.remove-peer", {"name": "s7"})
+            await cluster.call("raft.remove-peer", {"name": "s7"})
 
 
 async def test_a_server_whose_disk_was_wiped_is_replaced_under_its_name(tmp_path: Path) -> None:
@@ -575,9 +575,9 @@ async def test_a_server_whose_disk_was_wiped_is_replaced_under_its_name(tmp_path
         (waiting,) = cluster.waiting()
         assert f"remove-peer -id={former}" in waiting["problem"]
         with pytest.raises(Conflict, match=f"remove-peer -id={former}"):
-            await cluster.act("raft.add-peer", {"name": name})
-        await cluster.act("raft.remove-peer", {"id": former})
-        await cluster.act("raft.add-peer", {"name": name})
+            await cluster.call("raft.add-peer", {"name": name})
+        await cluster.call("raft.remove-peer", {"id": former})
+        await cluster.call("raft.add-peer", {"name": name})
         await votes(cluster, "s1", "s2", "s3")
         assert members(await cluster.leading())[name].id != former
         await write(cluster, "k")
@@ -610,7 +610,7 @@ async def test_changed_members_survive_the_restart_of_all(tmp_path: Path) -> Non
         await eventually(lambda: replica.node.raft, what="r1 has heard that it is in")  # it restarts without retry_join
         await votes(cluster, "s1", "s2", "s3", "s4")
         gone = next(c.settings.node_name for c in cluster.followers() if c.settings.node_name in ("s1", "s2", "s3"))
-        await cluster.act("raft.remove-peer", {"name": gone})
+        await cluster.call("raft.remove-peer", {"name": gone})
         left = {"s1", "s2", "s3", "s4"} - {gone}
         await votes(cluster, *left)
         for name in list(cluster.cores):
@@ -666,7 +666,7 @@ async def test_a_server_that_was_away_hears_a_leader_that_came_meanwhile(tmp_pat
         await cluster.stop(away)
         await cluster.grow("s4")
         await votes(cluster, "s1", "s2", "s3", "s4")
-        await cluster.act("raft.transfer-leader", {"name": "s4"})
+        await cluster.call("raft.transfer-leader", {"name": "s4"})
         await eventually(lambda: (c := cluster.leader()) is not None and c.settings.node_name == "s4")
         await write(cluster, "k")
         back = await cluster.start(away)
@@ -681,14 +681,14 @@ async def test_health_tells_of_each_server_and_how_many_may_fail(tmp_path: Path)
     async with Cluster(tmp_path) as cluster:
         await prompt(cluster)
         await eventually(lambda: all(s["healthy"] for s in leader(cluster)._autopilot.health()["servers"]))
-        health = await cluster.act("autopilot.health", {}, at=cluster.followers()[0].settings.node_name)
+        health = await cluster.call("autopilot.health", {}, at=cluster.followers()[0].settings.node_name)
         assert (health["healthy"], health["failure_tolerance"]) == (True, 1)
         assert [s["leader"] for s in health["servers"]].count(True) == 1
         assert {s["serf_status"] for s in health["servers"]} == {"alive"}
         await cluster.stop(cluster.followers()[0].settings.node_name)
 
         async def is_ill() -> bool:
-            health = await cluster.act("autopilot.health", {})
+            health = await cluster.call("autopilot.health", {})
             return (health["healthy"], health["failure_tolerance"]) == (False, 0)
 
         await eventually(is_ill)
@@ -750,12 +750,12 @@ async def test_force_leave_takes_a_dead_server_out(tmp_path: Path) -> None:
         await prompt(cluster, cleanup_dead_servers=False)
         name = cluster.followers()[0].settings.node_name
         with pytest.raises(Conflict, match="is alive"):
-            await cluster.act("member.force-leave", {"name": name, "prune": False})
+            await cluster.call("member.force-leave", {"name": name, "prune": False})
         await cluster.stop(name)
 
         async def left() -> bool:
             try:
-                await cluster.act("member.force-leave", {"name": name, "prune": True})
+                await cluster.call("member.force-leave", {"name": name, "prune": True})
             except Conflict:  # it is not missed yet
                 return False
             return True
@@ -781,11 +781,11 @@ async def test_while_one_change_is_on_its_way_another_is_refused_and_named(tmp_p
         books = (await cluster.leading())._roster
         books._change = "adding s9"
         with pytest.raises(Conflict, match="adding s9"):
-            await cluster.act(
+            await cluster.call(
                 "raft.remove-peer",
                 {"name": cluster.followers()[0].settings.node_name},
                 at=leader(cluster).settings.node_name,
             )
         books._change = ""
         with pytest.raises(RostraError, match="specify the server"):
-            await cluster.act("raft.remove-peer", {})
+            await cluster.call("raft.remove-peer", {})

@@ -23,7 +23,7 @@ async def leaf(cluster: Cluster, at: str) -> Any:
     await cluster.leading()
     tables = await eventually(lambda: cluster.cores[at].node.tables.roots.rows and cluster.cores[at].node.tables)
     _, csr_pem = create_csr(f"spiffe://{tables.ca.rows[''].trust_domain}/ns/default/dc/dc1/svc/web")
-    return await cluster.act("connect.sign", {"service": "web", "csr_pem": csr_pem}, at=at)
+    return await cluster.call("connect.sign", {"service": "web", "csr_pem": csr_pem}, at=at)
 
 
 async def test_no_file_has_a_key_in_plain_and_a_server_that_comes_later_gets_what_opens_them(tmp_path: Path) -> None:
@@ -40,7 +40,7 @@ async def test_no_file_has_a_key_in_plain_and_a_server_that_comes_later_gets_wha
         (file,) = await eventually(lambda: list((tmp_path / "s4" / DIRECTORY).glob("?" * 32)))
         assert file.stat().st_mode & 0o777 == 0o600
         with pytest.raises(Denied):  # not even the agent of a server
-            await cluster.act("seal-key.give", {"name": file.name})
+            await cluster.call("seal-key.give", {"name": file.name})
 
 
 async def test_a_log_alone_signs_nothing_and_a_rotation_mends_that(tmp_path: Path) -> None:
@@ -51,12 +51,12 @@ async def test_a_log_alone_signs_nothing_and_a_rotation_mends_that(tmp_path: Pat
         core = await cluster.start("s1")
         with pytest.raises(RostraError, match="create a new root: rostra connect ca rotate"):
             await leaf(cluster, "s1")
-        assert (await cluster.act("ca.status", {}))["Health"] == "critical"
-        await cluster.act("ca.rotate", {"step": "begin", "force": ["s1"]})
+        assert (await cluster.call("ca.status", {}))["Health"] == "critical"
+        await cluster.call("ca.rotate", {"step": "begin", "force": ["s1"]})
         await eventually(lambda: core.node.tables.former_roots.rows)
         assert (await leaf(cluster, "s1"))["root_id"] != first["root_id"]
         with pytest.raises(RostraError, match="cannot sign"):
-            await cluster.act("ca.rotate", {"step": "rollback", "force": []})
+            await cluster.call("ca.rotate", {"step": "rollback", "force": []})
         saved = [piece async for piece in cluster.session(core).download("snapshot.save", {"mode": "default"})]
         assert f"intermediate:{authority_of(core.node.tables).active.id}".encode() in b"".join(saved)
 
@@ -76,7 +76,7 @@ async def test_requests_wait_for_their_turn_and_too_many_are_refused(tmp_path: P
         await leaf(cluster, "s1")
 
         async def limit(**fields: float) -> None:
-            await cluster.act("ca.configure", {"config": {"Config": fields}, "force": []})
+            await cluster.call("ca.configure", {"config": {"Config": fields}, "force": []})
 
         await limit(CSRMaxPerSecond=20, CSRMaxConcurrent=1)
         began = time.monotonic()

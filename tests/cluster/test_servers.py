@@ -12,7 +12,7 @@ import pytest
 
 from rostra.runtime.tls.contexts import Handshakes
 from rostra.server.node.server_node import ServerNode
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import GetKey, KeyNames, SetKey
@@ -155,7 +155,7 @@ async def test_a_peer_that_asks_for_what_is_not_known_here_is_answered_and_named
     async with Cluster(tmp_path, size=1) as cluster:
         core = await cluster.leading()
         with pytest.raises(BadRequest, match="unknown act"):
-            await cluster.session(core).act("of tomorrow", {})
+            await cluster.session(core).call("of tomorrow", {})
         line = next(x for x in capsys.readouterr().err.splitlines() if "does not support" in x)
         assert "its_version=" in line
         assert f"its_level={LEVEL}" in line
@@ -166,13 +166,13 @@ async def test_a_server_of_a_wrong_kind_of_request_says_so_and_goes_on(tmp_path:
         core = await cluster.leading()
         session = cluster.session(core)
         with pytest.raises(RostraError, match="unknown act"):
-            await session.act("no such thing", {})
+            await session.call("no such thing", {})
         with pytest.raises(RostraError, match="must be"):
             await session.write(SetKey("k", "text"))  # type: ignore[arg-type]
         assert await session.write(SetKey("k", b"bytes"))
 
 
-async def test_an_act_whose_answer_was_lost_is_asked_again_unless_it_may_be_done_once_only(tmp_path: Path) -> None:
+async def test_lost_rpc_call_is_retried_unless_once(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         core = await cluster.leading()
         asked: list[dict[str, Any]] = []
@@ -183,14 +183,14 @@ async def test_an_act_whose_answer_was_lost_is_asked_again_unless_it_may_be_done
                 await asyncio.Event().wait()
             return len(asked)
 
-        core._endpoint._acts["test.slow"] = Act(slow_once, lambda *_: True)
+        core._endpoint._handlers["test.slow"] = MethodHandler(slow_once, lambda *_: True)
         session = cluster.session(core)
 
         async def lost(asked_before: int, **how: Any) -> Any:
-            act = asyncio.create_task(session.act("test.slow", {}, **how))
+            call = asyncio.create_task(session.call("test.slow", {}, **how))
             await eventually(lambda: len(asked) == asked_before + 1)
             session._connection.abort("a test")  # type: ignore[union-attr]
-            return await act
+            return await call
 
         assert await lost(0) == 2
         with pytest.raises(Timeout, match="may or may not"):

@@ -290,7 +290,7 @@ async def test_streams_ask_for_rights_and_unknown_ones_are_told(tmp_path: Path) 
         with pytest.raises(BadRequest, match="runs version test, which does not support this: unknown stream 'sing'"):
             await anext(session.download("sing", {}))
         with pytest.raises(BadRequest, match="unknown act"):
-            await session.act("snapshot.save", {})
+            await session.call("snapshot.save", {})
         for asked in (session.read(OfTomorrow()), anext(aiter(session.watch(OfTomorrow())))):
             with pytest.raises(BadRequest, match="runs version test, which does not support this: unknown kind 'sing'"):
                 await asked

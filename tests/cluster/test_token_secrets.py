@@ -43,7 +43,7 @@ async def new_token(cluster):
 
 async def shown(cluster, accessor, at=""):
     session = cluster.session(cluster.cores[at] if at else await cluster.leading())
-    found = await eventually(lambda: _listed(session.act("acl.secrets", {"accessors": [accessor]}, caller=ADMIN)))
+    found = await eventually(lambda: _listed(session.call("acl.secrets", {"accessors": [accessor]}, caller=ADMIN)))
     return (found[0] or {}).get(accessor)
 
 
@@ -70,7 +70,7 @@ async def test_secret_is_shown_to_acl_write_only_and_is_on_no_disk(tmp_path):
         assert (await api.call("GET", f"/v1/{path}", None, reader)).json["SecretID"] == "<hidden>"
         assert "SecretID" not in (await api.call("GET", "/v1/acl/tokens", None, reader)).text
         with pytest.raises(Denied):
-            await api.agent.servers.act("acl.secrets", {"accessors": [made["AccessorID"]]}, caller=Caller(secret))
+            await api.agent.servers.call("acl.secrets", {"accessors": [made["AccessorID"]]}, caller=Caller(secret))
         assert [one.encode() in on_disk(tmp_path) for one in (secret, MANAGEMENT_TOKEN)] == [False, False]
 
         await manage(api, "DELETE", path)
@@ -110,7 +110,7 @@ async def test_nothing_changes_while_servers_disagree(tmp_path):
         first._wants_sealed = second._wants_sealed = True
         assert await shown(cluster, (await new_token(cluster))[0]) is None
         session = cluster.session(await cluster.leading())
-        assert (await session.act("acl.token", {}, caller=Caller(secret)))["token"][0] == accessor
+        assert (await session.call("acl.token", {}, caller=Caller(secret)))["token"][0] == accessor
 
 
 async def test_new_secrets_are_sealed_after_the_key_is_lost(tmp_path):
@@ -139,7 +139,7 @@ async def test_snapshot_carries_secrets_under_the_cluster_secret(tmp_path, has_s
         session = target.session(await target.leading())
         await session.upload("snapshot.restore", {**about, "keep": ["ca"]}, pieces(data), caller=ADMIN)
         assert await shown(target, accessor) == (secret if has_same_encrypt else None)
-        assert (await session.act("acl.token", {}, caller=Caller(secret)))["token"][0] == accessor
+        assert (await session.call("acl.token", {}, caller=Caller(secret)))["token"][0] == accessor
         later, later_secret = await new_token(target)
         assert await shown(target, later) == later_secret
         assert [one in data + on_disk(tmp_path) for one in (secret.encode(), key.value)] == [False, False]

@@ -215,7 +215,7 @@ async def test_a_certificate_is_for_the_proved_key_and_the_bound_name_only(tmp_p
             assert answer == await caller.call("act", "node.certificate", {}, "")  # asking again costs nothing
         session = cluster.session(core)
         with pytest.raises(Denied, match="its server"):
-            await session.act("node.certificate", {})
+            await session.call("node.certificate", {})
 
 
 def subject(pem: str) -> str:
@@ -499,7 +499,7 @@ async def test_an_agent_that_calls_itself_a_server_may_not_say_who_is_alive(tmp_
                 await caller.call("act", "join.found", {"addresses": ("127.0.0.1:1",)}, "")
         session = cluster.session(core)
         with pytest.raises(Denied, match="only servers may report"):
-            await session.act("heard", {"names": ["dead"]})
+            await session.call("heard", {"names": ["dead"]})
 
 
 def nested(depth: int) -> Any:
@@ -517,7 +517,7 @@ async def test_requests_that_make_no_sense_are_answered_and_the_server_lives_on(
         junk: list[Any] = [{}, None, 7, {"id": []}, {"names": 1}]
         no_maps: list[Any] = [None, 7, "text", []]
         requests: list[tuple[Any, ...]] = [
-            *(("act", kind, args, "") for kind in core._endpoint._acts for args in junk),
+            *(("act", kind, args, "") for kind in core._endpoint._handlers for args in junk),
             ("act", "node.report", {"anchors": ("x",)}, ""),
             ("act", "node.report", {"anchors": ("a" * 64,) * 99}, ""),
             ("act", ["x"], {}, ""),

@@ -39,7 +39,7 @@ class Mesh:
 
     async def change(self, kind, **args):
         """Return the warnings, once the new root signs."""
-        outcome = await self.cluster.act(kind, {"force": ["s1"], "with_warnings": True, **args})
+        outcome = await self.cluster.call(kind, {"force": ["s1"], "with_warnings": True, **args})
         await eventually(lambda: not self.ca.rotation.next_id)
         return "\n".join(outcome["warnings"])
 
@@ -117,7 +117,7 @@ async def test_short_lifetime_of_a_mount_gets_a_warning(mesh, vault):
     path, _ = vault.mount_with_root("768h")
     warning = await mesh.use_with_token(path)
     assert f"vault secrets tune -max-lease-ttl=87600h {path}" in warning
-    assert list((await mesh.cluster.act("ca.status", {}))["Warnings"]) == [warning]
+    assert list((await mesh.cluster.call("ca.status", {}))["Warnings"]) == [warning]
 
 
 async def test_tls_fields(mesh, vault, tmp_path):

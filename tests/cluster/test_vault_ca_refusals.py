@@ -52,7 +52,7 @@ async def test_newer_fields_wait_for_the_feature_level(tmp_path, monkeypatch):
         await leaf(cluster, "s1")
         monkeypatch.setattr("rostra.server.ca.mesh_ca.NEWER_FIELDS_SINCE", cluster.cores["s1"].node.level.in_force + 1)
         with pytest.raises(Conflict, match="TLSServerName in the CA's configuration needs level"):
-            await cluster.act("ca.configure", {"config": config(Token="t", TLSServerName="v"), "force": []})
+            await cluster.call("ca.configure", {"config": config(Token="t", TLSServerName="v"), "force": []})
 
 
 async def test_api_cannot_name_any_file_or_address_without_token_dirs(tmp_path, monkeypatch):
@@ -73,7 +73,7 @@ async def test_api_cannot_name_any_file_or_address_without_token_dirs(tmp_path, 
         ):
             for with_file in (with_login_file, with_client_certificate):
                 with pytest.raises(BadRequest, match=expected):
-                    await cluster.act("ca.configure", {"config": with_file(path, Address=address), "force": []})
+                    await cluster.call("ca.configure", {"config": with_file(path, Address=address), "force": []})
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can open a socket for another user")

@@ -26,7 +26,7 @@ from rostra.server.raft.pysyncobj_adapter import LEADER
 from rostra.server.raft.transport import Link, Links
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.endpoint import Endpoint
-from rostra.server.rpc.method import Act
+from rostra.server.rpc.method import MethodHandler
 from rostra.server.state import cluster
 from rostra.server.state.kv import GetKey
 from rostra.wire.connection import FrameConnection
@@ -208,7 +208,7 @@ class Server:
             enrol=_refuse_all,
             accept_raft=self._accept_raft,
             bootstrap=self._greeted,
-            acts={"ping": Act(_pong, _anybody), "raft.moved": Act(self._moved, _anybody)},
+            handlers={"ping": MethodHandler(_pong, _anybody), "raft.moved": MethodHandler(self._moved, _anybody)},
             about=self._about,
             met=self._met,
         )

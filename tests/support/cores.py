@@ -88,10 +88,10 @@ class Cluster:
         """As `add`, and an operator lets it in; it is a learner then, or what it asked to be."""
         core = await self.add(name, **changed)
         await eventually(lambda: name in [w["name"] for w in self.waiting()], what=f"{name} waits")
-        await self.act("raft.add-peer", {"name": name})
+        await self.call("raft.add-peer", {"name": name})
         return core
 
-    async def act(self, kind: str, args: dict[str, Any], *, at: str = "") -> Any:
+    async def call(self, kind: str, args: dict[str, Any], *, at: str = "") -> Any:
         """What the agent of a server's host asks: of server `at`, or of the leader."""
         is_change, is_repeated = kind in ("raft.add-peer", "raft.remove-peer"), False
         while True:
@@ -99,7 +99,7 @@ class Cluster:
             if core not in self._sessions:
                 self._sessions[core] = self.session(core)
             try:
-                return await self._sessions[core].act(kind, args, timeout_s=60.0, once=is_change)
+                return await self._sessions[core].call(kind, args, timeout_s=60.0, once=is_change)
             except Timeout:
                 if not is_change:
                     raise

@@ -35,7 +35,7 @@ class LocalServers:
         self.written: list[Any] = []
         self.refuse: dict[str, Exception] = {}
         self.reader: Authorizer = EVERYTHING  # the rights of every read and watch
-        self.signed = self.acts = 0
+        self.signed = self.calls = 0
         self.leaf_ttl_s = leaf_ttl_s
         self._changed = asyncio.Event()
         self._connected = True
@@ -123,7 +123,7 @@ class LocalServers:
                 known = None
             await changed.wait()
 
-    async def act(
+    async def call(
         self,
         kind: str,
         args: dict[str, Any],
@@ -134,7 +134,7 @@ class LocalServers:
     ) -> Any:
         if not self._connected:
             raise NoLeader
-        self.acts += 1
+        self.calls += 1
         if kind in self.refuse:
             raise self.refuse[kind]
         if kind != "connect.sign":

@@ -17,11 +17,11 @@ from rostra.agent.http.reads import answer
 from rostra.agent.http.routing import Route
 from rostra.agent.registration.local import LocalAgent
 from rostra.mesh.entries import KINDS
-from rostra.server.methods.cluster import Acts
+from rostra.server.methods.cluster import ClusterMethods
 
 _QUESTIONS = frozenset(name for name in vars(Authorizer) if not name.startswith("_"))
 _OF_KINDS = ("may_read", "may_write")
-_ACTS = Acts(**dict.fromkeys(inspect.signature(Acts).parameters)).table  # type: ignore[arg-type]
+_HANDLERS = ClusterMethods(**dict.fromkeys(inspect.signature(ClusterMethods).parameters)).table  # type: ignore[arg-type]
 
 
 def rights_of(route: Route) -> list[str]:
@@ -47,8 +47,8 @@ def rights_of(route: Route) -> list[str]:
                     asked.update({step.argval} & _QUESTIONS)
                     waiting.append(getattr(LocalAgent, step.argval, None))
                     waiting += [getattr(kind, step.argval) for kind in KINDS.values() if step.argval in _OF_KINDS]
-                elif step.opname == "LOAD_CONST" and step.argval in _ACTS:
-                    waiting.append(_ACTS[step.argval].may)
+                elif step.opname == "LOAD_CONST" and step.argval in _HANDLERS:
+                    waiting.append(_HANDLERS[step.argval].may)
     return sorted({name.removesuffix("_all").replace("_", ":") for name in asked})
 
 

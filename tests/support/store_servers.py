@@ -51,7 +51,7 @@ class StoreServers:
         self.barrier_gate: asyncio.Event | None = None
         self.leader = "127.0.0.1:8300"
         self.last_contact_ms = 0
-        self.acts: dict[str, Any] = {}  # kind -> its answer or error, or what makes one of its arguments
+        self.replies: dict[str, Any] = {}  # kind -> its answer or error, or what makes one of its arguments
         self.begun: list[Caller] = []  # who asked for writes without a task of their own
         self._tasks: set[asyncio.Task[None]] = set()
         self.write_errors: list[Exception | None] = []  # what the next writes raise
@@ -154,7 +154,7 @@ class StoreServers:
         finally:
             self._watches.remove(watch)
 
-    async def act(
+    async def call(
         self,
         kind: str,
         args: dict[str, Any],
@@ -165,8 +165,8 @@ class StoreServers:
     ) -> Any:
         self._check()
         self.asked.append((kind, args))
-        if kind in self.acts:
-            said = self.acts[kind]
+        if kind in self.replies:
+            said = self.replies[kind]
             said = said(args) if callable(said) else said
             if isinstance(said, Exception):
                 raise said
@@ -188,14 +188,14 @@ class StoreServers:
     async def download(
         self, kind: str, args: dict[str, Any], *, caller: Caller = ANONYMOUS
     ) -> AsyncGenerator[bytes, None]:
-        answer = await self.act(kind, args)
+        answer = await self.call(kind, args)
         for piece in answer if isinstance(answer, tuple) else (answer,):
             yield piece
 
     async def upload(
         self, kind: str, args: dict[str, Any], body: AsyncIterator[bytes], *, caller: Caller = ANONYMOUS
     ) -> Any:
-        return await self.act(kind, {**args, "body": b"".join([piece async for piece in body])})
+        return await self.call(kind, {**args, "body": b"".join([piece async for piece in body])})
 
     def on_touched(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
         self._callbacks.append(callback)

@@ -23,7 +23,7 @@ async def status(request: Request, agent: Agent) -> Response:
 
     Better: Consul does not track which nodes have a root.
     """
-    return json_response(await agent.servers.act("ca.status", {}, caller=request.caller))
+    return json_response(await agent.servers.call("ca.status", {}, caller=request.caller))
 
 
 async def health(request: Request, agent: Agent) -> Response:
@@ -31,7 +31,7 @@ async def health(request: Request, agent: Agent) -> Response:
 
     The status is 429 when the root or intermediate has half of its lifetime left, and 503 at a tenth.
     """
-    found = await agent.servers.act("ca.status", {"only_health": True}, caller=request.caller)
+    found = await agent.servers.call("ca.status", {"only_health": True}, caller=request.caller)
     return Response(
         _STATUSES[found["Health"]],
         "\n".join((found["Health"], *found["Alarms"])).encode(),
@@ -54,7 +54,7 @@ async def rotate(request: Request, agent: Agent) -> Response:
 
 async def make_request(request: Request, agent: Agent) -> Response:
     """Creates a certificate signing request for an intermediate, to be signed by an external root."""
-    return json_response({"CSR": await agent.servers.act("ca.request", {}, caller=request.caller, timeout_s=CHANGE_S)})
+    return json_response({"CSR": await agent.servers.call("ca.request", {}, caller=request.caller, timeout_s=CHANGE_S)})
 
 
 async def take_chain(request: Request, agent: Agent) -> Response:
@@ -64,7 +64,7 @@ async def take_chain(request: Request, agent: Agent) -> Response:
 
 async def _change(request: Request, agent: Agent, kind: str, **args: Any) -> Response:
     args |= {"force": request.query.all("force"), "with_warnings": True}
-    outcome = await agent.servers.act(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
+    outcome = await agent.servers.call(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
     if type(outcome) is not dict:  # from an older server
         outcome = {"is_rotating": outcome, "warnings": ()}
     headers = {"X-Rostra-Rotation": "begun"} if outcome["is_rotating"] else {}

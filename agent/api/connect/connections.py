@@ -59,7 +59,9 @@ async def _of_all_hosts(
 ) -> tuple[_Hosts, bool]:
     args = {"source": source, "destination": destination, "node": node, "ends": ends}
     try:
-        told = await agent.servers.act("connections.gather", args, caller=request.caller, timeout_s=GATHER_S, once=ends)
+        told = await agent.servers.call(
+            "connections.gather", args, caller=request.caller, timeout_s=GATHER_S, once=ends
+        )
     except BadRequest:  # the question was right
         raise BadRequest(
             "this agent's server is too old to query all hosts: upgrade it, or query each host with ?local"

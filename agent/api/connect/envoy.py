@@ -69,7 +69,7 @@ async def traffic(request: Request, agent: Agent) -> Response:
     """
     service = request.require("service", "Missing service name")
     totals, callers = list[Json](), list[Json]()
-    rows = await agent.servers.act("traffic.figures", {"service": service}, caller=request.caller)
+    rows = await agent.servers.call("traffic.figures", {"service": service}, caller=request.caller)
     for node, subset, process, counts in rows:
         envoy, _, source = process.partition("/")
         row = {"Node": node, "Envoy": envoy, "Subset": subset}

@@ -123,7 +123,7 @@ def _since_s(request: Request, usual: str) -> int:
 
 async def _of_all_hosts(request: Request, agent: Agent, question: Question) -> _Gathered:
     try:
-        told = await agent.servers.act(
+        told = await agent.servers.call(
             "flows.gather", {"question": question}, caller=request.caller, timeout_s=GATHER_S
         )
     except BadRequest:  # the question was right

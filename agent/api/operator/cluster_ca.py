@@ -14,7 +14,7 @@ async def status(request: Request, agent: Agent) -> Response:
 
     Better: Consul's agents get their certificates from files or from the mesh CA, and Consul does not track them.
     """
-    found = await agent.servers.act("cluster-ca.status", {}, caller=request.caller)
+    found = await agent.servers.call("cluster-ca.status", {}, caller=request.caller)
     return json_response(
         {
             "Hash": found["ca"],
@@ -32,19 +32,19 @@ async def status(request: Request, agent: Agent) -> Response:
 
 async def rotate(request: Request, agent: Agent) -> Response:
     """Starts a rotation of the cluster CA, which then continues automatically. `GET` shows its progress."""
-    await agent.servers.act("cluster-ca.rotate", {}, caller=request.caller, once=True)
+    await agent.servers.call("cluster-ca.rotate", {}, caller=request.caller, once=True)
     return json_response(True)
 
 
 async def drop_secret(request: Request, agent: Agent) -> Response:
     """Stops admitting nodes with `encrypt`, so that only join tokens work."""
-    await agent.servers.act("cluster-ca.trust-secret", {"trusts": False}, caller=request.caller)
+    await agent.servers.call("cluster-ca.trust-secret", {"trusts": False}, caller=request.caller)
     return json_response(True)
 
 
 async def take_secret(request: Request, agent: Agent) -> Response:
     """Admits nodes with `encrypt` again."""
-    await agent.servers.act("cluster-ca.trust-secret", {"trusts": True}, caller=request.caller)
+    await agent.servers.call("cluster-ca.trust-secret", {"trusts": True}, caller=request.caller)
     return json_response(True)
 
 

@@ -32,7 +32,7 @@ async def create(request: Request, agent: Agent) -> Response:
     body = read_body(request, _WANTED, empty=True)
     asked = {"role": body["role"], "node": body["node"], "uses": body["uses"]}
     asked["ttl_ms"] = (body["ttl"] or 0) // MILLISECOND or TTL_MS
-    made = await agent.servers.act("join-token.create", asked, caller=request.caller, once=True)
+    made = await agent.servers.call("join-token.create", asked, caller=request.caller, once=True)
     shown = {"ID": made["id"], "Token": made["token"], "ExpirationTime": show_time(made["expires_ms"] / 1000)}
     return json_response(shown)
 
@@ -63,7 +63,7 @@ async def revoke(request: Request, agent: Agent) -> Response:
 
 async def attempts(request: Request, agent: Agent) -> Response:
     """Reports the result of a node's attempts to join with a join token."""
-    found = await agent.servers.act("join.attempts", {"node": request.params["node"]}, caller=request.caller)
+    found = await agent.servers.call("join.attempts", {"node": request.params["node"]}, caller=request.caller)
     return json_response(
         [
             {

@@ -14,7 +14,7 @@ from rostra.server.state.rows import read_row
 
 async def revoke(request: Request, agent: Agent) -> Response:
     """Disconnects a node from all servers, removes it from the cluster, and refuses its key from now on."""
-    await agent.servers.act("member.revoke", {"name": request.params["node"]}, caller=request.caller)
+    await agent.servers.call("member.revoke", {"name": request.params["node"]}, caller=request.caller)
     return json_response(True)
 
 

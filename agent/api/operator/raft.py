@@ -44,13 +44,13 @@ _DIGITS = re.compile(r"[0-9]{1,20}")
 async def leader(request: Request, agent: Agent) -> Response:
     """Returns the leader's address, or an empty string if there is no leader."""
     read_options(request, agent)
-    return json_response(await agent.servers.act("status.leader", {}, caller=request.caller) or "")
+    return json_response(await agent.servers.call("status.leader", {}, caller=request.caller) or "")
 
 
 async def peers(request: Request, agent: Agent) -> Response:
     """Lists the addresses of the servers."""
     read_options(request, agent)
-    return json_response(list(await agent.servers.act("status.peers", {}, caller=request.caller) or ()))
+    return json_response(list(await agent.servers.call("status.peers", {}, caller=request.caller) or ()))
 
 
 async def raft_configuration(request: Request, agent: Agent) -> Response:
@@ -65,8 +65,8 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
             raise NoLeader(
                 "No cluster leader: use ?stale for this server's last known list"
             )  # not after seconds of waiting
-    answer = await agent.servers.act("raft.configuration", {"stale": stale}, caller=request.caller)
-    waiting = () if stale else await agent.servers.act("raft.waiting", {}, caller=request.caller)
+    answer = await agent.servers.call("raft.configuration", {"stale": stale}, caller=request.caller)
+    waiting = () if stale else await agent.servers.call("raft.waiting", {}, caller=request.caller)
     last_index: dict[str, int] = {}  # only the leader knows them
     if not stale:
         with suppress(RostraError):
@@ -159,7 +159,7 @@ async def _change(
 ) -> Any:
     """The act's answer, or what `done` makes of the list of servers where that shows that it was done."""
     try:
-        return await agent.servers.act(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
+        return await agent.servers.call(kind, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
     except (NotFound, Timeout) as e:
         # The change itself may have cost the answer: the leader went, or the server that this agent speaks to.
         try:
@@ -173,7 +173,7 @@ async def _change(
 
 async def _configuration(request: Request, agent: Agent) -> dict[str, Any]:
     try:
-        answer = await agent.servers.act("raft.configuration", {}, caller=request.caller, timeout_s=LOOK_S)
+        answer = await agent.servers.call("raft.configuration", {}, caller=request.caller, timeout_s=LOOK_S)
     except Timeout:
         raise NoLeader from None  # only a question: nothing was done
     return dict(answer)
@@ -249,7 +249,7 @@ async def state(request: Request, agent: Agent) -> Response:
 
 async def _health(request: Request, agent: Agent) -> Any:
     read_options(request, agent)
-    return await agent.servers.act("autopilot.health", {}, caller=request.caller)
+    return await agent.servers.call("autopilot.health", {}, caller=request.caller)
 
 
 def _condition(row: dict[str, Any]) -> dict[str, Any]:
@@ -365,7 +365,7 @@ async def features(request: Request, agent: Agent) -> Response:
     """
     read_options(request, agent)
     try:
-        answer = await agent.servers.act("feature.list", {}, caller=request.caller)
+        answer = await agent.servers.call("feature.list", {}, caller=request.caller)
     except BadRequest:  # it takes no arguments: the server does not know the question
         raise Conflict("this agent's server is too old for this request: upgrade the servers") from None
     return json_response(

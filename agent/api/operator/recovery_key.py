@@ -18,7 +18,7 @@ _KEY = Table(fields(Type.TEXT, "public_key replaces"))
 
 async def status(request: Request, agent: Agent) -> Response:
     """Returns `ClusterID`, and the `ID` and `CreateTime` of the recovery key, which are empty if there is none."""
-    return _shown(await agent.servers.act("recovery-key.status", {}, caller=request.caller))
+    return _shown(await agent.servers.call("recovery-key.status", {}, caller=request.caller))
 
 
 async def set_key(request: Request, agent: Agent) -> Response:
@@ -34,7 +34,7 @@ async def set_key(request: Request, agent: Agent) -> Response:
     if len(public_key) != 32:
         raise HttpError(400, "PublicKey must be an X25519 public key: 32 bytes in base64")
     asked = {"public_key": public_key, "replaces": body["replaces"] or ""}
-    return _shown(await agent.servers.act("recovery-key.set", asked, caller=request.caller))
+    return _shown(await agent.servers.call("recovery-key.set", asked, caller=request.caller))
 
 
 def _shown(found: dict[str, Any]) -> Response:

@@ -80,7 +80,7 @@ class Server:
             enrol=self._enrol,
             accept_raft=unused,
             bootstrap=unused,
-            acts={},
+            handlers={},
             about=dict,
         )
         self.endpoint.listen_unix(self.path)

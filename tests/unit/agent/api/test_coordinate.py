@@ -19,7 +19,7 @@ def located(api: Any) -> Any:
     def update(args: dict[str, Any]) -> Any:
         return api.servers.apply(UpdateCoordinates((coordinate_in(args),)))
 
-    api.servers.acts["coordinate.update"] = update
+    api.servers.replies["coordinate.update"] = update
     return api
 
 

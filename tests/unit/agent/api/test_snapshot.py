@@ -35,7 +35,7 @@ ABOUT = {
 
 
 async def test_a_snapshot_is_an_archive_of_what_the_server_has(api: Api) -> None:
-    api.servers.acts["snapshot.save"] = (pack(ABOUT), STATE[:70_000], STATE[70_000:])
+    api.servers.replies["snapshot.save"] = (pack(ABOUT), STATE[:70_000], STATE[70_000:])
     for path, mode in (
         ("/v1/snapshot", "default"),
         ("/v1/snapshot?stale", "stale"),
@@ -56,7 +56,7 @@ async def test_a_snapshot_is_an_archive_of_what_the_server_has(api: Api) -> None
 
 
 async def test_another_datacenter_and_a_lost_server_are_said_before_anything_is_sent(api: Api) -> None:
-    api.servers.acts["snapshot.save"] = NoLeader()
+    api.servers.replies["snapshot.save"] = NoLeader()
     reply = await api.get("/v1/snapshot")
     assert (reply.status, reply.text) == (500, "No cluster leader")
     for method in ("GET", "PUT"):
@@ -65,13 +65,13 @@ async def test_another_datacenter_and_a_lost_server_are_said_before_anything_is_
 
 
 async def test_an_archive_that_the_server_does_not_finish_has_no_end(api: Api) -> None:
-    api.servers.acts["snapshot.save"] = (pack(ABOUT), STATE[:70_000])
+    api.servers.replies["snapshot.save"] = (pack(ABOUT), STATE[:70_000])
     got = await api.raw(b"GET /v1/snapshot HTTP/1.1\r\nHost: a\r\n\r\n")
     assert not got.endswith(b"0\r\n\r\n")
 
 
 async def test_a_restore_gives_the_servers_the_state_and_what_to_keep(api: Api) -> None:
-    api.servers.acts["snapshot.restore"] = 99
+    api.servers.replies["snapshot.restore"] = 99
     api.servers.apply(SetKey("a", b"1"))
     data = snapshot_of(api.servers.store, cluster_id="another")
     reply = await api.put("/v1/snapshot?keep=ca,acl", data)

@@ -25,7 +25,7 @@ class Servers:
         if not self.is_there:
             raise NoLeader
 
-    async def act(self, kind: str, args: dict[str, Any], *, caller: Caller, timeout_s: float) -> Any:
+    async def call(self, kind: str, args: dict[str, Any], *, caller: Caller, timeout_s: float) -> Any:
         if not self.is_there:
             raise NoLeader
         if caller.token != "known":
@@ -58,7 +58,7 @@ async def test_the_down_policy_may_deny_or_allow_everything_instead() -> None:
 
 async def test_a_server_without_a_leader_cannot_say_that_a_token_does_not_exist() -> None:
     class Lagging(Servers):
-        async def act(self, kind: str, args: dict[str, Any], *, caller: Caller, timeout_s: float) -> Any:
+        async def call(self, kind: str, args: dict[str, Any], *, caller: Caller, timeout_s: float) -> Any:
             raise Denied("ACL not found")
 
     servers = Lagging()

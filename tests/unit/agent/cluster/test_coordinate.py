@@ -51,7 +51,7 @@ async def test_a_server_that_is_gone_counts_no_more_after_some_rounds(monkeypatc
     ways = {"k1": 0.001, "k2": 0.02}
     told: list[dict[str, Any]] = []
 
-    async def act(kind: str, args: dict[str, Any], **how: Any) -> None:
+    async def call(kind: str, args: dict[str, Any], **how: Any) -> None:
         assert kind == "coordinate.update"
         told.append(args)
         raise NoLeader
@@ -61,7 +61,7 @@ async def test_a_server_that_is_gone_counts_no_more_after_some_rounds(monkeypatc
 
     monkeypatch.setattr("rostra.agent.cluster.coordinate.measure_s", measure)
     known: Any = SimpleNamespace(now=[ServerAddress(host="h", port=1, key_hash=key) for key in ways])
-    session: Any = SimpleNamespace(act=act)
+    session: Any = SimpleNamespace(call=call)
     place = Place("n1", session, known)
     await place.report()
     first = told[-1]

@@ -20,7 +20,7 @@ class Session:
         self.keys: list[str] = ["k1"]
         self.is_away = False
 
-    async def act(self, kind: str, args: dict[str, Any], **_: Any) -> Any:
+    async def call(self, kind: str, args: dict[str, Any], **_: Any) -> Any:
         assert kind == "servers"
         if self.is_away:
             raise NoLeader

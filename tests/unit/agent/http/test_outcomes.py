@@ -53,8 +53,8 @@ async def test_a_request_that_the_edge_refuses_was_not_done(api):
     assert "X-Rostra-Outcome" not in (await api.get("/v1/kv/?raw")).headers
 
 
-async def test_an_act_whose_connection_was_lost_is_unknown(api):
-    api.servers.acts["session.renew"] = Lost()
+async def test_rpc_call_on_lost_connection_has_unknown_outcome(api):
+    api.servers.replies["session.renew"] = Lost()
     reply = await api.put("/v1/session/renew/b4b1d3d2-5d6b-4f0e-9a4e-6c1f0c7d7d11")
     assert (reply.status, reply.headers["X-Rostra-Outcome"]) == (500, "unknown")
 

@@ -244,7 +244,7 @@ async def test_our_answers_are_consuls(both: Any, api: Any, story: Callable[[Bot
     def update(args: dict[str, Any]) -> Any:
         return api.servers.apply(UpdateCoordinates((coordinate_in(args),)))
 
-    api.servers.acts["coordinate.update"] = update
+    api.servers.replies["coordinate.update"] = update
 
     def play(ask: Both) -> None:
         theirs = ask.side("theirs")

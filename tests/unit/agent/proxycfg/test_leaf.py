@@ -107,9 +107,9 @@ async def test_a_defect_in_a_renewal_does_not_end_the_renewals() -> None:
         held.follow("web", lambda: None)
         first = await held.get("web")
         servers.refuse["connect.sign"] = RuntimeError("can't start new thread")
-        asked = servers.acts
+        asked = servers.calls
         set_by_s = 0.95 * (first.valid_before_ms - first.valid_after_ms) / 1000
-        await eventually(lambda: servers.acts > asked)
+        await eventually(lambda: servers.calls > asked)
         servers.refuse.clear()
         set_by_s = 0.0
         assert (await held.wait("web", first.index, 5.0)).index > first.index

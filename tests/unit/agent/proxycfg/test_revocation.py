@@ -78,14 +78,14 @@ class Servers(LocalServers):
                 yield first
             await changed.wait()
 
-    async def act(self, kind: str, args: Any, *, caller: Caller = ANONYMOUS, **more: Any) -> Any:
+    async def call(self, kind: str, args: Any, *, caller: Caller = ANONYMOUS, **more: Any) -> Any:
         can = self._rights(caller.token)
         if kind == "acl.rights":
             who = "token with AccessorID 'a1'"
             return {"who": who, "grants": list(can.grants), "default_allow": False, "lists_keys": False}
         if not can.service_write(args["service"]):
             raise Denied("Permission denied")
-        return await super().act(kind, args)
+        return await super().call(kind, args)
 
 
 class World:

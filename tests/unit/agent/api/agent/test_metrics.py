@@ -20,7 +20,7 @@ async def test_metrics_are_served_as_json_and_for_prometheus(api):
 
 async def test_numbers_of_the_core_have_their_types(serve):
     api = await serve(core=SimpleNamespace())
-    api.servers.acts["server.metrics"] = CORE
+    api.servers.replies["server.metrics"] = CORE
     lines = (await api.get("/v1/agent/metrics?format=prometheus")).text.splitlines()
     assert {
         "# TYPE consul_server_counts_reads counter",
@@ -44,7 +44,7 @@ async def test_dashboards_made_for_consul_find_its_names(serve):
         "s1": {"healthy": True, "lag": 0, "last_contact_ms": 0},
         "s2": {"healthy": False, "lag": 7, "last_contact_ms": 90},
     }
-    api.servers.acts["server.metrics"] = {
+    api.servers.replies["server.metrics"] = {
         "consul": {"gauges": {"server.isLeader": 1}, "counters": {"raft.apply": 3}},
         "autopilot": {"healthy": False, "failure_tolerance": 0, "servers": servers},
         "raft": {"commit": {"count": 2, "sum_s": 0.003, "max_s": 0.002, "buckets": {"0.001": 1, "0.002": 1, "inf": 0}}},

@@ -72,7 +72,7 @@ async def test_few_can_follow_at_once(api: Api) -> None:
 
 async def test_the_log_of_the_core_on_this_host_is_in_it() -> None:
     api = await make_api()
-    api.servers.acts["server.log"] = b"a line of the core\n"
+    api.servers.replies["server.log"] = b"a line of the core\n"
     agent = replace(api.agent, core=cast(Any, object()))
     lines = monitor._lines(agent, "info", False, ANONYMOUS)
     assert await anext(lines) == b""

@@ -43,7 +43,7 @@ def condition(row, *, healthy=True, contact_ms=12):
 async def test_the_configuration_has_consuls_fields_and_ours(api):
     servers = [server("s1", leader=True), server("s2"), server("s3", "learner")]
     waiting = server("s4", "replica") | {"waiting_s": 61.5, "problem": "its name is taken"}
-    api.servers.acts |= {
+    api.servers.replies |= {
         "raft.configuration": {"index": 12, "members": servers},
         "raft.waiting": [waiting],
         "autopilot.health": {"servers": [condition(servers[0])]},
@@ -69,7 +69,7 @@ async def test_the_configuration_has_consuls_fields_and_ours(api):
 
 
 async def test_a_stale_question_is_passed_on_as_one_and_asks_no_leader(api):
-    api.servers.acts |= {"raft.configuration": {"index": 0, "members": []}, "raft.waiting": NoLeader()}
+    api.servers.replies |= {"raft.configuration": {"index": 0, "members": []}, "raft.waiting": NoLeader()}
     reply = await api.get("/v1/operator/raft/configuration?stale")
     assert (reply.status, reply.json) == (200, {"Servers": [], "Index": 0, "Waiting": []})
     assert api.servers.asked == [("raft.configuration", {"stale": True})]
@@ -80,7 +80,7 @@ async def test_a_stale_question_is_passed_on_as_one_and_asks_no_leader(api):
 
 @pytest.mark.parametrize("query", ["id=id-s2", "address=127.0.0.1:8300"])
 async def test_a_server_is_removed_by_its_id_or_its_address(api, query):
-    api.servers.acts |= {"raft.configuration": {"index": 1, "members": [server("s2")]}, "raft.remove-peer": ()}
+    api.servers.replies |= {"raft.configuration": {"index": 1, "members": [server("s2")]}, "raft.remove-peer": ()}
     reply = await api.delete(f"/v1/operator/raft/peer?{query}")
     assert (reply.status, reply.body) == (200, b"")
     assert api.servers.asked[-1] == ("raft.remove-peer", dict([query.split("=")]))
@@ -111,16 +111,16 @@ async def test_which_server_is_meant_must_be_said_in_one_way(api, method, query,
     ],
 )
 async def test_a_change_of_servers_that_fails_says_why(api, error, status):
-    api.servers.acts["raft.configuration"] = {"index": 1, "members": [server("s1")]}
-    api.servers.acts |= dict.fromkeys(("raft.remove-peer", "raft.add-peer", "raft.transfer-leader"), error)
+    api.servers.replies["raft.configuration"] = {"index": 1, "members": [server("s1")]}
+    api.servers.replies |= dict.fromkeys(("raft.remove-peer", "raft.add-peer", "raft.transfer-leader"), error)
     for method, path in (("DELETE", "peer?id=id-s1"), ("POST", "peer?name=s4"), ("PUT", "transfer-leader?id=id-s1")):
         reply = await api.call(method, f"/v1/operator/raft/{path}")
         assert (reply.status, reply.text) == (status, error.message)
 
 
 async def test_a_server_that_is_none_is_told_in_the_words_that_clients_know(api):
-    api.servers.acts["raft.configuration"] = {"index": 1, "members": [server("s1")]}
-    api.servers.acts["raft.transfer-leader"] = NotFound("no such server")
+    api.servers.replies["raft.configuration"] = {"index": 1, "members": [server("s1")]}
+    api.servers.replies["raft.transfer-leader"] = NotFound("no such server")
     for query, meant in (("address=1.2.3.4:8300", 'address "1.2.3.4:8300"'), ("id=x", 'id "x"')):
         reply = await api.delete(f"/v1/operator/raft/peer?{query}")
         assert (reply.status, reply.text.partition(";")[0]) == (500, f"{meant} was not found in the Raft configuration")
@@ -130,16 +130,16 @@ async def test_a_server_that_is_none_is_told_in_the_words_that_clients_know(api)
 
 async def test_a_name_is_taken_where_an_id_is_asked_for(api):
     members = [server("s1"), server("s2")]
-    api.servers.acts |= {"raft.configuration": {"index": 1, "members": members}, "raft.remove-peer": ()}
+    api.servers.replies |= {"raft.configuration": {"index": 1, "members": members}, "raft.remove-peer": ()}
     assert (await api.delete("/v1/operator/raft/peer?id=s2")).status == 200
     assert api.servers.asked[-1] == ("raft.remove-peer", {"id": "id-s2"})
-    api.servers.acts["raft.transfer-leader"] = lambda args: server("s2") if "name" in args else NotFound("none")
+    api.servers.replies["raft.transfer-leader"] = lambda args: server("s2") if "name" in args else NotFound("none")
     assert (await api.put("/v1/operator/raft/transfer-leader?id=s2")).json["Leader"]["ID"] == "id-s2"
 
 
 async def test_who_looks_for_a_server_that_autopilot_removed_is_told_so(api):
     removed = [{"id": "id-s2", "name": "s2", "address": "127.0.0.2:8300", "ago_s": 10}]
-    api.servers.acts["raft.configuration"] = {"index": 1, "members": [server("s1")], "removed": removed}
+    api.servers.replies["raft.configuration"] = {"index": 1, "members": [server("s1")], "removed": removed}
     for query in ("id=s2", "id=id-s2", "address=127.0.0.2:8300"):
         reply = await api.delete(f"/v1/operator/raft/peer?{query}")
         assert (reply.status, "autopilot removed s2 10 s ago, because it had failed" in reply.text) == (500, True)
@@ -147,32 +147,32 @@ async def test_who_looks_for_a_server_that_autopilot_removed_is_told_so(api):
 
 @pytest.mark.parametrize("error", [NotFound("no such server"), Timeout("it may or may not have been done")])
 async def test_where_the_answer_was_lost_the_list_tells_whether_it_was_done(api, error):
-    acts = api.servers.acts
+    replies = api.servers.replies
     before, after = [server("s1"), server("s2", leader=True)], [server("s1", leader=True), server("s4", "learner")]
 
     def lost(args):
-        acts["raft.configuration"] = {"index": 2, "members": after}
+        replies["raft.configuration"] = {"index": 2, "members": after}
         return error
 
-    acts |= dict.fromkeys(("raft.remove-peer", "raft.add-peer", "raft.transfer-leader"), lost)
+    replies |= dict.fromkeys(("raft.remove-peer", "raft.add-peer", "raft.transfer-leader"), lost)
     for method, path in (("DELETE", "peer?id=id-s2"), ("POST", "peer?name=s4"), ("PUT", "transfer-leader?id=id-s1")):
-        acts["raft.configuration"] = {"index": 1, "members": before}
+        replies["raft.configuration"] = {"index": 1, "members": before}
         assert (await api.call(method, f"/v1/operator/raft/{path}")).status == 200
     assert (await api.put("/v1/operator/raft/transfer-leader")).status == 500  # who led before is not known
 
 
 async def test_a_waiting_server_is_let_in_by_name(api):
-    api.servers.acts["raft.add-peer"] = server("s4", "learner")
+    api.servers.replies["raft.add-peer"] = server("s4", "learner")
     reply = await api.call("POST", "/v1/operator/raft/peer?name=s4")
     assert (reply.status, api.servers.asked[-1]) == (200, ("raft.add-peer", {"name": "s4"}))
     expected = {"ID": "id-s4", "Node": "s4", "Address": "127.0.0.1:8300", "Voter": False, "Suffrage": "learner"}
     assert reply.json == expected
-    api.servers.acts |= {"raft.add-peer": NotFound("no server named s5 waits"), "raft.configuration": NoLeader()}
+    api.servers.replies |= {"raft.add-peer": NotFound("no server named s5 waits"), "raft.configuration": NoLeader()}
     assert (await api.call("POST", "/v1/operator/raft/peer?name=s5")).status == 404
 
 
 async def test_leadership_is_moved_by_put_and_by_post(api):
-    api.servers.acts["raft.transfer-leader"] = server("s2", leader=True)
+    api.servers.replies["raft.transfer-leader"] = server("s2", leader=True)
     for method, query, args in (("PUT", "", {}), ("POST", "?id=", {}), ("POST", "?id=id-s2", {"id": "id-s2"})):
         reply = await api.call(method, f"/v1/operator/raft/transfer-leader{query}")
         assert (reply.status, reply.json["Success"], reply.json["Leader"]["Node"]) == (200, True, "s2")
@@ -297,7 +297,7 @@ async def test_a_stale_configuration_is_read_without_asking_the_leader(api):
 
 async def test_health_is_200_while_all_servers_are_well(api):
     row = condition(server("s1", leader=True), contact_ms=0)
-    api.servers.acts["autopilot.health"] = {
+    api.servers.replies["autopilot.health"] = {
         "healthy": True,
         "failure_tolerance": 0,
         "leader": "id-s1",
@@ -325,7 +325,7 @@ async def test_health_is_200_while_all_servers_are_well(api):
 
 async def test_health_is_429_with_the_same_body_where_one_is_not(api):
     lost = condition(server("s3"), healthy=False, contact_ms=None)
-    api.servers.acts["autopilot.health"] = {
+    api.servers.replies["autopilot.health"] = {
         "healthy": False,
         "failure_tolerance": 0,
         "leader": "id-s1",
@@ -340,7 +340,7 @@ async def test_health_is_429_with_the_same_body_where_one_is_not(api):
 async def test_the_state_lists_servers_by_id_and_is_200_either_way(api):
     api.servers.apply(Register("s1", "127.0.0.1", node_meta={"rack": "a"}))
     rows = [condition(server("s1", leader=True)), condition(server("s2")), condition(server("s3", "learner"))]
-    api.servers.acts["autopilot.health"] = {
+    api.servers.replies["autopilot.health"] = {
         "healthy": False,
         "failure_tolerance": 0,
         "leader": "id-s1",
@@ -360,7 +360,7 @@ async def test_the_state_lists_servers_by_id_and_is_200_either_way(api):
 
 
 async def test_without_a_leader_nothing_is_said_of_health(api):
-    api.servers.acts["autopilot.health"] = NoLeader()
+    api.servers.replies["autopilot.health"] = NoLeader()
     reply = await api.get("/v1/operator/autopilot/health")
     assert (reply.status, reply.text) == (500, "No cluster leader")
 
@@ -370,7 +370,7 @@ async def test_without_a_leader_nothing_is_said_of_health(api):
 
 async def test_each_feature_says_whether_it_is_in_force_and_which_server_it_waits_for(api):
     why = "s2 runs 0.1.0, which supports feature level 2: upgrade it"
-    api.servers.acts["feature.list"] = {
+    api.servers.replies["feature.list"] = {
         "level": 2,
         "wanted": 3,
         "features": [{"name": "event.fire", "level": 3, "in_force": False, "reason": why}],
@@ -385,7 +385,7 @@ async def test_each_feature_says_whether_it_is_in_force_and_which_server_it_wait
 
 
 async def test_a_server_that_is_older_than_the_list_of_features_is_named_as_the_reason(api):
-    api.servers.acts["feature.list"] = BadRequest("unknown act 'feature.list'")
+    api.servers.replies["feature.list"] = BadRequest("unknown act 'feature.list'")
     reply = await api.get("/v1/operator/features")
     assert (reply.status, "upgrade the servers" in reply.text) == (409, True)
 
