@@ -15,7 +15,7 @@ from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.fast_path import FastPath
-from rostra.agent.flows.record_queue import Inbox
+from rostra.agent.flows.record_queue import RecordQueue
 from rostra.agent.settings.table import Config
 from rostra.runtime.metrics import Histogram, Metrics
 from rostra.wire.caller import Caller
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from rostra.agent.cluster.interface import Servers
     from rostra.agent.cluster.server_process import ServerProcess
     from rostra.agent.envoy.instances import Envoys
-    from rostra.agent.flows.collector import HostFlows
+    from rostra.agent.flows.collector import FlowCollector
     from rostra.agent.proxycfg.leaf import Leaves
     from rostra.agent.proxycfg.snapshots import ProxyConfigs
     from rostra.agent.registration.anti_entropy import Sync
@@ -71,8 +71,8 @@ class Agent:
     leaves: Leaves = _LEFT_OUT
     proxies: ProxyConfigs = _LEFT_OUT
     envoys: Envoys = _LEFT_OUT
-    flows: HostFlows = _LEFT_OUT
-    telemetry: Inbox = field(default_factory=Inbox)
+    flows: FlowCollector = _LEFT_OUT
+    telemetry: RecordQueue = field(default_factory=RecordQueue)
     sync: Sync | None = None
     core: ServerProcess | None = None
     tokens: Tokens = field(default_factory=Tokens)

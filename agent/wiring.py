@@ -46,17 +46,17 @@ from rostra.agent.config.tls import GRPC, HTTPS, Listener
 from rostra.agent.context import Agent, InForce
 from rostra.agent.definitions.definition import Scripts
 from rostra.agent.envoy.ads_ports import AdsPorts
-from rostra.agent.envoy.canary_stats import tell_figures
-from rostra.agent.envoy.health import tell_problems
+from rostra.agent.envoy.canary_stats import report_canary_stats
+from rostra.agent.envoy.health import report_problems
 from rostra.agent.envoy.instances import Envoys
-from rostra.agent.flows.collector import HostFlows
+from rostra.agent.flows.collector import FlowCollector
 from rostra.agent.handlers import Handlers
 from rostra.agent.http.app import HttpServer
 from rostra.agent.listener_tls import ListenerTls
-from rostra.agent.proxies.connections import obey_servers
+from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.sidecars import Sidecars
 from rostra.agent.proxies.supervisor import find_processes
-from rostra.agent.proxies.trust_report import tell_bundles
+from rostra.agent.proxies.trust_report import report_trust_bundles
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.anti_entropy import NodeIdentity as AboutNode
@@ -67,7 +67,7 @@ from rostra.agent.reload import Reload
 from rostra.agent.routes import all_routes
 from rostra.agent.settings.table import GRPC_PORT
 from rostra.agent.telemetry.loader import Telemetry
-from rostra.agent.telemetry.proxy_metrics import serve_pages
+from rostra.agent.telemetry.proxy_metrics import serve_proxy_metrics
 from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.dns.serve import DnsServer
@@ -261,7 +261,7 @@ class RunningAgent:
             leaves=leaves,
             proxies=proxies,
             envoys=envoys,
-            flows=HostFlows(session, envoys),
+            flows=FlowCollector(session, envoys),
             sync=sync,
             core=self._core,
             tokens=tokens,
@@ -305,11 +305,11 @@ class RunningAgent:
         self._ends += [("envoys", envoys.stop), ("flows", agent.flows.stop), ("ads", ports.stop)]
         await self._listen_grpc(ports, reload)
         self._tasks.start("try Envoy", envoys.try_program())
-        self._tasks.supervise("problems of Envoy", partial(tell_problems, envoys))
-        self._tasks.supervise("figures of Envoy", partial(tell_figures, envoys, agent.servers))
-        self._tasks.supervise("pages of the proxies", partial(serve_pages, envoys))
-        self._tasks.supervise("bundles of the mesh", lambda: tell_bundles(agent))
-        self._tasks.supervise("orders about connections", partial(obey_servers, agent))
+        self._tasks.supervise("problems of Envoy", partial(report_problems, envoys))
+        self._tasks.supervise("figures of Envoy", partial(report_canary_stats, envoys, agent.servers))
+        self._tasks.supervise("pages of the proxies", partial(serve_proxy_metrics, envoys))
+        self._tasks.supervise("bundles of the mesh", lambda: report_trust_bundles(agent))
+        self._tasks.supervise("orders about connections", partial(serve_connection_commands, agent))
         processes, is_shared = find_processes(data_dir(config)), bool(config.proxy_shared)
         sidecars = Sidecars(agent.local, processes, own_url, config.log_level, agent.tokens, is_shared, envoys)
         sidecars.start()

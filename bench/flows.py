@@ -30,7 +30,7 @@ from traffic import NGINX, register
 
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
 from rostra.agent.flows.collector import packed
-from rostra.agent.flows.ledger import Ledger
+from rostra.agent.flows.flow_log import FlowLog
 from rostra.connect_proxy.flows import Flows
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.session import Edge
@@ -111,16 +111,16 @@ def calls(destination: str, sources: int, routes: int) -> Iterator[tuple[Flow, C
             yield flow._replace(method="GET", route=f"/v1/thing{i % routes}/*"), (n, n, 97 * n, 2311 * n, n * took_us)
 
 
-def fortnight(ledger: Ledger, *shape: Any) -> Ledger:
+def fortnight(flow_log: FlowLog, *shape: Any) -> FlowLog:
     for day in range(14, -1, -1):
-        ledger.take(calls(*shape), time.time() - day * DAY)
-    return ledger
+        flow_log.take(calls(*shape), time.time() - day * DAY)
+    return flow_log
 
 
 async def many(fleet: Fleet, verdicts: Verdicts) -> None:
     """The hosts are real to the servers, and have real ledgers. One process answers for all of them."""
     secrets = parse_secrets([json.loads((fleet.directory / "agents.json").read_text())["encrypt"]])
-    ledgers = [fortnight(Ledger(None, 1 << 30, print), f"api-{i}", 20, 10) for i in range(50)]
+    flow_logs = [fortnight(FlowLog(None, 1 << 30, print), f"api-{i}", 20, 10) for i in range(50)]
 
     async def host(i: int, context: Any) -> None:
         async def addresses() -> list[ServerAddress]:
@@ -134,7 +134,7 @@ async def many(fleet: Fleet, verdicts: Verdicts) -> None:
         async for data in session.download("flows.questions", {}):
             number, fields = unpack(data)
             async with one_at_a_time:  # else this process would send no pings for seconds
-                told = packed(ledgers[i % 50].answer(Question.read(fields), time.time()))
+                told = packed(flow_logs[i % 50].answer(Question.read(fields), time.time()))
                 await asyncio.sleep(0)
             await session.call("flows.answer", told | {"id": number, "now_ms": int(time.time() * 1000)})
 
@@ -162,15 +162,15 @@ def sizes(verdicts: Verdicts) -> None:
     verdicts.most("a proxy with 1,000 pairs of 20 classes", tracemalloc.get_traced_memory()[0] / 2**20, 20, "MB")
     tracemalloc.stop()
     with tempfile.TemporaryDirectory() as directory:
-        ledger = fortnight(Ledger(Path(directory), 1 << 30, print), "api", 500, 4)
+        flow_log = fortnight(FlowLog(Path(directory), 1 << 30, print), "api", 500, 4)
         for minute in range(60):
-            ledger.take(calls("api", 500, 4), time.time() + 60 * minute)
+            flow_log.take(calls("api", 500, 4), time.time() + 60 * minute)
         minute, summed = (max(file.stat().st_size for file in Path(directory).glob(f"{s}-*")) for s in (60, DAY))
         verdicts.add(
             "14 days of 2,000 flows in each minute, from one hour", f"{(1441 * minute + 64 * summed) >> 20} MB"
         )
         began = time.monotonic()
-        ledger.answer(Question(14 * DAY, replay.BY), time.time() + 3540)
+        flow_log.answer(Question(14 * DAY, replay.BY), time.time() + 3540)
         verdicts.add("  reading them", f"{time.monotonic() - began:.2f} s")
 
 

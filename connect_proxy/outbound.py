@@ -14,7 +14,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from rostra.connect_proxy.balance import Balancer, Target
-from rostra.connect_proxy.session import Dial, Edge, Refusal, Tally
+from rostra.connect_proxy.session import ConnectionStats, Dial, Edge, Refusal
 from rostra.connect_proxy.snapshot import PORT_SUFFIX, Endpoint, Upstream
 from rostra.connect_proxy.tls import PeerCertificate
 
@@ -40,7 +40,7 @@ class Outbound:
 
     def __init__(self, upstream: Upstream, trust_domain: str, random: Callable[[], float]) -> None:
         self.balancer = Balancer((), random)
-        self.tally = Tally()
+        self.tally = ConnectionStats()
         self.connections = 0  # that are open or being made
         self.update(upstream, trust_domain)
 

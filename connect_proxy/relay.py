@@ -22,6 +22,7 @@ from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.session import (
     Action,
     Close,
+    ConnectionStats,
     Dial,
     Finish,
     Identify,
@@ -29,7 +30,6 @@ from rostra.connect_proxy.session import (
     ProxiedConnection,
     Relay,
     Side,
-    Tally,
 )
 from rostra.connect_proxy.tls import NO_COMMON_CHOICE, TlsChannel, TlsContexts, TlsError
 from rostra.wire.address import host_port
@@ -89,7 +89,7 @@ class Link:
     _proxy: Owner
     policy: Policy
     _contexts: TlsContexts
-    tally: Tally
+    tally: ConnectionStats
     session: ProxiedConnection = field(init=False)
     _plain: socket.socket | None = None
     _secure: socket.socket | None = None

@@ -41,7 +41,7 @@ from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import LEVEL, Loop
 from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
 from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, family_of, tune
-from rostra.connect_proxy.session import Policy, Tally
+from rostra.connect_proxy.session import ConnectionStats, Policy
 from rostra.connect_proxy.snapshot import Address, Endpoint, ProxySnapshot
 from rostra.connect_proxy.stats import of_listeners, of_process
 from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsContexts, TlsError
@@ -153,7 +153,7 @@ class Proxy:
         self.counters = Stats()
         self.links: dict[Policy, Link] = {}
         self.flows = Flows(self.loop, self.links)
-        self._public, self._no_room = Tally(), 0
+        self._public, self._no_room = ConnectionStats(), 0
         self._limits = limits
         self._chance = chance
         self._connections_max = limits.connections_max or connections_allowed()
@@ -309,7 +309,7 @@ class Proxy:
     def _apply_listeners(self, snapshot: ProxySnapshot) -> None:
         if self._is_retired:
             return
-        wanted: dict[tuple[str, Address], tuple[Accept, str, str, Tally]] = {}
+        wanted: dict[tuple[str, Address], tuple[Accept, str, str, ConnectionStats]] = {}
         if snapshot.public is not None:
             fix = "the sidecar's port (Connect.SidecarService)"
             wanted["public", snapshot.public] = self._accept_inbound, fix, snapshot.public_handover, self._public
@@ -332,7 +332,7 @@ class Proxy:
                 self._listeners[key] = Listener(self, key, accept, fix, tally, handover)
         self.listening()
 
-    def _end_drain(self, key: tuple[str, Address], tally: Tally) -> None:
+    def _end_drain(self, key: tuple[str, Address], tally: ConnectionStats) -> None:
         """Close what is left of a listener that Envoy has taken over. Those connections bypass Envoy's routes."""
         if key not in self._listeners and (left := [link for link in self.links.values() if link.tally is tally]):
             self.log.info("connections closed after the handover to Envoy", listener=key[0], connections=len(left))
@@ -411,7 +411,7 @@ class Proxy:
         policy = OutboundPolicy(outbound, lambda: self.loop.now, self._endpoint_failed, source)
         self._link(policy, outbound.tally).accept_plain(sock)
 
-    def _link(self, policy: Policy, tally: Tally) -> Link:
+    def _link(self, policy: Policy, tally: ConnectionStats) -> Link:
         tally.accepted += 1
         link = self.links[policy] = Link(self, policy, self.contexts, tally)
         return link
@@ -512,7 +512,7 @@ class Listener:
     """One listening socket. A port in use is told in one line and tried again until it is free."""
 
     def __init__(
-        self, proxy: Proxy, key: tuple[str, Address], accept: Accept, fix: str, tally: Tally, handover: str
+        self, proxy: Proxy, key: tuple[str, Address], accept: Accept, fix: str, tally: ConnectionStats, handover: str
     ) -> None:
         """`fix` names the setting to change when the address is taken. `tally` is shared by its connections."""
         self.key, self.tally, self.handover = key, tally, handover

@@ -88,7 +88,7 @@ class Edge(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Tally:
+class ConnectionStats:
     """What a listener has carried, see stats.py. `up` and `down` are bytes to the mesh and from it."""
 
     accepted: int = 0

@@ -12,13 +12,15 @@ from typing import Any, Final
 
 from rostra.connect_proxy.outbound import Outbound
 from rostra.connect_proxy.relay import Link
-from rostra.connect_proxy.session import Tally
+from rostra.connect_proxy.session import ConnectionStats
 from rostra.runtime.metrics import numbers
 
 _STARTED: Final = time.monotonic()
 
 
-def of_listeners(public: Tally, outbounds: Iterable[Outbound], links: Iterable[Link], now_s: float) -> dict[str, Any]:
+def of_listeners(
+    public: ConnectionStats, outbounds: Iterable[Outbound], links: Iterable[Link], now_s: float
+) -> dict[str, Any]:
     """The key of an upstream is its address."""
     present = dict.fromkeys(("open", "relaying", "up_buffered", "down_buffered"), 0)
     rows = {public: numbers(public) | present | {"endpoints": 1, "healthy": 1}}

@@ -253,11 +253,11 @@ def _feed_of(
         config = envoys.config()
         takes_hatches = by_hand or (config.proxy_escape_hatches and not is_shared)
         # Envoy refuses a listener whose log it cannot open.
-        ledger = f"../{name}.flows" if name in envoys.counted else ""
+        flow_log = f"../{name}.flows" if name in envoys.counted else ""
         records = f"../{name}.records" if name in envoys.recorded else ""
         address = config.advertise_addr or config.bind_addr
         return Setting(
-            by_hand, takes_hatches, config.node_meta, envoys.loopbacks, ledger, records, address, shares_ports
+            by_hand, takes_hatches, config.node_meta, envoys.loopbacks, flow_log, records, address, shares_ports
         )
 
     return Feed(envoys.configs, Session(is_delta, envoys.updates.add), proxy_ids, setting, envoys.compiling, is_shared)

@@ -58,7 +58,7 @@ class _Leg(NamedTuple):
 
 
 @dataclass
-class Tally:
+class CanaryCounter:
     """The counters of one split since this agent first saw it."""
 
     last: _Counts | None = None
@@ -82,14 +82,14 @@ class Tally:
         self.total.update(failures=rise["5xx"] + rise["grpc"])
 
 
-async def tell_figures(envoys: Envoys, servers: Servers) -> None:
+async def report_canary_stats(envoys: Envoys, servers: Servers) -> None:
     """For as long as the agent runs."""
     await envoys.is_in_use.wait()
-    tallies: dict[_Leg, Tally] = {}
+    tallies: dict[_Leg, CanaryCounter] = {}
     while True:
         await asyncio.sleep(EVERY_S)
         tokens = dict(_legs(envoys))
-        tallies = {leg: tallies.get(leg) or Tally() for leg in sorted(tokens)}
+        tallies = {leg: tallies.get(leg) or CanaryCounter() for leg in sorted(tokens)}
         for name in sorted({leg.envoy for leg in tallies}):
             with suppress(RostraError):
                 how = {"format": "json", "usedonly": "", "histogram_buckets": "cumulative", "filter": _COUNTER.pattern}
@@ -121,7 +121,7 @@ def counted(page: bytes) -> dict[tuple[str, ...], _Counts]:
     return found
 
 
-def _rows(tallies: dict[_Leg, Tally]) -> list[tuple[str, str, str, list[int]]]:
+def _rows(tallies: dict[_Leg, CanaryCounter]) -> list[tuple[str, str, str, list[int]]]:
     """A row for each subset and Envoy, then one for each caller with failures or denials.
 
     Agents of earlier releases leave out the second kind, which has another number of counters.

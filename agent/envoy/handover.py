@@ -170,7 +170,7 @@ class _Look:
 
     async def builtin_is_idle(self) -> bool:
         if self._is_builtin_idle is None:
-            orders = self._host.configs.orders(self._id)
+            orders = self._host.configs.commands(self._id)
             reports = await orders.give({"Source": "", "Destination": "", "End": False}) if orders else []
             self._is_builtin_idle = reports is not None and not any(one["connections"] for one in reports)
         return self._is_builtin_idle

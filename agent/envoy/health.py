@@ -77,7 +77,7 @@ def certificate_ends(envoys: Envoys, proxy_id: str) -> Iterator[tuple[str, float
             yield f"{kind}/{name}", ends
 
 
-async def tell_problems(envoys: Envoys) -> None:
+async def report_problems(envoys: Envoys) -> None:
     """For as long as the agent runs."""
     await envoys.is_needed.wait()
     seen: dict[str, dict[str, int]] = {}

@@ -28,7 +28,7 @@ from rostra.agent.envoy.handover import Handover
 from rostra.agent.proxycfg.placement import Placement, Step, wanted_by
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.proxycfg.upstreams import with_defaults
-from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import Division, divide, service_of, settings_of, wants_supervision
 from rostra.agent.settings.table import Config
@@ -59,7 +59,7 @@ class _Divided:
         self.division: Division | None = former.division if former else None
         self.handover: Handover = former.handover if former else Handover(owner, row.id, partial(owner.moved, row.id))
         self.wanted: Placement = former.wanted if former else {}
-        self._watched = Watched(owner.configs.results, self._changed, token=token)
+        self._watched = WatchSet(owner.configs.results, self._changed, token=token)
         self._due: asyncio.Handle | None = None
         self._changed()
 

@@ -1,7 +1,7 @@
 """The flow log of one host: see docs/internals/adr/0026-flows-stay-where-they-arise.md.
 
 pipes.py          reads Envoy's access log from a FIFO; `lines.py` parses each line into a flow
-ledger.py         counts the current minute, enforces limits, and answers queries
+flow_log.py         counts the current minute, enforces limits, and answers queries
 files.py          stores past minutes
 collector.py      runs all this in one thread, and answers the servers' queries
 record_queue.py   queues the proxies' telemetry records

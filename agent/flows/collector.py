@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.definitions.proxy_kinds import PROXIES
 from rostra.agent.envoy.instances import Envoys
-from rostra.agent.flows.ledger import Answer, Ledger
+from rostra.agent.flows.flow_log import Answer, FlowLog
 from rostra.agent.flows.lines import Lines, Served
 from rostra.agent.flows.pipes import Pipes
 from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, Counts, Flow, Question
@@ -44,7 +44,7 @@ _DENIALS_SAID_MAX = 16
 _AGAIN_S, _AGAIN_OF_OLD_SERVER_S = 1.0, 60.0
 
 
-class HostFlows:
+class FlowCollector:
     """Constructed without IO."""
 
     def __init__(self, servers: Servers, envoys: Envoys) -> None:
@@ -52,7 +52,7 @@ class HostFlows:
         directory = Path(config.data_dir, "flows") if config.data_dir and not config.dev else None
         bytes_max = config.ledger_mb << 20
         self._servers, self._envoys, self._directory, self._is_on = servers, envoys, directory, bytes_max > 0
-        self._ledger, self._lines = Ledger(directory, bytes_max, self._warn), Lines({})
+        self._flow_log, self._lines = FlowLog(directory, bytes_max, self._warn), Lines({})
         self._thread = ThreadPoolExecutor(1, "ledger")
         self._tasks, self._pipes = Tasks("agent.flows"), Pipes(self._heard)
         self._warnings = logging.RateLimited(log, 60.0)
@@ -74,7 +74,7 @@ class HostFlows:
         self._pipes.follow(set())
         if self._is_begun:
             await self._take()
-            await self._run(self._ledger.store, time.time())
+            await self._run(self._flow_log.store, time.time())
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def report(self, calls: list[tuple[Flow, Counts]]) -> None:
@@ -89,13 +89,13 @@ class HostFlows:
     async def answer(self, question: Question) -> Answer:
         """For this host. Raises Timeout where too many wait."""
         ends = time.monotonic() + READ_S
-        return await self._asked(lambda: self._ledger.answer(question, time.time(), lambda: time.monotonic() > ends))
+        return await self._asked(lambda: self._flow_log.answer(question, time.time(), lambda: time.monotonic() > ends))
 
     async def metrics(self) -> Metrics:
         """Nothing while the thread is held up, by a disk that hangs for example: the other numbers matter then."""
         with suppress(Timeout, TimeoutError):
             async with asyncio.timeout(READ_S):
-                return await self._asked(self._ledger.metrics)
+                return await self._asked(self._flow_log.metrics)
         return Metrics()
 
     def _follow(self) -> None:
@@ -112,7 +112,7 @@ class HostFlows:
     def _begin(self) -> None:
         if self._is_on and not self._is_begun and not self._tasks.stopped:
             self._is_begun = True
-            self._thread.submit(self._ledger.open)
+            self._thread.submit(self._flow_log.open)
             self._tasks.supervise("count flows", self._count)
             self._tasks.supervise("answer questions about flows", self._listen)
 
@@ -145,10 +145,10 @@ class HostFlows:
 
         def work() -> None:
             lines = self._lines = self._lines if services == self._lines.services else Lines(services)
-            self._ledger.take(calls, time.time())
-            self._ledger.take(noted(lines.calls(bytes(text))), time.time())
-            self._ledger.drop(dropped)
-            self._ledger.mishaps["dropped"] += lines.unreadable  # a restart of the agent cuts one
+            self._flow_log.take(calls, time.time())
+            self._flow_log.take(noted(lines.calls(bytes(text))), time.time())
+            self._flow_log.drop(dropped)
+            self._flow_log.mishaps["dropped"] += lines.unreadable  # a restart of the agent cuts one
             lines.unreadable = 0
 
         await asyncio.shield(self._run(work))  # a stop must not take the batch back

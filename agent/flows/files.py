@@ -25,7 +25,7 @@ _NAME = re.compile(r"(60|3600|86400)-([0-9]+)")
 _DAMAGED_MAX = 4
 
 
-class Shelf:
+class FlowLogFiles:
     """For one thread. Without a directory it is in memory. `damaged(file, why)` is told of each that is set aside."""
 
     def __init__(self, directory: Path | None, bytes_max: int, damaged: Callable[[str, str], None]) -> None:

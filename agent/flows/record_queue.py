@@ -15,7 +15,7 @@ WAITING_BYTES_MAX, _ROW_BYTES_MAX, _SLICE_S = 8 << 20, 8 << 10, 0.0005
 RECENT_MAX, RECENT_S = 200, 3600
 
 
-class Inbox:
+class RecordQueue:
     """`waiting` has whole lines."""
 
     def __init__(self) -> None:

@@ -52,7 +52,7 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
     of_envoy = [row.id for row in proxies if envoys.feed_of(row.id) and (not named or service_of(row).lower() in named)]
 
     async def ask(proxy_id: str) -> list[dict[str, Any]] | None:
-        orders = agent.proxies.orders(proxy_id)
+        orders = agent.proxies.commands(proxy_id)
         return await orders.give({"Source": source, "Destination": destination, "End": ends}) if orders else None
 
     told = dict(zip(ids, await asyncio.gather(*map(ask, ids))))
@@ -61,7 +61,7 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
     return Host(sum(row[5] for row in rows), tuple(i for i in ids if told[i] is None), tuple(of_envoy), tuple(rows))
 
 
-async def obey_servers(agent: Agent) -> None:
+async def serve_connection_commands(agent: Agent) -> None:
     """For as long as the agent runs. A host that never has a sidecar keeps no stream open."""
     has_sidecar, local = asyncio.Event(), agent.local
 

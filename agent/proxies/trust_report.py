@@ -25,7 +25,7 @@ LOOK_S = 1.0
 _IDLE_S = 60.0
 
 
-async def tell_bundles(agent: Agent) -> None:
+async def report_trust_bundles(agent: Agent) -> None:
     """For as long as the agent runs."""
     told: Any = None
     while True:

@@ -19,7 +19,7 @@ from rostra.agent.cluster.authorizers import Known
 from rostra.agent.cluster.interface import Row
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX, listener_address
 from rostra.agent.definitions.proxy_kinds import SIDECAR
-from rostra.agent.proxycfg.locality import Located, in_tiers
+from rostra.agent.proxycfg.locality import Located, by_priority
 from rostra.agent.proxycfg.placement import Step, step_of
 from rostra.agent.proxycfg.snapshots import FollowedProxy, ProxyConfigs, Resolved, Served, as_given
 from rostra.agent.proxycfg.upstreams import (
@@ -34,12 +34,12 @@ from rostra.agent.proxycfg.upstreams import (
     whole_in,
     with_defaults,
 )
-from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.bounds import ports_of
 from rostra.agent.registration.proxy_choice import is_envoys, settings_of
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.xds.clusters import targets_of
-from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Tiers, Traffic
+from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Priorities, Traffic
 from rostra.connect_proxy.snapshot import UPSTREAMS_MAX, Address, Endpoint, ProxySnapshot
 from rostra.mesh import gateways, proxy_config
 from rostra.mesh.chain import Options, protocol_of
@@ -68,7 +68,7 @@ class Setting(NamedTuple):
     takes_hatches: bool
     node_meta: dict[str, str]
     loopbacks: tuple[str, ...]
-    ledger: str = ""
+    flow_log: str = ""
     records: str = ""
     node_address: str = ""
     shares_ports: bool = False
@@ -89,9 +89,9 @@ def _intention(row: Row) -> HttpIntention:
 class _Instances:
     """The endpoints of one chain. They change most often, and then nothing else is made anew."""
 
-    watched: Watched
+    watched: WatchSet
     made_of: Any = None
-    found: dict[str, Tiers] | None = None
+    found: dict[str, Priorities] | None = None
 
 
 class EnvoyProxy(FollowedProxy):
@@ -113,7 +113,7 @@ class EnvoyProxy(FollowedProxy):
         self._process_token = process_token
         self.setting, self._tell = setting, changed
         self.view: View | None = None
-        self._of_own = Watched(owner.results, self._changed, token=self.token)
+        self._of_own = WatchSet(owner.results, self._changed, token=self.token)
         self._own = Inbound(self._destination, {}, (), {})
         self._problems: list[str] = []
         self._chains: dict[tuple[str, str, Options], tuple[Source, Json]] = {}
@@ -169,7 +169,7 @@ class EnvoyProxy(FollowedProxy):
             self._tell()
         return None
 
-    def _inbound(self, service: str, watched: Watched) -> Inbound:
+    def _inbound(self, service: str, watched: WatchSet) -> Inbound:
         intentions = watched.each(IntentionsFor(service), _intention)
         asked = [jwt for one in intentions for jwt in (one.jwt, *(p.get("JWT") for p in one.permissions)) if jwt]
         providers = sorted({provider["Name"].lower() for jwt in asked for provider in jwt["Providers"]})
@@ -182,7 +182,7 @@ class EnvoyProxy(FollowedProxy):
         proxy = with_defaults(settings_of(self.row), self._of_entries)
         config = self._usable(proxy_config.PROXY, proxy)
         traffic = Traffic(
-            kind, self._own._replace(config=config), has_pages=not self.setting.is_whole, ledger=self.setting.ledger
+            kind, self._own._replace(config=config), has_pages=not self.setting.is_whole, flow_log=self.setting.flow_log
         )
         if kind == SIDECAR:
             traffic = self._of_sidecar(traffic, proxy, here)
@@ -354,12 +354,12 @@ class EnvoyProxy(FollowedProxy):
         return traffic._replace(outbound=tuple(whole)) if len(whole) == len(traffic.outbound) else None
 
     def _follow_instances(self, upstreams: Iterable[tuple[str, Address | None]]) -> None:
-        before, new = self._instances, partial(Watched, self._owner.results, self._changed, token=self.token)
+        before, new = self._instances, partial(WatchSet, self._owner.results, self._changed, token=self.token)
         self._instances = {key: before.pop(key) if key in before else _Instances(new()) for key in upstreams}
         for gone in before.values():
             gone.watched.close()
 
-    def _endpoints(self, watched: Watched, chain: Json, general: Json) -> dict[str, Tiers]:
+    def _endpoints(self, watched: WatchSet, chain: Json, general: Json) -> dict[str, Priorities]:
         found = {}
         for node in (node for node in chain["Nodes"].values() if "Resolver" in node):
             is_near = (general | node["Resolver"]).get("PrioritizeByLocality", {}).get("Mode") == "failover"
@@ -367,7 +367,7 @@ class EnvoyProxy(FollowedProxy):
                 if target["Datacenter"] == self._owner.datacenter:
                     query, subset = instances_of(target, watched)
                     located = Located.near(subset, self.setting.node_meta | self.row.locality if is_near else {})
-                    found[target["ID"]] = in_tiers(watched.each(query, located))
+                    found[target["ID"]] = by_priority(watched.each(query, located))
         return found
 
     def _meshed(self) -> list[str]:
@@ -436,13 +436,13 @@ class EnvoyProxy(FollowedProxy):
             return f"Envoy's {self._process_token.who} lacks service:write on {service}"
         return self._token_state.cannot_proxy(service) if self._token_state else ""
 
-    def _outside(self, service: Inbound) -> dict[str, Tiers]:
+    def _outside(self, service: Inbound) -> dict[str, Priorities]:
         if given := service.entry("service-defaults").get("Destination"):
             return {"": (tuple(Endpoint(address, given["Port"]) for address in given["Addresses"]),)}
         named = service.entry("service-resolver").get("Subsets", {})
         subsets = {"": Subset()} | {name: Subset.of(given) for name, given in named.items()}
         query = ServiceInstances(service.service)
-        return {name: in_tiers(self._of_entries.each(query, Located(subset))) for name, subset in subsets.items()}
+        return {name: by_priority(self._of_entries.each(query, Located(subset))) for name, subset in subsets.items()}
 
     def _expanded(self, named: dict[str, Any], all_names: Callable[[], Iterable[str]]) -> dict[str, Any]:
         """With those in the place of `*`."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from rostra.agent.cluster.interface import Row
 from rostra.agent.proxycfg.upstreams import Subset
-from rostra.agent.xds.traffic import Tiers
+from rostra.agent.xds.traffic import Priorities
 from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, Endpoint
 from rostra.server.state.rows import NodeRow, ServiceRow
 
@@ -50,7 +50,7 @@ def _locality(row: Row) -> dict[str, str]:
     return found
 
 
-def in_tiers(instances: Iterable[Placed]) -> Tiers:
+def by_priority(instances: Iterable[Placed]) -> Priorities:
     """Those of weight 0 come last."""
     at: dict[int, list[Endpoint | None]] = {}
     for distance, endpoint in instances:

@@ -18,25 +18,25 @@ REPORT_S = 3.0
 
 
 @dataclass(eq=False)
-class _Order:
+class _Command:
     text: dict[str, Any]
     taken: int = 0
     reports: list[dict[str, Any]] = field(default_factory=list)
     done: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-class Orders:
+class ProxyCommands:
     """Those of one proxy, one at a time."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self._turn = asyncio.Lock()
         self._looking = asyncio.Lock()  # however many only look, one stands before an order that ends connections
-        self._open: _Order | None = None
+        self._open: _Command | None = None
 
     async def give(self, text: dict[str, Any]) -> list[dict[str, Any]] | None:
         """The report of each process that took it; None where one is missing after REPORT_S."""
-        order = _Order(text | {"ID": uuid.uuid4().hex})
+        order = _Command(text | {"ID": uuid.uuid4().hex})
         with suppress(TimeoutError):
             async with asyncio.timeout(REPORT_S), nullcontext() if text["End"] else self._looking, self._turn:
                 self._open = order

@@ -27,10 +27,10 @@ from rostra.agent.proxycfg.closed_snapshot import Closer
 from rostra.agent.proxycfg.leaf import Leaf as OwnLeaf
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.placement import Placement, Step, step_of
-from rostra.agent.proxycfg.proxy_commands import Orders
+from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.revocation import Revocations
 from rostra.agent.proxycfg.upstreams import Instance, entries_in, resolve, upstreams_of, whole_in, with_defaults
-from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import service_of, wants_supervision
 from rostra.agent.registration.registered import LocalService
@@ -138,13 +138,13 @@ class FollowedProxy:
         self.of_page: dict[str, Any] = {}  # the keys of its config about the page for Prometheus
         self._destination = service_of(self.row)
         self._is_divided = owner.has_envoy and wants_supervision(service)
-        self._watched = Watched(owner.results, self._changed, token=self.token)
-        self._of_entries = Watched(owner.results, self._changed, token=self.token)
+        self._watched = WatchSet(owner.results, self._changed, token=self.token)
+        self._of_entries = WatchSet(owner.results, self._changed, token=self.token)
         self._resolved: Resolved | None = None
         self._trust_domain = ""
         self._leave_leaf = owner.leaves.follow(self._destination, self._changed, token=self.token)
         self._woken = asyncio.Event()  # another one after each change
-        self.orders = Orders(self._wake)
+        self.commands = ProxyCommands(self._wake)
         self._is_due = False
         self._changed()
 
@@ -159,7 +159,7 @@ class FollowedProxy:
     async def wait(self, known_hash: str | None, deadline: float, last_order: str | None) -> None:
         """Until the hash differs from `known_hash`, there is an order, the proxy is gone, or the time is over."""
         while not self.closed and (
-            self.served is None or (self.served.hash == known_hash and not self.orders.is_due(last_order))
+            self.served is None or (self.served.hash == known_hash and not self.commands.is_due(last_order))
         ):
             try:
                 async with asyncio.timeout_at(deadline):
@@ -436,10 +436,10 @@ class ProxyConfigs:
     def pages(self) -> dict[str, str]:
         return {one.row.id: one.of_page.get(PAGE, "") for one in self.with_page if self.followed(one.row.id) is one}
 
-    def orders(self, proxy_id: str) -> Orders | None:
+    def commands(self, proxy_id: str) -> ProxyCommands | None:
         """None where no process has asked for this proxy's snapshot."""
         proxy = self._proxies.get(proxy_id)
-        return proxy.orders if proxy is not None else None
+        return proxy.commands if proxy is not None else None
 
     def telemetry_of(self, proxy_id: str) -> tuple[str, Policy]:
         """And its service. Raises KeyError where no process has asked for its snapshot."""

@@ -15,7 +15,7 @@ import orjson
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.interface import Key, Row
-from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.views.api_json import INSTANCE_FIELDS, instance_json
 from rostra.agent.views.prepared_query import Definitions, chooser
 from rostra.connect_proxy.snapshot import (
@@ -186,7 +186,7 @@ def bind_of(upstream: Json) -> Address | None:
     return Address(upstream.get("local_bind_address") or "127.0.0.1", port) if port else None
 
 
-def source_of(upstream: Json, watched: Watched) -> Source:
+def source_of(upstream: Json, watched: WatchSet) -> Source:
     """What the chain of an upstream is compiled from. For functions that `watched.gather` calls."""
     name, port = upstream["destination_name"], _port_of(upstream)
     if not is_query(upstream):
@@ -200,7 +200,7 @@ def source_of(upstream: Json, watched: Watched) -> Source:
     return Source(query.service, {}, port, True, query)
 
 
-def with_defaults(proxy: Json, watched: Watched) -> Json:
+def with_defaults(proxy: Json, watched: WatchSet) -> Json:
     """The `proxy` of a registration, merged with the entries. For functions that `watched.gather` calls."""
     chains = [ChainEntries(upstream["destination_name"]) for upstream in upstreams_of(proxy) if not is_query(upstream)]
     whole = [ConfigEntries(*GLOBAL), ConfigEntries("service-defaults", proxy["destination_service_name"])]
@@ -210,7 +210,7 @@ def with_defaults(proxy: Json, watched: Watched) -> Json:
     return merged(proxy, entries.get)
 
 
-def resolve(given: Json, watched: Watched, here: Options) -> tuple[Upstream, tuple[Instance, ...]] | None:
+def resolve(given: Json, watched: WatchSet, here: Options) -> tuple[Upstream, tuple[Instance, ...]] | None:
     """One merged upstream as its proxy gets it; None where it cannot be dialled. For what `watched.gather` calls."""
     name, config = given["destination_name"], given.get("config") or {}
     options = here._replace(
@@ -250,7 +250,7 @@ def resolve(given: Json, watched: Watched, here: Options) -> tuple[Upstream, tup
     return upstream, instances
 
 
-def instances_of(target: Json, watched: Watched) -> tuple[Any, Subset]:
+def instances_of(target: Json, watched: WatchSet) -> tuple[Any, Subset]:
     """The query for a target of a chain, and which of its rows count.
 
     Terminating gateways stand for a service of which the mesh has no instance. They apply its subsets themselves.
@@ -274,7 +274,7 @@ def _value(config: Any, key: str) -> Any:
     return config.get(key) if isinstance(config, dict) else None
 
 
-def _of(target: Json, watched: Watched) -> tuple[Instance, ...]:
+def _of(target: Json, watched: WatchSet) -> tuple[Instance, ...]:
     return watched.each(*instances_of(target, watched))[:ENDPOINTS_MAX]
 
 

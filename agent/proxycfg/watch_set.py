@@ -27,7 +27,7 @@ ROWS_S: Final = 0.005
 T = TypeVar("T")
 
 
-class Watched:
+class WatchSet:
     """`changed` is called when there may be another value."""
 
     def __init__(self, results: Results, changed: Callable[[], None], *, token: str = "") -> None:

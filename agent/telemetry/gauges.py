@@ -40,12 +40,12 @@ STATUSES = {"passing": 0, "warning": 1, "critical": 2}
 
 async def as_prometheus(agent: Agent) -> str:
     """All numbers of this host, in the text format."""
-    of_mesh, own = await _of_ledger(agent), await seen_now(agent)
+    of_mesh, own = await _flow_log_metrics(agent), await seen_now(agent)
     return await asyncio.to_thread(lambda: own.to_prometheus() + of_mesh.to_prometheus())
 
 
 async def as_json(agent: Agent) -> Json:
-    of_mesh, own = await _of_ledger(agent), await seen_now(agent)
+    of_mesh, own = await _flow_log_metrics(agent), await seen_now(agent)
     found, more = await asyncio.to_thread(lambda: (own.to_json(), of_mesh.to_json()))
     return found | {kind: found[kind] + more[kind] for kind in ("Gauges", "Counters", "Samples")}
 
@@ -134,7 +134,7 @@ def measure_core(core: Mapping[str, Any], timers: dict[str, Histogram], found: M
                 found.gauge(f"autopilot.server.{name}", int(value), {"server": server})
 
 
-async def _of_ledger(agent: Agent) -> Metrics:
+async def _flow_log_metrics(agent: Agent) -> Metrics:
     return await agent.flows.metrics() if agent.flows else Metrics()
 
 

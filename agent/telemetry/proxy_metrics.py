@@ -43,7 +43,7 @@ async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
     async def of_builtin(proxy_id: str) -> None:
         proxy = envoys.configs.followed(proxy_id)
         if proxy and proxy.served and (envoys.runs_builtin(proxy_id) or not envoys.name_of(proxy_id)):
-            reports = [one["numbers"] for one in await proxy.orders.give({"Numbers": True, "End": False}) or ()]
+            reports = [one["numbers"] for one in await proxy.commands.give({"Numbers": True, "End": False}) or ()]
             async with adding:
                 await asyncio.to_thread(page.add_builtin, proxy.served.snapshot, proxy.of_page.get(TAGS, ()), reports)
 
@@ -51,7 +51,7 @@ async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
     return await asyncio.to_thread(page.text)
 
 
-async def serve_pages(envoys: Envoys) -> None:
+async def serve_proxy_metrics(envoys: Envoys) -> None:
     """For as long as the agent runs."""
     changed, ports = asyncio.Event(), dict[str, _Port]()
     tellers = envoys.on_change, envoys.configs.on_page

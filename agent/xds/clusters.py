@@ -8,7 +8,7 @@ from hashlib import blake2b
 from rostra.acl.identity import ServiceIdentity
 from rostra.agent.xds import flows, tls
 from rostra.agent.xds.shapes import BY_ADS, CLUSTERS, ENDPOINTS, Made, address, duration, extension, some, typed
-from rostra.agent.xds.traffic import Outbound, Tiers
+from rostra.agent.xds.traffic import Outbound, Priorities
 from rostra.connect_proxy.hot_restart import DRAIN_S
 from rostra.connect_proxy.snapshot import Endpoint
 from rostra.mesh.fields import Json
@@ -90,7 +90,7 @@ def add_resolver(made: Made, outbound: Outbound, resolver: str) -> str:
     return made.add(CLUSTERS, name, settings)
 
 
-def add_cluster(made: Made, name: str, tiers: Tiers, settings: Json) -> str:
+def add_cluster(made: Made, name: str, tiers: Priorities, settings: Json) -> str:
     """Its endpoints are a resource of their own, unless some have host names: Envoy resolves those only inline."""
     targets = Targets(made.own.targets)
     kept = [[one for one in tier if _may_dial(made, targets, one.address)] for tier in tiers]

@@ -26,7 +26,7 @@ _RULE = f"%DYNAMIC_METADATA({rbac.FILTER}:{rbac.RULE})%"
 def of_target(own: Own, target: Json) -> Json:
     """For a cluster, so that a line can name the service and subset."""
     named = "/".join(quote(target.get(name, ""), "") for name in ("Service", "ServiceSubset"))
-    return some(metadata=(own.ledger or own.records) and {"filter_metadata": {"rostra": {"target": named}}})
+    return some(metadata=(own.flow_log or own.records) and {"filter_metadata": {"rostra": {"target": named}}})
 
 
 def of_requests(own: Own, protocol: str, into: str = "") -> Json:
@@ -56,7 +56,7 @@ def of_handshakes(own: Own, into: str = "") -> Json:
 
 
 def _lives(own: Own) -> Json:
-    return some(access_log_options=own.ledger and {"access_log_flush_interval": "30s"})
+    return some(access_log_options=own.flow_log and {"access_log_flush_interval": "30s"})
 
 
 def _name(service: str) -> str:
@@ -65,5 +65,5 @@ def _name(service: str) -> str:
 
 def _log(own: Own, *fields: str) -> Json:
     form = {"text_format_source": {"inline_string": "\t".join(("%ACCESS_LOG_TYPE%", *fields)) + "\n"}}
-    file = typed("access_loggers.file.v3.FileAccessLog", path=own.ledger, log_format=form)
-    return some(access_log=own.ledger and [{"name": "rostra.flows", "typed_config": file}])
+    file = typed("access_loggers.file.v3.FileAccessLog", path=own.flow_log, log_format=form)
+    return some(access_log=own.flow_log and [{"name": "rostra.flows", "typed_config": file}])

@@ -26,7 +26,7 @@ class Compiler:
     def compile(self, snapshot: ProxySnapshot, traffic: Traffic, *, is_behind: bool = False) -> Made:
         s, mesh = snapshot, traffic.own.entries.get(("mesh", "mesh"), {})
         own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope, is_behind)
-        own = own._replace(ledger=traffic.ledger, shares_ports=traffic.shares_ports)
+        own = own._replace(flow_log=traffic.flow_log, shares_ports=traffic.shares_ports)
         if is_observed := any(traffic.telemetry):
             own = own._replace(telemetry=traffic.telemetry, records=traffic.records, proxy_id=s.proxy_id)
         whole, before, self._parts = Made(own, problems=list(traffic.problems)), self._parts, {}

@@ -55,7 +55,7 @@ class Own(NamedTuple):
     #: Envoy has refused a listener or routes with intentions in them, and goes on with former ones.
     is_behind: bool = False
     #: The file by which Envoy feeds the flow ledger; "": none.
-    ledger: str = ""
+    flow_log: str = ""
     telemetry: Policy = Policy()
     #: The FIFO for spans and access logs, where there are any, and what they say of whose they are.
     records: str = ""

@@ -17,7 +17,7 @@ from rostra.mesh.kinds.telemetry import Policy
 
 Entries = Mapping[EntryKey, Json]
 #: Healthy endpoints, the nearest first. No tier is empty.
-Tiers = tuple[tuple[Endpoint, ...], ...]
+Priorities = tuple[tuple[Endpoint, ...], ...]
 
 
 class Outbound(NamedTuple):
@@ -28,7 +28,7 @@ class Outbound(NamedTuple):
 
     chain: Json
     config: Json
-    endpoints: Mapping[str, Tiers]
+    endpoints: Mapping[str, Priorities]
     bind: Address | None = None
     virtual: str = ""
     variant: str = ""
@@ -69,7 +69,7 @@ class Linked(NamedTuple):
     inbound: Inbound
     leaf: Leaf
     link: Json
-    endpoints: Mapping[str, Tiers]
+    endpoints: Mapping[str, Priorities]
 
 
 class Traffic(NamedTuple):
@@ -84,7 +84,7 @@ class Traffic(NamedTuple):
     redirected: tuple[Address, ...] = ()
     has_public: bool = True  # else the built-in proxy has that listener
     has_pages: bool = False  # of counters; else they are in the bootstrap
-    ledger: str = ""  # see `Own`
+    flow_log: str = ""  # see `Own`
     records: str = ""
     telemetry: Policy = Policy()
     problems: tuple[str, ...] = ()

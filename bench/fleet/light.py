@@ -27,8 +27,8 @@ from rostra.agent.cluster.interface import Delta
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.config import Config
 from rostra.agent.context import Agent
-from rostra.agent.proxies.connections import obey_servers
-from rostra.agent.proxies.trust_report import tell_bundles
+from rostra.agent.proxies.connections import serve_connection_commands
+from rostra.agent.proxies.trust_report import report_trust_bundles
 from rostra.dns.serve import DnsServer
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.rows import CheckRow, read_row
@@ -113,8 +113,8 @@ class LightAgent(wiring.RunningAgent):
     async def _serve_mesh(self, agent: Agent, *_: Any) -> None:
         agent.flows.start()
         await agent.proxies.start()
-        self._tasks.supervise("bundles of the mesh", partial(tell_bundles, agent))
-        self._tasks.supervise("orders about connections", partial(obey_servers, agent))
+        self._tasks.supervise("bundles of the mesh", partial(report_trust_bundles, agent))
+        self._tasks.supervise("orders about connections", partial(serve_connection_commands, agent))
 
     def _gauges(self, *_: Any) -> None:
         pass

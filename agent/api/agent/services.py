@@ -30,7 +30,7 @@ from rostra.agent.http.parameters import definition_in, parameters, read_body
 from rostra.agent.http.reads import anonymous, how_long, meant, not_all
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.proxycfg.upstreams import with_defaults
-from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import settings_of
 from rostra.agent.registration.service_token import ServiceToken
@@ -236,7 +236,7 @@ async def services(request: Request, agent: Agent) -> Response:
 async def service(request: Request, agent: Agent) -> Response:
     """Reads a local service. A proxy includes its central defaults. With `?hash=`, it waits for a change."""
     changed = asyncio.Event()
-    watched = Watched(agent.results, changed.set, token=request.token)
+    watched = WatchSet(agent.results, changed.set, token=request.token)
 
     def now() -> tuple[Json, bool]:
         """And whether all central defaults are known."""

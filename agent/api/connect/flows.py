@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from rostra.agent.api.config_entry import changes_in
 from rostra.agent.context import Agent
-from rostra.agent.flows.ledger import Answer
+from rostra.agent.flows.flow_log import Answer
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import holds_key_of_proxy, row_by_row
 from rostra.agent.http.reads import not_all

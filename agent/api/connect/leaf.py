@@ -96,7 +96,7 @@ async def proxy(request: Request, agent: Agent) -> Response:
     agent.proxies.acknowledge(proxy_id, request.query.get("uses", known))
     served = await agent.proxies.wait(proxy_id, known, how_long(request, agent) if known else 10.0, last_order)
     headers = {"Content-Type": "application/json", "X-Consul-ContentHash": served.hash}
-    if (orders := agent.proxies.orders(proxy_id)) and (order := orders.take(last_order)):
+    if (orders := agent.proxies.commands(proxy_id)) and (order := orders.take(last_order)):
         headers["X-Rostra-Order"] = json.dumps(order)
     return Response(200, served.encoded, headers)
 
@@ -119,7 +119,7 @@ _REPORT = Table(fields(Many(_CONNECTIONS), "connections"), fields(Type.TEXT, "nu
 
 async def report(request: Request, agent: Agent) -> Response:
     """Receives a built-in proxy's response to a command from the agent."""
-    if orders := agent.proxies.orders(request.params["id"]):
+    if orders := agent.proxies.commands(request.params["id"]):
         orders.report(request.query.get("order"), read_body(request, _REPORT))
     return Response()
 

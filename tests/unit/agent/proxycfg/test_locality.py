@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rostra.agent.proxycfg.locality import Located, in_tiers
+from rostra.agent.proxycfg.locality import Located, by_priority
 from rostra.agent.proxycfg.upstreams import Subset
 from rostra.connect_proxy.snapshot import Endpoint
 from rostra.server.state.rows import NodeRow, ServiceRow
@@ -12,9 +12,9 @@ NEAR, FAR, SPARE = Endpoint("near", 1), Endpoint("far", 1), Endpoint("spare", 1,
 
 def test_a_tier_spills_over_when_less_than_half_of_it_is_healthy() -> None:
     half = [(0, SPARE), (2, FAR), (0, NEAR), (0, None)]
-    assert in_tiers(half) == ((NEAR,), (FAR,), (SPARE,))
-    assert in_tiers([*half, (0, None)]) == ((NEAR, FAR), (SPARE,))
-    assert in_tiers([(0, None)]) == ()
+    assert by_priority(half) == ((NEAR,), (FAR,), (SPARE,))
+    assert by_priority([*half, (0, None)]) == ((NEAR, FAR), (SPARE,))
+    assert by_priority([(0, None)]) == ()
 
 
 def test_locality_of_an_instance_takes_precedence_over_its_node() -> None:

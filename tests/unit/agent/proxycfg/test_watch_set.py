@@ -11,7 +11,7 @@ import pytest
 
 from rostra.agent.cluster.cache import Results
 from rostra.agent.proxycfg import watch_set
-from rostra.agent.proxycfg.watch_set import Watched
+from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ConnectInstances
 from rostra.server.state.intention import DeleteIntention, IntentionsFor, SetIntention
@@ -31,7 +31,7 @@ class Callers:
         self.values: list[dict[str, tuple[int, ...]]] = []
         self.error: RostraError | None = None
         self.rows_made = 0
-        self.watched = Watched(results, self.changed)
+        self.watched = WatchSet(results, self.changed)
         self.came = asyncio.Event()
         self.changed()
 

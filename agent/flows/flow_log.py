@@ -12,7 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rostra.agent.flows.files import Shelf
+from rostra.agent.flows.files import FlowLogFiles
 from rostra.mesh import flows, paths
 from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, OTHERS, SOURCE, Counts, Flow, Question, Tallies, count, joined
 from rostra.runtime.metrics import Metrics
@@ -36,11 +36,11 @@ class Answer(NamedTuple):
     is_partial: bool = False
 
 
-class Ledger:
+class FlowLog:
     """`warn(event, **fields)` says what went wrong with files; the ledger goes on without them."""
 
     def __init__(self, directory: Path | None, bytes_max: int, warn: Callable[..., object]) -> None:
-        self._shelf, self._warn = Shelf(directory, bytes_max, self._damaged), warn
+        self._files, self._warn = FlowLogFiles(directory, bytes_max, self._damaged), warn
         self._minute = 0
         self._present: Tallies = {}
         self._live: deque[tuple[int, Flow, Counts]] = deque(maxlen=LIVE_MAX)
@@ -51,7 +51,7 @@ class Ledger:
 
     def open(self) -> None:
         try:
-            self._shelf.open()
+            self._files.open()
         except OSError as error:
             self._warn("cannot read the flow log", error=str(error))
 
@@ -75,19 +75,19 @@ class Ledger:
         """So many of this minute could not be counted."""
         if calls:
             self.mishaps["dropped"] += calls
-            self._shelf.lose(self._minute)
+            self._files.lose(self._minute)
 
     def store(self, now_s: float) -> None:
         try:
             if self._present:
-                self._shelf.add(self._minute, self._present)
+                self._files.add(self._minute, self._present)
         except OSError as error:
             self.drop(sum(tally[flows.COUNT] for tally in self._present.values()))
             self._warn("flows cannot be stored", error=str(error), change="free up space in the data directory")
         self._totals = self._with_present(self._totals)
         self._present.clear()
         try:
-            self._shelf.tidy(now_s)
+            self._files.tidy(now_s)
         except OSError as error:
             self._warn("old flows cannot be removed", error=str(error))
 
@@ -112,11 +112,11 @@ class Ledger:
             if len(found) > FLOWS_MAX or is_late():
                 return Answer(found, True)
             try:
-                take(begin_s, self._shelf.rows((span_s, begin_s)))
+                take(begin_s, self._files.rows((span_s, begin_s)))
             except OSError as error:
                 is_partial = True
                 self._warn("cannot read the flow log", error=str(error))
-            is_partial |= (span_s, begin_s) in self._shelf.lost
+            is_partial |= (span_s, begin_s) in self._files.lost
         return Answer(found, is_partial)
 
     def metrics(self) -> Metrics:
@@ -134,7 +134,7 @@ class Ledger:
             buckets += [0] * (len(flows.BOUNDS_US) - len(buckets))
             times.bounds = _BOUNDS_S
             times.follow({"buckets": dict(enumerate(buckets)), "sum_s": tally[flows.TOOK_US] / 1e6})
-        found.gauge("ledger.bytes", sum(self._shelf.sizes.values()))
+        found.gauge("ledger.bytes", sum(self._files.sizes.values()))
         for name, n in self.mishaps.items():
             found.count(f"ledger.{name}_total", n)
         return found

@@ -1,0 +1,112 @@
+"""What the ledger keeps, for how long, and what it does with a full or damaged disk."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+from rostra.agent.flows import flow_log as module
+from rostra.agent.flows.collector import packed
+from rostra.agent.flows.flow_log import FlowLog
+from rostra.mesh.flows import COUNT, DAY, HOUR, OTHERS, Flow, Question, read_row
+from rostra.wire.blocks import rows_in
+
+NOON = 20_000 * DAY + 12 * HOUR
+FLOW, ONE = Flow("destination", "web", "api"), (1, 1, 10, 20, 500)
+
+
+def opened(directory: Path | None, bytes_max: int = 1 << 20) -> tuple[FlowLog, list[str]]:
+    said: list[str] = []
+    flow_log = FlowLog(directory, bytes_max, lambda event, **fields: said.append(event))
+    flow_log.open()
+    return flow_log, said
+
+
+def total(flow_log: FlowLog, since_s: int, now_s: int) -> tuple[int, bool]:
+    tallies, is_partial = flow_log.answer(Question(since_s), now_s)
+    return sum(tally[COUNT] for tally in tallies.values()), is_partial
+
+
+def filled(directory: Path | None, bytes_max: int = 1 << 20) -> tuple[FlowLog, list[str]]:
+    flow_log, said = opened(directory, bytes_max)
+    for minute in range(10):
+        flow_log.take([(FLOW, ONE)], NOON + 60 * minute)
+    return flow_log, said
+
+
+def test_a_crash_loses_only_the_present_minute(tmp_path: Path) -> None:
+    flow_log, _ = filled(tmp_path)
+    for since_s in (HOUR, DAY, 14 * DAY):
+        assert total(flow_log, since_s, NOON + 540) == (10, False)
+        assert total(opened(tmp_path)[0], since_s, NOON + 540) == (9, False)
+    assert {file.stat().st_mode & 0o777 for file in tmp_path.iterdir()} == {0o600}
+
+
+def test_minutes_go_after_a_day_and_days_after_fourteen(tmp_path: Path) -> None:
+    flow_log, _ = filled(tmp_path)
+    assert total(flow_log, 14 * DAY, NOON + 14 * DAY) == (10, False)
+    assert [file.name for file in tmp_path.iterdir()] == [f"86400-{20_000 * DAY}"]
+    assert total(flow_log, 14 * DAY, NOON + 15 * DAY) == (0, False)
+    assert not any(tmp_path.iterdir())
+
+
+def test_old_minutes_make_room_and_an_answer_that_lacks_them_says_so(tmp_path: Path) -> None:
+    filled(tmp_path, 500)
+    flow_log, _ = opened(tmp_path)
+    assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= 500
+    assert total(flow_log, HOUR, NOON + 600)[1]
+    assert total(flow_log, 120, NOON + 600) == (1, False)
+    assert total(flow_log, 14 * DAY, NOON + 600) == (9, False)
+
+
+def test_a_damaged_file_is_set_aside_and_said_and_the_rest_is_read(tmp_path: Path) -> None:
+    flow_log, said = filled(tmp_path)
+    file = tmp_path / f"60-{NOON}"
+    file.write_bytes(file.read_bytes()[:-6] + bytes(6))
+    assert total(flow_log, HOUR, NOON + 600) == total(opened(tmp_path)[0], HOUR, NOON + 600) == (9, True)
+    assert ["damaged" in event for event in said] == [True]
+    assert Path(f"{file}.damaged").exists()
+    assert flow_log.metrics().counter("ledger.damaged_total") == 1
+
+
+def test_it_goes_on_where_nothing_can_be_stored(tmp_path: Path) -> None:
+    flow_log, said = filled(tmp_path / "not" / "there")
+    assert total(flow_log, HOUR, NOON + 540) == (1, True)
+    assert set(said) == {"flows cannot be stored"}
+    assert flow_log.metrics().counter("ledger.dropped_total") == 9
+
+
+def test_a_clock_that_is_set_back_by_years_destroys_nothing(tmp_path: Path) -> None:
+    flow_log, _ = filled(tmp_path)
+    assert total(flow_log, HOUR, 1000 * DAY) == (0, False)
+    assert total(flow_log, HOUR, NOON + 600) == (10, False)
+
+
+def test_neither_paths_nor_peers_make_flows_without_end(monkeypatch: Any) -> None:
+    monkeypatch.setattr(module, "OF_SERVICE_MAX", 200)
+    flow_log, _ = opened(None)
+    flow_log.take([(FLOW._replace(route=f"/{i}/x"), ONE) for i in range(1000)], NOON)
+    assert len(flow_log.answer(Question(by=("route",)), NOON).tallies) == module.ROUTES_MAX + module.WIDER_MAX + 1
+    flow_log.take([(FLOW._replace(source=str(i)), ONE) for i in range(1000)], NOON)
+    flow_log.take([(other := FLOW._replace(destination="db"), ONE)], NOON)
+    found = flow_log.answer(Question(by=("route",)), NOON).tallies
+    assert (len(found), other in found, FLOW._replace(source=OTHERS) in found) == (202, True, True)
+    assert total(flow_log, 60, NOON + 60) == (2001, False)
+
+
+def test_a_service_that_claims_too_much_spoils_no_flow_of_another(tmp_path: Path) -> None:
+    flow_log, _ = opened(tmp_path, 1 << 30)
+    flow_log.take([(FLOW, (1, 1, 2**70, 0, 0))], NOON)
+    flow_log.take([(FLOW._replace(rule=os.urandom(600).hex()), ONE) for _ in range(2000)], NOON)
+    flow_log.take([(other := FLOW._replace(destination="db"), ONE)], NOON)
+    told = packed(flow_log.answer(Question(), NOON + 60))
+    assert told["is_partial"]
+    assert {FLOW, other} < {read_row(row)[0] for block in told["blocks"] for row in rows_in(block)}
+
+
+def test_a_day_that_has_lost_calls_says_so_after_a_restart(tmp_path: Path) -> None:
+    flow_log, _ = filled(tmp_path)
+    flow_log.drop(3)
+    flow_log.store(NOON + 600)
+    assert total(opened(tmp_path)[0], 14 * DAY, NOON + 600) == (10, True)
