@@ -46,7 +46,7 @@ class ServerStats:
 
 
 @dataclass(slots=True)
-class InForce:
+class CurrentConfig:
     """The configuration that counts now. A reload puts another in its place."""
 
     config: Config = field(default_factory=Config)
@@ -54,7 +54,7 @@ class InForce:
 
 @dataclass(slots=True, frozen=True, eq=False)
 class Agent:
-    """`core`: of this host, None on a client.
+    """`server_process`: of this host, None on a client.
 
     `force_leave(node, prune, caller)` takes a node out of the cluster by hand, `leave()` this one, which then stops.
     `join` asks an address for servers, and `reload` reads the configuration anew. What cannot be is raised.
@@ -66,7 +66,7 @@ class Agent:
     node_name: str = ""
     node_id: str = ""
     datacenter: str = "dc1"
-    in_force: InForce = field(default_factory=InForce)
+    current_config: CurrentConfig = field(default_factory=CurrentConfig)
     local: LocalAgent = _LEFT_OUT
     leaves: Leaves = _LEFT_OUT
     proxies: ProxyConfigs = _LEFT_OUT
@@ -74,7 +74,7 @@ class Agent:
     flows: FlowCollector = _LEFT_OUT
     telemetry: RecordQueue = field(default_factory=RecordQueue)
     sync: Sync | None = None
-    core: ServerProcess | None = None
+    server_process: ServerProcess | None = None
     tokens: Tokens = field(default_factory=Tokens)
     token_watches: TokenWatches = field(default_factory=TokenWatches)
     force_leave: Callable[[str, bool, Caller], Awaitable[Any]] = _LEFT_OUT
@@ -87,7 +87,7 @@ class Agent:
     api_differences: ApiDifferences = field(default_factory=ApiDifferences)
     server_stats: ServerStats = field(default_factory=ServerStats)
     #: Anybody may have the services summed up, and a session has few streams: snapshots need theirs.
-    summing: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))
+    summary_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))
     #: Held from the creation of a service's token until the service is registered with it.
     creating_token: asyncio.Lock = field(default_factory=asyncio.Lock)
     #: Held while a snapshot is restored through this agent, whose disk has it meanwhile.
@@ -95,4 +95,4 @@ class Agent:
 
     @property
     def config(self) -> Config:
-        return self.in_force.config
+        return self.current_config.config

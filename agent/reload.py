@@ -14,7 +14,7 @@ from contextlib import suppress
 from rostra.agent.config import SETTINGS, Config, ConfigErrors
 from rostra.agent.config.problems import stamp
 from rostra.agent.config.tls import GRPC, HTTPS
-from rostra.agent.context import InForce
+from rostra.agent.context import CurrentConfig
 from rostra.agent.registration.local import LocalAgent
 from rostra.runtime import log as _log
 from rostra.runtime import systemd
@@ -31,8 +31,8 @@ RETRY_POLLS = 10
 class Reload:
     """`read(running)` gives the configuration as it is on the disk now, see `agent/config/loading.py`."""
 
-    def __init__(self, local: LocalAgent, in_force: InForce, read: Callable[[Config], Config]) -> None:
-        self._local, self._in_force, self._read = local, in_force, read
+    def __init__(self, local: LocalAgent, current_config: CurrentConfig, read: Callable[[Config], Config]) -> None:
+        self._local, self._current_config, self._read = local, current_config, read
         self._one_at_a_time = asyncio.Lock()
         self._reloaded = asyncio.Event()
         #: Each is called with the new configuration, and must not fail.
@@ -41,12 +41,12 @@ class Reload:
     async def begin(self) -> None:
         """Register what the files defined when the agent was started. Raises BadRequest."""
         async with self._one_at_a_time:
-            await _register_files(self._local, self._in_force.config)
+            await _register_files(self._local, self._current_config.config)
 
     async def __call__(self, *, is_automatic: bool = False) -> Config:
         """What is in force now. Raises RostraError; then nothing has changed."""
         async with self._one_at_a_time:
-            before = self._in_force.config
+            before = self._current_config.config
             systemd.reloading()
             try:
                 return await self._take_over(before, is_automatic)
@@ -67,7 +67,7 @@ class Reload:
             await _register_files(self._local, before)
             await self._local.put_back(*over_http)
             raise
-        self._in_force.config = config
+        self._current_config.config = config
         self._reloaded.set()
         for part in self.parts:
             part(config)
@@ -98,7 +98,7 @@ class Reload:
         quiet_polls, failure = 0, ""
         while True:
             await asyncio.sleep(POLL_S)
-            config = self._in_force.config
+            config = self._current_config.config
             if not config.auto_reload:
                 await self._reloaded.wait()
                 self._reloaded.clear()

@@ -140,18 +140,18 @@ def _run(config: Config, read: Callable[[Config], Config]) -> int:
     _join(config)
     end_with_threads()
     take_turns_with_threads()
-    core: ServerProcess | None = None
+    server_process: ServerProcess | None = None
     if config.server or config.dev:
-        core = ServerProcess(server_settings(config))
-        core.begin()  # it starts while the imports below go on
+        server_process = ServerProcess(server_settings(config))
+        server_process.begin()  # it starts while the imports below go on
     import uvloop
 
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(_serve(config, core, read))
+            return runner.run(_serve(config, server_process, read))
     except RostraError as e:
         print(escape(f"rostra agent: {e.message}"), file=sys.stderr)
-        return (core.exit_status if core is not None else 0) or _status(e)
+        return (server_process.exit_status if server_process is not None else 0) or _status(e)
     finally:
         if pid_file is not None:
             pid_file.unlink(missing_ok=True)
@@ -213,7 +213,7 @@ def import_parts() -> None:
         import rostra.agent.wiring  # noqa: F401
 
 
-async def _serve(config: Config, core: ServerProcess | None, read: Callable[[Config], Config]) -> int:
+async def _serve(config: Config, server_process: ServerProcess | None, read: Callable[[Config], Config]) -> int:
     stop, hang_up = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
     stopped_by: set[int] = set()
@@ -228,7 +228,7 @@ async def _serve(config: Config, core: ServerProcess | None, read: Callable[[Con
     import_parts()
     from rostra.agent.wiring import RunningAgent
 
-    running = RunningAgent(config, core, stop.set, read=read, hang_up=hang_up)
+    running = RunningAgent(config, server_process, stop.set, read=read, hang_up=hang_up)
     starting = asyncio.ensure_future(running.start())
     stopping = asyncio.ensure_future(stop.wait())
     try:

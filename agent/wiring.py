@@ -29,10 +29,10 @@ from rostra.agent.auto_encrypt import AutoEncrypt
 from rostra.agent.checks.tls import AgentTls, use_agent_tls
 from rostra.agent.cluster.authorizers import AgentAuthorizers, with_recovery_token
 from rostra.agent.cluster.cache import Results
-from rostra.agent.cluster.coordinate import Place
+from rostra.agent.cluster.coordinate import CoordinateUpdater
 from rostra.agent.cluster.discovery import Discovery
-from rostra.agent.cluster.enrolment import Certificate, follow_core, follow_trust_of_core
-from rostra.agent.cluster.indirect_probe import witness
+from rostra.agent.cluster.enrolment import Certificate, follow_server_certificate, follow_server_trust
+from rostra.agent.cluster.indirect_probe import serve_indirect_probes
 from rostra.agent.cluster.join import AgentInfo, JoinListener, ServerHint, discover
 from rostra.agent.cluster.known_servers import EVERY_AT_SERVER_S, EVERY_S, FILE_NAME, KnownServers
 from rostra.agent.cluster.node_settings import api_socket, data_dir, keeps_tokens, secrets
@@ -43,7 +43,7 @@ from rostra.agent.cluster.token_watches import TokenWatches
 from rostra.agent.cluster.tokens import Tokens
 from rostra.agent.config import Config
 from rostra.agent.config.tls import GRPC, HTTPS, Listener
-from rostra.agent.context import Agent, InForce
+from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.definitions.definition import Scripts
 from rostra.agent.envoy.ads_ports import AdsPorts
 from rostra.agent.envoy.canary_stats import report_canary_stats
@@ -107,14 +107,14 @@ class RunningAgent:
     def __init__(
         self,
         config: Config,
-        core: ServerProcess | None,
+        server_process: ServerProcess | None,
         give_up: Callable[[], None],
         *,
         read: Callable[[Config], Config],
         hang_up: asyncio.Event,
     ) -> None:
         """`give_up` ends this agent. `read`: see `Reload`, which is asked whenever `hang_up` is set."""
-        self.config, self._core = config, core
+        self.config, self._server_process = config, server_process
         self._give_up, self._read, self._hang_up = give_up, read, hang_up
         self._sync: Sync | None = None
         self._joined: tuple[str, ...] = ()  # addresses that somebody named since the start
@@ -126,7 +126,9 @@ class RunningAgent:
         self._discovery = Discovery(self._tasks, config.retry_interval_s)
         self._wall = Wall()
         self._automatic = (
-            AutoEncrypt(config, self._wall) if config.auto_encrypt and core is None and not config.dev else None
+            AutoEncrypt(config, self._wall)
+            if config.auto_encrypt and server_process is None and not config.dev
+            else None
         )
         self._ends: list[tuple[str, Callable[[], Awaitable[Any]]]] = []
         self._identity: NodeIdentity | None = None
@@ -139,7 +141,7 @@ class RunningAgent:
         if config.start_join:
             await self._join_now()
         session = self._session = self._session_of(node_id)
-        is_server = self._core is not None
+        is_server = self._server_process is not None
         remembered = Path(config.data_dir) / FILE_NAME if config.data_dir and not is_server else None
         self._known = KnownServers(session, remembered, every_s=EVERY_AT_SERVER_S if is_server else EVERY_S)
         agent, reload = self._agent(node_id, metrics)
@@ -185,7 +187,7 @@ class RunningAgent:
             about=lambda: {
                 "name": config.node_name,
                 "node_id": node_id,
-                "role": "server" if self._core is not None else "client",
+                "role": "server" if self._server_process is not None else "client",
                 "address": config.advertise_addr or config.bind_addr,
                 "serf_port": config.join_port,
                 "datacenter": config.datacenter,
@@ -200,7 +202,7 @@ class RunningAgent:
         results = Results(session)
         local = LocalAgent(
             node=config.node_name,
-            is_server=self._core is not None,
+            is_server=self._server_process is not None,
             data_dir=Path(data_dir(config)) if data_dir(config) else None,
             bind_address=config.bind_addr,
             scripts=Scripts(
@@ -228,7 +230,7 @@ class RunningAgent:
         )
         tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
         tokens.follow(config)
-        sync = Sync(local, session, results, about, is_server=self._core is not None, tokens=tokens)
+        sync = Sync(local, session, results, about, is_server=self._server_process is not None, tokens=tokens)
         session.on_connected.append(sync.trigger)
         token_watches = TokenWatches(session if config.acl_enabled else None)
         leaves = Leaves(session, results, datacenter=config.datacenter, wall=self._wall, watches=token_watches)
@@ -242,13 +244,13 @@ class RunningAgent:
             counts_flows=config.ledger_mb > 0,
             tokens=tokens,
         )
-        in_force = InForce(config)
-        reload = Reload(local, in_force, self._read)
+        current_config = CurrentConfig(config)
+        reload = Reload(local, current_config, self._read)
         authorize = None
         if config.acl_enabled:
             rights = AgentAuthorizers(session, config.acl_down_policy)
             authorize = with_recovery_token(rights, config.node_name, lambda: tokens.recovery)
-        envoys = Envoys(local, proxies, lambda: in_force.config, authorize)
+        envoys = Envoys(local, proxies, lambda: current_config.config, authorize)
         agent = Agent(
             servers=session,
             results=results,
@@ -256,14 +258,14 @@ class RunningAgent:
             node_name=config.node_name,
             node_id=node_id,
             datacenter=config.datacenter,
-            in_force=in_force,
+            current_config=current_config,
             local=local,
             leaves=leaves,
             proxies=proxies,
             envoys=envoys,
             flows=FlowCollector(session, envoys),
             sync=sync,
-            core=self._core,
+            server_process=self._server_process,
             tokens=tokens,
             token_watches=token_watches,
             join=self._join_at,
@@ -333,17 +335,17 @@ class RunningAgent:
 
     def _meet_the_cluster(self, tokens: Tokens) -> None:
         session = self._session
-        if self._core is not None:
-            self._tasks.supervise("core", self._core.live)
+        if self._server_process is not None:
+            self._tasks.supervise("core", self._server_process.live)
         self._tasks.supervise("session with a server", session.run)
         session.on_connected.append(self._connected)
         session.fleet = lambda: self._known.fleet
         self._tasks.supervise("follow the servers", self._known.keep)
         if not self.config.disable_coordinates:
             self._tasks.supervise(
-                "place among the nodes", Place(self.config.node_name, session, self._known, tokens).keep
+                "place among the nodes", CoordinateUpdater(self.config.node_name, session, self._known, tokens).keep
             )
-        if self._core is None:
+        if self._server_process is None:
             self._tasks.supervise(
                 "go to replicas", partial(go_to_replicas, session, self._known, self.config.node_name)
             )
@@ -411,9 +413,10 @@ class RunningAgent:
         sync.trigger()
         if (before.log_level, before.log_json) != (config.log_level, config.log_json):
             logging.configure(config.log_level, as_json=config.log_json)
-            if self._core is not None:
+            if self._server_process is not None:
                 self._tasks.start(
-                    "log level of the core", self._core.log_as(config.log_level, config.log_json, self._session)
+                    "log level of the core",
+                    self._server_process.log_as(config.log_level, config.log_json, self._session),
                 )
 
     async def stop(self) -> None:
@@ -431,10 +434,10 @@ class RunningAgent:
 
     async def _open_identity(self) -> str:
         """The node's id. An agent of a server has it from its core, and needs its own key later."""
-        if self._core is not None:
-            await self._core.ready()
-            self._ends.append(("core", self._core.stop))
-            return self._core.node_id
+        if self._server_process is not None:
+            await self._server_process.ready()
+            self._ends.append(("core", self._server_process.stop))
+            return self._server_process.node_id
         return (await self._own_identity()).node_id
 
     async def _own_identity(self) -> NodeIdentity:
@@ -444,7 +447,7 @@ class RunningAgent:
 
     def _read_identity(self) -> NodeIdentity:
         config = self.config
-        node_id = config.node_id if self._core is None else ""  # a server's is its core's business
+        node_id = config.node_id if self._server_process is None else ""  # a server's is its core's business
         return NodeIdentity.open(Path(config.data_dir), config.node_name, secrets(config), node_id=node_id)
 
     def _context(self) -> Any:
@@ -452,8 +455,8 @@ class RunningAgent:
         return self._identity.client_context()
 
     async def _addresses(self) -> list[ServerAddress]:
-        if self._core is not None:
-            return [ServerAddress(path=self._core.socket_path)] if self._core.socket_path else []
+        if self._server_process is not None:
+            return [ServerAddress(path=self._server_process.socket_path)] if self._server_process.socket_path else []
         known = in_order(self._known.remembered(), self.config.node_name)
         pause_s = search_pause_s(self._known.fleet)
         if known and not self._session.last_error:
@@ -507,10 +510,10 @@ class RunningAgent:
     async def _open_join_port(self) -> None:
         """Answer probes and joins on 8301. Raises Conflict: a node that cannot be probed would be declared failed."""
         config, identity = self.config, await self._own_identity()
-        is_server = self._core is not None
+        is_server = self._server_process is not None
         if is_server:
-            self._tasks.supervise("node certificate", partial(follow_core, identity, self._wall))
-            self._tasks.supervise("cluster CA", partial(follow_trust_of_core, identity, self._session))
+            self._tasks.supervise("node certificate", partial(follow_server_certificate, identity, self._wall))
+            self._tasks.supervise("cluster CA", partial(follow_server_trust, identity, self._session))
         info = AgentInfo(
             node_id=identity.node_id,
             name=config.node_name,
@@ -536,7 +539,7 @@ class RunningAgent:
                 f"{_in_the_way(e, '-serf-lan-port or ports.serf_lan', flag)}"
             ) from None
         self._ends.append(("join port", listener.stop))
-        self._tasks.supervise("probe for the leader", partial(witness, self._session, identity))
+        self._tasks.supervise("probe for the leader", partial(serve_indirect_probes, self._session, identity))
 
     async def _join_at(self, address: str) -> None:
         """Ask that agent for servers now, and later as if it were in `retry_join`. Raises Conflict, NoLeader."""
@@ -682,8 +685,10 @@ class RunningAgent:
     def _gauges(self, metrics: Any, session: Any, *parts: Any) -> None:
         for part in (session, *parts):
             part.measure(metrics)
-        if (core := self._core) is not None:
-            metrics.gauge("core.up", lambda: int(session.connected if core.attached else core.is_up))
+        if (server_process := self._server_process) is not None:
+            metrics.gauge(
+                "core.up", lambda: int(session.connected if server_process.attached else server_process.is_up)
+            )
         for name in ("runtime.rss_bytes", "runtime.alloc_bytes", "runtime.sys_bytes"):  # the last two are Consul's
             metrics.gauge(name, _rss_bytes)
         metrics.gauge("agent.tls.cert.expiry", self._certificate_ends_in_s)

@@ -22,7 +22,7 @@ from rostra.agent.definitions.schema import CHECK, LOCALITY, PROXY, SERVICE, Man
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import anybody, at_servers
-from rostra.agent.http.reads import answer, meant, read_options
+from rostra.agent.http.reads import answer, compile_filter, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import (
     CATALOG_SERVICE_FIELDS,
@@ -125,13 +125,13 @@ async def services(request: Request, agent: Agent) -> Response:
             view = _NAME.view(among, rules=(among,))
             return await answer(request, agent, ServiceNames(), view, options=replace(options, index=0))
         response.body = orjson.dumps({name: sorted(tags) for name, tags in sorted(found.items())})
-        response.hot = None
+        response.fast_path = None
     return response
 
 
 async def _filtered_services(request: Request, agent: Agent, metas: list[str]) -> Response:
     """Return the names and tags of the instances that `?filter` and `?node-meta` select."""
-    is_meant = meant(request, CATALOG_SERVICE_FIELDS)
+    is_meant = compile_filter(request, CATALOG_SERVICE_FIELDS)
     lists = await read_lists(request, agent, Services(), Nodes(), watch=True)
     instances, all_nodes = (entry.rows for entry in lists.entries)
     allowed = names_with(metas, all_nodes) if metas else all_nodes

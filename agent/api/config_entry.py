@@ -122,7 +122,7 @@ async def read(request: Request, agent: Agent) -> Response:
         request.query.drop("filter")
     response = await answer(request, agent, query, view, missing_is_404=bool(name), headers=headers)
     if response.status == 404:
-        response.body, response.hot = f'Config entry not found for "{kind}" / "{name}"'.encode(), None
+        response.body, response.fast_path = f'Config entry not found for "{kind}" / "{name}"'.encode(), None
         response.headers |= {"Content-Type": TEXT_TYPE} | (headers or {})
     return response
 
@@ -366,7 +366,7 @@ async def chain(request: Request, agent: Agent) -> Response:
 
     view = _PART.view(options, is_explained, join=join)
     response = await answer(request, agent, ChainEntries(service, with_meta=True), view, options=how, cacheable=True)
-    response.hot = None  # it depends on the roots, too
+    response.fast_path = None  # it depends on the roots, too
     return response
 
 

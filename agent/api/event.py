@@ -65,7 +65,7 @@ async def every(request: Request, agent: Agent) -> Response:
     elif 1 < options.index < _STATE_INDEX_MAX:
         response = await answer(request, agent, Events(), view, options=options)
     response.headers["X-Consul-Index"] = str(_index_of(response.body))
-    response.hot = None  # it depends on the services of this node, too
+    response.fast_path = None  # it depends on the services of this node, too
     return response
 
 

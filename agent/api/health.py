@@ -131,7 +131,7 @@ async def _checks_of(request: Request, agent: Agent, wanted: str, metas: list[st
     view = _CHECK.view(wanted, on_node, rules=(on_node,) if wanted == "any" else (on_node, InState(wanted)))
     response = await answer(request, agent, Checks(), view, options=options)
     response.headers["X-Consul-Index"] = str(max(int(response.headers["X-Consul-Index"]), nodes.index))
-    response.hot = None  # which depends on the checks alone
+    response.fast_path = None  # which depends on the checks alone
     return response
 
 

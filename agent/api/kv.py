@@ -67,7 +67,7 @@ async def put(request: Request, agent: Agent) -> Response:
         release=given_session(query.get("release")) if query.has("release") else None,
     )
     response = json_response(await write(agent.servers, command, request.caller))
-    response.hot = None if query or request.ignored else request.caller  # others get the same headers
+    response.fast_path = None if query or request.ignored else request.caller  # others get the same headers
     return response
 
 

@@ -21,7 +21,14 @@ from rostra.agent.definitions.unknown import drop_empty_unknown
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import at_servers, row_by_row
-from rostra.agent.http.reads import CONSISTENCY, ReadOptions, answer, consistency_headers, not_all, read_options
+from rostra.agent.http.reads import (
+    CONSISTENCY,
+    ReadOptions,
+    acl_filtered_header,
+    answer,
+    consistency_headers,
+    read_options,
+)
 from rostra.agent.http.routing import JSON_TYPE, TEXT_TYPE, Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import Shape, as_array, guard_header, instance_json
 from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, apart, nearest_first, nearness, pieces_in
@@ -201,7 +208,7 @@ async def execute(request: Request, agent: Agent) -> Response:
         "Content-Type": JSON_TYPE,
         **consistency_headers(options.mode, 1, barrier),
         **guard_header(rendered.body),
-        **not_all(request, found.hides),
+        **acl_filtered_header(request, found.hides),
     }
     if options.cached:
         headers["X-Cache"] = "HIT" if hit else "MISS"

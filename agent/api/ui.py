@@ -17,7 +17,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.permissions import anybody, at_servers
-from rostra.agent.http.reads import consistency_headers, meant, not_all, read_options
+from rostra.agent.http.reads import acl_filtered_header, compile_filter, consistency_headers, read_options
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json
 from rostra.agent.views.api_json import (
     CHECK_FIELDS,
@@ -59,7 +59,7 @@ class Lists(NamedTuple):
 
 async def nodes(request: Request, agent: Agent) -> Response:
     """Lists the nodes with their services and checks, for a web UI."""
-    is_meant = meant(request, _NODE_FIELDS)
+    is_meant = compile_filter(request, _NODE_FIELDS)
     found = await read_lists(request, agent, Nodes(), Services(), Checks())
     of_nodes, of_services, of_checks = (entry.rows for entry in found.entries)
     services, checks = await _on_nodes(of_services, _service), await _on_nodes(of_checks, _check)
@@ -82,7 +82,7 @@ async def node(request: Request, agent: Agent) -> Response:
 
 async def services(request: Request, agent: Agent) -> Response:
     """Lists a summary of each service: its nodes, and the number of checks with each status."""
-    is_meant, is_filtered = meant(request, INSTANCE_FIELDS), bool(request.query.get("filter"))
+    is_meant, is_filtered = compile_filter(request, INSTANCE_FIELDS), bool(request.query.get("filter"))
     found = await read_lists(request, agent, Services(), Checks(), Nodes())
     of_services, _, of_nodes = (entry.rows for entry in found.entries)
     checks = await checks_by_owner(found.entries[1])
@@ -185,7 +185,9 @@ async def read_lists(request: Request, agent: Agent, *queries: Any, watch: bool 
     headers = {"Content-Type": JSON_TYPE} | consistency_headers(options.mode, index, found[0][1])
     if request.query.get("peer"):  # no row is a peer's
         return Lists([RowSet() for _ in found], headers)
-    return Lists([entry for entry, _ in found], headers | not_all(request, any(entry.hides for entry, _ in found)))
+    return Lists(
+        [entry for entry, _ in found], headers | acl_filtered_header(request, any(entry.hides for entry, _ in found))
+    )
 
 
 async def _any_change(versions: Mapping[Live, int], timeout_s: float) -> None:

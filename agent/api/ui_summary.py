@@ -71,7 +71,10 @@ async def totals(request: Request, agent: Agent) -> Response:
 
 async def _summed(request: Request, agent: Agent, asked: dict[str, Any]) -> Response:
     lists, parts = msgpack.Unpacker(), []
-    async with agent.summing, aclosing(agent.servers.download("glance.services", asked, caller=request.caller)) as sent:
+    async with (
+        agent.summary_slots,
+        aclosing(agent.servers.download("glance.services", asked, caller=request.caller)) as sent,
+    ):
         async for piece in sent:
             lists.feed(piece)
             for some in lists:

@@ -33,7 +33,7 @@ ERROR = 0.25
 _INFO_BYTES, _RTT_AT = 104, 68
 
 
-class Place:
+class CoordinateUpdater:
     """`keep` reports it as long as the agent runs."""
 
     def __init__(self, node: str, session: Servers, known: KnownServers, tokens: Tokens | None = None) -> None:

@@ -2,7 +2,7 @@
 
 The cluster secret only lets a node enrol. From then on it shows a certificate of the cluster CA and trusts that CA, so
 that the secret can be changed or removed. `Certificate.keep` runs for the life of the agent. On servers the core does
-the same for itself, and the agent beside it only takes over what the core has installed (`follow_core`).
+the same for itself, and the agent beside it only takes over what the core has installed (`follow_server_certificate`).
 """
 
 from __future__ import annotations
@@ -145,19 +145,19 @@ async def _told(servers: Servers) -> AsyncIterator[TrustRow]:
         log.debug("cannot watch the cluster CA", reason=e.message)
 
 
-async def follow_trust_of_core(identity: NodeIdentity, servers: Servers) -> None:
+async def follow_server_trust(identity: NodeIdentity, servers: Servers) -> None:
     """On a server: take over at once what its core installs when the cluster CA is changed."""
     while True:
         async for trust in _told(servers):
             until = time.monotonic() + RELOAD_EVERY_S
             while not identity.trusts(*trust) and time.monotonic() < until:
                 await asyncio.sleep(RELOAD_AGAIN_S)
-                with contextlib.suppress(RostraError, OSError):  # `follow_core` says so
+                with contextlib.suppress(RostraError, OSError):  # `follow_server_certificate` says so
                     await asyncio.to_thread(identity.reload)
         await asyncio.sleep(EVERY_S)
 
 
-async def follow_core(identity: NodeIdentity, wall: Wall) -> None:
+async def follow_server_certificate(identity: NodeIdentity, wall: Wall) -> None:
     """On a server: take over the certificate that its core installs in the same directory."""
     limited = _log.RateLimited(log, 600.0)
     never = asyncio.Event()

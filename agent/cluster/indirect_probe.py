@@ -25,7 +25,7 @@ PROBES_AT_ONCE = 32
 AGAIN_S, UNWANTED_S = 1.0, 60.0
 
 
-async def witness(servers: Servers, identity: NodeIdentity) -> None:
+async def serve_indirect_probes(servers: Servers, identity: NodeIdentity) -> None:
     """Ends only by cancellation."""
     async with Tasks("agent.witness") as probes:
         while True:

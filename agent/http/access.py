@@ -16,7 +16,7 @@ READS = frozenset({"GET", "HEAD", "OPTIONS"})
 _OF_MESH_CA = ("/v1/connect/ca/", "/v1/agent/connect/ca/", "/v1/discovery-chain/")
 
 
-class Gate:
+class AccessRules:
     """`writes_from` empty: from everywhere. A unix socket's mode says who may use it, so it is never refused here."""
 
     def __init__(

@@ -24,29 +24,29 @@ from aiohttp.streams import EMPTY_PAYLOAD
 from aiohttp.web_request import BaseRequest
 
 from rostra.agent.context import Agent
-from rostra.agent.http.access import READS, Gate
-from rostra.agent.http.auth_throttle import RIGHTLESS_EACH_SECOND, Guesses
+from rostra.agent.http.access import READS, AccessRules
+from rostra.agent.http.auth_throttle import DENIED_PER_SECOND, AuthThrottle
 from rostra.agent.http.compression import BYTES_MIN as COMPRESSED_BYTES_MIN
 from rostra.agent.http.compression import Compression
-from rostra.agent.http.connection import Attention, Connection, Connections, PayloadBroken, insides_fit
+from rostra.agent.http.connection import Connection, ConnectionReaper, Connections, PayloadBroken, aiohttp_is_compatible
 from rostra.agent.http.consul_api import respond
 from rostra.agent.http.errors import (
     OUTCOME_HEADER,
     HttpError,
     UnknownSecret,
+    as_write_error,
+    blame_default_token,
     error_response,
-    of_default_token,
-    of_write,
     outcome,
 )
-from rostra.agent.http.fast_reads import HotReads, StoredAnswer, key_of
-from rostra.agent.http.fast_writes import HotWrites
+from rostra.agent.http.fast_reads import CachedResponse, FastReads, key_of
+from rostra.agent.http.fast_writes import FastWrites
 from rostra.agent.http.indent import indented
 from rostra.agent.http.interrupt import blocking_answer, next_piece
 from rostra.agent.http.not_found import clean_path, moved, no_endpoint, origin_form, other_method
 from rostra.agent.http.parameters import WARNING_HEADER, check_parameters, warning
 from rostra.agent.http.permissions import May, anybody, at_servers, check_permissions
-from rostra.agent.http.rate_limit import Parked, Rates, RpcRate, TooMany
+from rostra.agent.http.rate_limit import BlockingQueryLimit, RequestRateLimit, RpcRateLimit, TooManyRequests
 from rostra.agent.http.reply import REASONS, Reply, WriteScheduler, date_line, header_lines, response_head
 from rostra.agent.http.routing import (
     JSON_TYPE,
@@ -56,10 +56,10 @@ from rostra.agent.http.routing import (
     Route,
     Router,
     check_escapes,
-    from_elsewhere,
+    remote_address,
     text_response,
 )
-from rostra.agent.http.static_files import Page
+from rostra.agent.http.static_files import StaticFiles
 from rostra.agent.settings.table import Config
 from rostra.runtime import systemd
 from rostra.runtime.log import RateLimited, get
@@ -79,7 +79,7 @@ PATH_SHOWN_MAX = 200
 #: Requests that dashboards made for Consul show by the name of what its leader does for them.
 _CONSULS = {"PUT /v1/kv/{key}": "kvs.apply", "PUT /v1/txn": "txn.apply"}
 #: A stream goes on for so long after its token has lost the right to it.
-JUDGED_EVERY_S = 0.5
+REAUTHORIZE_EVERY_S = 0.5
 #: A body that its handler takes as it comes is whole within this, and done with.
 BODY_S = 3600.0
 
@@ -96,18 +96,18 @@ class HttpServer:
         self._agent = agent
         self._routes = list(routes)
         self._clients: dict[str, int] = {}
-        self.write_turns = WriteScheduler()
+        self.write_scheduler = WriteScheduler()
         self._deadlines = Deadlines()
-        self._guesses, self._rightless = Guesses(), Guesses(each_second=RIGHTLESS_EACH_SECOND)
+        self._unknown_token_throttle, self._denied_throttle = AuthThrottle(), AuthThrottle(per_second=DENIED_PER_SECOND)
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
-        self.hot = HotReads(agent.results, agent.metrics, date_line)
+        self.fast_reads = FastReads(agent.results, agent.metrics, date_line)
         self._histograms: dict[str, Histogram] = {}
-        self.hot_writes = HotWrites(agent.servers, date_line, self._refused, self._histogram("PUT /v1/kv/{key}"))
-        agent.tokens.on_change.append(self._forget_hot)
-        self._attention = Attention()
-        self._parked = Parked(self._attention.give_up_one_of)
+        self.fast_writes = FastWrites(agent.servers, date_line, self._refused, self._histogram("PUT /v1/kv/{key}"))
+        agent.tokens.on_change.append(self._clear_fast_path)
+        self._reaper = ConnectionReaper()
+        self._blocking_queries = BlockingQueryLimit(self._reaper.evict_half_closed_among)
         self._compression = Compression()
-        self._page = Page()
+        self._static_files = StaticFiles()
         self._fits = True
         self._server = Connections(self.handle, self._connection, self.gone, keepalive_s=KEEPALIVE_S)
         self._listeners: list[asyncio.Server] = []
@@ -115,45 +115,47 @@ class HttpServer:
         self._unix_paths: list[str] = []
         metrics = agent.metrics
         metrics.gauge("http.connections", lambda: float(len(self._server.connections)))
-        metrics.gauge("http.hot.bytes", lambda: float(self.hot.bytes_used))
+        metrics.gauge("http.hot.bytes", lambda: float(self.fast_reads.bytes_used))
         self.follow(agent.config)
 
     def follow(self, config: Config) -> None:
         """Take over what this configuration says of requests, answers and connections."""
         headers = {"X-Consul-Default-ACL-Policy": config.acl_default_policy, **config.http_response_headers}
-        self._gate = Gate(config.http_block_endpoints, config.allow_write_http_from, headers, config.mesh_enabled)
+        self._access = AccessRules(
+            config.http_block_endpoints, config.allow_write_http_from, headers, config.mesh_enabled
+        )
         self._per_client = config.http_max_conns_per_client
         is_limited = config.request_limits == "enforcing"
-        self._rates = Rates(config.read_rate, config.write_rate) if is_limited else Rates(0, 0)
-        self._rpc_rate = RpcRate(config.rpc_rate, config.rpc_max_burst)
-        self._parked.most = config.watches_per_token
+        self._rates = RequestRateLimit(config.read_rate, config.write_rate) if is_limited else RequestRateLimit(0, 0)
+        self._rpc_rate = RpcRateLimit(config.rpc_rate, config.rpc_max_burst)
+        self._blocking_queries.most = config.watches_per_token
         longest_s = max(config.default_query_time_s, config.max_query_time_s)
         self._blocking_s = longest_s * 17 / 16 + REQUEST_S  # a sixteenth is added so that clients spread
         value, transaction = config.kv_max_value_bytes, config.txn_max_bytes
         sizes = {"/v1/kv/{key}": value, "/v1/txn": max(value, transaction)}
         self._router = Router(replace(r, body_bytes_max=sizes.get(r.path, r.body_bytes_max)) for r in self._routes)
-        self._forget_hot()
-        self._allow_fast_ways()
+        self._clear_fast_path()
+        self._update_fast_path()
         self._agent.fast_path.follow(config)
 
-    def _allow_fast_ways(self) -> None:
+    def _update_fast_path(self) -> None:
         """Where nothing has to be asked about each request."""
-        self.hot.enabled = self._fits and self._rates.is_open and self._rpc_rate.is_open
-        self.hot_writes.enabled = self.hot.enabled and self._gate.is_open
+        self.fast_reads.enabled = self._fits and self._rates.is_open and self._rpc_rate.is_open
+        self.fast_writes.enabled = self.fast_reads.enabled and self._access.is_open
 
-    def _forget_hot(self) -> None:
+    def _clear_fast_path(self) -> None:
         """They have the headers and the token of before."""
-        self.hot.clear()
-        self.hot_writes.clear()
+        self.fast_reads.clear()
+        self.fast_writes.clear()
 
     # -- life -----------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Must be called once before listening."""
-        self._fits = await insides_fit(self._server)
+        self._fits = await aiohttp_is_compatible(self._server)
         if not self._fits:
             self._agent.fast_path.report_incompatible()
-        self._allow_fast_ways()
+        self._update_fast_path()
 
     async def listen_tcp(
         self, host: str, port: int, *, tls: ssl.SSLContext | None = None, sock: Any = None, handshake_s: float = 0.0
@@ -208,11 +210,11 @@ class HttpServer:
         for listener in self._listeners:
             listener.close()
         await self._tls_ports.stop(timeout_s)
-        await self.hot.close()
+        await self.fast_reads.close()
         self._deadlines.stop()
-        self._attention.stop()
+        self._reaper.stop()
         self._server.pre_shutdown()
-        await self.hot_writes.close(timeout_s)
+        await self.fast_writes.close(timeout_s)
         await self._server.shutdown(timeout_s)
         for path in self._unix_paths:
             with suppress(FileNotFoundError):
@@ -223,14 +225,14 @@ class HttpServer:
     def _connection(self, manager: Connections, **options: Any) -> Connection:
         connection = _Connection(
             manager,
-            hot=self.hot,
-            hot_writes=self.hot_writes,
+            fast_reads=self.fast_reads,
+            fast_writes=self.fast_writes,
             admit=self.admit,
-            attention=self._attention,
+            reaper=self._reaper,
             plain=not self._fits,
             **options,
         )
-        connection.write_turns = self.write_turns
+        connection.write_scheduler = self.write_scheduler
         return connection
 
     def admit(self, transport: asyncio.Transport) -> bool:
@@ -240,7 +242,7 @@ class HttpServer:
             return True  # a unix socket: its file's mode is the limit
         host = peer[0]
         n = self._clients.get(host, 0)
-        if n >= self._per_client and not self._attention.give_up_one(host):
+        if n >= self._per_client and not self._reaper.evict_half_closed(host):
             self._agent.metrics.count("http.connections.refused")
             transport.write(_TOO_MANY)
             transport.close()
@@ -282,25 +284,27 @@ class HttpServer:
             response = _failed(e, base.method)
             if isinstance(e, _CloseAfter):
                 keep_alive = False
-            elif isinstance(e, TooMany):
+            elif isinstance(e, TooManyRequests):
                 self._agent.metrics.count("http.requests.refused")
             elif response.status == 403 or isinstance(e, UnknownSecret):
                 path = base.raw_path.partition("?")[0]
-                self._note_refusal(from_elsewhere(base.remote or ""), f"{base.method} {path}", response)
+                self._note_refusal(remote_address(base.remote or ""), f"{base.method} {path}", response)
                 if base.remote:
                     is_guess = isinstance(e, Denied) and e.message.startswith("ACL not found")
                     is_guess |= isinstance(e, UnknownSecret)
-                    await asyncio.sleep((self._guesses if is_guess else self._rightless).wait_s(base.remote))
+                    await asyncio.sleep(
+                        (self._unknown_token_throttle if is_guess else self._denied_throttle).wait_s(base.remote)
+                    )
         finally:
             self._deadlines.end()
-        if self._gate.headers:
-            response.headers = {**response.headers, **self._gate.headers}
+        if self._access.headers:
+            response.headers = {**response.headers, **self._access.headers}
         if connection.is_last() or (response.pieces is not None and base.version != (1, 1)):
             keep_alive = False
-        if response.hot is not None and keep_alive and base.version == (1, 1):
+        if response.fast_path is not None and keep_alive and base.version == (1, 1):
             self._remember(base, response)
         self._histogram(name).add((time.perf_counter() - started) * 1000.0)
-        return Reply(base, response, keep_alive, self.write_turns)
+        return Reply(base, response, keep_alive, self.write_scheduler)
 
     async def _respond(self, base: BaseRequest) -> tuple[Response, str]:
         method, target = base.method, base.raw_path
@@ -313,11 +317,11 @@ class HttpServer:
             if clean != path:
                 return moved(method, clean, target), "redirect"
         remote = base.remote or ""
-        self._gate.check(method, path, remote)
+        self._access.check(method, path, remote)
         match = self._router.find(raw_path)
         if match is None:
             if method == "GET" and path.split("/")[1] in ("", "ui") and self._agent.config.has_page:
-                return await self._page.answer(path, base.headers), "ui"
+                return await self._static_files.answer(path, base.headers), "ui"
             return no_endpoint(method, path), "unknown"
         if match.redirect:
             return moved(method, match.redirect, target), "redirect"
@@ -350,7 +354,7 @@ class HttpServer:
         check_parameters(request, route, self._agent.datacenter)
         try:
             if may_block and remote and (request.query.get("index") not in ("", "0") or request.query.get("hash")):
-                with self._parked.place(request.token, base.protocol):
+                with self._blocking_queries.place(request.token, base.protocol):
                     response = await respond(request, route, self._agent, self._allowed_answer)
             else:
                 response = await respond(request, route, self._agent, self._allowed_answer)
@@ -359,9 +363,9 @@ class HttpServer:
             if is_refusal and route.if_refused and (instead := await route.if_refused(request, self._agent)):
                 return instead, f"{method} {route.path}"
             is_the_agents = request.default_token and not request.own_token and route.may is not anybody
-            raise of_default_token(e) if is_the_agents else e from None
+            raise blame_default_token(e) if is_the_agents else e from None
         if request.default_token != self._agent.tokens.default:
-            response.hot = None  # it is another one now, and was taken out of what is hot
+            response.fast_path = None  # it is another one now, and was taken out of what is hot
         if response.pieces is not None:
             assert route.streams == "answer", route.path
             response.body = await anext(response.pieces, b"")
@@ -400,7 +404,7 @@ class HttpServer:
             checked = time.monotonic()
             try:
                 while (piece := await next_piece(request, self._agent, may, anext(pieces, None))) is not None:
-                    if time.monotonic() - checked > JUDGED_EVERY_S:
+                    if time.monotonic() - checked > REAUTHORIZE_EVERY_S:
                         await check_permissions(request, self._agent, may)
                         checked = time.monotonic()
                     yield piece
@@ -438,10 +442,10 @@ class HttpServer:
 
     def _refused(self, error: Exception, client: str) -> bytes:
         """The answer to a hot write that failed."""
-        response = _failed(of_write(error), "PUT")
+        response = _failed(as_write_error(error), "PUT")
         if response.status == 403:
             self._note_refusal(client, "PUT /v1/kv/", response)
-        response.headers |= self._gate.headers
+        response.headers |= self._access.headers
         return response_head(response, f"Content-Length: {len(response.body)}\r\n", True, (1, 1)) + response.body
 
     def _remember(self, base: BaseRequest, response: Response) -> None:
@@ -452,9 +456,9 @@ class HttpServer:
         before = f"HTTP/1.1 {response.status} {REASONS[response.status]}\r\n{header_lines(headers)}".encode()
         after = b"Content-Length: %d\r\n\r\n" % len(response.body)
         if raw is None:
-            self.hot_writes.remember(base, response.hot, before, after + response.body)
+            self.fast_writes.remember(base, response.fast_path, before, after + response.body)
         else:
-            self.hot.remember(raw, StoredAnswer(response.hot, before, after, response.body, len(raw)))
+            self.fast_reads.remember(raw, CachedResponse(response.fast_path, before, after, response.body, len(raw)))
 
     def _histogram(self, name: str) -> Histogram:
         found = self._histograms.get(name)
@@ -482,8 +486,8 @@ class _CloseAfter(HttpError):
 
 
 class _Connection(Connection):
-    __slots__ = ("write_turns",)
-    write_turns: WriteScheduler
+    __slots__ = ("write_scheduler",)
+    write_scheduler: WriteScheduler
 
     def handle_error(
         self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
@@ -493,12 +497,15 @@ class _Connection(Connection):
             status = 431
         elif message and exc is None:
             return Reply(
-                request, text_response(f"{status} {REASONS[status]}: {message}", status=status), False, self.write_turns
+                request,
+                text_response(f"{status} {REASONS[status]}: {message}", status=status),
+                False,
+                self.write_scheduler,
             )
         if status >= 500 and exc is not None and not isinstance(exc, TimeoutError):
-            return Reply(request, error_response(exc), False, self.write_turns)
+            return Reply(request, error_response(exc), False, self.write_scheduler)
         text = f"{status} {REASONS.get(status, 'Bad Request')}".encode()
-        return Reply(request, Response(status, text, {"Content-Type": TEXT_TYPE}), False, self.write_turns)
+        return Reply(request, Response(status, text, {"Content-Type": TEXT_TYPE}), False, self.write_scheduler)
 
 
 @dataclass(eq=False)

@@ -10,21 +10,23 @@ import time
 from collections.abc import Callable
 
 #: Refusals that are told at once, and how many in each second after that: of tokens that nobody knows, and of others.
-FREE, EACH_SECOND = 10, 10.0
-RIGHTLESS_EACH_SECOND = 100.0
+FREE, UNKNOWN_TOKEN_PER_SECOND = 10, 10.0
+DENIED_PER_SECOND = 100.0
 WAIT_MAX_S = 2.0
 ADDRESSES_MAX = 4096
 
 
-class Guesses:
-    def __init__(self, clock: Callable[[], float] = time.monotonic, *, each_second: float = EACH_SECOND) -> None:
-        self._clock, self._each_second = clock, each_second
+class AuthThrottle:
+    def __init__(
+        self, clock: Callable[[], float] = time.monotonic, *, per_second: float = UNKNOWN_TOKEN_PER_SECOND
+    ) -> None:
+        self._clock, self._per_second = clock, per_second
         self._due: dict[str, float] = {}  # address -> when its last refusal is told; the latest are at the end
 
     def wait_s(self, address: str) -> float:
         """How long the refusal of a request waits that came from there."""
         now = self._clock()
-        due = max(self._due.pop(address, 0.0), now - FREE / EACH_SECOND) + 1 / self._each_second
+        due = max(self._due.pop(address, 0.0), now - FREE / UNKNOWN_TOKEN_PER_SECOND) + 1 / self._per_second
         if len(self._due) >= ADDRESSES_MAX:
             del self._due[next(iter(self._due))]
         self._due[address] = due = min(due, now + WAIT_MAX_S)

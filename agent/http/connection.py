@@ -3,7 +3,7 @@
 The parser is fed in pieces: a head ends its piece, a body is counted or, if it is chunked, cut where it may end. So we
 know where messages begin without a parser of our own. The parser's word counts: where it does not say what we expect,
 there are no hot reads on this connection any more. Many pieces take turns with the other readers of the loop. This
-module alone leans on the insides of aiohttp. `insides_fit` tries them at start; where they differ, everything goes to
+module alone uses aiohttp's internals. `aiohttp_is_compatible` tries them at start; where they differ, all goes to
 aiohttp.
 """
 
@@ -25,10 +25,9 @@ from aiohttp.web_protocol import RequestHandler, _ErrInfo
 from aiohttp.web_request import BaseRequest
 from aiohttp.web_server import Server
 
-from rostra.agent.http.fast_reads import HotReads
-from rostra.agent.http.fast_writes import BEGINNING as HOT_WRITE
-from rostra.agent.http.fast_writes import HotWrites
-from rostra.agent.http.routing import from_elsewhere
+from rostra.agent.http.fast_reads import FastReads
+from rostra.agent.http.fast_writes import FAST_WRITE_PREFIX, FastWrites
+from rostra.agent.http.routing import remote_address
 from rostra.wire.scheduler import Scheduler, turns
 
 #: The parser gets so much at a time: one-byte chunks and small requests cost it much work.
@@ -105,7 +104,7 @@ class PayloadBroken(TimeoutError):
 
 
 @dataclass(eq=False)
-class Attention:
+class ConnectionReaper:
     """Looks once a second at connections that may never do anything again: unfinished heads, half-closed clients."""
 
     head_s: float = HEAD_S
@@ -125,7 +124,7 @@ class Attention:
         self._half_closed[fd] = connection
         self._arm()
 
-    def give_up_one(self, host: str) -> bool:
+    def evict_half_closed(self, host: str) -> bool:
         """Drop the oldest connection of this client that it has half-closed: most likely it has gone altogether."""
         for fd, connection in self._half_closed.items():
             peer = connection.peername
@@ -135,7 +134,7 @@ class Attention:
                 return True
         return False
 
-    def give_up_one_of(self, connections: Container[object]) -> bool:
+    def evict_half_closed_among(self, connections: Container[object]) -> bool:
         """The same among these connections."""
         fd = next((fd for fd, connection in self._half_closed.items() if connection in connections), None)
         if fd is not None:
@@ -178,7 +177,7 @@ class Connection(RequestHandler):
     __slots__ = (
         "_admit",
         "_answers",
-        "_attention",
+        "_reaper",
         "_body_left",
         "_broken",
         "_chunked",
@@ -190,8 +189,8 @@ class Connection(RequestHandler):
         "_held",
         "_held_at",
         "_held_bytes",
-        "_hot",
-        "_hot_writes",
+        "_fast_reads",
+        "_fast_writes",
         "_line_done",
         "_payload",
         "_pending",
@@ -210,21 +209,21 @@ class Connection(RequestHandler):
         self,
         manager: Server,
         *,
-        hot: HotReads,
-        hot_writes: HotWrites,
+        fast_reads: FastReads,
+        fast_writes: FastWrites,
         admit: Callable[[asyncio.Transport], bool],
-        attention: Attention,
+        reaper: ConnectionReaper,
         plain: bool = False,
         **kwargs: Any,
     ) -> None:
         super().__init__(manager, **kwargs)
         self._admit = admit
-        self._attention = attention
-        self._hot = hot
-        self._hot_writes = hot_writes
-        self._answers = hot.answers
+        self._reaper = reaper
+        self._fast_reads = fast_reads
+        self._fast_writes = fast_writes
+        self._answers = fast_reads.answers
         self._turns: Scheduler = turns()
-        self.client = ""  # see `Asker`
+        self.client = ""  # see `FastPathConnection`
         self._plain = plain  # aiohttp's insides are not as we know them: it gets all as it comes
         self._refused = False
         self._fd = -1
@@ -257,14 +256,14 @@ class Connection(RequestHandler):
             self._refused = True
             return
         peer = transport.get_extra_info("peername")
-        self.client = from_elsewhere(peer[0]) if isinstance(peer, tuple) else ""
+        self.client = remote_address(peer[0]) if isinstance(peer, tuple) else ""
         # On TLS there is no half-close: asyncio closes whatever `eof_received` says.
         self._half_close = not self._plain and transport.get_extra_info("sslcontext") is None
         super().connection_made(transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._drop_held()
-        self._attention.gone(self._fd, self)
+        self._reaper.gone(self._fd, self)
         # Cycles are collected in one long step, so none may be left (`agent/run.py`). A body holds its connection.
         if self._task_handler is not None and not self._payload.is_eof():
             self._task_handler.add_done_callback(_take_cancellation)
@@ -286,8 +285,13 @@ class Connection(RequestHandler):
             and self._at_boundary()
         ):
             self._pending = True
-            self._hot.join(self, data, answer)
-        elif data.startswith(HOT_WRITE) and self._idle() and self._at_boundary() and self._hot_writes.begin(self, data):
+            self._fast_reads.join(self, data, answer)
+        elif (
+            data.startswith(FAST_WRITE_PREFIX)
+            and self._idle()
+            and self._at_boundary()
+            and self._fast_writes.begin(self, data)
+        ):
             self._pending = True
         elif len(data) <= PIECE_BYTES:
             self._take(data)
@@ -314,12 +318,12 @@ class Connection(RequestHandler):
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY)
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
             self._fd = sock.fileno()
-            self._attention.half_closed(self._fd, self)
+            self._reaper.half_closed(self._fd, self)
         return True
 
     # -- hot reads --------------------------------------------------------------------------------------------------
 
-    def hot_answer(self, data: bytes) -> None:
+    def fast_path_respond(self, data: bytes) -> None:
         transport = self.transport
         self._pending = False
         if transport is None:
@@ -331,7 +335,7 @@ class Connection(RequestHandler):
         elif self._eof:
             self.force_close()
 
-    def hot_decline(self, request: bytes) -> None:
+    def fast_path_decline(self, request: bytes) -> None:
         self._pending = False
         if self.transport is None or self._manager is None:
             return
@@ -450,7 +454,7 @@ class Connection(RequestHandler):
         piece = self._repeats.renamed(piece, is_first=not self._head_bytes)
         if not self._feed(piece):
             if not self._head_bytes:
-                self._attention.head_began(self)
+                self._reaper.head_began(self)
             self._head_bytes += len(piece)
             self._line_done = self._line_done or b"\n" in piece
             self._seam = b"" if is_end else (self._seam + piece)[-3:]
@@ -461,7 +465,7 @@ class Connection(RequestHandler):
             self._head_bytes = 0
             self._line_done = False
             self._seam = b""
-            self._attention.head_ended(self)
+            self._reaper.head_ended(self)
         message, payload = self._messages[-1]
         if isinstance(message, _ErrInfo):
             return
@@ -501,7 +505,7 @@ class Connection(RequestHandler):
         self._broken = True
         self._exact = False
         self._body_left = 0
-        self._attention.head_ended(self)
+        self._reaper.head_ended(self)
 
     # -- what waits -------------------------------------------------------------------------------------------------
 
@@ -554,7 +558,7 @@ class Connection(RequestHandler):
         if not self._payload.is_eof():
             self._break_payload("unfinished")
         if self._head_bytes:
-            self._attention.head_ended(self)
+            self._reaper.head_ended(self)
         if not self._messages and self._in_flight():
             self._close = True  # after the answer that is on its way
 
@@ -651,7 +655,7 @@ _PUT = b"PUT /v1/self-test HTTP/1.1\r\nHost: self-test\r\n"
 _CHUNKED = _PUT + b"Transfer-Encoding: chunked\r\n\r\n"
 
 
-async def insides_fit(make_connection: Callable[[], Connection]) -> bool:
+async def aiohttp_is_compatible(make_connection: Callable[[], Connection]) -> bool:
     """Whether aiohttp's connection still behaves as we assume. Tries requests on a fake transport."""
     for trial in (_plain_requests_fit, _bodies_fit, _upgrades_fit, _refusals_fit, _full_queues_fit):
         transport = _FakeTransport()

@@ -157,7 +157,7 @@ async def respond(
         if response.status == 200 and is_replaced(_CHAIN):
             response.body = dump_json(_with_partitions(orjson.loads(response.body)))
     elif await _applies(difference, request, agent, response):
-        response.hot = None
+        response.fast_path = None
         if is_replaced(difference):
             raise _error(difference, request, route, response)
     return response

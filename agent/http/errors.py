@@ -73,7 +73,7 @@ def outcome(error: BaseException) -> str:
     return "unknown"
 
 
-def of_default_token(error: HttpError | Denied) -> HttpError | Denied:
+def blame_default_token(error: HttpError | Denied) -> HttpError | Denied:
     """A refusal of who brought no token says whose it was: else everybody looks for a mistake in the request."""
     if isinstance(error, HttpError) and error.status != 403:
         return error
@@ -81,13 +81,13 @@ def of_default_token(error: HttpError | Denied) -> HttpError | Denied:
 
 
 async def write(servers: Any, command: Any, caller: Caller) -> Any:
-    """`servers.write`, with its errors as `of_write` gives them."""
+    """`servers.write`, with its errors as `as_write_error` gives them."""
     try:
         return await servers.write(command, caller=caller)
     except BadRequest as e:
-        raise of_write(e) from None
+        raise as_write_error(e) from None
 
 
-def of_write(error: Exception) -> Exception:
+def as_write_error(error: Exception) -> Exception:
     """A refusal by the state is 500 with its text, as Consul answers refusals of its servers."""
     return HttpError(500, error.message) if isinstance(error, BadRequest) else error

@@ -25,7 +25,7 @@ from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.runtime.metrics import Metrics
 
 if TYPE_CHECKING:
-    from rostra.agent.http.reads import Hot
+    from rostra.agent.http.reads import FastRead
 
 #: Answers written per turn of the loop.
 BATCH = 128
@@ -50,21 +50,21 @@ def key_of(request: BaseRequest) -> bytes | None:
     return key if len(key) <= REQUEST_BYTES_MAX and _PLAIN_GET.fullmatch(key) else None
 
 
-class StoredAnswer:
+class CachedResponse:
     """`before` and `after` the two values that each barrier brings; then the date; then the body."""
 
     __slots__ = ("after", "before", "body", "cost", "mode", "source")
 
-    def __init__(self, hot: Hot, before: bytes, after: bytes, body: bytes, request_bytes: int) -> None:
-        self.source = hot.source
-        self.mode = hot.mode
+    def __init__(self, read: FastRead, before: bytes, after: bytes, body: bytes, request_bytes: int) -> None:
+        self.source = read.source
+        self.mode = read.mode
         self.before = before
         self.after = after
         self.body = body
         self.cost = request_bytes + len(before) + len(after) + len(body) + 400
 
 
-class Asker(Protocol):
+class FastPathConnection(Protocol):
     """A connection whose request is hot."""
 
     client: str  # its address, "" for one on this host
@@ -72,13 +72,13 @@ class Asker(Protocol):
     @property
     def transport(self) -> asyncio.BaseTransport | None: ...
 
-    def hot_answer(self, data: bytes) -> None: ...
+    def fast_path_respond(self, data: bytes) -> None: ...
 
-    def hot_decline(self, request: bytes) -> None: ...
+    def fast_path_decline(self, request: bytes) -> None: ...
 
 
 @dataclass(eq=False, repr=False)
-class HotReads:
+class FastReads:
     """The stored answers, bounded by bytes, and the batches that wait for a barrier."""
 
     _results: Results
@@ -87,11 +87,11 @@ class HotReads:
     bytes_max: int = 16 << 20
     bytes_used: int = 0
     enabled: bool = True
-    answers: dict[bytes, StoredAnswer] = field(default_factory=dict)  # oldest first
-    _waiting: dict[str | None, list[tuple[Asker, bytes, StoredAnswer]]] = field(default_factory=dict)
+    answers: dict[bytes, CachedResponse] = field(default_factory=dict)  # oldest first
+    _waiting: dict[str | None, list[tuple[FastPathConnection, bytes, CachedResponse]]] = field(default_factory=dict)
     _asked: set[asyncio.Future[Barrier]] = field(default_factory=set)
 
-    def remember(self, request: bytes, answer: StoredAnswer) -> None:
+    def remember(self, request: bytes, answer: CachedResponse) -> None:
         if not self.enabled:
             return
         self.forget(request)
@@ -109,7 +109,7 @@ class HotReads:
         self.answers.clear()
         self.bytes_used = 0
 
-    def join(self, connection: Asker, request: bytes, answer: StoredAnswer) -> None:
+    def join(self, connection: FastPathConnection, request: bytes, answer: CachedResponse) -> None:
         """Answer after a barrier that begins after now: requests of one turn of the loop share one."""
         batch = self._waiting.get(answer.mode)
         if batch is None:
@@ -131,18 +131,22 @@ class HotReads:
         await self._results.check_permissions()
         return self._results.last_barrier
 
-    def _answer(self, batch: list[tuple[Asker, bytes, StoredAnswer]], asked: asyncio.Future[Barrier]) -> None:
+    def _answer(
+        self, batch: list[tuple[FastPathConnection, bytes, CachedResponse]], asked: asyncio.Future[Barrier]
+    ) -> None:
         self._asked.discard(asked)
         if not asked.cancelled():
             # Without a barrier, the ordinary way will meet the same and say it.
             self._write_some(asked.result() if asked.exception() is None else None, batch)
 
-    def _write_some(self, barrier: Barrier | None, batch: list[tuple[Asker, bytes, StoredAnswer]]) -> None:
+    def _write_some(
+        self, barrier: Barrier | None, batch: list[tuple[FastPathConnection, bytes, CachedResponse]]
+    ) -> None:
         self._write(barrier, batch[:BATCH])
         if len(batch) > BATCH:
             asyncio.get_running_loop().call_soon(self._write_some, barrier, batch[BATCH:])
 
-    def _write(self, barrier: Barrier | None, batch: list[tuple[Asker, bytes, StoredAnswer]]) -> None:
+    def _write(self, barrier: Barrier | None, batch: list[tuple[FastPathConnection, bytes, CachedResponse]]) -> None:
         between = b""
         if barrier is not None:
             known = b"true" if barrier.known_leader else b"false"
@@ -151,11 +155,11 @@ class HotReads:
         written = 0
         for connection, request, answer in batch:
             if barrier is not None and answer.source.valid and connection.transport is not None:
-                connection.hot_answer(b"".join((answer.before, between, date, answer.after, answer.body)))
+                connection.fast_path_respond(b"".join((answer.before, between, date, answer.after, answer.body)))
                 written += 1
             else:
                 self.forget(request)
-                connection.hot_decline(request)
+                connection.fast_path_decline(request)
         if written:
             self._metrics.count("http.hot", written)
 

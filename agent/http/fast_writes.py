@@ -17,13 +17,13 @@ from typing import Any
 from aiohttp.web_request import BaseRequest
 
 from rostra.agent.cluster.interface import Servers
-from rostra.agent.http.fast_reads import PLAIN_LINES, Asker
+from rostra.agent.http.fast_reads import PLAIN_LINES, FastPathConnection
 from rostra.runtime.metrics import Histogram
 from rostra.server.state.kv import SetKey
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 
-BEGINNING = b"PUT /v1/kv/"
+FAST_WRITE_PREFIX = b"PUT /v1/kv/"
 #: Headers that are remembered. Their lengths of bodies differ, and the oldest make room.
 FORMS_MAX, FORM_BYTES_MAX = 4096, 2048
 #: A longer body costs the same on either way.
@@ -49,7 +49,7 @@ class Form:
 
 
 @dataclass(eq=False, repr=False)
-class HotWrites:
+class FastWrites:
     """`refused(error, client)`: the whole answer to a write that was not done, or perhaps not."""
 
     _servers: Servers
@@ -72,16 +72,16 @@ class HotWrites:
             del self._forms[next(iter(self._forms))]
         self._forms[lines] = Form(lines, int(found[1]), replace(caller, address=""), before, after)
 
-    def begin(self, connection: Asker, data: bytes) -> bool:
-        """Whether `data` is a hot write: then the connection gets its answer by `hot_answer`."""
-        line_end = data.find(_LINE_END, len(BEGINNING), KEY_BYTES_MAX)
+    def begin(self, connection: FastPathConnection, data: bytes) -> bool:
+        """Whether `data` is a hot write: then the connection gets its answer by `fast_path_respond`."""
+        line_end = data.find(_LINE_END, len(FAST_WRITE_PREFIX), KEY_BYTES_MAX)
         if line_end < 0 or len(data) > REQUEST_BYTES_MAX:
             return False
         head_end = data.find(_HEAD_END, line_end) + 2
         form = self._forms.get(data[line_end + len(_LINE_END) : head_end])
         if form is None or len(data) - head_end - 2 != form.body_bytes:
             return False
-        key = data[len(BEGINNING) : line_end]
+        key = data[len(FAST_WRITE_PREFIX) : line_end]
         if not _PLAIN_KEY.fullmatch(key):
             return False
         command = {"key": key.decode(), "value": data[head_end + 2 :]}
@@ -102,10 +102,10 @@ class HotWrites:
         while self.under_way and time.monotonic() < until:
             await asyncio.sleep(0.01)
 
-    def ended(self, connection: Asker, began: float, answer: bytes) -> None:
+    def ended(self, connection: FastPathConnection, began: float, answer: bytes) -> None:
         self.under_way -= 1
         self._durations.add((time.perf_counter() - began) * 1000.0)
-        connection.hot_answer(answer)
+        connection.fast_path_respond(answer)
 
 
 class _Write:
@@ -113,7 +113,7 @@ class _Write:
 
     __slots__ = ("_began", "_connection", "_form", "_writes")
 
-    def __init__(self, writes: HotWrites, connection: Asker, form: Form) -> None:
+    def __init__(self, writes: FastWrites, connection: FastPathConnection, form: Form) -> None:
         self._writes, self._connection, self._form = writes, connection, form
         self._began = time.perf_counter()
 

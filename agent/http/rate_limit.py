@@ -21,7 +21,7 @@ CALLERS_MAX = 16_384
 RETRY_AFTER_MAX_S = 3600
 
 #: The part of `limits.rpc_max_burst` that each kind leaves to those after it. A session that ends gives up its locks.
-LEFT_BY = {"lists": 0.5, "reads": 0.25, "writes": 0.1, "renewals": 0.0}
+RESERVED_SHARE = {"lists": 0.5, "reads": 0.25, "writes": 0.1, "renewals": 0.0}
 #: Routes whose GET goes through all that there is of a kind. The instances of one service are a read.
 LISTS = frozenset(
     f"/v1/{path}"
@@ -35,7 +35,7 @@ LISTS = frozenset(
 )
 
 
-class TooMany(HttpError):
+class TooManyRequests(HttpError):
     """429, and after how many seconds the next one is taken."""
 
     def __init__(self, wait_s: float, what: str, setting: str) -> None:
@@ -44,7 +44,7 @@ class TooMany(HttpError):
         self.headers = {"Retry-After": str(after)}
 
 
-class Rates:
+class RequestRateLimit:
     """`reads` and `writes` a second; 0 or less is no limit."""
 
     def __init__(self, reads: float, writes: float, *, clock: Callable[[], float] = time.monotonic) -> None:
@@ -74,10 +74,10 @@ class Rates:
             wait_s = due - now - max(BURST_S, 1 / rate) + 1 / rate  # a rate below 1 still allows one request
             self._due[caller, is_write] = due if wait_s > 0 else due + 1 / rate
             if wait_s > 0:
-                raise TooMany(wait_s, f"too many requests by {whose}", setting)
+                raise TooManyRequests(wait_s, f"too many requests by {whose}", setting)
 
 
-class RpcRate:
+class RpcRateLimit:
     """Requests that are for the servers, of all callers together: `burst` at once, then `rate` a second.
 
     A rate of 0 or less is no limit. Where more come, lists are refused first, then reads, writes, and renewals last.
@@ -94,10 +94,10 @@ class RpcRate:
             return
         now, kind = self._clock(), kind_of(request, path)
         self._left, self._at = min(self._burst, self._left + (now - self._at) * self._rate), now
-        lacking = 1 + int(self._burst * LEFT_BY[kind]) - self._left
+        lacking = 1 + int(self._burst * RESERVED_SHARE[kind]) - self._left
         if lacking > 0:
             setting = f"limits.rpc_rate = {self._rate:g}"
-            raise TooMany(lacking / self._rate, f"RPC rate limit exceeded for {kind}", setting)
+            raise TooManyRequests(lacking / self._rate, f"RPC rate limit exceeded for {kind}", setting)
         self._left -= 1
 
 
@@ -114,23 +114,23 @@ def kind_of(request: Request, path: str) -> str:
     return "lists" if is_list else "reads"
 
 
-class Parked:
+class BlockingQueryLimit:
     """The connections on which a blocking query waits, by token. `most` for each; 0 or less is no limit.
 
-    `give_up_one(connections)` ends one of them whose client has gone, and says whether there was one.
+    `evict_half_closed(connections)` ends one of them whose client has gone, and says whether there was one.
     """
 
-    def __init__(self, give_up_one: Callable[[Container[object]], bool], most: int = 0) -> None:
-        self._give_up_one, self.most = give_up_one, most
+    def __init__(self, evict_half_closed: Callable[[Container[object]], bool], most: int = 0) -> None:
+        self._evict_half_closed, self.most = evict_half_closed, most
         self._of: dict[str, set[object]] = {}
 
     @contextmanager
     def place(self, token: str, connection: object) -> Iterator[None]:
         """For as long as the query lasts. Raises TooMany."""
         held = self._of.setdefault(token, set())
-        if 0 < self.most <= len(held) and not self._give_up_one(held):
+        if 0 < self.most <= len(held) and not self._evict_half_closed(held):
             whose = "by this token" if token else "without a token"
-            raise TooMany(1, f"too many blocking queries {whose}", f"limits.watches_per_token = {self.most}")
+            raise TooManyRequests(1, f"too many blocking queries {whose}", f"limits.watches_per_token = {self.most}")
         held.add(connection)
         try:
             yield

@@ -29,7 +29,7 @@ from rostra.wire.durations import SECOND, parse_duration
 from rostra.wire.errors import BadRequest
 
 #: The stored answers of larger bodies would crowd out the others, and their cost is in the writing anyway.
-HOT_BODY_BYTES_MAX = 256 << 10
+FAST_BODY_BYTES_MAX = 256 << 10
 
 _DIGITS = re.compile(r"[0-9]{1,20}")
 _MAX_AGE = re.compile(r"\bmax-age=([^,\s]*)", re.IGNORECASE)
@@ -46,7 +46,7 @@ class ReadOptions:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Hot:
+class FastRead:
     """Why the same bytes may be answered again: what was read, and what a request has to wait for first.
 
     That is a barrier of its mode, or for a watch "rights" (`Results.check_permissions`), or without ACLs nothing.
@@ -69,7 +69,7 @@ def read_options(request: Request, agent: Agent) -> ReadOptions:
         raise BadRequest("Cannot specify ?stale with ?consistent, conflicting semantics.")
     if cached and consistent:
         raise BadRequest("Cannot specify ?cached with ?consistent, conflicting semantics.")
-    wait_s, index = how_long(request, agent), seen_index(request)
+    wait_s, index = blocking_wait_s(request, agent), seen_index(request)
     mode: Mode = "stale" if stale else "consistent" if consistent else "default"
     return ReadOptions(mode, index, wait_s, cached)
 
@@ -82,7 +82,7 @@ def seen_index(request: Request) -> int:
     return int(index or 0)
 
 
-def how_long(request: Request, agent: Agent) -> float:
+def blocking_wait_s(request: Request, agent: Agent) -> float:
     """Seconds that a question waits for a change, as its `?wait` and the agent's settings say. Raises BadRequest."""
     wait, config = request.query.get("wait"), agent.config
     if not wait:
@@ -136,7 +136,7 @@ async def answer(
     cached = always_cached or (cacheable and options.cached)
     hit: bool | None = None
     age_s = 0.0
-    hot: Hot | None = None
+    fast_path: FastRead | None = None
     source: RowSet
     if options.index:
         source, rendered, index, barrier = await _block(request, agent, query, view, options)
@@ -152,22 +152,22 @@ async def answer(
             entry, barrier = await agent.results.fetch_with_barrier(query, mode=options.mode, token=request.token)
             source = entry
             if hit is None:
-                hot = Hot(entry, options.mode)
+                fast_path = FastRead(entry, options.mode)
         ready = source.rendered(view)
         rendered, index = (ready, source.index) if ready is not None else await source.render(view)
         if source is live and not age_s:
-            hot = Hot(Moment(live, has_acls=has_acls), "rights" if has_acls else None)
-    out = consistency_headers(options.mode, index, barrier) | not_all(request, source.hides)
+            fast_path = FastRead(Moment(live, has_acls=has_acls), "rights" if has_acls else None)
+    out = consistency_headers(options.mode, index, barrier) | acl_filtered_header(request, source.hides)
     if not isinstance(query, Undivided):
         out |= anonymous(request, agent)
     if hit is not None:
         out["X-Cache"] = "HIT" if hit else "MISS"
         if hit:
             out["Age"] = str(int(age_s))
-    if near or is_explained or len(rendered.body) > HOT_BODY_BYTES_MAX:
-        hot = None
+    if near or is_explained or len(rendered.body) > FAST_BODY_BYTES_MAX:
+        fast_path = None
     if missing_is_404 and not rendered.count and not is_explained:
-        return Response(404, b"", out, hot)
+        return Response(404, b"", out, fast_path)
     out["Content-Type"] = content_type
     if headers:
         out |= headers
@@ -177,7 +177,7 @@ async def answer(
         body = join(await nearest_first(pieces_in(body), order))
     if is_explained:
         body = with_source(body, options.mode, barrier, age_s if hit else None)
-    return Response(200, body, out, hot)
+    return Response(200, body, out, fast_path)
 
 
 def consistency_headers(mode: Mode, index: int, barrier: Barrier) -> dict[str, str]:
@@ -190,7 +190,7 @@ def consistency_headers(mode: Mode, index: int, barrier: Barrier) -> dict[str, s
     }
 
 
-def not_all(request: Request, hides: bool) -> dict[str, str]:
+def acl_filtered_header(request: Request, hides: bool) -> dict[str, str]:
     """The header of a list from which something is left out that its caller may not see. Whoever shows no token is not
     told: with a filter, it would learn what there is."""
     return {"X-Consul-Results-Filtered-By-ACLs": "true"} if hides and request.token else {}
@@ -209,13 +209,13 @@ def _as_asked(request: Request, view: Rendering) -> tuple[Rendering, bool]:
     is_explained = request.query.flag("explain")
     if not expression:
         return explained(view, "", ()) if is_explained else view, is_explained
-    is_meant = meant(request, fields)
+    is_meant = compile_filter(request, fields)
     if is_explained:
         return explained(view, expression, conditions(expression, fields)), True
     return filtered(view, expression, is_meant), False
 
 
-def meant(request: Request, fields: Fields) -> Test:
+def compile_filter(request: Request, fields: Fields) -> Test:
     """Whether `?filter=` means an object. Raises HttpError with the text that clients know."""
     expression = request.query.get("filter")
     if not expression:

@@ -66,7 +66,7 @@ class Route:
 
 @dataclass(slots=True, eq=False)
 class Response:
-    """`body` is sent as it is. `hot`: what the short way needs to know, see fast_reads.py for reads and fast_writes.py.
+    """`body` is sent as it is. `fast_path`: see fast_reads.py and fast_writes.py.
 
     `pieces` are sent as they come. What is raised before the first one, which may be empty, is answered as any error.
     """
@@ -74,7 +74,7 @@ class Response:
     status: int = 200
     body: bytes = b""
     headers: dict[str, str] = field(default_factory=dict)
-    hot: Any = None
+    fast_path: Any = None
     pieces: AsyncGenerator[bytes, None] | None = None
     found_nothing: bool = False  # what was to be deleted did not exist, see consul_api.py
 
@@ -200,7 +200,7 @@ class Query:
 _EMPTY_QUERY = Query("")
 
 
-def from_elsewhere(remote: str) -> str:
+def remote_address(remote: str) -> str:
     """The address of a client, "" for one on this host."""
     address = remote.removeprefix("::ffff:")
     return "" if address.startswith("127.") or address == "::1" else address
@@ -251,7 +251,7 @@ class Request:
         """Who asks, as the servers are told."""
         if self._caller is None:
             trace = _as_text(self.headers.get("traceparent", "")[:TRACE_CHARS_MAX])
-            self._caller = Caller(self.token, trace, from_elsewhere(self.remote))
+            self._caller = Caller(self.token, trace, remote_address(self.remote))
         return self._caller
 
     def require(self, name: str, missing: str) -> str:

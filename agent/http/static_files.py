@@ -38,7 +38,7 @@ class _File(NamedTuple):
     headers: dict[str, str]
 
 
-class Page:
+class StaticFiles:
     def __init__(self) -> None:
         self._files: dict[str, _File] = {}
         self._reading = asyncio.Lock()

@@ -71,7 +71,7 @@ class Sending:
             self._of_entry.supervise("push metrics", partial(self._push, metrics.get("Interval", 30 * SECOND) / SECOND))
         if level:
             self._of_entry.supervise("send the log", partial(self._send_log, level))
-        if self._agent.core is not None and (level or tracing):
+        if self._agent.server_process is not None and (level or tracing):
             self._of_entry.supervise("telemetry of the core", partial(self._follow_core, level))
 
     async def stop(self) -> None:

@@ -63,7 +63,7 @@ async def seen_now(agent: Agent) -> Metrics:
 
 async def server_stats(agent: Agent) -> Json:
     """Those of the core on this host; another host's would be shown in the wrong place."""
-    if agent.core is None and not (agent.config.server or agent.config.dev):
+    if agent.server_process is None and not (agent.config.server or agent.config.dev):
         return {}
     now = time.monotonic()
     core = agent.server_stats

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from rostra.agent.api.acl import bootstrap
 from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
-from rostra.agent.context import Agent, InForce
+from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.http.routing import Request
 from rostra.wire.feature_level import LEVEL
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, acl_cluster, manage
@@ -28,7 +28,7 @@ async def api(tmp_path, monkeypatch):
     for module in ("ui", "acl"):
         monkeypatch.setattr(f"rostra.agent.api.{module}.LOOK_EVERY_S", 0.01)
     async with acl_cluster(tmp_path) as (core, (api,)):
-        await eventually(lambda: core.node.level.in_force == LEVEL)
+        await eventually(lambda: core.node.level.current_config == LEVEL)
         yield api
 
 
@@ -99,7 +99,7 @@ async def test_bootstrap_also_gives_its_secret_as_id(tmp_path):
         core = await cluster.leading()
         await eventually(lambda: core.node.tables.acl.get(""))
         link = cluster.session(core)
-        agent = Agent(link, Results(link), in_force=InForce(Config(acl_enabled=True)))
+        agent = Agent(link, Results(link), current_config=CurrentConfig(Config(acl_enabled=True)))
         made = json.loads((await bootstrap(Request("PUT", "/v1/acl/bootstrap", {}), agent)).body)
         await agent.results.close()
     assert made["ID"] == made["SecretID"]

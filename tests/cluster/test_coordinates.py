@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.cluster.coordinate import Place
+from rostra.agent.cluster.coordinate import CoordinateUpdater
 from rostra.agent.cluster.known_servers import KnownServers
 from rostra.runtime import log
 from rostra.server.leader import duties
@@ -38,7 +38,7 @@ async def test_where_nodes_lie_is_logged_once_and_measuring_it_rejects_nobody(
                 known = KnownServers(session, None)
                 await known.learn()
                 assert len(known.now) == 3
-                places.append(Place(name, session, known))
+                places.append(CoordinateUpdater(name, session, known))
             await eventually(lambda: all(len(c.node.store.tables.nodes.rows) == 3 for c in cluster.cores.values()))
             await eventually(lambda: all(c.node.level.in_force >= 3 for c in cluster.cores.values()))
             log.configure("debug", stream=told)  # not before: the founding ends greetings that it needs no more

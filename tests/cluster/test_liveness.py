@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.cluster.indirect_probe import witness
+from rostra.agent.cluster.indirect_probe import serve_indirect_probes
 from rostra.agent.cluster.join import AgentInfo, JoinListener
 from rostra.agent.cluster.known_servers import KnownServers
 from rostra.agent.cluster.token_join import join
@@ -75,7 +75,7 @@ async def test_the_agent_of_another_server_brings_the_proof_of_a_node_that_the_l
             monkeypatch.setattr(core._probing, "answers", never)
         follower = await eventually(lambda: cluster.leader() and cluster.followers()[0])
         session = cluster.session(follower)
-        tasks.start("witness", witness(session, identity_of(cluster, "near")))
+        tasks.start("witness", serve_indirect_probes(session, identity_of(cluster, "near")))
         monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
 
         async def is_heard() -> bool:

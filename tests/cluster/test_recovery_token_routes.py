@@ -32,7 +32,7 @@ async def test_monitor_says_that_the_server_process_refuses_the_token():
         raise Denied("ACL not found")
         yield b""
 
-    agent = SimpleNamespace(core=object(), servers=SimpleNamespace(download=download))
+    agent = SimpleNamespace(server_process=object(), servers=SimpleNamespace(download=download))
     async with aclosing(monitor._lines(agent, "warn", False, Caller("rescue"))) as lines, asyncio.timeout(30):
         await anext(lines)
         assert b"only the agent's log" in await anext(lines)

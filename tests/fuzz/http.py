@@ -364,7 +364,7 @@ async def in_process(seed: int, requests: int, clients: int, *, is_https: bool) 
     from tests.unit.agent.conftest import make_api
 
     api = await make_api()
-    assert api.server.hot.enabled
+    assert api.server.fast_reads.enabled
     try:
         address, style = (api.host, api.port), Style()
         if is_https:

@@ -11,7 +11,7 @@ from typing import Any
 from rostra.agent.cluster.authorizers import AgentAuthorizers
 from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
-from rostra.agent.context import Agent, InForce
+from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.http.app import HttpServer
 from rostra.agent.routes import all_routes
 from rostra.server.run import Server
@@ -42,9 +42,9 @@ async def acl_cluster(directory: Path, agents: int = 1, **settings: Any) -> Asyn
         apis = []
         for _ in range(agents):
             link: Any = cluster.session(core)
-            in_force = InForce(Config(acl_enabled=True, acl_default_policy="deny"))
+            current_config = CurrentConfig(Config(acl_enabled=True, acl_default_policy="deny"))
             parts: Any = {"authorize": AgentAuthorizers(link), "proxies": SimpleNamespace(has_envoy=True)}
-            agent = Agent(link, Results(link), node_name="s1", in_force=in_force, **parts)
+            agent = Agent(link, Results(link), node_name="s1", current_config=current_config, **parts)
             server = HttpServer(agent, routes=all_routes())
             await server.start()
             stack.push_async_callback(agent.results.close)

@@ -21,7 +21,7 @@ from rostra.agent.config import Config
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import agent_read, anybody, operator_read
-from rostra.agent.http.routing import Request, Response, Route, from_elsewhere, json_response
+from rostra.agent.http.routing import Request, Response, Route, json_response, remote_address
 from rostra.agent.telemetry.gauges import ASK_SERVERS_S, ask_servers, server_stats
 from rostra.agent.xds.program import VERSIONS
 from rostra.runtime.consul_version import ANNOUNCED, node_meta
@@ -44,7 +44,7 @@ async def self_(request: Request, agent: Agent) -> Response:
     """Returns this agent's configuration and member information."""
     config = agent.config
     is_server = config.server or config.dev
-    known, places, leader, core = await asyncio.gather(
+    known, places, leader, server_process = await asyncio.gather(
         _rows(agent, Members()),
         _rows(agent, Coordinates()),
         ask_servers(agent, "status.leader", ""),
@@ -70,7 +70,7 @@ async def self_(request: Request, agent: Agent) -> Response:
             "DebugConfig": _debug_config(agent, is_server),
             "Coord": coordinate_json(place)["Coord"] if place is not None else _NOWHERE,
             "Member": member_json(row, agent),
-            "Stats": _stats(agent, is_server, members.values(), leader, core.get("raft") or {}),
+            "Stats": _stats(agent, is_server, members.values(), leader, server_process.get("raft") or {}),
             "Meta": node_meta(config.consul_api, config.node_meta),
             **_xds(config),
         }
@@ -81,7 +81,7 @@ async def version(request: Request, agent: Agent) -> Response:
     """Returns the Consul version that the agent announces, and Rostra's version."""
     shown: dict[str, Any] = {"SHA": "", "BuildDate": _NO_DATE, "HumanVersion": _announced(agent)}
     shown["Rostra"] = __version__
-    if not from_elsewhere(request.remote):  # for `rostra doctor`, which may have no token
+    if not remote_address(request.remote):  # for `rostra doctor`, which may have no token
         shown["HTTPFastPath"] = {"Problem": agent.fast_path.problem, "DisabledBy": agent.fast_path.disabled_by}
         shown["ConsulAPI"] = {"Setting": agent.config.consul_api, "Differences": agent.api_differences.as_json()}
     return json_response(shown)
@@ -154,10 +154,10 @@ def _stats(agent: Agent, is_server: bool, members: Iterable[MemberRow], leader: 
             "encrypted": "true",
         },
     }
-    core = agent.core
-    if core is not None:
-        is_up = agent.servers.connected if core.attached else core.is_up
-        stats["core"] = {"state": "up" if is_up else "away", "pid": str(core.pid)}
+    server_process = agent.server_process
+    if server_process is not None:
+        is_up = agent.servers.connected if server_process.attached else server_process.is_up
+        stats["core"] = {"state": "up" if is_up else "away", "pid": str(server_process.pid)}
     if raft:
         stats["raft"] = {k: _text(v) for k, v in raft.items() if isinstance(v, str | int | float)} | _as_consul(raft)
     return stats

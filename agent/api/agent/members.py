@@ -9,7 +9,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import agent_write, operator_write, row_by_row
-from rostra.agent.http.reads import anonymous, meant, not_all
+from rostra.agent.http.reads import acl_filtered_header, anonymous, compile_filter
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.runtime.consul_version import ANNOUNCED
 from rostra.runtime.filter import ByName, Fields, Kind
@@ -33,7 +33,7 @@ async def members(request: Request, agent: Agent) -> Response:
 
     Better: if there is no leader, the response gives the age of the list.
     """
-    segment, is_meant = request.query.get("segment"), meant(request, _FIELDS)
+    segment, is_meant = request.query.get("segment"), compile_filter(request, _FIELDS)
     if segment and request.query.get("wan"):
         raise BadRequest("Cannot provide a segment with wan=true")
     if segment not in ("", "_all"):
@@ -54,7 +54,7 @@ async def members(request: Request, agent: Agent) -> Response:
         found = [_wan_member_json(row, agent) for row in rows if row.role == "server"]
     else:
         found = [member_json(row, agent) for row in rows]
-    headers = await _how_old(agent) | not_all(request, hides) | anonymous(request, agent)
+    headers = await _how_old(agent) | acl_filtered_header(request, hides) | anonymous(request, agent)
     return json_response(list(filter(is_meant, found)), headers=headers)
 
 

@@ -36,14 +36,16 @@ async def monitor(request: Request, agent: Agent) -> Response:
 async def _lines(agent: Agent, level: str, as_json: bool, caller: Caller) -> AsyncGenerator[bytes, None]:
     with follow_log(level, as_json=as_json) as lines:
         async with Tasks("monitor") as tasks:
-            if agent.core is not None:
-                tasks.supervise("log of the core", partial(_follow_core, agent, level, as_json, caller, lines))
+            if agent.server_process is not None:
+                tasks.supervise(
+                    "log of the core", partial(_follow_server_process, agent, level, as_json, caller, lines)
+                )
             yield b""  # the client is told that it follows from now on
             while True:
                 yield await lines.take()
 
 
-async def _follow_core(agent: Agent, level: str, as_json: bool, caller: Caller, lines: LogLines) -> None:
+async def _follow_server_process(agent: Agent, level: str, as_json: bool, caller: Caller, lines: LogLines) -> None:
     begun = b""  # of a line: its end comes with the next piece, and lines of the agent perhaps before that
     try:
         async for data in agent.servers.download("server.log", {"level": level, "as_json": as_json}, caller=caller):

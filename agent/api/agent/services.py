@@ -27,7 +27,7 @@ from rostra.agent.definitions.schema import CHECK, SERVICE, Table, Type, fields
 from rostra.agent.http import permissions
 from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.parameters import definition_in, parameters, read_body
-from rostra.agent.http.reads import anonymous, how_long, meant, not_all
+from rostra.agent.http.reads import acl_filtered_header, anonymous, blocking_wait_s, compile_filter
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.proxycfg.upstreams import with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
@@ -226,10 +226,10 @@ def _service_of(agent: Agent, check_id: str) -> str:
 
 async def services(request: Request, agent: Agent) -> Response:
     """Lists this agent's services by ID."""
-    local, is_meant = agent.local, meant(request, SERVICE_FIELDS)
+    local, is_meant = agent.local, compile_filter(request, SERVICE_FIELDS)
     rows = (local.services[i].row for i in sorted(local.services))
     shown = {row.id: service_json(row, agent.datacenter) for row in rows if request.can.service_read(row.name)}
-    headers = not_all(request, len(shown) < len(local.services)) | anonymous(request, agent)
+    headers = acl_filtered_header(request, len(shown) < len(local.services)) | anonymous(request, agent)
     return json_response({name: one for name, one in shown.items() if is_meant(one)}, headers=headers)
 
 
@@ -256,7 +256,7 @@ async def service(request: Request, agent: Agent) -> Response:
         return {**shown, "ContentHash": hashlib.blake2b(dump_json(shown), digest_size=8).hexdigest()}, is_whole
 
     known, loop = request.query.get("hash"), asyncio.get_running_loop()
-    deadline = loop.time() + (how_long(request, agent) if known else 0)
+    deadline = loop.time() + (blocking_wait_s(request, agent) if known else 0)
     remove = agent.local.on_change(changed.set, service_id=request.params["id"])
     try:
         shown, is_whole = now()
@@ -274,7 +274,7 @@ async def service(request: Request, agent: Agent) -> Response:
 
 async def checks(request: Request, agent: Agent) -> Response:
     """Lists this agent's checks by ID."""
-    local, is_meant = agent.local, meant(request, CHECK_FIELDS)
+    local, is_meant = agent.local, compile_filter(request, CHECK_FIELDS)
     now = asyncio.get_running_loop().time()
     rows = (local.checks[i].shown(now) for i in sorted(local.checks))
     can = request.can  # whoever reads a service sees its checks, here as in Consul
@@ -283,7 +283,7 @@ async def checks(request: Request, agent: Agent) -> Response:
         for row in rows
         if (can.service_read(row.service_name) if row.service_name else can.node_read(row.node))
     }
-    headers = not_all(request, len(shown) < len(local.checks)) | anonymous(request, agent)
+    headers = acl_filtered_header(request, len(shown) < len(local.checks)) | anonymous(request, agent)
     return json_response({name: one for name, one in shown.items() if is_meant(one)}, headers=headers)
 
 

@@ -9,7 +9,7 @@ from rostra.acl.authorizer import DENIED
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import row_by_row
-from rostra.agent.http.reads import not_all
+from rostra.agent.http.reads import acl_filtered_header
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json
 from rostra.agent.proxies.connections import COLUMNS, Host, ask_proxies, read_host, sidecars
 from rostra.agent.registration.proxy_choice import service_of
@@ -50,7 +50,7 @@ async def _ask(request: Request, agent: Agent, may: _May, *, ends: bool) -> Resp
         raise BadRequest("local selects this host: give either local or a node name, not both")
     else:
         hosts, hides = await _of_this_host(request, agent, source, destination, ends, may)
-    headers = {"Content-Type": JSON_TYPE} | (not_all(request, hides) or {})
+    headers = {"Content-Type": JSON_TYPE} | (acl_filtered_header(request, hides) or {})
     return Response(200, await asyncio.to_thread(_body, hosts, hides), headers)
 
 

@@ -13,7 +13,7 @@ from rostra.agent.envoy.ads_ports import load_ads
 from rostra.agent.envoy.health import status_of
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import agent_write, holds_key_of_proxy, row_by_row
-from rostra.agent.http.reads import anonymous, not_all
+from rostra.agent.http.reads import acl_filtered_header, anonymous
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.mesh.fields import Json
@@ -32,7 +32,9 @@ async def proxies(request: Request, agent: Agent) -> Response:
     shown = [status_of(agent.envoys, row) for row in rows if request.can.service_read(service_of(row))]
     for one in shown:
         one |= {"Traces": seen} if (seen := agent.telemetry.propagation(one["ID"])) else {}
-    return json_response(shown, headers=not_all(request, len(shown) < len(rows)) | anonymous(request, agent))
+    return json_response(
+        shown, headers=acl_filtered_header(request, len(shown) < len(rows)) | anonymous(request, agent)
+    )
 
 
 async def resources(request: Request, agent: Agent) -> Response:

@@ -13,7 +13,7 @@ from rostra.agent.context import Agent
 from rostra.agent.flows.flow_log import Answer
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.permissions import holds_key_of_proxy, row_by_row
-from rostra.agent.http.reads import not_all
+from rostra.agent.http.reads import acl_filtered_header
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json
 from rostra.agent.proxycfg.upstreams import entries_in
 from rostra.agent.registration.proxy_choice import service_of
@@ -160,7 +160,7 @@ async def _answer(request: Request, found: _Gathered, name: str, rows: Iterable[
             b",".join(parts),
         )
 
-    headers = {"Content-Type": JSON_TYPE} | (not_all(request, found.hides) or {})
+    headers = {"Content-Type": JSON_TYPE} | (acl_filtered_header(request, found.hides) or {})
     return Response(200, await asyncio.to_thread(body), headers)
 
 

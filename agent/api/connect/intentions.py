@@ -84,7 +84,7 @@ async def _answer_roots(request: Request, agent: Agent, *, always_cached: bool =
         return Rendering(None, (plain.key, hour), encode, plain.join)
 
     response = await answer(request, agent, Roots(), _ROOT.all, always_cached=always_cached, adapt=with_days)
-    response.hot = None  # it depends on the time, too
+    response.fast_path = None  # it depends on the time, too
     return response
 
 
@@ -203,7 +203,7 @@ async def read_exact(request: Request, agent: Agent) -> Response:
     )
     response = await answer(request, agent, IntentionsFor(destination, source), view, missing_is_404=True)
     if response.status == 404:
-        response.body, response.hot = b"Intention not found", None
+        response.body, response.fast_path = b"Intention not found", None
     return response
 
 
@@ -292,8 +292,8 @@ def _matched(names: list[str], by: str) -> Rendering:
     def join(parts: list[bytes]) -> bytes:
         groups: list[bytes] = []
         ranked = [(f[1 + side].decode().lower(), f[3]) for f in _ranked(parts)]
-        for name, meant in folded.items():
-            found = [shown for named, shown in ranked if named in (meant, ANY)]
+        for name, compile_filter in folded.items():
+            found = [shown for named, shown in ranked if named in (compile_filter, ANY)]
             groups.append(dump_json(name) + b":" + (as_array(found) if found else b"null"))
         return as_object(groups)
 

@@ -14,7 +14,7 @@ from rostra.agent.context import Agent
 from rostra.agent.definitions.schema import Many, Table, Type, fields
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import holds_key_of_proxy, holds_key_of_service, once_read
-from rostra.agent.http.reads import how_long, seen_index
+from rostra.agent.http.reads import blocking_wait_s, seen_index
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.proxycfg.closed_snapshot import CLOSED_HASH, closed_snapshot
 from rostra.agent.views.api_json import rfc3339
@@ -27,7 +27,7 @@ from rostra.wire.errors import BadRequest, Denied
 async def leaf(request: Request, agent: Agent) -> Response:
     """Returns a service's leaf certificate and private key. The agent renews them before they expire."""
     name = request.require("service", "Missing service name")
-    index, wait_s = seen_index(request), how_long(request, agent)
+    index, wait_s = seen_index(request), blocking_wait_s(request, agent)
     held = await agent.leaves.wait(name, index, wait_s if index else 10.0, token=request.token)
     shown = {
         "SerialNumber": held.serial,
@@ -94,7 +94,7 @@ async def proxy(request: Request, agent: Agent) -> Response:
     if last_order is not None:
         agent.proxies.revocations.accepted(proxy_id, request.token)
     agent.proxies.acknowledge(proxy_id, request.query.get("uses", known))
-    served = await agent.proxies.wait(proxy_id, known, how_long(request, agent) if known else 10.0, last_order)
+    served = await agent.proxies.wait(proxy_id, known, blocking_wait_s(request, agent) if known else 10.0, last_order)
     headers = {"Content-Type": "application/json", "X-Consul-ContentHash": served.hash}
     if (orders := agent.proxies.commands(proxy_id)) and (order := orders.take(last_order)):
         headers["X-Rostra-Order"] = json.dumps(order)

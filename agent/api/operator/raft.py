@@ -111,15 +111,19 @@ async def remove_peer(request: Request, agent: Agent) -> Response:
     answer = await _configuration(request, agent)
     members = answer["members"]
     # A name is taken for an id, as the list shows both: no node has another one's name as its id.
-    meant = {row["id"] for row in members if row[name] == value or (name == "id" and row["name"] == value)}
-    if not meant:
+    compile_filter = {row["id"] for row in members if row[name] == value or (name == "id" and row["name"] == value)}
+    if not compile_filter:
         there = ", ".join(f"{row['name']} ({row['address']})" for row in members)
         gone = next((r for r in answer.get("removed", ()) if value in (r["id"], r["name"], r["address"])), None)
         why = f"; autopilot removed {gone['name']} {gone['ago_s']} s ago, because it had failed" if gone else ""
         raise HttpError(500, f'{name} "{value}" was not found in the Raft configuration{why}; there are {there}')
-    args = {"address": value} if name == "address" else {"id": next(iter(meant))}
+    args = {"address": value} if name == "address" else {"id": next(iter(compile_filter))}
     await _change(
-        request, agent, "raft.remove-peer", args, lambda members: meant.isdisjoint(row["id"] for row in members)
+        request,
+        agent,
+        "raft.remove-peer",
+        args,
+        lambda members: compile_filter.isdisjoint(row["id"] for row in members),
     )
     return Response(200)
 

@@ -16,7 +16,7 @@ import pytest
 
 from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
-from rostra.agent.context import Agent, InForce
+from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.http.app import HttpServer
 from rostra.agent.http.routing import Route
 from rostra.agent.routes import all_routes
@@ -105,7 +105,7 @@ async def make_api(
     servers.apply(Register("s1", "127.0.0.1", checks=(SERF,)))
     local: Any = SimpleNamespace(services={}, checks={})
     parts = {"results": Results(servers), "node_name": "s1", "local": local, **parts}
-    agent = Agent(servers, in_force=InForce(config or Config()), **parts)
+    agent = Agent(servers, current_config=CurrentConfig(config or Config()), **parts)
     server = HttpServer(agent, routes=all_routes() + (routes or []))
     await server.start()
     host, port = await server.listen_tcp("127.0.0.1", 0)

@@ -15,7 +15,7 @@ import pytest
 from rostra.agent import reload
 from rostra.agent.config import ConfigErrors, load
 from rostra.agent.config.tls import GRPC, HTTPS
-from rostra.agent.context import InForce
+from rostra.agent.context import CurrentConfig
 from rostra.agent.listener_tls import ListenerTls
 from rostra.cli.main import main
 from rostra.runtime.tls.contexts import HttpsFiles
@@ -198,10 +198,10 @@ async def test_auto_reload_follows_certificates_cas_and_configuration_files(monk
     shutil.copytree("a", "live")
     Path("conf/tls.hcl").write_text(CERTS.replace("a/", "live/") + ' ca_path = "cas" verify_incoming = true')
     read = partial(load, [*BASE, "-config-dir=conf", "-auto-reload-config"])
-    in_force = InForce(read())
-    tls = ListenerTls(HTTPS, in_force.config, None)
+    current_config = CurrentConfig(read())
+    tls = ListenerTls(HTTPS, current_config.config, None)
     local = SimpleNamespace(over_http=tuple, readings=0, services={}, checks={})
-    reloading = reload.Reload(local, in_force, read)
+    reloading = reload.Reload(local, current_config, read)
     reloading.parts.append(tls.follow)
     shutil.copy(f"b/{CA}", "cas/b.pem")  # before the polling begins
     polling = asyncio.create_task(reloading.when_files_change())
@@ -217,7 +217,7 @@ async def test_auto_reload_follows_certificates_cas_and_configuration_files(monk
         Path("conf/new.hcl").write_text("log_level = ")
         await until(lambda: "conf/new.hcl:1" in failures[-1])
         Path("conf/new.hcl").write_text('log_level = "debug"')
-        await until(lambda: in_force.config.log_level == "debug")
+        await until(lambda: current_config.config.log_level == "debug")
     finally:
         polling.cancel()
 
@@ -239,15 +239,17 @@ async def test_only_a_manual_reload_turns_a_restriction_off(monkeypatch, key, te
     monkeypatch.setattr(reload, "log", log)
     Path("restrict.hcl").write_text(text)
     read = partial(load, [*BASE, f"-hcl={CERTS}", "-config-file=restrict.hcl", "-auto-reload-config"])
-    in_force = InForce(running := read())
-    reloading = reload.Reload(SimpleNamespace(over_http=tuple, readings=0, services={}, checks={}), in_force, read)
+    current_config = CurrentConfig(running := read())
+    reloading = reload.Reload(
+        SimpleNamespace(over_http=tuple, readings=0, services={}, checks={}), current_config, read
+    )
     polling = asyncio.create_task(reloading.when_files_change())
     try:
         Path("restrict.hcl").write_text("")  # as `render > restrict.hcl` leaves it if the command fails
-        await until(lambda: failures or in_force.config is not running)
+        await until(lambda: failures or current_config.config is not running)
     finally:
         polling.cancel()
-    assert in_force.config is running
+    assert current_config.config is running
     assert key in failures[0]
     assert "rostra reload" in failures[0]
     assert await reloading() != running

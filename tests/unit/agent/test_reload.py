@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rostra.agent.config import Config, load
-from rostra.agent.context import InForce
+from rostra.agent.context import CurrentConfig
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.reload import Reload
 from rostra.wire.errors import BadRequest, Conflict
@@ -25,8 +25,8 @@ class Running:
         self.directory = directory
         self.argv = ["-dev", "-node=o", f"-config-dir={directory}"]
         self.local = LocalAgent(node="o", random=lambda: 0.0, port_is_busy=lambda address, port: False)
-        self.in_force = InForce(load(self.argv))
-        self.reload = Reload(self.local, self.in_force, partial(load, self.argv))
+        self.current_config = CurrentConfig(load(self.argv))
+        self.reload = Reload(self.local, self.current_config, partial(load, self.argv))
 
     def write(self, text: str, name: str = "a.hcl") -> None:
         (self.directory / name).write_text(text)
@@ -107,7 +107,7 @@ async def test_a_faulty_file_changes_nothing_and_says_why(running: Running, text
     with pytest.raises(BadRequest) as refused:
         await running.reload()
     assert said in refused.value.message
-    assert (set(running.local.services), running.in_force.config) == ({"a"}, before)
+    assert (set(running.local.services), running.current_config.config) == ({"a"}, before)
 
 
 async def test_what_fails_halfway_is_taken_back(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,7 +125,7 @@ async def test_what_fails_halfway_is_taken_back(running: Running, monkeypatch: p
     with pytest.raises(BadRequest, match="service: no port is free"):
         await running.reload()
     assert {name: service.row.port for name, service in running.local.services.items()} == {"a": 1}
-    assert running.in_force.config is before
+    assert running.current_config.config is before
 
 
 async def test_what_fails_halfway_gives_back_what_came_over_http(
@@ -169,7 +169,7 @@ async def test_each_part_is_told_and_what_needs_a_restart_stays_and_is_named(run
 
 async def test_what_came_with_the_start_is_of_the_files_too(running: Running) -> None:
     running.write('service { name = "a" }')
-    running.in_force.config = load(running.argv)
+    running.current_config.config = load(running.argv)
     await running.reload.begin()
     running.write('service { name = "b" }')
     await running.reload()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.cluster.coordinate import KEPT, Place, located, measure_s
+from rostra.agent.cluster.coordinate import KEPT, CoordinateUpdater, located, measure_s
 from rostra.agent.cluster.server_link import ServerAddress
 from rostra.wire.coordinate import Coordinate, round_trip_s
 from rostra.wire.errors import NoLeader
@@ -62,7 +62,7 @@ async def test_a_server_that_is_gone_counts_no_more_after_some_rounds(monkeypatc
     monkeypatch.setattr("rostra.agent.cluster.coordinate.measure_s", measure)
     known: Any = SimpleNamespace(now=[ServerAddress(host="h", port=1, key_hash=key) for key in ways])
     session: Any = SimpleNamespace(call=call)
-    place = Place("n1", session, known)
+    place = CoordinateUpdater("n1", session, known)
     await place.report()
     first = told[-1]
     assert (first["node"], len(first["vec"])) == ("n1", 8)

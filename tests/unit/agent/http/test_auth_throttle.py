@@ -2,12 +2,12 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.agent.http.auth_throttle import ADDRESSES_MAX, FREE, WAIT_MAX_S, Guesses
+from rostra.agent.http.auth_throttle import ADDRESSES_MAX, FREE, WAIT_MAX_S, AuthThrottle
 
 
 def test_refusals_of_unknown_tokens_wait_longer_the_more_there_are() -> None:
     now = [1000.0]
-    guesses = Guesses(lambda: now[0])
+    guesses = AuthThrottle(lambda: now[0])
     assert [guesses.wait_s("a") for _ in range(FREE)] == pytest.approx([0.0] * FREE)
     assert guesses.wait_s("a") == pytest.approx(0.1)
     assert guesses.wait_s("a") == pytest.approx(0.2)
@@ -18,7 +18,7 @@ def test_refusals_of_unknown_tokens_wait_longer_the_more_there_are() -> None:
 
 
 def test_addresses_are_forgotten_before_they_fill_the_memory() -> None:
-    guesses = Guesses(lambda: 1000.0)
+    guesses = AuthThrottle(lambda: 1000.0)
     for i in range(2 * ADDRESSES_MAX):
         guesses.wait_s(str(i))
     assert len(guesses._due) == ADDRESSES_MAX

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rostra.agent.config import Config
-from rostra.agent.http.connection import HEAD_BYTES_MAX, HELD_BYTES_MAX, PIECE_BYTES, Attention, Connection
+from rostra.agent.http.connection import HEAD_BYTES_MAX, HELD_BYTES_MAX, PIECE_BYTES, Connection, ConnectionReaper
 from rostra.agent.http.permissions import anybody
 from rostra.agent.http.routing import Response, Route, text_response
 from rostra.server.state.kv import SetKey
@@ -66,13 +66,13 @@ async def test_a_handler_ends_when_its_client_resets_the_connection():
 
 async def test_a_handler_ends_when_its_client_closes_its_sending_side_and_then_resets():
     api, entered, left = await _with_parked()
-    api.server._attention = Attention(look_s=0.01)
+    api.server._reaper = ConnectionReaper(look_s=0.01)
     _, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(PARKED)
     await asyncio.wait_for(entered.wait(), 20)
     writer.write_eof()
     async with asyncio.timeout(20):
-        while not api.server._attention._half_closed:
+        while not api.server._reaper._half_closed:
             await asyncio.sleep(0)
     linger = struct.pack("ii", 1, 0)
     writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
@@ -83,7 +83,7 @@ async def test_a_handler_ends_when_its_client_closes_its_sending_side_and_then_r
 
 async def test_a_handler_ends_when_its_client_on_a_unix_socket_goes(tmp_path):
     api, entered, left = await _with_parked()
-    api.server._attention = Attention(look_s=0.01)
+    api.server._reaper = ConnectionReaper(look_s=0.01)
     await api.server.listen_unix(str(tmp_path / "s"))
     _, writer = await asyncio.open_unix_connection(str(tmp_path / "s"))
     writer.write(PARKED)
@@ -101,7 +101,7 @@ async def test_at_its_limit_a_client_gets_the_place_of_a_connection_that_it_has_
     assert (await api.raw(b"")).startswith(b"HTTP/1.1 429 ")
     writer.close()
     async with asyncio.timeout(20):
-        while not api.server._attention._half_closed:
+        while not api.server._reaper._half_closed:
             await asyncio.sleep(0)
     assert (await api.raw(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))).startswith(b"HTTP/1.1 404 ")
     await asyncio.wait_for(left.wait(), 20)
@@ -116,12 +116,12 @@ async def test_a_client_that_connects_and_goes_leaves_nothing_behind(api):
     async with asyncio.timeout(20):
         while api.server._clients:
             await asyncio.sleep(0)
-    assert not api.server._attention._heads
-    assert not api.server._attention._half_closed
+    assert not api.server._reaper._heads
+    assert not api.server._reaper._half_closed
 
 
 async def test_a_head_that_trickles_is_refused_when_its_time_is_over(api):
-    api.server._attention = Attention(head_s=0.2, look_s=0.02)
+    api.server._reaper = ConnectionReaper(head_s=0.2, look_s=0.02)
     reader, writer = await asyncio.open_connection(api.host, api.port)
 
     async def trickle() -> None:
@@ -139,13 +139,13 @@ async def test_a_head_that_trickles_is_refused_when_its_time_is_over(api):
 
 async def test_a_head_that_came_whole_is_not_measured_by_that(api):
     api.servers.apply(SetKey("a", b"1"))
-    api.server._attention = Attention(head_s=60.0, look_s=0.01)
+    api.server._reaper = ConnectionReaper(head_s=60.0, look_s=0.01)
     reader, writer = await asyncio.open_connection(api.host, api.port)
     for piece in (GET[:9], GET[9:]):
         writer.write(piece)
         await asyncio.sleep(0.01)
     assert b"200 OK" in await reader.readuntil(b"\r\n\r\n1")
-    assert not api.server._attention._heads
+    assert not api.server._reaper._heads
     writer.close()
 
 

@@ -58,7 +58,7 @@ SAME = [
 
 
 def set_mode(api, value):
-    api.agent.in_force.config = replace(api.agent.config, consul_api=value)
+    api.agent.current_config.config = replace(api.agent.config, consul_api=value)
     api.server.follow(api.agent.config)
 
 
@@ -106,10 +106,10 @@ async def manage_empty(api, path, body=None):
 
 
 async def test_unknown_secrets_are_still_throttled_as_guesses(agent, monkeypatch):
-    from rostra.agent.http.auth_throttle import Guesses
+    from rostra.agent.http.auth_throttle import AuthThrottle
 
     throttles = []
-    monkeypatch.setattr(Guesses, "wait_s", lambda self, address: throttles.append(self) or 0.0)
+    monkeypatch.setattr(AuthThrottle, "wait_s", lambda self, address: throttles.append(self) or 0.0)
     await ask(agent, "GET acl/token/self", UNKNOWN)
     set_mode(agent, "1.22")
     await ask(agent, "GET acl/token/self", UNKNOWN)

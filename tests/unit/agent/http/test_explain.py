@@ -18,7 +18,7 @@ from rostra.agent.api import catalog, health
 from rostra.agent.api.agent import dns
 from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
-from rostra.agent.context import Agent, InForce
+from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.http.routing import Request, Router, load_json
 from rostra.agent.routes import all_routes
 from rostra.agent.views.dns_source import CatalogSource, dns_config
@@ -106,7 +106,7 @@ def with_agent(
             )
         results = Results(servers)
         try:
-            await ask(Agent(servers, results, node_name="n1", in_force=InForce(config or Config())))
+            await ask(Agent(servers, results, node_name="n1", current_config=CurrentConfig(config or Config())))
         finally:
             await results.close()
 

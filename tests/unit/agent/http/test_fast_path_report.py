@@ -28,7 +28,7 @@ async def report(api):
 
 
 async def test_fast_path_is_on_with_the_installed_aiohttp(logged, api):
-    assert api.server.hot.enabled
+    assert api.server.fast_reads.enabled
     assert (await report(api), logged) == ({"Problem": "", "DisabledBy": []}, [])
 
 
@@ -36,9 +36,9 @@ async def test_incompatible_aiohttp_is_reported(logged, serve, monkeypatch):
     async def differs(make_connection):
         return False
 
-    monkeypatch.setattr(app, "insides_fit", differs)
+    monkeypatch.setattr(app, "aiohttp_is_compatible", differs)
     api = await serve()
-    assert not api.server.hot.enabled
+    assert not api.server.fast_reads.enabled
     assert f"aiohttp {aiohttp.__version__}" in (await report(api))["Problem"]
     (line,) = logged
     assert "WARN" in line
@@ -57,11 +57,11 @@ async def test_incompatible_aiohttp_is_reported(logged, serve, monkeypatch):
 async def test_setting_that_turns_it_off_is_named_once(logged, api, changes, setting):
     for _ in range(2):
         api.server.follow(replace(Config(), **changes))
-    assert not api.server.hot_writes.enabled
+    assert not api.server.fast_writes.enabled
     (named,) = (await report(api))["DisabledBy"]
-    assert named == setting + (" (writes only)" if api.server.hot.enabled else "")
+    assert named == setting + (" (writes only)" if api.server.fast_reads.enabled else "")
     api.server.follow(replace(Config(), request_limits="permissive", write_rate=100))
-    assert api.server.hot_writes.enabled
+    assert api.server.fast_writes.enabled
     off, on = logged
     assert setting in off
     assert "on again" in on

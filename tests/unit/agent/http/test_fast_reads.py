@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from rostra.agent.http.connection import Attention, Connection, insides_fit
+from rostra.agent.http.connection import Connection, ConnectionReaper, aiohttp_is_compatible
 from rostra.server.state.catalog import Register
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.kv import SetKey
@@ -59,7 +59,7 @@ async def client(api):
 
 
 async def test_the_insides_of_this_aiohttp_fit(api):
-    assert api.server.hot.enabled
+    assert api.server.fast_reads.enabled
 
 
 async def test_a_repeated_get_is_hot_and_says_the_same(api, client):
@@ -267,11 +267,11 @@ async def test_connection_close_is_honoured_every_time(api):
 
 
 async def test_stored_answers_are_bounded_by_bytes(api, client):
-    api.server.hot.bytes_max = 5000
+    api.server.fast_reads.bytes_max = 5000
     for i in range(50):
         await client.ask(GET.replace(b"/a ", b"/a?x=%d " % i))
-    assert 0 < api.server.hot.bytes_used <= 5000
-    assert api.server.hot.bytes_used == sum(a.cost for a in api.server.hot.answers.values())
+    assert 0 < api.server.fast_reads.bytes_used <= 5000
+    assert api.server.fast_reads.bytes_used == sum(a.cost for a in api.server.fast_reads.answers.values())
 
 
 async def test_a_client_that_leaves_while_its_barrier_is_out_harms_nobody(api, client):
@@ -295,11 +295,11 @@ async def test_hot_reads_stay_off_where_aiohttp_differs(api):
     def make():
         return Changed(
             api.server._server,
-            hot=api.server.hot,
-            hot_writes=api.server.hot_writes,
+            fast_reads=api.server.fast_reads,
+            fast_writes=api.server.fast_writes,
             admit=lambda t: True,
-            attention=Attention(),
+            reaper=ConnectionReaper(),
             loop=asyncio.get_running_loop(),
         )
 
-    assert await insides_fit(make) is False
+    assert await aiohttp_is_compatible(make) is False

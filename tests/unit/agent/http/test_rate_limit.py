@@ -7,7 +7,16 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from rostra.agent.config import Config
-from rostra.agent.http.rate_limit import BURST_S, CALLERS_MAX, LISTS, Parked, Rates, RpcRate, TooMany, kind_of
+from rostra.agent.http.rate_limit import (
+    BURST_S,
+    CALLERS_MAX,
+    LISTS,
+    BlockingQueryLimit,
+    RequestRateLimit,
+    RpcRateLimit,
+    TooManyRequests,
+    kind_of,
+)
 from rostra.agent.http.routing import Request, Router
 from rostra.agent.routes import all_routes
 from tests.support.waiting import eventually
@@ -17,40 +26,42 @@ ROUTER = Router(all_routes())
 LIST, READ, WRITE, RENEWAL = "GET /v1/kv/?recurse", "GET /v1/kv/a", "PUT /v1/kv/a", "PUT /v1/session/renew/s"
 
 
-def taken(rates: Rates, method: str = "GET", address: str = "a", token: str = "") -> int:
+def taken(rates: RequestRateLimit, method: str = "GET", address: str = "a", token: str = "") -> int:
     """How many are taken until one is refused."""
     for count in range(10_000):
         try:
             rates.check(method, address, token)
-        except TooMany:
+        except TooManyRequests:
             return count
     return 10_000
 
 
 def test_each_address_has_its_rate_after_a_burst() -> None:
     now = [100.0]
-    rates = Rates(10, 0, clock=lambda: now[0])
+    rates = RequestRateLimit(10, 0, clock=lambda: now[0])
     assert taken(rates) == 10 * BURST_S
     assert taken(rates, address="b") == 10 * BURST_S
     assert taken(rates, "PUT") == 10_000
     now[0] += 1
     assert taken(rates) == 10
-    with pytest.raises(TooMany, match=r"address a \(limits.request_limits.read_rate = 10\): try again in 1 s") as error:
+    with pytest.raises(
+        TooManyRequests, match=r"address a \(limits.request_limits.read_rate = 10\): try again in 1 s"
+    ) as error:
         rates.check("GET", "a", "")
     assert error.value.headers == {"Retry-After": "1"}
 
 
 def test_a_token_has_no_more_from_many_addresses() -> None:
-    rates = Rates(0, 10, clock=lambda: 100.0)
+    rates = RequestRateLimit(0, 10, clock=lambda: 100.0)
     count = sum(taken(rates, "PUT", str(i), "secret") for i in range(50))
     assert count == 10 * BURST_S
-    with pytest.raises(TooMany) as error:
+    with pytest.raises(TooManyRequests) as error:
         rates.check("PUT", "x", "secret")
     assert "secret" not in error.value.message
 
 
 def test_callers_are_forgotten_before_they_fill_the_memory() -> None:
-    rates = Rates(1, 1, clock=lambda: 100.0)
+    rates = RequestRateLimit(1, 1, clock=lambda: 100.0)
     for i in range(CALLERS_MAX + 100):
         rates.check("GET", str(i), "")
     assert len(rates._due) == CALLERS_MAX
@@ -75,22 +86,22 @@ def routed(line: str) -> tuple[Request, str]:
     return Request(method, target, {}, params=match.params), match.routes[method].path
 
 
-def passed(rate: RpcRate, line: str) -> int:
+def passed(rate: RpcRateLimit, line: str) -> int:
     """How many pass until one is refused."""
     for count in range(1000):
         try:
             rate.check(*routed(line))
-        except TooMany:
+        except TooManyRequests:
             return count
     return 1000
 
 
 def test_lists_are_refused_first_then_reads_then_writes_and_renewals_last() -> None:
     now = [100.0]
-    rate = RpcRate(10, 100, clock=lambda: now[0])
+    rate = RpcRateLimit(10, 100, clock=lambda: now[0])
     assert [passed(rate, line) for line in (LIST, READ, WRITE, RENEWAL)] == [50, 25, 15, 10]
     assert passed(rate, "PUT /v1/agent/check/pass/c") == 1000
-    with pytest.raises(TooMany, match=r"^RPC rate limit exceeded for lists \(limits.rpc_rate = 10\)") as error:
+    with pytest.raises(TooManyRequests, match=r"^RPC rate limit exceeded for lists \(limits.rpc_rate = 10\)") as error:
         rate.check(*routed(LIST))
     assert error.value.headers == {"Retry-After": "6"}
     now[0] += 6
@@ -103,11 +114,11 @@ def test_lists_are_refused_first_then_reads_then_writes_and_renewals_last() -> N
 def test_a_flood_takes_nothing_from_the_kinds_that_go_before_it(flood: str) -> None:
     order, now, got = [LIST, READ, WRITE, RENEWAL], [0.0], Counter[str]()
     before = order[order.index(flood) + 1 :]
-    rate = RpcRate(10, 100, clock=lambda: now[0])
+    rate = RpcRateLimit(10, 100, clock=lambda: now[0])
     for second in range(60):
         now[0] = second
         for line in [flood] * 100 + before * 3:
-            with suppress(TooMany):
+            with suppress(TooManyRequests):
                 rate.check(*routed(line))
                 got[line] += 1
     assert [got[line] for line in before] == [180] * len(before)
@@ -115,10 +126,10 @@ def test_a_flood_takes_nothing_from_the_kinds_that_go_before_it(flood: str) -> N
 
 
 def test_the_smallest_burst_and_rate_still_let_every_kind_pass() -> None:
-    assert passed(RpcRate(-1, 0), LIST) == 1000
-    rate = RpcRate(1e-320, 1, clock=lambda: 0.0)
+    assert passed(RpcRateLimit(-1, 0), LIST) == 1000
+    rate = RpcRateLimit(1e-320, 1, clock=lambda: 0.0)
     assert passed(rate, LIST) == 1
-    with pytest.raises(TooMany, match="try again in 3600 s"):
+    with pytest.raises(TooManyRequests, match="try again in 3600 s"):
         rate.check(*routed(RENEWAL))
 
 
@@ -132,13 +143,13 @@ def test_a_list_is_what_goes_through_all_of_a_kind() -> None:
 
 
 def test_a_token_has_so_many_places_and_gets_each_back_however_its_query_ends() -> None:
-    parked = Parked(lambda connections: False, 2)
+    parked = BlockingQueryLimit(lambda connections: False, 2)
     with ExitStack() as held:
         held.enter_context(parked.place("secret", 1))
         with suppress(KeyError), parked.place("secret", 2):
             raise KeyError
         held.enter_context(parked.place("secret", 3))
-        with pytest.raises(TooMany, match=r"by this token \(limits.watches_per_token = 2\)") as error:
+        with pytest.raises(TooManyRequests, match=r"by this token \(limits.watches_per_token = 2\)") as error:
             held.enter_context(parked.place("secret", 4))
         assert "secret" not in error.value.message
         held.enter_context(parked.place("", 5))
@@ -155,6 +166,6 @@ async def test_at_its_limit_a_token_gets_the_place_of_a_query_whose_client_has_g
     assert (await api.get("/v1/kv/a?index=999&wait=1ms")).status == 429
     assert (await api.get("/v1/kv/a?index=0&wait=1ms")).status == 404
     writer.close()
-    await eventually(lambda: api.server._attention._half_closed)
+    await eventually(lambda: api.server._reaper._half_closed)
     assert (await api.get("/v1/kv/a?index=999&wait=1ms")).status == 404
     await eventually(lambda: not api.server._parked._of)

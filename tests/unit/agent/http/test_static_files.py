@@ -7,7 +7,7 @@ import hashlib
 
 import pytest
 
-from rostra.agent.http.static_files import STATIC, Page
+from rostra.agent.http.static_files import STATIC, StaticFiles
 from rostra.agent.settings.table import Config
 from tests.support.processes import REPO
 
@@ -18,7 +18,7 @@ def test_the_page_is_on_for_servers_unless_the_setting_says_otherwise() -> None:
 
 
 async def test_every_view_is_the_same_file_which_may_load_nothing_foreign_or_inline() -> None:
-    page = Page()
+    page = StaticFiles()
     first = await page.answer("/ui/services", {"Accept-Encoding": "gzip"})
     assert gzip.decompress(first.body) == (STATIC / "index.html").read_bytes()
     sources = {word for part in first.headers["Content-Security-Policy"].split(";") for word in part.split()[1:]}
@@ -29,12 +29,12 @@ async def test_every_view_is_the_same_file_which_may_load_nothing_foreign_or_inl
 
 @pytest.mark.parametrize("name", ["../serve.py", "views/../../serve.py", __file__, "none.js"])
 async def test_no_other_file_is_served(name: str) -> None:
-    assert (await Page().answer(f"/ui/{name}", {})).status == 404
+    assert (await StaticFiles().answer(f"/ui/{name}", {})).status == 404
 
 
 @pytest.mark.parametrize("path", ["dc1/kv/app/config.json/edit", "_default/~default/dc1/nodes/a.example.com"])
 async def test_consul_url_with_a_dot_opens_the_web_ui(path: str) -> None:
-    assert (await Page().answer(f"/ui/{path}", {})).body == (STATIC / "index.html").read_bytes()
+    assert (await StaticFiles().answer(f"/ui/{path}", {})).body == (STATIC / "index.html").read_bytes()
 
 
 def test_vendored_files_have_their_hashes_and_their_licences_are_named() -> None:

@@ -19,7 +19,7 @@ async def test_metrics_are_served_as_json_and_for_prometheus(api):
 
 
 async def test_numbers_of_the_core_have_their_types(serve):
-    api = await serve(core=SimpleNamespace())
+    api = await serve(server_process=SimpleNamespace())
     api.servers.replies["server.metrics"] = CORE
     lines = (await api.get("/v1/agent/metrics?format=prometheus")).text.splitlines()
     assert {
@@ -39,7 +39,7 @@ async def test_a_stream_of_metrics_begins_at_once(api):
 
 
 async def test_dashboards_made_for_consul_find_its_names(serve):
-    api = await serve(core=SimpleNamespace())
+    api = await serve(server_process=SimpleNamespace())
     servers = {
         "s1": {"healthy": True, "lag": 0, "last_contact_ms": 0},
         "s2": {"healthy": False, "lag": 7, "last_contact_ms": 90},

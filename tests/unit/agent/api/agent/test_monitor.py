@@ -73,7 +73,7 @@ async def test_few_can_follow_at_once(api: Api) -> None:
 async def test_the_log_of_the_core_on_this_host_is_in_it() -> None:
     api = await make_api()
     api.servers.replies["server.log"] = b"a line of the core\n"
-    agent = replace(api.agent, core=cast(Any, object()))
+    agent = replace(api.agent, server_process=cast(Any, object()))
     lines = monitor._lines(agent, "info", False, ANONYMOUS)
     assert await anext(lines) == b""
     assert b"a line of the core\n" in await anext(lines)
@@ -92,7 +92,7 @@ async def test_a_line_of_the_core_that_comes_in_two_pieces_stays_one(monkeypatch
         yield b" the core\n"
 
     monkeypatch.setattr(api.servers, "download", download)
-    lines = monitor._lines(replace(api.agent, core=cast(Any, object())), "info", False, ANONYMOUS)
+    lines = monitor._lines(replace(api.agent, server_process=cast(Any, object())), "info", False, ANONYMOUS)
     await anext(lines)
     await asyncio.sleep(0)
     log.get("x").info("a line of the agent")
