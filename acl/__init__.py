@@ -2,7 +2,7 @@
 
 authorizer.py   the questions that commands and queries ask, and the answer while ACLs are off
 rules.py        the rules of a policy → what they grant
-rights.py       what the rules of a token allow
+policy_authorizer.py       what the rules of a token allow
 refusal.py      why something was refused, and what would grant it
 templates.py    the rules that follow from the name of a service or node
 identity.py     SPIFFE identities of services and agents: parse, format

@@ -34,7 +34,7 @@ from rostra.runtime.metrics import Histogram, Metrics
 from rostra.runtime.tasks import Tasks
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, RostraError
-from rostra.wire.scheduler import Scheduler, turns
+from rostra.wire.scheduler import Scheduler, get_scheduler
 
 #: Of the answers of one second that wait for nothing. Timing all of a flood would slow it down.
 TIMED_MAX = 500
@@ -125,7 +125,7 @@ class DnsServer:
     async def start(self) -> None:
         """Bind and serve. Raises Conflict with a line for the operator where an address cannot be had."""
         loop = asyncio.get_running_loop()
-        self.turns = turns()
+        self.turns = get_scheduler()
         pairs = bind_pairs(self._hosts, self.port)
         self.port = pairs[0][0].getsockname()[1]
         try:
@@ -197,7 +197,7 @@ class DnsServer:
         self._line_bytes += size
 
     def _answer_line(self) -> None:
-        line, room = self._line, self.turns.room
+        line, room = self._line, self.turns.has_budget
         while line:
             packet, reply = line.popleft()
             self._line_bytes -= len(packet) + _KEPT_BYTES
@@ -228,10 +228,10 @@ class DnsServer:
             is_ready = False
         finally:
             waiting = self._parked.pop(id(view))
-        await self.turns.turn()
+        await self.turns.wait_turn()
         for packet, reply, tcp in waiting:
-            if not self.turns.room():
-                await self.turns.turn()
+            if not self.turns.has_budget():
+                await self.turns.wait_turn()
             self._parked_count -= 1
             if is_ready and view.is_ready:
                 self.answer(packet, reply, tcp=tcp, began=began)
@@ -251,7 +251,7 @@ class DnsServer:
                 for _ in range(LOOKS_MAX):
                     said = await asyncio.gather(*map(recursor.look_up, found.asks))
                     known.update(zip(found.asks, said))
-                    await self.turns.turn()
+                    await self.turns.wait_turn()
                     again = self.resolver.resolve(packet, tcp=tcp, known=known)
                     if isinstance(again, Wait):
                         await again.view.ready(READY_TIMEOUT_S)
@@ -286,7 +286,7 @@ class DnsServer:
 
     async def _recurse(self, recursor: Recursor, packet: bytes, reply: Reply, tcp: bool) -> None:
         answer = await recursor.ask(packet, tcp=tcp)
-        await self.turns.turn()
+        await self.turns.wait_turn()
         if answer is None:
             self._fail(packet, reply)
         else:
@@ -304,7 +304,7 @@ class DnsServer:
 
     async def _tell(self, explain: Explainer, name: bytes, packet: bytes, reply: Reply, tcp: bool) -> None:
         try:
-            await self.turns.turn()
+            await self.turns.wait_turn()
             reply(self.resolver.tell(packet, await explain(name), tcp=tcp))
         except Exception as e:
             if not isinstance(e, RostraError):
@@ -506,7 +506,7 @@ class _TcpConnection(asyncio.Protocol):
                 return
             if len(buffer) - at < 2 + size:
                 break
-            if at and not self._turns.room():
+            if at and not self._turns.has_budget():
                 del buffer[:at]
                 self._wait_in_line()
                 return

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rostra.wire.frames import HEADER_BYTES, RPC_FRAME_BYTES_MAX, FrameDecoder, FrameTooLarge
-from rostra.wire.scheduler import CLUSTER, turns
+from rostra.wire.scheduler import CLUSTER, get_scheduler
 
 #: A peer that takes nothing while this much waits for it is dropped: memory is bounded, and it will reconnect.
 BACKLOG_BYTES_MAX = 64 << 20
@@ -39,7 +39,7 @@ class FrameConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._flush_scheduled = False
         self._lost = False
-        self.turns = turns()
+        self.turns = get_scheduler()
         self._waits = False  # for its turn, with frames; nothing is read meanwhile
         self._end_reason = ""  # why there will be no more bytes, while what came before is not handled yet
         #: How often bytes have come. Frames that came at once were sent before any of them was answered.
@@ -122,7 +122,7 @@ class FrameConnection(asyncio.Protocol):
 
     def is_of_the_cluster(self) -> None:
         """The peer is one of our own cluster, and no agent of another host: its frames wait for nobody else's."""
-        self.turns = turns(CLUSTER)
+        self.turns = get_scheduler(CLUSTER)
 
     # -- what asyncio calls -------------------------------------------------------------------------------------
 
@@ -143,7 +143,7 @@ class FrameConnection(asyncio.Protocol):
 
     def _handle(self) -> bool:
         """Handle what has come, as far as there is room in this turn. Whether that was all."""
-        decoder, room = self._decoder, self.turns.room
+        decoder, room = self._decoder, self.turns.has_budget
         try:
             while (payload := decoder.take()) is not None:
                 if self.on_frame is not None:  # it may be another one after each frame

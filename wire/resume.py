@@ -15,7 +15,7 @@ from typing import Any
 
 from rostra.wire.frames import pack
 from rostra.wire.rpc import DONE, FULL, RESUMED, Chunk
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 MARK_BYTES = 12
 #: So many marks fit into a request. Further rows are sent again.
@@ -53,14 +53,14 @@ class Held:
         keys, runs = list(self._rows), []
         for at in range(0, len(keys), _SORTED_ROWS):
             if at:
-                await turns().turn()
+                await get_scheduler().wait_turn()
             runs.append(sorted(keys[at : at + _SORTED_ROWS]))
         rows, marks = {}, []
         for n, key in enumerate(islice(heapq.merge(*runs), ROWS_MAX), 1):
             rows[key] = row = self._rows[key]
             marks.append(mark_of_row((key, row)))
             if n % _SLICE_ROWS == 0:
-                await turns().turn()
+                await get_scheduler().wait_turn()
         self._rows, self._offer = rows, b"".join(marks)
         return self._offer
 

@@ -2,9 +2,9 @@
 
 One piece for everything that reads what others send: RPC and Raft frames, DNS, HTTP, check targets, proxies' snapshots.
 All readers of a loop share one `Scheduler`, so that eight hostile connections hold a loop no longer than one. The
-cluster's own traffic has a second one, and waits for none of them. A reader asks `begin` when bytes arrive and `room`
-before each further unit. Where the answer is no, it pauses its transport and keeps the rest. It gives `queue` the
-function that goes on. Knows no transport, and no loop but `call_soon`.
+cluster's own traffic has a second one, and waits for none of them. A reader asks `begin` when bytes arrive and
+`has_budget` before each further unit. If the answer is no, it pauses its transport and keeps the rest. It gives `queue`
+the function that goes on. Knows no transport, and no loop but `call_soon`.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from weakref import WeakKeyDictionary
 
 #: Of one turn: the share of all readers of a loop, the share of those among them that wait since an earlier turn, and
 #: the share of one reader while others wait.
-TURN_S = 0.0015
-REST_S = 0.0005
+TURN_BUDGET_S = 0.0015
+BACKLOG_BUDGET_S = 0.0005
 SLICE_S = 0.00025
 #: Those that did not finish wait for so many turns. One read through an agent takes about ten turns of a loop, and
 #: would wait for the floods in each of them. Turns that nobody else uses take no time, so this delays them by little.
-TURNS_OF_A_REST = 6
+BACKLOG_EVERY_TURNS = 6
 #: After so many parts on end, what is left is no burst but a flood. Its parts are so far apart from then on: handled as
 #: fast as it comes, it takes the processors from everybody else on this host.
-PARTS_OF_A_BURST = 20
-PAUSE_S = 0.002
+BURST_ROUNDS = 20
+FLOOD_PAUSE_S = 0.002
 
 
 class Scheduler:
@@ -41,10 +41,10 @@ class Scheduler:
         call_soon: Callable[[Callable[[], None]], Any],
         clock: Callable[[], float] = time.perf_counter,
         *,
-        turn_s: float = TURN_S,
-        rest_s: float = REST_S,
+        turn_s: float = TURN_BUDGET_S,
+        backlog_s: float = BACKLOG_BUDGET_S,
         slice_s: float = SLICE_S,
-        turns_of_a_rest: int = TURNS_OF_A_REST,
+        backlog_every_turns: int = BACKLOG_EVERY_TURNS,
         pause_s: float = 0.0,
         call_later: Callable[[float, Callable[[], None]], Any] | None = None,
     ) -> None:
@@ -56,9 +56,9 @@ class Scheduler:
         self._wakes = False  # whether a timer will look after those that did not finish
         self._clock = clock
         self._turn_s = turn_s
-        self._rest_s = rest_s
+        self._rest_s = backlog_s
         self._slice_s = slice_s
-        self._turns_of_a_rest = self._turns_left = turns_of_a_rest
+        self._turns_of_a_rest = self._turns_left = backlog_every_turns
         self._late: deque[Callable[[], None]] = deque()  # who have had nothing yet
         self._again: deque[Callable[[], None]] = deque()  # who have had a slice and did not finish
         self._had_some = False  # whether the reader that is being called has had a slice
@@ -85,7 +85,7 @@ class Scheduler:
         self._slice_ends = min(now + self._slice_s, self._turn_ends)
         return True
 
-    def room(self) -> bool:
+    def has_budget(self) -> bool:
         """Whether the reader that began last may handle one more unit before it queues.
 
         If nobody waits it may go on to the end of the turn: bytes that come at once are better handled at once.
@@ -93,9 +93,9 @@ class Scheduler:
         return self._clock() < (self._slice_ends if self._late or self._again else self._ends)
 
     def queue(self, go_on: Callable[[], None], *, of_many: bool = False) -> None:
-        """Call `go_on` when its turn has come, after those that wait. It may use `room` at once, and queue again.
+        """Call `go_on` when its turn has come, after those that wait. It may queue again.
 
-        A reader queues at once after `begin` or `room` said no, and at most once at a time: the queues are as long as
+        A reader queues at once after `begin` or `has_budget` said no, and only once at a time: queues are as long as
         there are readers. `of_many`: the rest is from others than those who have had something, as datagrams are.
         """
         (self._again if self._had_some and not of_many else self._late).append(go_on)
@@ -104,14 +104,14 @@ class Scheduler:
             self._turn_ends = 0.0
             self._call_soon(self._next_turn)
 
-    async def turn(self) -> None:
+    async def wait_turn(self) -> None:
         """For tasks, before each piece of work of at most a slice: returns at once where there is room, else when the
         turn has come.
         """
         if not self.begin():
             await self._in_line()
 
-    async def give_way(self) -> None:
+    async def yield_to_waiting(self) -> None:
         """For work that is new and dear: returns once every reader that has had nothing yet has had its turn."""
         if self._late:
             await self._in_line()
@@ -145,7 +145,7 @@ class Scheduler:
         if self._turns_left <= 0 and self._again and now >= self._paused_until:
             self._turns_left = self._turns_of_a_rest
             self._parts += 1
-            if self._pause_s and self._parts > PARTS_OF_A_BURST:
+            if self._pause_s and self._parts > BURST_ROUNDS:
                 self._paused_until = now + self._rest_s + self._pause_s
             queue = self._again
         for _ in range(len(queue)):
@@ -169,26 +169,26 @@ class Scheduler:
 #: Whose share of a loop: everybody's, or the cluster's own (servers among themselves, an agent and the server of its
 #: session, as far as they trust each other). The cluster waits for nobody else: a leader goes on leading whatever
 #: others send. Its turn is longer, so that commands that many callers have sent at once go into one entry of the log.
-EVERYBODY, CLUSTER = "everybody", "cluster"
-CLUSTER_TURN_S = 0.004
+GENERAL, CLUSTER = "everybody", "cluster"
+CLUSTER_BUDGET_S = 0.004
 #: Handshakes of TLS that have begun wait only for each other: one of them may be a server's.
 HANDSHAKES = "handshakes"
 
 _of_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, Scheduler]] = WeakKeyDictionary()
 
 
-def turns(whose: str = EVERYBODY) -> Scheduler:
-    """The one `Scheduler` of the running loop for `whose` share."""
+def get_scheduler(budget: str = GENERAL) -> Scheduler:
+    """The one `Scheduler` of the running loop for `budget` share."""
     loop = asyncio.get_running_loop()
     shares = _of_loop.get(loop)
     if shares is None:
         shares = _of_loop[loop] = {}
-    found = shares.get(whose)
+    found = shares.get(budget)
     if found is None:
-        if whose == CLUSTER:
-            part = CLUSTER_TURN_S
-            found = Scheduler(loop.call_soon, turn_s=part, rest_s=part, slice_s=part, turns_of_a_rest=1)
+        if budget == CLUSTER:
+            part = CLUSTER_BUDGET_S
+            found = Scheduler(loop.call_soon, turn_s=part, backlog_s=part, slice_s=part, backlog_every_turns=1)
         else:
-            found = Scheduler(loop.call_soon, pause_s=PAUSE_S, call_later=loop.call_later)
-        shares[whose] = found
+            found = Scheduler(loop.call_soon, pause_s=FLOOD_PAUSE_S, call_later=loop.call_later)
+        shares[budget] = found
     return found

@@ -63,7 +63,7 @@ from rostra.wire.bounds import check_arguments
 from rostra.wire.codec import encode_value
 from rostra.wire.durations import format_duration
 from rostra.wire.errors import BadRequest, RostraError
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 #: A JSON array of texts. The body of such an answer is `true`, for Consul's clients.
 WARNINGS_HEADER = "X-Rostra-Warnings"
@@ -251,7 +251,7 @@ async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> 
     with suppress(TimeoutError, RostraError):
         async with asyncio.timeout(_WARNINGS_S):
             for entry in written:
-                await turns().turn()
+                await get_scheduler().wait_turn()
                 found += [f"{title(entry)}: {text}" async for text in _about(request, agent, entry)]
     return found[:FAULTS_MAX]
 
@@ -295,7 +295,7 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
     instances = {service: await rows(ConnectInstances(service)) for service in {one[1] for one in subsets}}
     for label, service, subset in subsets:
         for row in instances[service].values():
-            await turns().turn()
+            await get_scheduler().wait_turn()
             if Subset(subset.get("Filter", "")).selects(row):
                 break
         else:

@@ -37,7 +37,7 @@ from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import Checks, NodeChecks
 from rostra.server.state.intention import Intentions
 from rostra.server.state.rows import CheckRow, ServiceRow, read_row
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 LOOK_EVERY_S = 1.0
 #: So many objects are made in one step of the loop: about 0.3 ms.
@@ -206,7 +206,7 @@ async def in_turns(found: Mapping[Any, V]) -> AsyncGenerator[tuple[Any, V], None
     """Its items, a few in each step of the loop."""
     for n, item in enumerate(found.items()):
         if not n % _AT_ONCE:
-            await turns().turn()
+            await get_scheduler().wait_turn()
         yield item
 
 

@@ -21,7 +21,7 @@ from rostra.server.state.cluster import Members
 from rostra.server.state.health import AilingChecks
 from rostra.server.state.recent import Change
 from rostra.server.state.rows import CheckRow, MemberRow, flap_score, read_row
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 _OUTPUT_CHARS_MAX = 200
 
@@ -79,7 +79,7 @@ async def _summed(request: Request, agent: Agent, asked: dict[str, Any]) -> Resp
             lists.feed(piece)
             for some in lists:
                 parts.append(dump_json(some)[1:-1])
-                await turns().turn()
+                await get_scheduler().wait_turn()
     return Response(200, as_array(parts), {"Content-Type": JSON_TYPE})
 
 

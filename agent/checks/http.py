@@ -21,7 +21,7 @@ from rostra.agent.checks.tls import check_context
 from rostra.agent.checks.url import Url, joined, masked, parse
 from rostra.runtime.client_tls import describe
 from rostra.wire.response import Malformed, Response
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 from rostra.wire.targets import ANYWHERE, Targets
 
 _REDIRECTS_MAX = 10
@@ -122,7 +122,7 @@ class Exchange(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         self.decided: asyncio.Future[None] = loop.create_future()
         self.ended: asyncio.Future[None] = loop.create_future()
-        self._request, self._turns = request, turns()
+        self._request, self._turns = request, get_scheduler()
         self._transport: asyncio.Transport | None = None
         self._waits = self._is_closed = False
 
@@ -155,7 +155,7 @@ class Exchange(asyncio.Protocol):
 
     def _handle(self) -> bool:
         """What has come, as far as there is room in this turn. Whether that was all."""
-        response, room = self.response, self._turns.room
+        response, room = self.response, self._turns.has_budget
         is_all = True
         try:
             while is_all and response.step():

@@ -20,7 +20,7 @@ from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.runtime.client_tls import describe
 from rostra.wire.http2_frames import Frames
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 from rostra.wire.targets import ANYWHERE, Targets
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ async def _events(
             return
         left -= len(data)
         while data:
-            await turns().turn()  # `read` and `drain` return at once while the target keeps sending
+            await get_scheduler().wait_turn()  # `read` and `drain` return at once while the target keeps sending
             piece, data = frames.cut(data)
             for event in connection.receive_data(piece):
                 yield event

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
-from rostra.acl.rights import PolicyAuthorizer
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.interface import Servers
 from rostra.server.state.acl import PERMISSIONS_KEY

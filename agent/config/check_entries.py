@@ -21,7 +21,7 @@ from rostra.mesh.fields import FAULTS_MAX, Fault, Findings, Json, Path
 from rostra.mesh.hosts import Host
 from rostra.runtime.filter import compiled
 from rostra.wire.errors import BadRequest
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 _RSA_BITS_MIN = 2048
 #: The members that a key of each type needs, one letter each (RFC 7518, 6).
@@ -42,7 +42,7 @@ async def read_entry_in_turns(given: Any, ignored: list[Path] | None = None) -> 
     findings = Findings(ignored)
     decoded = decode(given, findings)
     for _ in _judge(decoded.entry, findings):
-        await turns().turn()
+        await get_scheduler().wait_turn()
     return decoded
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from rostra.wire.errors import Timeout
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 ADS_SOCKET, ADMIN_SOCKET = "ads.sock", "admin.sock"
 ANSWER_S, ANSWER_BYTES_MAX = 5.0, 32 << 20
@@ -54,5 +54,6 @@ async def _body(reader: asyncio.StreamReader) -> bytes:
         for left in range(size, 0, -_PIECE_BYTES):
             pieces.append(await reader.readexactly(min(left, _PIECE_BYTES)))
         await reader.readexactly(2)
-        await turns().turn()  # the reader returns at once while it has bytes, and a chunk may have only one
+        # The reader returns at once while it has bytes, and a chunk may have only one.
+        await get_scheduler().wait_turn()
     return await asyncio.to_thread(b"".join, pieces)

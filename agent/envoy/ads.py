@@ -38,7 +38,7 @@ from rostra.runtime import log as _log
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
 from rostra.wire.http2_frames import Frames
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 #: Connections that have shown no token yet; streams of one connection; Envoys of one proxy, with their successors.
 STRANGERS_MAX, STREAMS_MAX, OF_PROXY_MAX = 128, 4, 4
@@ -135,7 +135,7 @@ class Ads(Server):
                             envoys.trace_push(name, sent.kind, len(sent.names), clock() - sent.at, bool(asked.error))
                         feed.session.hear(asked, clock())
                         feed.wake()
-                        await turns().turn()  # one frame can hold thousands of requests
+                        await get_scheduler().wait_turn()  # one frame can hold thousands of requests
                         request = await stream.recv_message()
                     for task in tasks:
                         task.cancel()
@@ -161,7 +161,7 @@ async def _close_listeners(stream: Stream[Any, Any], session: Session, is_delta:
                     session.want(await asyncio.to_thread(closed_routes, names), clock())
                 for update in list(session.updates(clock())):
                     await stream.send_message(protos.response(update, is_delta))
-                await turns().turn()
+                await get_scheduler().wait_turn()
                 if (request := await stream.recv_message()) is None:
                     return
 
@@ -291,7 +291,7 @@ class _Paced(asyncio.Protocol):
     def __init__(self, inner: Any, open_ones: dict[_Paced, None], is_own: bool) -> None:
         self._inner, self._open_ones, self._is_own = inner, open_ones, is_own
         self._burst_bytes = BURST_BYTES * (64 if is_own else 1)
-        self._loop, self._turns = asyncio.get_running_loop(), turns()
+        self._loop, self._turns = asyncio.get_running_loop(), get_scheduler()
         self._frames, self._waiting = Frames(HEADERS_BYTES_MAX, _PREFACE_BYTES), memoryview(b"")
         self._context = copy_context()  # the tasks of its streams inherit this one, not that of the turns
         self._context.run(_connection.set, self)
@@ -343,7 +343,7 @@ class _Paced(asyncio.Protocol):
                 self.transport.pause_reading()
                 return
             self._handle_frame()
-            if self._waiting and not self._turns.room():
+            if self._waiting and not self._turns.has_budget():
                 self._queue()
                 return
         if not self.transport.is_closing():

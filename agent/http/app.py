@@ -66,7 +66,7 @@ from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Histogram
 from rostra.runtime.tasks import Tasks
 from rostra.wire.errors import Denied
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 log = get("http")
 
@@ -268,7 +268,7 @@ class HttpServer:
         connection = base.protocol
         assert isinstance(connection, Connection)
         if connection.others_wait or base.method in READS:  # changes go first where there is much to do
-            await turns().turn()
+            await get_scheduler().wait_turn()
         name = "unknown"
         keep_alive = base.keep_alive
         self._deadlines.begin(REQUEST_S)
@@ -607,7 +607,7 @@ async def _pretty(response: Response) -> Response:
     pieces: list[bytes] = []
     for piece in indented(response.body):
         if pieces:
-            await turns().turn()
+            await get_scheduler().wait_turn()
         pieces.append(piece)
     response.body = b"".join(pieces)
     return response

@@ -28,7 +28,7 @@ from aiohttp.web_server import Server
 from rostra.agent.http.fast_reads import FastReads
 from rostra.agent.http.fast_writes import FAST_WRITE_PREFIX, FastWrites
 from rostra.agent.http.routing import remote_address
-from rostra.wire.scheduler import Scheduler, turns
+from rostra.wire.scheduler import Scheduler, get_scheduler
 
 #: The parser gets so much at a time: one-byte chunks and small requests cost it much work.
 PIECE_BYTES = 2048
@@ -222,7 +222,7 @@ class Connection(RequestHandler):
         self._fast_reads = fast_reads
         self._fast_writes = fast_writes
         self._answers = fast_reads.answers
-        self._turns: Scheduler = turns()
+        self._turns: Scheduler = get_scheduler()
         self.client = ""  # see `FastPathConnection`
         self._plain = plain  # aiohttp's insides are not as we know them: it gets all as it comes
         self._refused = False
@@ -404,7 +404,7 @@ class Connection(RequestHandler):
         end = len(data)
         at += self._step(data, at)
         while at < end and not self._stopped:
-            if not (self._turns.room() if begun else self._turns.begin()):
+            if not (self._turns.has_budget() if begun else self._turns.begin()):
                 break
             begun = True
             at += self._step(data, at)
@@ -538,7 +538,7 @@ class Connection(RequestHandler):
             self._take(data, at, begun)
             if self._queued:
                 return
-            if self._held and not (self._turns.room() if begun else self._turns.begin()):
+            if self._held and not (self._turns.has_budget() if begun else self._turns.begin()):
                 self._queue()
                 return
             begun = True
@@ -661,7 +661,7 @@ async def aiohttp_is_compatible(make_connection: Callable[[], Connection]) -> bo
         transport = _FakeTransport()
         connection = make_connection()
         try:
-            connection._turns = Scheduler(asyncio.get_running_loop().call_soon, turn_s=60, rest_s=60, slice_s=60)
+            connection._turns = Scheduler(asyncio.get_running_loop().call_soon, turn_s=60, backlog_s=60, slice_s=60)
             connection.connection_made(transport)
             if not await _soon(connection._idle) or not await trial(connection, transport):
                 return False

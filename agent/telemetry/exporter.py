@@ -28,7 +28,7 @@ from rostra.runtime import log as _log
 from rostra.runtime.log_lines import follow_log
 from rostra.runtime.tasks import Tasks
 from rostra.wire.durations import SECOND
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 #: So long an agent that stops tries to deliver what waits.
 LAST_S = 0.5
@@ -144,6 +144,6 @@ class Sending:
 async def _each(lines: bytes, take: Callable[[bytes], None]) -> None:
     for i, line in enumerate(lines.splitlines()):
         if not i % _LINES_MAX:
-            await turns().turn()
+            await get_scheduler().wait_turn()
         with suppress(orjson.JSONDecodeError):  # NaN, or half of a character
             take(line)

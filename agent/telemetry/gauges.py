@@ -17,7 +17,7 @@ from rostra.agent.envoy.health import certificate_ends, leaf_of, problems_of
 from rostra.mesh.fields import Json
 from rostra.runtime.metrics import BUCKETS_S, Histogram, Metrics
 from rostra.wire.errors import RostraError
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 T = TypeVar("T")
 
@@ -142,5 +142,5 @@ async def _in_turns(many: Iterable[T]) -> AsyncIterator[T]:
     """A host may have thousands."""
     for i, one in enumerate(list(many), 1):
         if i % 64 == 0:
-            await turns().turn()
+            await get_scheduler().wait_turn()
         yield one

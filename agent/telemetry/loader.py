@@ -18,7 +18,7 @@ from rostra.mesh.kinds.telemetry import OF_ALL
 from rostra.runtime import log as _log
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.config_entry import ConfigEntries
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 
 class Telemetry:
@@ -62,7 +62,7 @@ class Telemetry:
                     version = live.version
                     await sending.follow(entries_in(live.rows).get(OF_ALL, {}))
                 elif inbox.waiting:
-                    await turns().turn()
+                    await get_scheduler().wait_turn()
                     self._lose(inbox.give_some(proxies.take))
                 else:
                     await inbox.news()

@@ -56,8 +56,8 @@ async def obey() -> None:
     loop, orders = asyncio.get_running_loop(), asyncio.StreamReader(limit=64 << 20)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
     # A real agent has a loop's share for itself. Here one agent would wait for the shares of all others.
-    unhurried = scheduler.Scheduler(loop.call_soon, turn_s=0.05, rest_s=0.05, slice_s=0.05, turns_of_a_rest=1)
-    scheduler._of_loop[loop] = dict.fromkeys((scheduler.EVERYBODY, scheduler.CLUSTER), unhurried)
+    unhurried = scheduler.Scheduler(loop.call_soon, turn_s=0.05, backlog_s=0.05, slice_s=0.05, backlog_every_turns=1)
+    scheduler._of_loop[loop] = dict.fromkeys((scheduler.GENERAL, scheduler.CLUSTER), unhurried)
     crowd = gather(**json.loads(await orders.readline()))
     while line := await orders.readline():
         order, arguments = json.loads(line)

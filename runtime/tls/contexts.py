@@ -30,7 +30,7 @@ from rostra.runtime import inputs
 from rostra.runtime.tls.enrolment_ca import JOIN_NAME, LAPSED_S, split_pem
 from rostra.runtime.tls.group import GROUP
 from rostra.runtime.tls.transport import Buffers, TlsLayer
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 NODE_URI = "rostra://node/"
 
@@ -437,7 +437,7 @@ async def after_the_connected() -> None:
     """Returns when the readers that wait now have had their turn, or after GIVE_WAY_S."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(GIVE_WAY_S):
-            await turns().give_way()
+            await get_scheduler().yield_to_waiting()
 
 
 async def _first_record(accepted: socket.socket) -> None:

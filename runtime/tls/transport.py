@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from rostra.wire.connection import FrameConnection
-from rostra.wire.scheduler import HANDSHAKES, Scheduler, turns
+from rostra.wire.scheduler import HANDSHAKES, Scheduler, get_scheduler
 
 #: A peer that does not end its side after ours is cut off then.
 CLOSING_S = 1.0
@@ -93,8 +93,8 @@ class TlsLayer(asyncio.Protocol):
     def _turns(self) -> Scheduler:
         """Handshakes have their own, for peers that have dawdled may all go on at once. Then those of `above` count."""
         if not self._is_open:
-            return turns(HANDSHAKES)
-        return self._above.turns if isinstance(self._above, FrameConnection) else turns()
+            return get_scheduler(HANDSHAKES)
+        return self._above.turns if isinstance(self._above, FrameConnection) else get_scheduler()
 
     def _take(self, left: memoryview) -> None:
         if self._is_closing:
@@ -107,7 +107,7 @@ class TlsLayer(asyncio.Protocol):
                 incoming.write(left[:_PIECE_BYTES])
                 left = left[_PIECE_BYTES:]
                 is_ended = self._decrypt(plain)
-                if is_ended or not left or not self._turns().room():
+                if is_ended or not left or not self._turns().has_budget():
                     break
         except ssl.SSLZeroReturnError:
             is_ended = True

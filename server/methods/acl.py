@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.rights import PolicyAuthorizer
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import RESOURCES
 from rostra.runtime.inputs import read_text
 from rostra.runtime.log import get

@@ -25,7 +25,7 @@ from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeout
 from rostra.wire.rpc import RpcClient
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 log = get("connections")
 
@@ -110,7 +110,7 @@ class Connections:
         hosts = []
         for n, name in enumerate(services):
             if not n % 256:
-                await turns().turn()
+                await get_scheduler().wait_turn()
             hosts.append((name if can.node_read(name) else _HIDDEN, *told.get(name, (None, None))))
         return {"hosts": hosts, "hides": hides}
 
@@ -122,7 +122,7 @@ class Connections:
         only = tables.node_name(only)
         may = can.service_write if ends else can.service_read
         for name in list(tables.meshed_for):
-            await turns().turn()
+            await get_scheduler().wait_turn()
             for row in (tables.services.rows[key] for key in tables.meshed_for.get(name, ())):
                 if row.kind == "connect-proxy" and only in ("", row.node) and row.node in tables.members.rows:
                     if may(service := (row.proxy or {}).get("destination_service_name", "")):

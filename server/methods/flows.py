@@ -25,7 +25,7 @@ from rostra.wire.blocks import ROWS_MAX, blocks_of, rows_in
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, RostraError, Timeout
 from rostra.wire.rpc import RpcClient
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 #: So long a server waits for one host.
 HOST_S = 7.0
@@ -62,7 +62,7 @@ class _Merged:
         unit_ms = 1 if question.is_live else question.span_s * 1000
         self.is_partial |= told["is_partial"] is True
         for block in told["blocks"][: FLOWS_MAX // ROWS_MAX + 1]:
-            await turns().turn()
+            await get_scheduler().wait_turn()
             for flow, tally in map(read_row, rows_in(block)):
                 if not self._may_see(flow.source, flow.destination):
                     continue
@@ -85,7 +85,7 @@ class _Merged:
         for block in blocks_of(self.tallies.popitem() for _ in range(len(self.tallies))):
             room -= len(block)
             blocks += [block] * (room >= 0)
-            await turns().turn()
+            await get_scheduler().wait_turn()
         return {"blocks": blocks, "is_partial": self.is_partial or room < 0}
 
 
@@ -152,7 +152,7 @@ class Flows:
         # Only the hosts of a destination know what was decided about it.
         only = question.destination.lower() if question.only_denied or "decision" in question.by else ""
         for name in [only] if only in tables.meshed_for else list(tables.meshed_for):
-            await turns().turn()
+            await get_scheduler().wait_turn()
             rows = [tables.services.rows[key] for key in tables.meshed_for.get(name, ())]
             if rows and can.service_read((rows[0].proxy or {}).get("destination_service_name", rows[0].name)):
                 found |= {row.node for row in rows if row.kind and row.node in tables.members.rows}

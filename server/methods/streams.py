@@ -36,7 +36,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, RostraError, TooLarge
 from rostra.wire.frames import pack
 from rostra.wire.rpc import ServedBytes
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 log = get("server")
 
@@ -110,7 +110,7 @@ class Streams:
         size = 0  # an archive says it first, and to pack rows twice costs less than to keep their bytes
         for chunk in dump.chunks():
             size += len(chunk)
-            await turns().turn()
+            await get_scheduler().wait_turn()
         known_leader, contact_ms = node.contact()
         about = {
             "at_index": dump.index,
@@ -126,7 +126,7 @@ class Streams:
         await stream.send_bytes(pack(about))
         for chunk in dump.chunks():
             await stream.send_bytes(chunk)
-            await turns().turn()
+            await get_scheduler().wait_turn()
 
     async def _to_leave(self, dump: Dump) -> Dump:
         """Secrets that cannot be opened stay behind. Where the active root's is one of them, the whole CA does."""

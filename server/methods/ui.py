@@ -25,7 +25,7 @@ from rostra.wire.connection import FrameConnection
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
 from rostra.wire.frames import pack
 from rostra.wire.rpc import RpcClient, ServedBytes
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 HOUR_MS = 3_600_000
 CHANGES_MAX = 200
@@ -112,7 +112,7 @@ class Glance:
     async def _in_slices(self, given: Iterable[Any]) -> AsyncIterator[list[Any]]:
         items = list(given)
         for at in range(0, len(items), _AT_ONCE):
-            await turns().turn()
+            await get_scheduler().wait_turn()
             yield items[at : at + _AT_ONCE]
 
     async def changes(self, peer: Peer, args: dict[str, Any], caller: Caller | None) -> Any:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.rights import PolicyAuthorizer
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant, read_rules
 from rostra.acl.templates import grants_of
 from rostra.runtime.metrics import durations

@@ -43,7 +43,7 @@ from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.outcome import Outcome
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 from rostra.wire.single_flight import SingleFlight
 
 log = get("server")
@@ -522,7 +522,7 @@ async def _free(tables: Tables) -> None:
                     del part[key]
             else:
                 del part[-FREED_AT_ONCE:]
-            await turns().turn()
+            await get_scheduler().wait_turn()
 
 
 class Loading:

@@ -20,12 +20,12 @@ from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.log import RateLimited, get
 from rostra.server.node.watch_queue import SLICE_ROWS, Answer, Answers, Offer
 from rostra.server.state.acl import PERMISSIONS_KEY
-from rostra.server.state.store import Store, Touches
+from rostra.server.state.store import Invalidations, Store
 from rostra.server.state.watch_keys import parent_directories, watch_key_hash
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout
 from rostra.wire.rpc import CHUNK_BYTES, DONE, ServedStream, pack_rows
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 #: Deltas are sent to this many subscribers in one step of the loop.
 SLICE_SUBSCRIBERS = 64
@@ -145,7 +145,7 @@ class SharedWatch:
         """Who may see something else now asks again, and is refused where it may see nothing."""
         for at, subscriber in enumerate([s for s in self.subscribers if s.caller is not None]):
             if at % SLICE_SUBSCRIBERS == 0:
-                await self._hub.turns.turn()
+                await self._hub.turns.wait_turn()
             if subscriber in self.subscribers:
                 self._check(subscriber)
 
@@ -211,7 +211,7 @@ class SharedWatch:
                 dirty, self._dirty = list(self._dirty), set()
                 for at in range(0, len(dirty), SLICE_ROWS):
                     if at:  # and not after the last: where something is touched in every turn, this has to end
-                        await self._hub.turns.turn()
+                        await self._hub.turns.wait_turn()
                     some, gone = self._look_again(dirty[at : at + SLICE_ROWS])
                     for key, _, old in some:
                         before.setdefault(key, old)
@@ -252,7 +252,7 @@ class SharedWatch:
         while self.subscribers and (part := evaluation.step(SLICE_ROWS)):
             rows.update(part)
             if self._filled:
-                await self._hub.turns.turn()
+                await self._hub.turns.wait_turn()
             else:  # a ticket for each slice: else one node's thousands of large watches would all go before the next
                 await (answers.short if len(rows) < SLICE_ROWS else answers.filling).turn(next(answers.tickets))
         return rows
@@ -414,7 +414,7 @@ class SharedWatch:
                 changed = [(key, self.rows[key]) for key in part if key in shown]
                 removed = [key for key in part if key not in shown]
                 self._send(stream, self._delta(changed, removed, index, done=at + SLICE_ROWS >= len(keys)))
-                await self._hub.turns.turn()
+                await self._hub.turns.wait_turn()
         subscriber.missed = None
 
 
@@ -453,7 +453,7 @@ class Watches:
         self, store: Store, spawn: Callable[[Any], asyncio.Task[None]], may_see: MaySee = lambda *_: EVERYTHING
     ) -> None:
         self.store, self.spawn, self.may_see = store, spawn, may_see
-        self.turns = turns()
+        self.turns = get_scheduler()
         self.defects = RateLimited(get("watches"), 60.0)
         self._by_query: dict[Any, SharedWatch] = {}
         self._by_watch_key: dict[str, set[SharedWatch]] = {}
@@ -510,7 +510,7 @@ class Watches:
             self._until_whole.append(waiter)
             await waiter
 
-    def applied(self, touches: Iterable[Touches]) -> None:
+    def applied(self, touches: Iterable[Invalidations]) -> None:
         """What entries of the log touched, in their order."""
         if self._until_whole and not self.store.is_partly:
             for waiter in self._until_whole:

@@ -611,7 +611,7 @@ class Endpoint:
 
     def _reply_barrier(self, served: Served, request_id: int, since: int) -> None:
         store = self._node.store
-        touched = store.touched_since(since) if since else None
+        touched = store.invalidated_since(since) if since else None
         if store.tables.ends:
             # A token stops working when it expires, a moment before the leader's command removes it.
             expiry_ms = last_expiry_ms(store.tables, self._node.wall_ms())

@@ -18,7 +18,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import RostraError
 from rostra.wire.frames import pack
 from rostra.wire.rpc import ServedBytes
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 
 #: So long a server waits for all of its hosts, and for another server that asks its own.
 HOSTS_S, SERVER_S = 20.0, 25.0
@@ -53,7 +53,7 @@ class Hosts:
         async def work() -> None:
             while left:
                 name = left.pop()
-                await turns().turn()
+                await get_scheduler().wait_turn()
                 with suppress(RostraError, TimeoutError, ValueError, TypeError, KeyError):  # that host is silent
                     await ask(name)
 

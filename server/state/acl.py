@@ -604,9 +604,9 @@ class AclResource(
 
 def permissions_changed(tx: Tx, *, rights: bool = True) -> None:
     """`rights`: what a token that exists may do is perhaps something else now."""
-    tx.touch("table:acl")
+    tx.invalidate("table:acl")
     if rights:
-        tx.touch(PERMISSIONS_KEY)
+        tx.invalidate(PERMISSIONS_KEY)
         tx.effect("rights-changed")
 
 

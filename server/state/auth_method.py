@@ -80,7 +80,7 @@ class SetMethod:
     def apply(self, tx: Tx) -> None:
         row = self._row(tx.tables, tx.index)
         tx.put(tx.tables.methods, row.name, row)
-        tx.touch("table:acl")
+        tx.invalidate("table:acl")
 
     def _row(self, tables: Tables, index: int) -> MethodRow:
         """As it will be. Raises BadRequest."""
@@ -196,7 +196,7 @@ class SetBinding:
     def apply(self, tx: Tx) -> None:
         row, _ = self._row(tx.tables, tx.index)
         tx.put(tx.tables.bindings, row.id, row)
-        tx.touch("table:acl")
+        tx.invalidate("table:acl")
 
     def _row(self, tables: Tables, index: int) -> tuple[BindingRow, MethodRow]:
         """As it will be, and its auth method. Raises BadRequest."""
@@ -231,7 +231,7 @@ class DeleteBinding:
 
     def apply(self, tx: Tx) -> bool:
         """Whether there was one."""
-        tx.touch("table:acl")
+        tx.invalidate("table:acl")
         return tx.delete(tx.tables.bindings, self.id) is not None
 
 

@@ -134,7 +134,7 @@ class SetAuthority(OfServers):
         if len(active) != 1 or signing_key_name(active[0]) not in self.secrets:
             raise BadRequest("exactly one root is active, and its key is known")
         for root_id in _replace(tx, tables.roots, old.roots, roots):
-            tx.touch("table:ca", root_id)
+            tx.invalidate("table:ca", root_id)
         formers = [decode_row(FormerRow, canonical(fields), "former root") for fields in self.formers]
         _replace(tx, tables.former_roots, old.formers, {former.id: former for former in formers})
         _replace(tx, tables.secrets, old.secrets, self.secrets)
@@ -142,10 +142,10 @@ class SetAuthority(OfServers):
         ca = tables.ca.get("") or CaRow(create_index=tx.index)
         if (config := canonical(self.config)) != ca.config:
             ca = ca._replace(config=config, config_index=tx.index)
-            tx.touch("table:ca", "config")
+            tx.invalidate("table:ca", "config")
         ca = ca._replace(trust_domain=active[0].trust_domain, active_root_id=active[0].id, modify_index=tx.index)
         tx.put(tables.ca, "", ca)
-        tx.touch("table:ca", "")
+        tx.invalidate("table:ca", "")
         for node in sorted(tables.bundles.rows.keys() - tables.members.rows.keys()):
             tx.delete(tables.bundles, node)
 

@@ -59,15 +59,15 @@ class SetRoot(OfServers):
         if row.active and ca.active_root_id and ca.active_root_id != row.id:
             former = tables.roots.rows[ca.active_root_id]
             tx.put(tables.roots, former.id, former._replace(active=False, modify_index=tx.index))
-            tx.touch("table:ca", former.id)
+            tx.invalidate("table:ca", former.id)
         tx.put(tables.roots, row.id, row)
-        tx.touch("table:ca", row.id)
+        tx.invalidate("table:ca", row.id)
         if row.active or not ca.trust_domain:
             active = row.id if row.active else ca.active_root_id
             tx.put(
                 tables.ca, "", ca._replace(trust_domain=row.trust_domain, active_root_id=active, modify_index=tx.index)
             )
-            tx.touch("table:ca", "")
+            tx.invalidate("table:ca", "")
         return True
 
 
@@ -85,7 +85,7 @@ class DropRoot(OfServers):
                 raise Conflict(f"root {self.id} is the active one: make another root active first")
             tx.delete(tx.tables.roots, self.id)
             tx.delete(tx.tables.secrets, ROOT_KEY + self.id)
-            tx.touch("table:ca", self.id)
+            tx.invalidate("table:ca", self.id)
         return True
 
 
@@ -105,7 +105,7 @@ class SetCaConfig(OfServers):
         config = canonical(self.config)
         if config != old.config or not old.config_index:
             tx.put(tx.tables.ca, "", old._replace(config=config, config_index=tx.index, modify_index=tx.index))
-            tx.touch("table:ca", "config")
+            tx.invalidate("table:ca", "config")
         return True
 
 

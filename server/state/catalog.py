@@ -170,7 +170,7 @@ class Register:
             if former is not None:
                 row = row._replace(create_index=former.create_index)
             tx.put(tables.nodes, row.name, row)
-            touch_node(tx, name)
+            invalidate_node(tx, name)
         return name
 
 
@@ -380,7 +380,7 @@ class CatalogResource(
         old = tx.tables.checks.rows[key]
         row = old._replace(status=status, output=output, modify_index=tx.index)
         tx.put(tx.tables.checks, key, row)
-        touch_check(tx, row)
+        invalidate_check(tx, row)
         check_changed(tx, old, row)
 
     def node_name(self, name: str) -> str:
@@ -536,23 +536,23 @@ def put_service(tx: Tx, fields: dict[str, Any]) -> None:
     for one in instances:
         pair = (one.node, one.id)
         checks += tables.checks_for(pair)
-        touch_instance(tx, one)
+        invalidate_instance(tx, one)
         if pair != key or one.name.lower() != row.name.lower():
             forget_loss(tx, pair)
         if pair != key:  # the same service, spelled otherwise
-            touch_service(tx, one)
+            invalidate_service(tx, one)
             if one.address:
-                tx.touch("table:service-addresses", pair)
+                tx.invalidate("table:service-addresses", pair)
             tx.delete(tables.services, pair)
     tx.put(tables.services, key, row)
-    touch_instance(tx, row)
-    touch_service(tx, row)
+    invalidate_instance(tx, row)
+    invalidate_service(tx, row)
     addressed = (old.address, old.name) if old is not None and old.id == row.id else ("", row.name)
     if addressed != (row.address, row.name):
-        tx.touch("table:service-addresses", key)
+        tx.invalidate("table:service-addresses", key)
     for name, was in before.items():
         if was != _tags_under(tables, name, tags):
-            tx.touch("table:service-names", name)
+            tx.invalidate("table:service-names", name)
     for check in checks:
         if check.service_id != row.id or check.service_name != row.name or check.service_tags != row.tags:
             put_check(tx, check._replace(service_id=row.id, service_name=row.name, service_tags=row.tags)._asdict())
@@ -571,12 +571,12 @@ def put_check(tx: Tx, fields: dict[str, Any]) -> None:
             return
         row = old
     for pair in others:  # the same check, spelled otherwise
-        touch_check(tx, rows[pair])
+        invalidate_check(tx, rows[pair])
         tx.delete(tables.checks, pair)
     if old is not None and old.service_id != row.service_id:
-        touch_check(tx, old)
+        invalidate_check(tx, old)
     tx.put(tables.checks, key, row)
-    touch_check(tx, row)
+    invalidate_check(tx, row)
     check_changed(tx, old, row)
     if row.status == "critical":
         end_sessions_of_check(tx, row.node, row.id, "check-critical")
@@ -596,7 +596,7 @@ def _row(row_type: type[R], tx: Tx, fields: dict[str, Any], old: R | None) -> R 
 
 def remove_check(tx: Tx, node: str, check_id: str) -> None:
     row = tx.tables.checks.rows[(node, check_id)]
-    touch_check(tx, row)
+    invalidate_check(tx, row)
     tx.delete(tx.tables.checks, (node, check_id))
     check_changed(tx, row, None)
     end_sessions_of_check(tx, node, check_id, "check-gone")
@@ -609,14 +609,14 @@ def remove_service(tx: Tx, node: str, service_id: str) -> None:
         remove_check(tx, node, check.id)
     row = tables.services.rows[(node, service_id)]
     before = _tags_under(tables, row.name, row.tags)
-    touch_instance(tx, row)
-    touch_service(tx, row)
+    invalidate_instance(tx, row)
+    invalidate_service(tx, row)
     if row.address:
-        tx.touch("table:service-addresses", (node, service_id))
+        tx.invalidate("table:service-addresses", (node, service_id))
     forget_loss(tx, (node, service_id))
     tx.delete(tables.services, (node, service_id))
     if before != _tags_under(tables, row.name, row.tags):
-        tx.touch("table:service-names", row.name)
+        tx.invalidate("table:service-names", row.name)
 
 
 def remove_node(tx: Tx, node: str) -> None:
@@ -629,50 +629,50 @@ def remove_node(tx: Tx, node: str) -> None:
     for session_id in list(tables.sessions_on.get(node, ())):
         end_session(tx, session_id, Ending("node-gone"))
     forget_coordinate(tx, node)
-    touch_node(tx, node)
+    invalidate_node(tx, node)
     tx.delete(tables.nodes, node)
 
 
 # -- who sees a change --------------------------------------------------------------------------------------------
 
 
-def touch_instance(tx: Tx, row: ServiceRow) -> None:
+def invalidate_instance(tx: Tx, row: ServiceRow) -> None:
     key = (row.node, row.id)
-    tx.touch("service:" + row.name.lower(), key)
+    tx.invalidate("service:" + row.name.lower(), key)
     destination = mesh_destination(row)
     if destination:
-        tx.touch("connect:" + destination.lower(), key)
+        tx.invalidate("connect:" + destination.lower(), key)
 
 
-def touch_service(tx: Tx, row: ServiceRow) -> None:
+def invalidate_service(tx: Tx, row: ServiceRow) -> None:
     """The service itself differs, not only what it is shown with."""
-    tx.touch("node:" + row.node.lower(), ("s", row.id))
+    tx.invalidate("node:" + row.node.lower(), ("s", row.id))
     if tx.tables.level >= SERVICES_SINCE:
-        tx.touch("table:services", (row.node, row.id))
+        tx.invalidate("table:services", (row.node, row.id))
 
 
-def touch_check(tx: Tx, row: CheckRow) -> None:
+def invalidate_check(tx: Tx, row: CheckRow) -> None:
     node = row.node
-    tx.touch("node:" + node.lower(), row.id)
-    tx.touch("table:checks", (node, row.id))
+    tx.invalidate("node:" + node.lower(), row.id)
+    tx.invalidate("table:checks", (node, row.id))
     if row.service_id:
         service = tx.tables.services.get((node, row.service_id))
         if service is not None:
-            touch_instance(tx, service)
+            invalidate_instance(tx, service)
     else:
-        touch_instances_on(tx, node)
+        invalidate_instances_on(tx, node)
 
 
-def touch_node(tx: Tx, node: str) -> None:
-    tx.touch("node:" + node.lower(), ("",))
-    tx.touch("table:nodes", node)
-    touch_instances_on(tx, node)
+def invalidate_node(tx: Tx, node: str) -> None:
+    tx.invalidate("node:" + node.lower(), ("",))
+    tx.invalidate("table:nodes", node)
+    invalidate_instances_on(tx, node)
 
 
-def touch_instances_on(tx: Tx, node: str) -> None:
+def invalidate_instances_on(tx: Tx, node: str) -> None:
     services = tx.tables.services.rows
     for service_id in tx.tables.services_on.get(node, ()):
-        touch_instance(tx, services[(node, service_id)])
+        invalidate_instance(tx, services[(node, service_id)])
 
 
 def _tags_under(tables: Tables, name: str, tags: Iterable[str]) -> set[str] | None:

@@ -50,7 +50,7 @@ class Bootstrap(OfServers):
             raise BadRequest("a cluster needs an id, and its first entry has to carry it")
         row = ClusterRow(self.cluster_id, self.datacenter, self.cluster_ca_cert_pem, self.at_ms, tx.index, tx.index)
         tx.put(tables.cluster, "", row)
-        tx.touch("table:cluster", "")
+        tx.invalidate("table:cluster", "")
         if self.cluster_ca_key_pem:
             tx.put(tables.secrets, CLUSTER_CA_KEY, self.cluster_ca_key_pem)
         for node_id, name, address, key_hash in self.members:
@@ -164,7 +164,7 @@ class ForgetNode(OfServers):
             if old.voter:
                 raise Conflict(f"{self.name!r} is a voting server: remove it from the cluster first")
             tx.delete(tx.tables.members, self.name)
-            tx.touch("table:cluster", self.name)
+            tx.invalidate("table:cluster", self.name)
         return True
 
 
@@ -250,7 +250,7 @@ class RaiseLevel(OfServers):
         if self.level > row.level:
             row = row._replace(level=self.level, modify_index=tx.index)
             tx.put(tx.tables.cluster, "", row)
-            tx.touch("table:cluster", "")
+            tx.invalidate("table:cluster", "")
         return row.level
 
 
@@ -335,4 +335,4 @@ def _put(tx: Tx, row: MemberRow) -> None:
             return
         row = row._replace(modify_index=tx.index)
     tx.put(tx.tables.members, row.name, row)
-    tx.touch("table:cluster", row.name)
+    tx.invalidate("table:cluster", row.name)

@@ -114,7 +114,7 @@ class GoOnWithClusterCa(OfServers):
             tx.put(secrets, CLUSTER_CA_KEY, secrets.rows[NEXT_CA_KEY])
             tx.delete(secrets, NEXT_CA_KEY)
             tx.put(tables.cluster, "", cluster._replace(ca_cert_pem=row.next_pem, modify_index=tx.index))
-            tx.touch("table:cluster", "")
+            tx.invalidate("table:cluster", "")
             _put(tx, row._replace(next_pem="", former_pem=cluster.ca_cert_pem, since_ms=tx.at_ms))
         else:
             return False
@@ -141,7 +141,7 @@ class TrustSecret(OfServers):
 
 def _put(tx: Tx, row: ClusterCaRow) -> None:
     tx.put(tx.tables.cluster_ca, "", row)
-    tx.touch(WATCH_KEY, "")
+    tx.invalidate(WATCH_KEY, "")
     tx.effect("trust-changed")
 
 

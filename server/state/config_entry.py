@@ -21,7 +21,7 @@ from rostra.mesh.gateways import API, GATEWAYS, OF_GATEWAYS, ROUTES, conditions,
 from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.kinds.parts import is_name
-from rostra.server.state.intention import DeleteIntention, SetIntention, touch_entry
+from rostra.server.state.intention import DeleteIntention, SetIntention, invalidate_entry
 from rostra.server.state.normalize import canonical
 from rostra.server.state.resource import Resource, Table, add, take
 from rostra.server.state.rows import ConfigEntryRow, IntentionRow
@@ -268,10 +268,10 @@ def source_of(row: IntentionRow) -> Json:
 
 def _set(tx: Tx, key: EntryKey, entry: Json | None) -> None:
     _put(tx, key, entry)
-    tx.touch(f"config:{key[1]}")  # without a key: a chain may read other entries now
-    tx.touch(f"table:{key[0]}", key)
+    tx.invalidate(f"config:{key[1]}")  # without a key: a chain may read other entries now
+    tx.invalidate(f"table:{key[0]}", key)
     if key[0] in OF_GATEWAYS:
-        tx.touch(OF_ALL_GATEWAYS)
+        tx.invalidate(OF_ALL_GATEWAYS)
 
 
 def _put(tx: Tx, key: EntryKey, entry: Json | None) -> None:
@@ -302,7 +302,7 @@ def _set_intentions(tx: Tx, key: EntryKey, entry: Json | None) -> None:
                 drain_ms=drain_ms(source.get("OpenConnections", "")),
             ).put(tx)
         if is_other:
-            touch_entry(tx, key[1])
+            invalidate_entry(tx, key[1])
     for pair in [pair for pair in tables.intentions_for.get(key[1], ()) if pair not in kept]:
         DeleteIntention(*pair).apply(tx)
 

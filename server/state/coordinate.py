@@ -39,7 +39,7 @@ class UpdateCoordinates(OfServers):
             row = row._replace(node=tables.node_name(row.node))
             if row.node in tables.nodes.rows:
                 tx.put(tables.coordinates, _key(row), row)
-                tx.touch("table:coordinates", _key(row))
+                tx.invalidate("table:coordinates", _key(row))
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class CoordinateResource(Resource, commands=(UpdateCoordinates,), queries=(Coord
 def forget_coordinate(tx: Tx, node: str) -> None:
     """The node is gone."""
     if tx.delete(tx.tables.coordinates, node.lower()) is not None:
-        tx.touch("table:coordinates", node.lower())
+        tx.invalidate("table:coordinates", node.lower())
 
 
 def _key(row: CoordinateRow) -> str:

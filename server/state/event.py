@@ -56,11 +56,11 @@ class FireEvent:
 def add_event(tx: Tx, row: EventRow) -> None:
     events = tx.tables.events
     tx.put(events, _order(row), row)
-    tx.touch("table:events", _order(row))
+    tx.invalidate("table:events", _order(row))
     if len(events.rows) > EVENTS_KEPT:
         oldest = next(iter(events.order or ()))
         tx.delete(events, oldest)
-        tx.touch("table:events", oldest)
+        tx.invalidate("table:events", oldest)
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 from sortedcontainers import SortedList
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.state.catalog import touch_instance
+from rostra.server.state.catalog import invalidate_instance
 from rostra.server.state.health_guard_decision import DEFAULTS, GUARD_SINCE, GuardRow, LossRow
 from rostra.server.state.resource import Pair, Resource, Table
 from rostra.server.state.rows import CheckRow, ServiceRow
@@ -67,7 +67,7 @@ class SetGuard:
         values = tuple(was if value is None else value for value, was in zip(given, old))
         if values != old[:3]:
             tx.put(tx.tables.guard, "", GuardRow._make((*values, tx.index)))
-            tx.touch("table:guard", SETTINGS_KEY)
+            tx.invalidate("table:guard", SETTINGS_KEY)
         return True
 
 
@@ -125,9 +125,9 @@ class AgeLosses(OfServers):
 
 
 def _show_truth(tx: Tx, key: Pair) -> None:
-    tx.touch("table:guard", key)
+    tx.invalidate("table:guard", key)
     if (service := tx.tables.services.get(key)) is not None:
-        touch_instance(tx, service)
+        invalidate_instance(tx, service)
 
 
 @dataclass(frozen=True, slots=True)

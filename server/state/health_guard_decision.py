@@ -68,7 +68,7 @@ def forget_loss(tx: Tx, key: Pair) -> None:
     """The instance passes again, or somebody has taken it out on purpose."""
     loss = tx.delete(tx.tables.losses, key)
     if loss is not None and loss.is_held:
-        tx.touch("table:guard", key)
+        tx.invalidate("table:guard", key)
 
 
 def as_last_good(checks: tuple[CheckRow, ...]) -> tuple[CheckRow, ...]:
@@ -105,7 +105,7 @@ def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
         for number, key in enumerate(failed, out + 1):
             tx.put(tables.losses, key, LossRow(*key, name, number > allowed, tx.index))
             if number > allowed:
-                tx.touch("table:guard", key)
+                tx.invalidate("table:guard", key)
         if not held and tables.lost[name, True]:
             tripped.append(name)
     if tripped:
@@ -120,7 +120,7 @@ def _announce(tx: Tx, names: list[str]) -> None:
     earlier = tables.events.get(order_of(tx.index))
     if earlier is None and len(ours) >= EVENTS_MAX:
         tx.delete(tables.events, ours[0])
-        tx.touch("table:events", ours[0])
+        tx.invalidate("table:events", ours[0])
     payload = (earlier.payload if earlier else b"") + "".join(f"{name}\n" for name in names).encode()
     payload = payload[: payload.rfind(b"\n", 0, EVENT_SIZE_MAX - len(EVENT_NAME)) + 1]
     digits = blake2b(f"{tx.cluster_id} {tx.index}".encode(), digest_size=16).hexdigest()

@@ -318,19 +318,19 @@ def duplicate(row: IntentionRow) -> str:
     )
 
 
-def touch_entry(tx: Tx, destination: str) -> None:
+def invalidate_entry(tx: Tx, destination: str) -> None:
     """The service-intentions entry of a destination in lower case is another one, or goes with its last source."""
     key = (INTENTIONS, destination)
-    tx.touch("intention:" + destination, key)
-    tx.touch("table:intentions", key)
+    tx.invalidate("intention:" + destination, key)
+    tx.invalidate("table:intentions", key)
     if destination not in tx.tables.intentions_for:
         tx.delete(tx.tables.entries, key)
 
 
 def _touch(tx: Tx, key: Pair) -> None:
-    tx.touch("intention:" + key[1].lower(), key)
-    tx.touch("table:intentions", key)
-    touch_entry(tx, key[1].lower())
+    tx.invalidate("intention:" + key[1].lower(), key)
+    tx.invalidate("table:intentions", key)
+    invalidate_entry(tx, key[1].lower())
 
 
 def _id_of(tx: Tx, command: SetIntention) -> str:

@@ -176,5 +176,5 @@ def _put(tx: Tx, row: JoinTokenRow) -> None:
 
 
 def _told(tx: Tx) -> None:
-    tx.touch("table:join-tokens")
+    tx.invalidate("table:join-tokens")
     tx.effect("join-tokens-changed")

@@ -74,7 +74,7 @@ class SetAutopilot:
         )
         if old is None or row[:6] != old[:6]:
             tx.put(table, "", row)
-            tx.touch("table:autopilot", "")
+            tx.invalidate("table:autopilot", "")
         return True
 
 

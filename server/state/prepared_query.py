@@ -79,7 +79,7 @@ class SetQuery:
         row = row._replace(node_meta=_in_order(row.node_meta), service_meta=_in_order(row.service_meta))
         _check(tables, row)
         tx.put(tables.prepared_queries, row.id, row)
-        tx.touch("table:queries", row.id)
+        tx.invalidate("table:queries", row.id)
         return row.id
 
 
@@ -167,7 +167,7 @@ def end_queries_of(tx: Tx, session_id: str) -> None:
 
 def _remove(tx: Tx, query_id: str) -> None:
     tx.delete(tx.tables.prepared_queries, query_id)
-    tx.touch("table:queries", query_id)
+    tx.invalidate("table:queries", query_id)
 
 
 def _existing(tables: Tables, query_id: str) -> QueryRow:

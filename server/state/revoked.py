@@ -38,7 +38,7 @@ class RevokeKey(OfServers):
         if len(tables.revoked.rows) >= KEYS_MAX:
             raise Conflict(f"{KEYS_MAX} keys are revoked already")
         tx.put(tables.revoked, self.key_hash, RevokedRow(self.key_hash, self.name, tx.at_ms))
-        tx.touch("table:revoked")
+        tx.invalidate("table:revoked")
         tx.effect("key-revoked", self.key_hash)
 
 
@@ -55,7 +55,7 @@ class RestoreKey:
 
     def apply(self, tx: Tx) -> bool:
         """Whether it was revoked."""
-        tx.touch("table:revoked")
+        tx.invalidate("table:revoked")
         return tx.delete(tx.tables.revoked, self.key_hash) is not None
 
 

@@ -276,5 +276,5 @@ def end_sessions_of_check(tx: Tx, node: str, check_id: str, why: str) -> None:
 
 
 def _touch(tx: Tx, session_id: str) -> None:
-    tx.touch("session:" + session_id, session_id)
-    tx.touch("table:sessions", session_id)
+    tx.invalidate("session:" + session_id, session_id)
+    tx.invalidate("table:sessions", session_id)

@@ -45,7 +45,7 @@ _INTERNAL_TEXTS = 100
 _pack = msgpack.Packer(use_bin_type=True).pack
 
 #: What one entry touched: (index of the state after it, ((granule, row key or None), ...), keys of the KV table).
-Touches = tuple[int, tuple[tuple[str, Key | None], ...], tuple[str, ...]]
+Invalidations = tuple[int, tuple[tuple[str, Key | None], ...], tuple[str, ...]]
 
 
 class Evaluation:
@@ -102,9 +102,9 @@ class Store:
         self._tx = Tx(self.tables)
         self.cluster_id = ""  # as the bootstrap has named it
         #: Of the entries that are being applied: what they touched, and what each server's own clock has to know.
-        self._touches: list[Touches] = []
+        self._touches: list[Invalidations] = []
         self._effects: list[tuple[Any, ...]] = []
-        self._ring: deque[Touches] = deque()
+        self._ring: deque[Invalidations] = deque()
         self._ring_touches = 0
         self._ring_after = 1  # the ring knows every touch of later indexes
         self.recent: deque[recent.Change] = deque(maxlen=recent.KEPT_MAX)
@@ -118,7 +118,7 @@ class Store:
 
     # -- writing --------------------------------------------------------------------------------------------------
 
-    def apply_all(self, entries: Sequence[bytes]) -> tuple[list[Result], list[Touches], list[tuple[Any, ...]]]:
+    def apply_all(self, entries: Sequence[bytes]) -> tuple[list[Result], list[Invalidations], list[tuple[Any, ...]]]:
         """Apply entries of the log in order: their results, what each of them touched, and the effects of all.
 
         There are fewer results where the next entry is half done: whoever calls hands it over again, and lets the loop
@@ -310,7 +310,7 @@ class Store:
         """Begin to answer `query` with what `can` may see; its keys, granules and index are those of now."""
         return Evaluation(query, View(self.tables), can)
 
-    def touched_since(self, index: int) -> frozenset[int] | None:
+    def invalidated_since(self, index: int) -> frozenset[int] | None:
         """Hashes of the granules touched by entries after `index`; None when that is not known: forget everything."""
         if index > self.index or index < self._ring_after:
             return None

@@ -1,6 +1,6 @@
 """How commands write and queries read: `Tx` with undo, and `View`, which notes what an answer depends on.
 
-A command changes rows only through `Tx.put` and `Tx.delete`, and says with `Tx.touch` whose answers that changes.
+A command changes rows only through `Tx.put` and `Tx.delete`, and says with `Tx.invalidate` whose answers that changes.
 Nothing outside sees a change before the command has ended; when it raises, everything is put back. Indexes move at
 commit only.
 """
@@ -138,7 +138,7 @@ class Tx:
             self.changes.append((table, key, old, None))
         return old
 
-    def touch(self, watch_key: str, key: Key | None = None) -> None:
+    def invalidate(self, watch_key: str, key: Key | None = None) -> None:
         """Answers that read `watch_key` may differ from now on; only in row `key`, unless it is None."""
         self.touched.append((watch_key, key))
 

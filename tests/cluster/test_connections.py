@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rostra.acl.rights import PolicyAuthorizer
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.agent.cluster.server_link import ServerLink
 from rostra.agent.proxies.connections import Host, read_host
 from rostra.runtime.tasks import Tasks

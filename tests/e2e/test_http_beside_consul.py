@@ -32,7 +32,7 @@ from rostra.agent.http.routing import Route, Router
 from rostra.agent.routes import all_routes
 from tests.support.processes import REPO, Agent, NotYet, Processes, eventually, new_host
 from tests.support.real_consul import Asked, needs_consul, running_consul
-from tests.unit.acl.test_rights_against_consul import ACLS
+from tests.unit.acl.test_permissions_against_consul import ACLS
 from tests.unit.agent.http.test_against_consul import UUID, Both, as_in_1_8
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(300)]

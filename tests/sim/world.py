@@ -134,10 +134,10 @@ class Unhurried(scheduler.Scheduler):
     def queue(self, go_on: Callable[[], None], *, of_many: bool = False) -> None:
         self._call_soon(go_on)
 
-    async def turn(self) -> None:
+    async def wait_turn(self) -> None:
         await asyncio.sleep(0)
 
-    def room(self) -> bool:
+    def has_budget(self) -> bool:
         return True
 
 
@@ -158,7 +158,7 @@ class Loop(asyncio.AbstractEventLoop):
         self.perf_step = 0.0
         self._perf = 0.0
         scheduler._of_loop[self] = {
-            whose: Unhurried(self.call_soon) for whose in (scheduler.EVERYBODY, scheduler.CLUSTER)
+            whose: Unhurried(self.call_soon) for whose in (scheduler.GENERAL, scheduler.CLUSTER)
         }
         self._ready: deque[Handle] = deque()
         self._now = clock.local(world.now)

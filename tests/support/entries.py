@@ -8,7 +8,7 @@ from typing import Any
 
 from rostra.server.state.dedup import Result
 from rostra.server.state.entry import FORMAT, pack_entry
-from rostra.server.state.store import Store, Touches
+from rostra.server.state.store import Invalidations, Store
 from rostra.server.state.transaction import Key
 from rostra.server.state.watch_keys import directories
 from rostra.wire.codec import encode_value
@@ -41,7 +41,7 @@ class Applied:
 def apply(store: Store, data: bytes) -> Applied:
     """Apply one entry of the log, in as many parts as it needs."""
     results: list[Result] = []
-    touches: list[Touches] = []
+    touches: list[Invalidations] = []
     effects: list[tuple[Any, ...]] = []
     while not results:
         results, touched, followed = store.apply_all((data,))
@@ -50,7 +50,7 @@ def apply(store: Store, data: bytes) -> Applied:
     return Applied(store.index, results[0], every_touch(touches), tuple(effects))
 
 
-def every_touch(touches: Sequence[Touches]) -> tuple[tuple[str, Key | None], ...]:
+def every_touch(touches: Sequence[Invalidations]) -> tuple[tuple[str, Key | None], ...]:
     """(granule, row key) of everything that was touched, those of keys and of the directories around them included."""
     found: dict[tuple[str, Key | None], None] = {}
     for _, touched, keys in touches:

@@ -35,7 +35,7 @@ class Work:
 def counted_work() -> Iterator[Work]:
     """On the running loop, which does not rest meanwhile."""
     loop, work = asyncio.get_running_loop(), Work()
-    shared = scheduler.Scheduler(loop.call_soon, lambda: work.units * scheduler.TURN_S / UNITS_OF_A_TURN)
+    shared = scheduler.Scheduler(loop.call_soon, lambda: work.units * scheduler.TURN_BUDGET_S / UNITS_OF_A_TURN)
 
     counting: asyncio.Handle
 
@@ -46,7 +46,7 @@ def counted_work() -> Iterator[Work]:
 
     counting = loop.call_soon(count)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(scheduler._of_loop, loop, {scheduler.EVERYBODY: shared})
+        patch.setitem(scheduler._of_loop, loop, {scheduler.GENERAL: shared})
         try:
             yield work
         finally:

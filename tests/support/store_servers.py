@@ -128,7 +128,7 @@ class StoreServers:
             await self.barrier_gate.wait()
         self._check()
         index = self.store.index
-        touched = None if self._since is None else self.store.touched_since(self._since)
+        touched = None if self._since is None else self.store.invalidated_since(self._since)
         self._since = index
         for callback in self._callbacks:
             callback(index, touched)

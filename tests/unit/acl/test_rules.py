@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.refusal import refusal
-from rostra.acl.rights import PolicyAuthorizer
 from rostra.acl.rules import NAMED, SINGLE, BadRule, Grant, read_rules
 from rostra.acl.templates import TEMPLATES, grants_of, problem
 from rostra.wire.hcl import parse_hcl

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rostra.acl.rights import PolicyAuthorizer
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.authorizers import Known, with_recovery_token
 from rostra.agent.cluster.tokens import Tokens

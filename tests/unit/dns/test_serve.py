@@ -21,7 +21,7 @@ from rostra.dns.load_shedding import OVERFLOWS, WINDOW_S
 from rostra.dns.serve import DnsServer, way_out
 from rostra.dns.source import Instance
 from rostra.wire.errors import Conflict, NoLeader
-from rostra.wire.scheduler import SLICE_S, TURN_S, Scheduler
+from rostra.wire.scheduler import SLICE_S, TURN_BUDGET_S, Scheduler
 from tests.support.waiting import eventually
 
 both_loops = pytest.mark.parametrize(
@@ -275,7 +275,7 @@ async def test_a_client_that_does_not_read_is_not_answered_further(web: Any) -> 
 
 
 UNIT_S = SLICE_S / 4  # what a query costs by the clock of these tests
-TURN_UNITS = TURN_S / UNIT_S + 1
+TURN_UNITS = TURN_BUDGET_S / UNIT_S + 1
 
 
 class Shares:
@@ -287,7 +287,7 @@ class Shares:
         self.answered: list[tuple[int, bytes]] = []  # (turn of the loop, packet)
         loop = asyncio.get_running_loop()
         shared = Scheduler(loop.call_soon, lambda: self.now)
-        monkeypatch.setattr(serve, "turns", lambda: shared)
+        monkeypatch.setattr(serve, "get_scheduler", lambda: shared)
         answer = DnsServer.answer
 
         def counted(server: DnsServer, packet: bytes, reply: Any, **how: Any) -> None:

@@ -15,7 +15,7 @@ import uvloop
 from rostra.runtime.tls.contexts import Handshakes, NotTls, Speechless
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import Secret
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 from tests.support.waiting import eventually
 
 SECRET = Secret(os.urandom(32))
@@ -182,7 +182,7 @@ async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_
     def answer_a_ping() -> None:
         nonlocal waiting
         waiting -= 1
-        while turns().room():  # its whole slice
+        while get_scheduler().has_budget():  # its whole slice
             pass
 
     ours, theirs = socket.socketpair()
@@ -192,7 +192,7 @@ async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_
         await eventually(lambda: handshakes.pending)
         due = handshakes._pending[ours].when() or math.inf
         for waiting in range(1, 201):  # noqa: B007 - `answer_a_ping` counts it down
-            turns().queue(answer_a_ping, of_many=True)
+            get_scheduler().queue(answer_a_ping, of_many=True)
         theirs.sendall(hello_of(b))
         await eventually(lambda: waiting_then)
         assert (handshakes._pending[ours].when() or 0) > due

@@ -13,7 +13,7 @@ import uvloop
 
 from rostra.wire.connection import FrameConnection
 from rostra.wire.frames import frame
-from rostra.wire.scheduler import SLICE_S, TURN_S
+from rostra.wire.scheduler import SLICE_S, TURN_BUDGET_S
 from tests.support.waiting import eventually
 
 #: What the handling of one frame costs here.
@@ -75,7 +75,7 @@ def test_a_flood_comes_in_its_order_and_other_work_goes_on_meanwhile(run: Callab
             before = len(ends.handled)
             await asyncio.sleep(0)
             turns += 1
-            assert len(ends.handled) - before <= 2 * TURN_S / UNIT_S
+            assert len(ends.handled) - before <= 2 * TURN_BUDGET_S / UNIT_S
         assert ends.handled == sent
         assert turns > 50
 
@@ -156,7 +156,7 @@ def test_the_cluster_s_own_frames_wait_for_nobody_else_s(run: Callable[[Any], An
         await eventually(lambda: came_after)
         between = came_after[0] - before
         # Of those who wait there are 40, with a slice of at least one frame each: it comes before they all had theirs.
-        assert between <= 2 * 2 * TURN_S / UNIT_S
+        assert between <= 2 * 2 * TURN_BUDGET_S / UNIT_S
         for flood in floods:
             flood.connection.abort()
 

@@ -9,11 +9,11 @@ from collections.abc import Callable
 import pytest
 import uvloop
 
-from rostra.wire.scheduler import PARTS_OF_A_BURST, TURNS_OF_A_REST, Scheduler, turns
+from rostra.wire.scheduler import BACKLOG_EVERY_TURNS, BURST_ROUNDS, Scheduler, get_scheduler
 from rostra.wire.scheduler import SLICE_S as SLICE_S_REAL
-from rostra.wire.scheduler import TURN_S as TURN_S_REAL
+from rostra.wire.scheduler import TURN_BUDGET_S as TURN_S_REAL
 
-TURN_S, REST_S, SLICE_S, UNIT_S = 1.0, 0.5, 0.25, 0.0625
+TURN_BUDGET_S, BACKLOG_BUDGET_S, SLICE_S, UNIT_S = 1.0, 0.5, 0.25, 0.0625
 
 
 class Loop:
@@ -64,7 +64,7 @@ class Reader:
     def go_on(self) -> None:
         self.waits = False
         while self.left:
-            if not self.shared.room():
+            if not self.shared.has_budget():
                 self.wait()
                 return
             self.left -= 1
@@ -80,7 +80,11 @@ def loop() -> Loop:
 @pytest.fixture
 def shared(loop: Loop) -> Scheduler:
     return Scheduler(
-        lambda call: loop.soon.append(call), lambda: loop.now, turn_s=TURN_S, rest_s=REST_S, slice_s=SLICE_S
+        lambda call: loop.soon.append(call),
+        lambda: loop.now,
+        turn_s=TURN_BUDGET_S,
+        backlog_s=BACKLOG_BUDGET_S,
+        slice_s=SLICE_S,
     )
 
 
@@ -98,7 +102,7 @@ def test_a_flood_is_handled_over_many_turns_and_all_of_it(loop: Loop, shared: Sc
     while flood.left:
         before = loop.now
         loop.turn()
-        assert loop.now - before <= TURN_S + UNIT_S
+        assert loop.now - before <= TURN_BUDGET_S + UNIT_S
     assert flood.handled == 200
     loop.turn()
     assert not loop.soon  # nothing spins when nobody waits
@@ -109,11 +113,11 @@ def test_many_floods_together_take_no_more_of_a_turn_than_one(loop: Loop, shared
     before = loop.now
     for flood in floods:
         flood.receive(100)
-    assert loop.now - before <= TURN_S + UNIT_S
+    assert loop.now - before <= TURN_BUDGET_S + UNIT_S
     for _ in range(20):
         before = loop.now
         loop.turn()
-        assert loop.now - before <= TURN_S + UNIT_S
+        assert loop.now - before <= TURN_BUDGET_S + UNIT_S
 
 
 def test_who_comes_with_little_waits_for_no_flood_that_has_waited_already(loop: Loop, shared: Scheduler) -> None:
@@ -124,10 +128,10 @@ def test_who_comes_with_little_waits_for_no_flood_that_has_waited_already(loop: 
     for n in range(10):
         before = loop.now
         loop.turn()
-        assert loop.now - before <= REST_S + UNIT_S
+        assert loop.now - before <= BACKLOG_BUDGET_S + UNIT_S
         honest.receive(1)
         assert honest.handled == n + 1
-    assert sum(flood.handled for flood in floods) >= 10 * REST_S / UNIT_S  # nor do those who come starve them
+    assert sum(flood.handled for flood in floods) >= 10 * BACKLOG_BUDGET_S / UNIT_S  # nor do those who come starve them
 
 
 def test_those_who_come_all_the_time_leave_their_part_to_those_that_wait(loop: Loop, shared: Scheduler) -> None:
@@ -135,12 +139,12 @@ def test_those_who_come_all_the_time_leave_their_part_to_those_that_wait(loop: L
     flood.receive(1000)
     for _ in range(10):
         handled = flood.handled
-        for _ in range(TURNS_OF_A_REST):
+        for _ in range(BACKLOG_EVERY_TURNS):
             before = loop.now
             loop.turn()
             for come in [Reader(loop, shared) for _ in range(100)]:
                 come.receive(4)
-            assert loop.now - before <= TURN_S + UNIT_S
+            assert loop.now - before <= TURN_BUDGET_S + UNIT_S
         assert flood.handled - handled >= SLICE_S / UNIT_S
 
 
@@ -148,11 +152,11 @@ def test_who_came_too_late_for_a_turn_waits_for_no_flood(loop: Loop, shared: Sch
     floods = [Reader(loop, shared) for _ in range(20)]
     for flood in floods:
         flood.receive(1000)
-    for _ in range(TURNS_OF_A_REST * len(floods)):
+    for _ in range(BACKLOG_EVERY_TURNS * len(floods)):
         loop.turn()
     waited = 0
-    for _ in range(2 * TURNS_OF_A_REST):
-        for other in [Reader(loop, shared) for _ in range(int(TURN_S / SLICE_S))]:
+    for _ in range(2 * BACKLOG_EVERY_TURNS):
+        for other in [Reader(loop, shared) for _ in range(int(TURN_BUDGET_S / SLICE_S))]:
             other.receive(int(SLICE_S / UNIT_S))
         late = Reader(loop, shared)
         late.receive(1)
@@ -160,12 +164,12 @@ def test_who_came_too_late_for_a_turn_waits_for_no_flood(loop: Loop, shared: Sch
         loop.turn()
         loop.turn()
         assert late.handled == 1
-    assert waited > TURNS_OF_A_REST
+    assert waited > BACKLOG_EVERY_TURNS
 
 
 def test_a_reader_that_is_alone_may_use_the_whole_turn(loop: Loop, shared: Scheduler) -> None:
     reader = Reader(loop, shared)
-    reader.receive(int(TURN_S / UNIT_S))
+    reader.receive(int(TURN_BUDGET_S / UNIT_S))
     assert reader.left == 0
 
 
@@ -173,14 +177,14 @@ def test_a_flood_leaves_the_processor_to_others_between_its_parts(loop: Loop) ->
     shared = Scheduler(
         lambda call: loop.soon.append(call),
         lambda: loop.now,
-        turn_s=TURN_S,
-        rest_s=REST_S,
+        turn_s=TURN_BUDGET_S,
+        backlog_s=BACKLOG_BUDGET_S,
         slice_s=SLICE_S,
         pause_s=2.0,
         call_later=loop.call_later,
     )
     flood = Reader(loop, shared)
-    flood.receive(PARTS_OF_A_BURST * int(REST_S / UNIT_S))
+    flood.receive(BURST_ROUNDS * int(BACKLOG_BUDGET_S / UNIT_S))
     while loop.soon:
         loop.turn()
     assert (flood.left, loop.later) == (0, []), "a burst is handled as fast as it can be"
@@ -211,7 +215,7 @@ def test_readers_that_wait_are_served_in_turn(loop: Loop, shared: Scheduler) -> 
         loop.turn()
     handled = [flood.handled for flood in floods]
     # The first one was alone for a whole turn.
-    assert max(handled) - min(handled) <= (TURN_S + 2 * SLICE_S) / UNIT_S
+    assert max(handled) - min(handled) <= (TURN_BUDGET_S + 2 * SLICE_S) / UNIT_S
 
 
 def test_a_reader_that_raises_stops_nobody(loop: Loop, shared: Scheduler) -> None:
@@ -230,11 +234,11 @@ def test_a_reader_that_raises_stops_nobody(loop: Loop, shared: Scheduler) -> Non
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_a_task_waits_for_its_turn_on_a_real_loop(new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
     async def many() -> int:
-        mine = turns()
-        assert turns() is mine
+        mine = get_scheduler()
+        assert get_scheduler() is mine
         done = 0
         for _ in range(1000):
-            await mine.turn()
+            await mine.wait_turn()
             done += 1
         return done
 
@@ -247,7 +251,7 @@ def test_a_task_waits_for_its_turn_on_a_real_loop(new_loop: Callable[[], asyncio
 
 def test_tasks_that_wait_together_hold_a_turn_no_longer_than_readers_do() -> None:
     async def run() -> int:
-        mine, working = turns(), 0
+        mine, working = get_scheduler(), 0
         most = in_this_turn = 0
 
         def next_turn() -> None:
@@ -259,7 +263,7 @@ def test_tasks_that_wait_together_hold_a_turn_no_longer_than_readers_do() -> Non
         async def work() -> None:
             nonlocal working, in_this_turn
             for _ in range(5):
-                await mine.turn()
+                await mine.wait_turn()
                 in_this_turn += 1
                 until = time.perf_counter() + SLICE_S_REAL
                 while time.perf_counter() < until:

@@ -305,7 +305,7 @@ async def test_a_name_with_many_instances_is_explained_in_turns(api, monkeypatch
     for number in range(250):
         api.servers.apply(Register("n1", "10.0.0.1", service={"id": f"w{number}", "name": "web"}))
     at_once, most = 0, 0
-    make_instance, turn = dns.make_instance, Scheduler.turn
+    make_instance, turn = dns.make_instance, Scheduler.wait_turn
 
     def counted(*args: Any) -> Any:
         nonlocal at_once, most
@@ -319,7 +319,7 @@ async def test_a_name_with_many_instances_is_explained_in_turns(api, monkeypatch
         await turn(turns)
 
     monkeypatch.setattr(dns, "make_instance", counted)
-    monkeypatch.setattr(Scheduler, "turn", next_turn)
+    monkeypatch.setattr(Scheduler, "wait_turn", next_turn)
     assert len((await api.get("/v1/agent/dns/web.service.consul")).json["Candidates"]) == 250
     assert 0 < most <= 100
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rostra.acl.rights import PolicyAuthorizer
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster import token_watches
 from rostra.agent.cluster.cache import Results

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rostra.acl.rights import PolicyAuthorizer
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.checks import flaps
 from rostra.agent.definitions.definition import Scripts, ScriptsDisabled

@@ -19,7 +19,7 @@ from rostra.runtime.tls import listener as tls_port
 from rostra.runtime.tls.contexts import own_https_context
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import Secret
-from rostra.wire.scheduler import turns
+from rostra.wire.scheduler import get_scheduler
 from tests.support.waiting import eventually
 from tests.unit.agent.conftest import make_api
 from tests.unit.runtime.test_handshakes import hello_of
@@ -175,11 +175,11 @@ def test_a_handshake_does_not_wait_for_all_readers_of_a_busy_agent(run, monkeypa
         def read():
             nonlocal waiting
             waiting -= 1
-            while not port.greetings and turns().room():  # its whole slice
+            while not port.greetings and get_scheduler().has_budget():  # its whole slice
                 pass
 
         for _ in range(waiting):
-            turns().queue(read, of_many=True)
+            get_scheduler().queue(read, of_many=True)
         port.context.sni_callback = lambda *_: port.greetings.update([waiting])
         strangers[0].sendall(hello_of(port.node))
         await eventually(lambda: port.greetings)

@@ -16,7 +16,7 @@ from rostra.runtime.tls.secret import Secret
 from rostra.runtime.tls.transport import Buffers, TlsLayer
 from rostra.wire.connection import FrameConnection
 from rostra.wire.frames import frame
-from rostra.wire.scheduler import CLUSTER, turns
+from rostra.wire.scheduler import CLUSTER, get_scheduler
 from tests.support.shares import before, counted_work
 from tests.support.waiting import eventually
 
@@ -204,7 +204,7 @@ async def test_a_large_frame_of_the_cluster_does_not_wait_for_those_who_flood(id
     server.layer._above = connection
     connection.connection_made(server.layer)
     connection.is_of_the_cluster()
-    turns(CLUSTER)._clock = lambda: 0.0  # a stall of this process ends no turn
+    get_scheduler(CLUSTER)._clock = lambda: 0.0  # a stall of this process ends no turn
     server.peer.write(frame(bytes(200_000)))
     with counted_work() as work:
         before(monkeypatch, TlsLayer, "_decrypt", lambda _: work.did(5))

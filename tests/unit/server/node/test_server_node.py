@@ -527,7 +527,7 @@ async def test_after_a_snapshot_clocks_of_sessions_start_again_and_lock_delays_g
     ahead, behind = await _locked_and_lost(clock), server(clock=clock, wall=lambda: 1_700_000_003.5)
     behind.lock_delays["another"] = clock.now + 15
     behind.session_seen["nobody"] = 1.0
-    store, barrier = behind.store, behind.store.touched_since(behind.store.index)
+    store, barrier = behind.store, behind.store.invalidated_since(behind.store.index)
     clock.now += 3
     install(ahead, behind)
     assert behind.session_seen == {"next": clock.now}
@@ -535,8 +535,8 @@ async def test_after_a_snapshot_clocks_of_sessions_start_again_and_lock_delays_g
     assert behind.store is store
     assert (store.hash(), store.cluster_id) == (ahead.store.hash(), CLUSTER)
     assert barrier == frozenset()
-    assert store.touched_since(store.index - 1) is None
-    assert store.touched_since(store.index) == frozenset()
+    assert store.invalidated_since(store.index - 1) is None
+    assert store.invalidated_since(store.index) == frozenset()
 
 
 async def test_a_write_that_was_done_before_the_snapshot_is_not_done_again_after_it() -> None:

@@ -24,7 +24,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.frames import pack, unpack
 from rostra.wire.resume import MARK_BYTES, ROWS_MAX
 from rostra.wire.rpc import CREDIT_CHUNKS, DONE, END, FULL, ServedStream
-from rostra.wire.scheduler import TURN_S, Scheduler
+from rostra.wire.scheduler import TURN_BUDGET_S, Scheduler
 from tests.support.authorizers import Nothing, Only
 from tests.support.entries import encode_entry
 
@@ -255,7 +255,7 @@ async def test_a_first_answer_is_complete_although_what_it_reads_changes_all_the
 async def test_an_answer_is_of_one_moment_also_while_the_loop_is_busy() -> None:
     server = Server()
     loop = asyncio.get_running_loop()
-    busy = server.watches.turns = Scheduler(loop.call_soon, turn_s=0, rest_s=60, slice_s=0)
+    busy = server.watches.turns = Scheduler(loop.call_soon, turn_s=0, backlog_s=60, slice_s=0)
     for i in range(SLICE_ROWS * 3):
         server.do(SetKey(f"k/{i}", b"0"))
     server.watch(ListKeys("k/"))
@@ -578,7 +578,7 @@ async def test_what_is_evaluated_for_nobody_any_more_is_not_evaluated_to_its_end
         def step(self, rows: int) -> Any:
             nonlocal steps
             steps += 1
-            time.sleep(TURN_S)  # what a turn has room for
+            time.sleep(TURN_BUDGET_S)  # what a turn has room for
             return self._inner.step(rows)
 
     server.store.evaluate = Counted  # type: ignore[method-assign, assignment]

@@ -322,7 +322,7 @@ def test_tracked_reads_keep_their_promises(make_log, commands):
     for command in commands:
         start = log.store.index
         applied = log.apply(as_command(command))
-        hashes = log.store.touched_since(start)
+        hashes = log.store.invalidated_since(start)
         assert hashes == {watch_key_hash(watch_key) for watch_key, _ in applied.touched}
         for query in QUERIES:
             before, evaluation = seen[query], log.store.evaluate(query)

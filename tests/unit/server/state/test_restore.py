@@ -232,10 +232,10 @@ def test_a_chunk_that_cannot_be_read_ends_the_upload_on_every_server(log, reload
 def test_what_agents_have_cached_is_forgotten(log) -> None:
     fill(log)
     index = log.store.index
-    assert log.store.touched_since(index) == frozenset()
+    assert log.store.invalidated_since(index) == frozenset()
     at = replace(log, dump(log.store))
-    assert log.store.touched_since(index) is None
-    assert log.store.touched_since(at) == frozenset()
+    assert log.store.invalidated_since(index) is None
+    assert log.store.invalidated_since(at) == frozenset()
     assert log.effects("replaced") != []
 
 

@@ -485,27 +485,27 @@ def test_a_store_becomes_what_was_loaded_and_goes_on_from_there(log, make_log):
 
 def test_barriers_learn_which_granules_were_touched(log):
     start = log.store.index
-    assert log.store.touched_since(start) == frozenset()
+    assert log.store.invalidated_since(start) == frozenset()
     log.do(SetKey("a", b""))
     middle = log.store.index
     log.do(SetKey("b", b""))
     log.do(SetKey("b", b""))
     hashes = {name: watch_key_hash(name) for name in ("kv:a", "kv:b", "kvdir:")}
-    assert log.store.touched_since(start) == frozenset(hashes.values())
-    assert log.store.touched_since(middle) == {hashes["kv:b"], hashes["kvdir:"]}
-    assert log.store.touched_since(log.store.index) == frozenset()
+    assert log.store.invalidated_since(start) == frozenset(hashes.values())
+    assert log.store.invalidated_since(middle) == {hashes["kv:b"], hashes["kvdir:"]}
+    assert log.store.invalidated_since(log.store.index) == frozenset()
 
 
 def test_barriers_from_another_time_have_to_forget_everything(log, reloaded, monkeypatch):
-    assert log.store.touched_since(log.store.index + 1) is None
-    assert reloaded(log.store).touched_since(log.store.index - 1) is None
-    assert reloaded(log.store).touched_since(log.store.index) == frozenset()
+    assert log.store.invalidated_since(log.store.index + 1) is None
+    assert reloaded(log.store).invalidated_since(log.store.index - 1) is None
+    assert reloaded(log.store).invalidated_since(log.store.index) == frozenset()
     monkeypatch.setattr(module, "_RING_ENTRIES", 3)
     start = log.store.index
     for i in range(4):
         log.do(SetKey("a", b"%d" % i))
-    assert log.store.touched_since(start) is None
-    assert log.store.touched_since(start + 1) is not None
+    assert log.store.invalidated_since(start) is None
+    assert log.store.invalidated_since(start + 1) is not None
 
 
 def test_a_long_answer_is_taken_in_steps(log):

@@ -7,7 +7,7 @@ import msgpack
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.acl.rights import PolicyAuthorizer
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.server.state import txn
 from rostra.server.state.catalog import Deregister, NodeServices, Register
 from rostra.server.state.kv import NEVER, DeleteKey, DeleteTree, GetKey, KeyNames, SetKey

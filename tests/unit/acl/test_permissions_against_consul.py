@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rostra.acl.rights import PolicyAuthorizer
+from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import NAMED, PREFIX, read_rules
 from tests.support.processes import eventually
 from tests.support.real_consul import Asked, needs_consul, running_consul
