@@ -19,7 +19,7 @@ from rostra.runtime import log as logging
 from rostra.runtime.files import write_durably
 from rostra.runtime.tasks import backoff
 from rostra.runtime.tls.contexts import create_csr
-from rostra.runtime.wall_clock import Wall
+from rostra.runtime.wall_clock import WallClock
 from rostra.server.state.ca import Roots
 from rostra.wire.errors import NoLeader, RostraError
 
@@ -38,7 +38,7 @@ PAUSE_S = 5.0
 class AutoEncrypt:
     """`pem` is the certificate chain followed by its key, or "". `on_change` is called after each renewal."""
 
-    def __init__(self, config: Config, wall: Wall) -> None:
+    def __init__(self, config: Config, wall: WallClock) -> None:
         self._config, self._wall, self._path = config, wall, Path(config.data_dir) / FILE_NAME
         self.pem = ""
         self.on_change: list[Callable[[], None]] = []

@@ -13,8 +13,8 @@ from typing import Any
 
 from rostra.agent.config import Config
 from rostra.runtime import log as logging
-from rostra.runtime.lifeline import LifelineClosed, living
-from rostra.runtime.tasks import Ended, Tasks
+from rostra.runtime.lifeline import LifelineClosed, child_process
+from rostra.runtime.tasks import TaskExited, Tasks
 
 log = logging.get("agent.handlers")
 
@@ -54,11 +54,11 @@ class Handlers:
 
     async def _run_once(self, settings: dict[str, Any]) -> None:
         """One life of the process: raises how it ended."""
-        async with living(COMMAND, STOP_WITHIN_S) as child:
+        async with child_process(COMMAND, STOP_WITHIN_S) as child:
             await child.send(settings)
             try:
                 while True:
                     level, event, fields = await child.receive()
                     log.write(level, event, fields)
             except LifelineClosed:
-                raise Ended(f"exit status {await child.wait()}") from None
+                raise TaskExited(f"exit status {await child.wait()}") from None

@@ -11,7 +11,7 @@ from rostra.agent.config import Config
 from rostra.agent.config.tls import Listener
 from rostra.runtime import inputs
 from rostra.runtime import log as logging
-from rostra.runtime.tls.contexts import HttpsContext, Identity, oldest_version, own_https_context
+from rostra.runtime.tls.contexts import HttpsContext, Identity, min_tls_version, own_https_context
 from rostra.wire.errors import BadRequest
 
 log = logging.get("agent")
@@ -45,7 +45,7 @@ class ListenerTls:
 
     def _made_of(self, config: Config) -> ssl.SSLContext:
         files = self._listener.files(partial(getattr, config))
-        oldest = oldest_version(getattr(config, self._listener.min_version))
+        oldest = min_tls_version(getattr(config, self._listener.min_version))
         if files.cert:
             return files.context(None, oldest)
         if self._identity is None:

@@ -27,7 +27,7 @@ from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
 from rostra.runtime.imports import put_off, skip_init
 from rostra.runtime.log_outputs import open_outputs
-from rostra.runtime.tasks import cannot, end_with_threads, take_turns_with_threads
+from rostra.runtime.tasks import describe_os_error, exit_on_thread_crash, take_turns_with_threads
 from rostra.runtime.tls.identity import has_certificate, is_of_newer_ca
 from rostra.wire.errors import BadRequest, RostraError
 
@@ -45,7 +45,7 @@ FDS_LEAST = 64  # with fewer the loop itself cannot be made, and the process is 
 
 def main(argv: Sequence[str]) -> int:
     """`rostra agent`. The exit status: 0 after a signal to stop, 1 where it could not start."""
-    core_dumps.switch_off()
+    core_dumps.disable()
     # A collection walks all young objects in one step of the loop: 300 parked watchers have 40,000 (8 ms).
     # Reference counts free all that requests and rows leave behind, so only growth reaches this bound
     # (tests/attack/test_cycles.py).
@@ -68,7 +68,7 @@ def main(argv: Sequence[str]) -> int:
         print(escape(f"rostra agent: {e.message}"), file=sys.stderr)
         return _status(e)
     except OSError as e:
-        print(escape(f"rostra agent: cannot start: {cannot(e)}"), file=sys.stderr)
+        print(escape(f"rostra agent: cannot start: {describe_os_error(e)}"), file=sys.stderr)
         return 1
 
 
@@ -104,7 +104,7 @@ def main_server(argv: Sequence[str]) -> int:
         print(escape(f"rostra server: {e.message}"), file=sys.stderr)
         return 1
     except OSError as e:
-        print(escape(f"rostra server: cannot start: {cannot(e)}"), file=sys.stderr)
+        print(escape(f"rostra server: cannot start: {describe_os_error(e)}"), file=sys.stderr)
         return 1
 
 
@@ -138,7 +138,7 @@ def _run(config: Config, read: Callable[[Config], Config]) -> int:
             raise BadRequest(f"cannot write the pid file {pid_file}: {e.strerror}; change it with -pid-file") from None
     _raise_fd_limit()
     _join(config)
-    end_with_threads()
+    exit_on_thread_crash()
     take_turns_with_threads()
     server_process: ServerProcess | None = None
     if config.server or config.dev:

@@ -79,7 +79,7 @@ from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
-from rostra.runtime.wall_clock import Wall
+from rostra.runtime.wall_clock import WallClock
 from rostra.wire.address import host_port
 from rostra.wire.errors import Conflict, NoLeader, RostraError
 from rostra.wire.jitter import search_pause_s
@@ -124,7 +124,7 @@ class RunningAgent:
         self._search_at = 0.0
         self._tasks = Tasks("agent")
         self._discovery = Discovery(self._tasks, config.retry_interval_s)
-        self._wall = Wall()
+        self._wall = WallClock()
         self._automatic = (
             AutoEncrypt(config, self._wall)
             if config.auto_encrypt and server_process is None and not config.dev
@@ -172,7 +172,7 @@ class RunningAgent:
         self._tasks.supervise("reload at SIGHUP", partial(reload.at_each, self._hang_up))
         self._tasks.supervise("reload when files change", reload.when_files_change)
         self._tasks.supervise("push to statsd", partial(push_to_statsd, agent))
-        self._tasks.supervise("tell systemd", systemd.live)
+        self._tasks.supervise("tell systemd", systemd.run_watchdog)
         gc.collect()
         gc.freeze()
         log.info("agent is running", node=config.node_name, http=http_url, dns=dns_port, server=is_server)
@@ -697,7 +697,7 @@ class RunningAgent:
     def _certificate_ends_in_s(self) -> float:
         """Raises where there is none: then nobody is shown a number."""
         assert self._identity is not None
-        return self._identity.ends_at - self._wall.now()
+        return self._identity.expires_at - self._wall.now()
 
 
 def _use_check_tls(config: Config) -> None:

@@ -174,7 +174,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             return 0
         if options.lifeline_fd >= 0:
             _die_with(options.lifeline_fd)
-        core_dumps.switch_off()
+        core_dumps.disable()
         log = Log(options.log_level, as_json=options.log_json)
         _raise_fd_limit(log)
         limits = Limits(options.max_connections, options.handshake_timeout, options.idle_timeout)
@@ -264,7 +264,7 @@ def _source(options: Options, log: Log, proxy: Proxy) -> Source:
 def _thread_died(log: Log, args: threading.ExceptHookArgs) -> None:
     """Nobody would miss it: end, and let whoever supervises this proxy start it again.
 
-    (`runtime.service.end_with_threads` is the same for the other programs.)
+    (`runtime.service.exit_on_thread_crash` is the same for the other programs.)
     """
     name = args.thread.name if args.thread is not None else "?"
     try:

@@ -45,7 +45,7 @@ from rostra.connect_proxy.session import ConnectionStats, Policy
 from rostra.connect_proxy.snapshot import Address, Endpoint, ProxySnapshot
 from rostra.connect_proxy.stats import of_listeners, of_process
 from rostra.connect_proxy.tls import DECRYPT_SLACK_BYTES, PeerCertificate, TlsContexts, TlsError
-from rostra.runtime.metrics import numbers
+from rostra.runtime.metrics import counters_to_map
 
 ACCEPTS_PER_TURN: Final = 16
 #: Unfinished handshakes on the public port; when a stranger opens more, the oldest gives way.
@@ -250,7 +250,7 @@ class Proxy:
             "listeners": {str(lst.key[0]): lst.bound for lst in list(self._listeners.values())},
             "inbound_open": len(links) - outbound,
             "outbound_open": outbound,
-            **numbers(counters),
+            **counters_to_map(counters),
             "bytes_to_mesh": counters.bytes_to_mesh + sum(link.bytes_up for link in links),
             "bytes_from_mesh": counters.bytes_from_mesh + sum(link.bytes_down for link in links),
         }

@@ -13,7 +13,7 @@ from typing import Any, Final
 from rostra.connect_proxy.outbound import Outbound
 from rostra.connect_proxy.relay import Link
 from rostra.connect_proxy.session import ConnectionStats
-from rostra.runtime.metrics import numbers
+from rostra.runtime.metrics import counters_to_map
 
 _STARTED: Final = time.monotonic()
 
@@ -23,13 +23,13 @@ def of_listeners(
 ) -> dict[str, Any]:
     """The key of an upstream is its address."""
     present = dict.fromkeys(("open", "relaying", "up_buffered", "down_buffered"), 0)
-    rows = {public: numbers(public) | present | {"endpoints": 1, "healthy": 1}}
+    rows = {public: counters_to_map(public) | present | {"endpoints": 1, "healthy": 1}}
     found = {"public": rows[public]}
     for outbound in outbounds:
         targets = outbound.balancer.targets
         out = sum(target.rests_until > now_s for target in targets)
         members = {"endpoints": len(targets), "healthy": len(targets) - out, "ejected": out}
-        found[str(outbound.upstream.bind)] = rows[outbound.tally] = numbers(outbound.tally) | present | members
+        found[str(outbound.upstream.bind)] = rows[outbound.tally] = counters_to_map(outbound.tally) | present | members
     for link in links:
         if row := rows.get(link.tally):  # its upstream may be gone
             up, down = link.buffered_bytes

@@ -110,8 +110,8 @@ class DnsServer:
         self._ticker: asyncio.TimerHandle | None = None
 
     def measure(self, metrics: Metrics) -> None:
-        metrics.also_as("dns.domain_query", self.of_names)
-        metrics.also_as("dns.ptr_query", self.of_addresses)
+        metrics.alias("dns.domain_query", self.of_names)
+        metrics.alias("dns.ptr_query", self.of_addresses)
         for name in ("queries", "nxdomain", "stale_queries", "dropped_queries"):
             metrics.count(f"dns.{name}", 0)  # a number that begins above 0 would hide its first rise
         metrics.total("dns.limited_queries", lambda: self.limited)
@@ -564,7 +564,7 @@ def bind_pairs(hosts: Sequence[str], port: int) -> list[tuple[socket.socket, soc
 
 
 def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
-    kept = systemd.kept_socket("dns/udp", host, port), systemd.kept_socket("dns/tcp", host, port)
+    kept = systemd.stored_socket("dns/udp", host, port), systemd.stored_socket("dns/tcp", host, port)
     if kept[0] is not None and kept[1] is not None:
         return kept[0], kept[1]
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -583,8 +583,8 @@ def _bind_pair(host: str, port: int) -> tuple[socket.socket, socket.socket]:
         transport = "tcp"
         tcp.bind((host, udp.getsockname()[1]))
         tcp.listen(256)
-        systemd.keep_socket("dns/udp", host, port, udp.fileno())
-        systemd.keep_socket("dns/tcp", host, port, tcp.fileno())
+        systemd.store_socket("dns/udp", host, port, udp.fileno())
+        systemd.store_socket("dns/tcp", host, port, tcp.fileno())
     except OSError as e:
         bound = port or (udp.getsockname()[1] if transport == "tcp" else 0)
         udp.close()

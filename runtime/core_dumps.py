@@ -11,7 +11,7 @@ import contextlib
 import resource
 
 
-def switch_off() -> None:
+def disable() -> None:
     """For this process and all that it starts."""
     _, hard = resource.getrlimit(resource.RLIMIT_CORE)
     with contextlib.suppress(OSError, ValueError):

@@ -12,7 +12,7 @@ from typing import IO
 
 
 @contextmanager
-def placing(path: Path, *, mode: int = 0o600, put: Callable[[str, Path], None] = os.replace) -> Iterator[IO[bytes]]:
+def atomic_file(path: Path, *, mode: int = 0o600, put: Callable[[str, Path], None] = os.replace) -> Iterator[IO[bytes]]:
     """A file to be filled, which takes the place of `path` when the block ends, whole and on the disk.
 
     Where the block fails, `path` is as it was, and nothing lies beside it. `put` gives the file its name.
@@ -33,7 +33,7 @@ def placing(path: Path, *, mode: int = 0o600, put: Callable[[str, Path], None] =
 
 def write_durably(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     """Replace `path` by a file of `mode` that is on the disk, whole, when this returns; or leave it as it was."""
-    with placing(path, mode=mode) as file:
+    with atomic_file(path, mode=mode) as file:
         file.write(data)
 
 
@@ -60,7 +60,7 @@ def sync(path: Path) -> None:
 def write_once(path: Path, data: bytes) -> None:
     """Make `path` with `data` and mode 0600 in one step; a second writer leaves the first one's."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with suppress(FileExistsError), placing(path, put=os.link) as file:
+    with suppress(FileExistsError), atomic_file(path, put=os.link) as file:
         file.write(data)
     sync(path.parent)  # also where it was there: the first writer may not have come so far
 

@@ -206,7 +206,9 @@ def spawn(
 
 
 @asynccontextmanager
-async def living(argv: Sequence[str], stop_within_s: float, pass_fds: Sequence[int] = ()) -> AsyncIterator[Child]:
+async def child_process(
+    argv: Sequence[str], stop_within_s: float, pass_fds: Sequence[int] = ()
+) -> AsyncIterator[Child]:
     """A child for the time of this block. Whatever ends it, the process has ended when that goes on."""
     # Starting a process can take longer than a step of the loop may; the lifeline does not depend on the thread.
     starting = asyncio.get_running_loop().run_in_executor(None, partial(spawn, argv, pass_fds=pass_fds))

@@ -2,7 +2,7 @@
 
 An agent counts by name, `metrics.count("http.hot")`; names are dotted words, labels are few and bounded by the caller.
 Calls cost a dictionary look-up each and never raise. A core and a proxy count in fields of a dataclass, which costs
-less; `numbers` makes a nested map of it, and `Metrics.take` reads such a map.
+less; `counters_to_map` makes a nested map of it, and `Metrics.take` reads such a map.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Histogram:
         self.low = 0.0
 
     def follow(self, told: Mapping[str, Any], *, times: float = 1) -> None:
-        """Be as another process has it, from `numbers`. `times`: its unit in that of `bounds`."""
+        """Be as another process has it, from `counters_to_map`. `times`: its unit in that of `bounds`."""
         self.buckets = list(told["buckets"].values())
         if sum(self.buckets) < self.count:  # that process has begun anew
             self._looked = self._before = [0] * len(self.buckets)
@@ -108,7 +108,7 @@ def durations() -> Histogram:
     return Histogram(BUCKETS_S)
 
 
-def numbers(counted: Any) -> dict[str, Any]:
+def counters_to_map(counted: Any) -> dict[str, Any]:
     """The fields of a dataclass of counters, as plain values and maps."""
     return {field.name: plain(getattr(counted, field.name)) for field in fields(counted)}
 
@@ -155,7 +155,7 @@ class Metrics:
         self._summaries.add(name)
         return self.histogram(name, labels)
 
-    def also_as(self, name: str, summary: Histogram) -> None:
+    def alias(self, name: str, summary: Histogram) -> None:
         """Show a summary under a second name."""
         self._summaries.add(name)
         self._histograms[name, ()] = summary
@@ -246,7 +246,7 @@ class Metrics:
         def add(name: str, kind: str, samples: Iterable[tuple[str, Labels, float]]) -> None:
             metric = re.sub(r"[^a-zA-Z0-9_:]", "_", name)
             lines = families.setdefault(metric, [f"# HELP {metric} {metric}\n# TYPE {metric} {kind}\n"])
-            lines += [f"{metric}{end}{braces(labels)} {_number(value)}\n" for end, labels, value in samples]
+            lines += [f"{metric}{end}{format_labels(labels)} {_number(value)}\n" for end, labels, value in samples]
 
         for kind, values in (("gauge", self.gauges()), ("counter", self.counters())):
             for (name, labels), value in values:
@@ -294,7 +294,7 @@ def _labels(labels: Mapping[str, str] | None) -> Labels:
     return tuple(sorted(labels.items())) if labels else ()
 
 
-def braces(labels: Labels) -> str:
+def format_labels(labels: Labels) -> str:
     if not labels:
         return ""
     return "{" + ",".join(f'{re.sub("[^a-zA-Z0-9_]", "_", k)}="{_escape(v)}"' for k, v in labels) + "}"

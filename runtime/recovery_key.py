@@ -18,7 +18,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from rostra.runtime.files import placing
+from rostra.runtime.files import atomic_file
 from rostra.wire.errors import BadRequest
 
 PREFIX = "rostra-recovery1"
@@ -59,7 +59,7 @@ class RecoveryKey:
     def write(self, path: Path) -> None:
         """Create the file durably, with mode 0600. Raises OSError, and FileExistsError instead of overwriting."""
         secret = base64.urlsafe_b64encode(self.private_key.private_bytes_raw()).decode().rstrip("=")
-        with placing(path, put=os.link) as file:
+        with atomic_file(path, put=os.link) as file:
             file.write(f"{PREFIX}.{self.cluster_id}.{self.id}.{secret}\n".encode())
 
     def decrypt(self, data: bytes) -> bytes:

@@ -48,13 +48,13 @@ def stopping() -> None:
     _tell("STOPPING=1")
 
 
-def kept_socket(what: str, host: str, port: int) -> socket.socket | None:
+def stored_socket(what: str, host: str, port: int) -> socket.socket | None:
     """The one that this program had there before its restart; `what`: "http", "dns/udp"."""
     fd = _kept.pop(_name(what, host, port), -1)
     return socket.socket(fileno=fd) if fd >= 0 else None
 
 
-def keep_socket(what: str, host: str, port: int, fd: int) -> None:
+def store_socket(what: str, host: str, port: int, fd: int) -> None:
     """Have a listening socket at the next start, too. A port of 0 is another one each time."""
     if port:
         _tell(f"FDSTORE=1\nFDNAME={_name(what, host, port)}", fd)
@@ -72,7 +72,7 @@ def _name(what: str, host: str, port: int) -> str:
     return f"{what} {host} {port}".replace(":", ".")  # a colon stands between names
 
 
-async def live() -> None:
+async def run_watchdog() -> None:
     """Say again and again that the loop turns, as often as the unit wants it. Ends only by cancellation."""
     import asyncio  # which proxies do without
 

@@ -4,7 +4,7 @@ Every part that runs something in the background owns a `Tasks`. `start` is for 
 exception, that is logged with its name and told to the owner. `supervise` is for work that must not end while its owner
 lives: it is started again with back-off, or the owner's `on_crash` ends the process. Nothing fails silently, nothing
 outlives `stop`, and no task is made anywhere else (tests/unit/test_owners.py). Threads have no owner: one that dies by
-an exception ends the process (`end_with_threads`).
+an exception ends the process (`exit_on_thread_crash`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ EXIT_FAIL_STOP = 70
 THREAD_TURN_S = 0.0001
 
 
-class Ended(Exception):
+class TaskExited(Exception):
     """How work that must not end ended, in words for the log. No traceback: it is not a defect of ours."""
 
 
@@ -105,13 +105,13 @@ class Tasks:
             began = loop.time()
             try:
                 await work()
-                error: BaseException = Ended("it returned")
+                error: BaseException = TaskExited("it returned")
             except Exception as e:
                 error = e
             except asyncio.CancelledError:
                 if _is_wanted_end():
                     raise
-                error = Ended("an operation that it awaited was cancelled")
+                error = TaskExited("an operation that it awaited was cancelled")
             if _is_wanted_end():
                 return
             if self._on_crash is not None:
@@ -122,7 +122,7 @@ class Tasks:
             in_s, reason = next(delays), str(error) or repr(error)
             if reason != said or now - said_at >= SAY_AGAIN_S:
                 said, said_at = reason, now
-                is_ours = not isinstance(error, (Ended, OSError, RostraError))
+                is_ours = not isinstance(error, (TaskExited, OSError, RostraError))
                 fields = {"exc_info": error} if is_ours else {}
                 self._log.err("task exited; restarting", what=name, reason=reason, in_s=round(in_s, 2), **fields)
             await asyncio.sleep(in_s)
@@ -139,7 +139,7 @@ class Tasks:
             self._on_crash(name, error)
 
 
-def end_with_threads() -> None:
+def exit_on_thread_crash() -> None:
     """From now on a thread that dies by an exception ends this process with status 70: nobody else would see it."""
 
     def died(args: threading.ExceptHookArgs) -> None:
@@ -164,7 +164,7 @@ def take_turns_with_threads() -> None:
     sys.setswitchinterval(THREAD_TURN_S)
 
 
-def cannot(error: OSError) -> str:
+def describe_os_error(error: OSError) -> str:
     """What the system refused, in words for an operator: the file comes first."""
     what = error.strerror or str(error)
     return f"{os.fsdecode(error.filename)}: {what}" if isinstance(error.filename, str | bytes) else what

@@ -14,7 +14,7 @@ from collections.abc import Callable
 LOOK_S = 2.0
 
 
-class Wall:
+class WallClock:
     """The wall clock of one loop. `now` is in seconds since 1970."""
 
     def __init__(self, now: Callable[[], float] = time.time, *, look_s: float = LOOK_S) -> None:

@@ -31,7 +31,7 @@ from rostra.runtime import log as logging
 from rostra.runtime.data_directory import DataDirectory, UnusableData
 from rostra.runtime.log_outputs import LogOutputs, open_outputs
 from rostra.runtime.loop_lag import LoopSteps
-from rostra.runtime.tasks import EXIT_FAIL_STOP, Tasks, cannot, end_with_threads, take_turns_with_threads
+from rostra.runtime.tasks import EXIT_FAIL_STOP, Tasks, describe_os_error, exit_on_thread_crash, take_turns_with_threads
 from rostra.runtime.tls.identity import NodeIdentity, read_node_id
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.ca.cluster_ca_rotation import ClusterCa
@@ -69,7 +69,7 @@ from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers, dial
 from rostra.server.raft.configuration import LEARNER, REPLICA, Members, voters
-from rostra.server.raft.journal import Place, has_journal
+from rostra.server.raft.journal import Position, has_journal
 from rostra.server.raft.log import RaftLog, Timing
 from rostra.server.recovery.disk import peers_files
 from rostra.server.rpc.arguments import Peer
@@ -116,7 +116,7 @@ class Server:
         self._server_ids: dict[str, str] = {}
         self._stranger_ids: dict[str, str] = {}
         self._raft: RaftLog | None = None
-        self._place: Place | None = None  # of the journal, to be noted
+        self._place: Position | None = None  # of the journal, to be noted
         self._guests: str | None = None  # that may knock, and are not known to TLS yet
         self._unnoted = logging.RateLimited(log, 60.0)
         self._steps = LoopSteps()
@@ -159,7 +159,7 @@ class Server:
         self._tasks.supervise("tokens for Vault", lambda: keep_tokens(self.node, self._seal_keys))
         if s.acl_enabled:
             self._tasks.supervise("token secrets", self._token_secrets.keep)
-        self._tasks.supervise("tell systemd", systemd.live)
+        self._tasks.supervise("tell systemd", systemd.run_watchdog)
         if self._temporary is not None:
             self._tasks.start("remove stale directories", asyncio.to_thread(remove_stale, self._temporary.parent))
         return {"socket": str(path), "node_id": self._identity.node_id, "rpc_port": self.rpc_port, "pid": os.getpid()}
@@ -396,7 +396,7 @@ class Server:
         self._life.begin(self._cluster_id, identity.node_id, s.node_name, identity.key_hash)
         self._bootstrap.note_started()
 
-    def _note_place(self, place: Place) -> None:
+    def _note_place(self, place: Position) -> None:
         """The journal is on the disk up to there: note it, one at a time, the last one at the end."""
         is_noting, self._place = self._place is not None, place
         if not is_noting and not self._tasks.stopped:
@@ -442,9 +442,9 @@ class Server:
             starts=self._life.starts,
             lineage=() if s.dev else self._life.lineage,
             reached=self._life.place,
-            on_reached=(lambda _place: None) if s.dev else self._note_place,
+            on_position=(lambda _place: None) if s.dev else self._note_place,
             fail_stop=self._fail,
-            on_outlived=self._refused,
+            on_log_lost=self._refused,
             retire=self._audit.retire,
         )
         if any(m.id == self._identity.node_id and not m.votes for m in members):
@@ -463,7 +463,7 @@ class Server:
             self._exit(EXIT_DAMAGED)
             return
         except OSError as e:
-            log.err("cannot start: this server's Raft log cannot be opened", reason=cannot(e))
+            log.err("cannot start: this server's Raft log cannot be opened", reason=describe_os_error(e))
             self._exit(EXIT_CANNOT)
             return
         self._raft = self.node.raft = raft
@@ -509,7 +509,7 @@ class Server:
 
     def _follow_servers(self) -> None:
         ids, keys = {m.id for m in self._members}, {m.key_hash for m in self._members}
-        heard = self._raft.heard if self._raft is not None else ()
+        heard = self._raft.accepted_peers if self._raft is not None else ()
         strangers = [m for m in heard if m.id not in ids and m.key_hash not in keys]
         servers = (*self._members, *strangers)
         self._server_ids.clear()
@@ -558,7 +558,7 @@ class Server:
     async def _let_knock(self) -> None:
         while (guests := self._guests) is not None:
             try:
-                await asyncio.to_thread(self._identity.let_knock, guests)
+                await asyncio.to_thread(self._identity.set_join_token_cas, guests)
             except OSError as e:  # no file descriptor is left: nobody but new nodes has to wait
                 log.warn("cannot load the join tokens yet; retrying", reason=str(e))
                 await asyncio.sleep(1.0)
@@ -572,7 +572,7 @@ class Server:
         return self._bootstrap.handle(kind, args, peer.key_hash)
 
     def _role_changed(self, is_leader: bool, leader_id: str | None, term: int) -> None:
-        heard = self._raft.heard if self._raft is not None else self._members  # it may be a stranger still
+        heard = self._raft.accepted_peers if self._raft is not None else self._members  # it may be a stranger still
         name = next((m.name for m in heard if m.id == leader_id), "")
         log.info("leadership", leader=name or "none", term=term, mine=is_leader)
         self.node.role_changed(is_leader, leader_id, term)
@@ -677,9 +677,9 @@ def run(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], watch
 
     logging.configure(settings.log_level, as_json=settings.log_json)
     open_outputs(LogOutputs(**settings.log_outputs or {}))
-    end_with_threads()
+    exit_on_thread_crash()
     take_turns_with_threads()
-    core_dumps.switch_off()
+    core_dumps.disable()
     hide_watch_keys(os.urandom(16))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < hard:
@@ -703,7 +703,7 @@ def run(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], watch
         ready({"error": [e.code, e.message]})
         return EXIT_DAMAGED if isinstance(e, UnusableData) else EXIT_CANNOT
     except OSError as e:
-        ready({"error": ["conflict", f"the server process cannot start: {cannot(e)}"]})
+        ready({"error": ["conflict", f"the server process cannot start: {describe_os_error(e)}"]})
         return EXIT_CANNOT
     return 0
 

@@ -15,9 +15,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from rostra.agent.cluster.interface import Servers
 from rostra.runtime import log as _log
-from rostra.runtime.tls.enrolment_ca import OF_FORMER_CA
+from rostra.runtime.tls.enrolment_ca import OF_PREVIOUS_CA
 from rostra.runtime.tls.identity import NodeIdentity
-from rostra.runtime.wall_clock import Wall, show_time
+from rostra.runtime.wall_clock import WallClock, show_time
 from rostra.server.state.cluster_ca import Trust, TrustRow
 from rostra.server.state.rows import read_row
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout
@@ -38,11 +38,11 @@ class Certificate:
         identity: NodeIdentity,
         servers: Servers,
         *,
-        wall: Wall | None = None,
+        wall: WallClock | None = None,
         prove: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """`prove` connects anew, and raises RostraError where the new certificate is not taken."""
-        self._identity, self._servers, self._wall, self._prove = identity, servers, wall or Wall(), prove
+        self._identity, self._servers, self._wall, self._prove = identity, servers, wall or WallClock(), prove
         self._wake = asyncio.Event()
         self._trust: TrustRow | None = None  # as the servers have said last
         self._is_proven = True  # some server has taken the present certificate
@@ -56,7 +56,7 @@ class Certificate:
 
     def refused(self, reason: str) -> None:
         """The servers do not let this node in."""
-        if OF_FORMER_CA in reason:
+        if OF_PREVIOUS_CA in reason:
             self._is_of_former_ca = True
             self._wake.set()
 
@@ -69,7 +69,7 @@ class Certificate:
             try:
                 if self._is_of_former_ca:
                     self._is_of_former_ca = False
-                    await asyncio.to_thread(self._identity.enrol_anew)
+                    await asyncio.to_thread(self._identity.discard_certificate)
                     log.warn("the servers have another cluster CA; enrolling again with the shared secret")
                 await self.renew()
                 if self._wall.now() >= self._identity.renew_at:
@@ -157,7 +157,7 @@ async def follow_server_trust(identity: NodeIdentity, servers: Servers) -> None:
         await asyncio.sleep(EVERY_S)
 
 
-async def follow_server_certificate(identity: NodeIdentity, wall: Wall) -> None:
+async def follow_server_certificate(identity: NodeIdentity, wall: WallClock) -> None:
     """On a server: take over the certificate that its core installs in the same directory."""
     limited = _log.RateLimited(log, 600.0)
     never = asyncio.Event()

@@ -126,7 +126,7 @@ class JoinListener:
                 accepted.close()
                 self._reject(host, OUTSIDE)
                 continue
-            if self.connections >= self._connections_max and not self._handshakes.make_room():
+            if self.connections >= self._connections_max and not self._handshakes.evict_one():
                 accepted.close()
                 self._reject(host, f"{self.connections} connections are open")
                 continue
@@ -136,7 +136,7 @@ class JoinListener:
     async def _serve(self, accepted: socket.socket, host: str) -> None:
         session = _Asker(self._info, self._servers, self._prover)
         try:
-            await self._handshakes.shake(accepted, lambda: session)
+            await self._handshakes.handshake(accepted, lambda: session)
             peer_key_hash(session.ssl_object)
             await session.until_idle(self._idle_s)
         except TimeoutError:

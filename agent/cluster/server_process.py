@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from rostra.runtime import log as logging
 from rostra.runtime.lifeline import Child, LifelineClosed, spawn
-from rostra.runtime.tasks import Ended
+from rostra.runtime.tasks import TaskExited
 from rostra.runtime.tls.identity import read_node_id
 from rostra.wire.errors import Conflict, Internal, RostraError, from_wire
 
@@ -114,7 +114,7 @@ class ServerProcess:
         self._child, self.is_up = None, False
         child.close()
         await self._not_again_if_damaged(status)
-        raise Ended(f"exit status {status}")
+        raise TaskExited(f"exit status {status}")
 
     async def _not_again_if_damaged(self, status: int) -> None:
         if status == EXIT_DAMAGED:

@@ -150,7 +150,7 @@ class Envoys:
             shutil.rmtree(self.directory.parent, ignore_errors=True)
 
     def measure(self, metrics: Metrics) -> None:
-        metrics.also_as("xds.server.update", self.updates)
+        metrics.alias("xds.server.update", self.updates)
         metrics.gauge("xds.server.streams", lambda: len(self.feeds))
         metrics.gauge("xds.server.refused", lambda: sum(len(feed.session.refused) for feed in self.feeds))
 

@@ -20,8 +20,8 @@ from typing import Any
 from rostra.agent.envoy.admin import ask_admin, short_path
 from rostra.agent.xds.program import user_ids
 from rostra.runtime import log as _log
-from rostra.runtime.lifeline import Child, living
-from rostra.runtime.tasks import Ended
+from rostra.runtime.lifeline import Child, child_process
+from rostra.runtime.tasks import TaskExited
 from rostra.wire.errors import Timeout
 
 #: So long connections outlive their listener's settings, and their process its successor's start.
@@ -82,7 +82,9 @@ class EnvoyProcess:
             )
             for left in directory.glob("restart_*") if not epoch else ():
                 left.unlink()
-            async with living([self.python(), *program, *flags.split()], STOP_WITHIN_S, (file.fileno(),)) as child:
+            async with child_process(
+                [self.python(), *program, *flags.split()], STOP_WITHIN_S, (file.fileno(),)
+            ) as child:
                 yield child
 
 
@@ -101,7 +103,7 @@ async def _lives_on(child: Child) -> None:
     """For LOOK_S. Raises how it ended."""
     with suppress(TimeoutError):
         async with asyncio.timeout(LOOK_S):
-            raise Ended(f"exit status {await child.wait()}")
+            raise TaskExited(f"exit status {await child.wait()}")
 
 
 async def _has_taken_over(directory: Path, epoch: int) -> bool:

@@ -162,7 +162,7 @@ class HttpServer:
     ) -> tuple[str, int]:
         """Accept on `host:port` (0: any free one), or on a socket that is bound already; the address it got."""
         loop = asyncio.get_running_loop()
-        sock = sock or systemd.kept_socket("http", host, port)
+        sock = sock or systemd.stored_socket("http", host, port)
         if tls is not None:
             from rostra.runtime.tls import listener as tls_port
 
@@ -178,7 +178,7 @@ class HttpServer:
         else:
             listener = await loop.create_server(self._server, host, port, reuse_address=True, backlog=BACKLOG)
             if len(listener.sockets) == 1:
-                systemd.keep_socket("http", host, port, listener.sockets[0].fileno())
+                systemd.store_socket("http", host, port, listener.sockets[0].fileno())
         self._listeners.append(listener)
         bound = listener.sockets[0].getsockname()
         return bound[0], bound[1]
@@ -467,7 +467,7 @@ class HttpServer:
             labels = {"method": method, "path": path.removeprefix("/")} if path else {"method": "", "path": name}
             found = self._histograms[name] = self._agent.metrics.summary("api.http", labels)
             if name in _CONSULS:
-                self._agent.metrics.also_as(_CONSULS[name], found)
+                self._agent.metrics.alias(_CONSULS[name], found)
         return found
 
 

@@ -27,8 +27,8 @@ from rostra.runtime import log as _log
 from rostra.runtime.data_directory import DataDirectory, is_locked
 from rostra.runtime.escape import escape
 from rostra.runtime.files import write_durably
-from rostra.runtime.lifeline import Child, living
-from rostra.runtime.tasks import Ended, Tasks, cannot
+from rostra.runtime.lifeline import Child, child_process
+from rostra.runtime.tasks import TaskExited, Tasks, describe_os_error
 from rostra.wire.errors import BadRequest, RostraError
 
 STOP_WITHIN_S = 1.0
@@ -158,7 +158,7 @@ class ProxyProcesses:
                 argv += ["-log-level", self._wanted.log_level]
             if running.succeeds is not None and running.succeeds.child is not None:
                 argv += ["-succeeds", str(running.succeeds.child.pid)]
-            async with living(argv, STOP_WITHIN_S, (running.token_fd,)) as child:
+            async with child_process(argv, STOP_WITHIN_S, (running.token_fd,)) as child:
                 running.child = child
                 log.info("sidecar proxy started", proxy=proxy_id or "all", pid=child.pid)
                 try:
@@ -167,7 +167,7 @@ class ProxyProcesses:
                     running.child = None
                     is_retired = self._retired.pop(running, None) is not None
             if not is_retired:
-                raise Ended(f"exit status {status}")
+                raise TaskExited(f"exit status {status}")
             assert running.task is not None
             running.task.cancel()  # nothing comes after it
             await asyncio.sleep(0)
@@ -222,7 +222,7 @@ def find_processes(data_dir: str) -> ProxyProcesses | ProxiesUnit:
 
 def main(argv: Sequence[str]) -> int:
     """`rostra connect proxies`, with the agent's flags. 0 after SIGINT or SIGTERM, 1 where it cannot start."""
-    core_dumps.switch_off()
+    core_dumps.disable()
     try:
         config = load(argv)
         _log.configure(config.log_level, as_json=config.log_json)
@@ -233,7 +233,9 @@ def main(argv: Sequence[str]) -> int:
         return 0
     except (ConfigErrors, RostraError, OSError) as e:
         problems = (
-            e.problems if isinstance(e, ConfigErrors) else [e.message if isinstance(e, RostraError) else cannot(e)]
+            e.problems
+            if isinstance(e, ConfigErrors)
+            else [e.message if isinstance(e, RostraError) else describe_os_error(e)]
         )
         for problem in problems:
             print(escape(f"rostra connect proxies: {problem}"), file=sys.stderr)
@@ -254,7 +256,7 @@ async def _serve(config: Config) -> None:
     loop.add_signal_handler(signal.SIGHUP, renew)
     async with Tasks("agent.proxies") as tasks:
         tasks.supervise("follow the agent", partial(_follow, Path(config.data_dir) / FILE, processes.follow))
-        tasks.supervise("tell systemd", systemd.live)
+        tasks.supervise("tell systemd", systemd.run_watchdog)
         systemd.ready(f"proxies of {config.node_name}")
         await stop.wait()
         systemd.stopping()

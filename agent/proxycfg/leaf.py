@@ -24,7 +24,7 @@ from rostra.agent.cluster.token_watches import TokenState, TokenWatches
 from rostra.runtime import log as _log
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks, backoff
-from rostra.runtime.wall_clock import Wall
+from rostra.runtime.wall_clock import WallClock
 from rostra.server.state.ca import Roots
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraError, Timeout
@@ -90,7 +90,7 @@ class Leaves:
     servers: Servers
     results: Results
     datacenter: str
-    wall: Wall = field(default_factory=Wall)
+    wall: WallClock = field(default_factory=WallClock)
     random: Callable[[], float] = _random.random
     root_change_spread_s: float = ROOT_CHANGE_SPREAD_S
     watches: TokenWatches = field(default_factory=TokenWatches)

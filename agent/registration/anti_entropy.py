@@ -441,7 +441,7 @@ class Sync:
         self.tokens.on_change.append(self.trigger)
 
     def measure(self, metrics: Metrics) -> None:
-        metrics.also_as("sync.round", self._rounds)
+        metrics.alias("sync.round", self._rounds)
         metrics.gauge("sync.refused", lambda: len(self._refusals))
         metrics.gauge(
             "sync.failing_seconds", lambda: time.monotonic() - self._failing_since if self._failing_since else 0

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot, Upstream
-from rostra.runtime.metrics import braces
+from rostra.runtime.metrics import format_labels
 
 #: Tells the series of two processes apart: the name of an Envoy, or the id of a built-in proxy.
 PROCESS = "rostra_process"
@@ -95,11 +95,11 @@ class Page:
 
     def _add(self, name: str, kind: str, labels: Mapping[str, str], value: int) -> None:
         lines = self._families.setdefault(name.encode(), [f"# TYPE {name} {kind}\n".encode()])
-        lines.append(f"{name}{braces(tuple(labels.items()))} {value:d}\n".encode())
+        lines.append(f"{name}{format_labels(tuple(labels.items()))} {value:d}\n".encode())
 
 
 def _opening(labels: Mapping[str, str]) -> bytes:
-    return braces(tuple(labels.items()))[:-1].encode() + b","
+    return format_labels(tuple(labels.items()))[:-1].encode() + b","
 
 
 def _source(service: str, series: bytes = b"") -> dict[str, str]:

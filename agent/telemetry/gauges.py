@@ -108,7 +108,7 @@ async def measure_host(agent: Agent, found: Metrics) -> None:
 
 def measure_core(core: Mapping[str, Any], timers: dict[str, Histogram], found: Metrics) -> None:
     def timer(name: str) -> Histogram:
-        found.also_as(name, timers.setdefault(name, Histogram(tuple(1000 * bound for bound in BUCKETS_S))))
+        found.alias(name, timers.setdefault(name, Histogram(tuple(1000 * bound for bound in BUCKETS_S))))
         return timers[name]
 
     if consul := core.get("consul"):

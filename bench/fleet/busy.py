@@ -13,7 +13,7 @@ from collections.abc import Callable
 from time import thread_time
 from typing import Any, NamedTuple
 
-from rostra.runtime.tls.contexts import HANDSHAKES_AT_ONCE, after_the_connected
+from rostra.runtime.tls.contexts import HANDSHAKES_AT_ONCE, yield_to_established
 from rostra.wire import scheduler
 from tests.sim.world import Clock, Handle, Loop, World
 
@@ -165,9 +165,9 @@ class Host:
         self.loop.create_task(self._let_in(accepted))
 
     async def _let_in(self, accepted: Callable[[], None]) -> None:
-        """As `Handshakes.shake`: few at a time, after those who are connected, and each takes two turns."""
+        """As `Handshakes.handshake`: few at a time, after those who are connected, and each takes two turns."""
         async with self._places:
-            await after_the_connected()
+            await yield_to_established()
             accepted()
             await asyncio.sleep(0)
 

@@ -46,7 +46,7 @@ async def serve(listener: socket.socket, identity: NodeIdentity) -> None:
     while True:
         accepted, _ = await asyncio.get_running_loop().sock_accept(listener)
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        await handshakes.shake(accepted, Echo)
+        await handshakes.handshake(accepted, Echo)
 
 
 def measure(address: Any, identity: NodeIdentity, server: int) -> dict[str, float]:

@@ -42,9 +42,9 @@ PLACE_S = 0.02
 #: So long at most each waits for peers that are connected: it may be a server that comes back, or a probe.
 GIVE_WAY_S = 0.1
 #: That many may have begun and dawdle; each costs 50 KiB. One more, and one of the oldest must go.
-DAWDLERS_MAX = 256
+STALLED_MAX = 256
 #: Strangers that are connected at a time. One more, and one of the oldest must go.
-STRANGERS_MAX = 4096
+PENDING_MAX = 4096
 #: Who must go is chosen among so many.
 _OLDEST = 64
 RECORD_BYTES_MAX = (16 << 10) + 256
@@ -79,7 +79,7 @@ class Identity(Protocol):
     cert_path: Path
     version: int
     anchors_pem: str
-    guests_pem: str
+    join_token_cas_pem: str
 
 
 def server_context(identity: Identity) -> Reloading:
@@ -145,7 +145,7 @@ class Reloading(_Handing):
         return self._current
 
 
-def oldest_version(wanted: str) -> ssl.TLSVersion:
+def min_tls_version(wanted: str) -> ssl.TLSVersion:
     """For `tls_min_version`, as Consul spells it now or did before. Nothing leads below 1.2."""
     return ssl.TLSVersion.TLSv1_3 if wanted in ("TLSv1_3", "tls13") else ssl.TLSVersion.TLSv1_2
 
@@ -299,7 +299,7 @@ def _context(protocol: int, identity: Identity) -> ssl.SSLContext:
     context.load_cert_chain(identity.cert_path, identity.key_path)
     context.load_verify_locations(cadata=identity.anchors_pem)
     if protocol == ssl.PROTOCOL_TLS_SERVER:  # none of them is a server, for whom a client looks
-        for guest_pem in split_pem(identity.guests_pem):  # one by one: each holds up the other threads
+        for guest_pem in split_pem(identity.join_token_cas_pem):  # one by one: each holds up the other threads
             context.load_verify_locations(cadata=guest_pem)
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_COMPRESSION
     if protocol == ssl.PROTOCOL_TLS_SERVER:
@@ -316,7 +316,7 @@ class NotTls(OSError):
     """The first bytes are not the beginning of TLS."""
 
 
-class Speechless(ConnectionResetError):
+class ClosedWithoutData(ConnectionResetError):
     """The peer has opened a connection and closed it: it wanted to know whether, or how fast, it is let in."""
 
 
@@ -345,7 +345,7 @@ class Handshakes:
         context: Callable[[], ssl.SSLContext],
         *,
         pace: Pace = OF_NODES,
-        strangers_max: int = STRANGERS_MAX,
+        pending_max: int = PENDING_MAX,
         timeout_s: float = HANDSHAKE_S,
         closing_s: float | None = None,
     ) -> None:
@@ -353,8 +353,8 @@ class Handshakes:
         self._places = asyncio.Semaphore(pace.at_once)
         self._buffers = Buffers()
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # files and members need descriptors too
-        most = strangers_max if soft == resource.RLIM_INFINITY else max(64, soft // 4)
-        self._strangers_max = min(strangers_max, most)
+        most = pending_max if soft == resource.RLIM_INFINITY else max(64, soft // 4)
+        self._strangers_max = min(pending_max, most)
         self._pending: dict[socket.socket, asyncio.Timeout] = {}
         self._dawdling: dict[socket.socket, asyncio.Timeout] = {}
         self._groups: dict[socket.socket, asyncio.Lock] = {}
@@ -363,7 +363,7 @@ class Handshakes:
     def pending(self) -> int:
         return len(self._pending)
 
-    def make_room(self) -> bool:
+    def evict_one(self) -> bool:
         """Send away one of those who have been at the door longest. False: nobody is there."""
         if not self._pending:
             return False
@@ -378,7 +378,7 @@ class Handshakes:
         with contextlib.suppress(RuntimeError):  # its time is up already
             limits.pop(oldest).reschedule(asyncio.get_running_loop().time())
 
-    async def shake(
+    async def handshake(
         self, accepted: socket.socket, protocol: Callable[[], asyncio.Protocol], group: asyncio.Lock | None = None
     ) -> None:
         """Returns when TLS stands; only then is `protocol` made. Raises OSError, SSLError or TimeoutError, and closes.
@@ -388,7 +388,7 @@ class Handshakes:
         """
         loop = asyncio.get_running_loop()
         if len(self._pending) >= self._strangers_max:
-            self.make_room()
+            self.evict_one()
         try:
             async with asyncio.timeout(self._timeout_s) as limit:
                 self._pending[accepted] = limit
@@ -401,12 +401,12 @@ class Handshakes:
                 with contextlib.ExitStack() as place:  # closed once, by the timer or at the end
                     place.callback(self._places.release)
                     if self._pace.gives_way:
-                        await after_the_connected()
+                        await yield_to_established()
                     if accepted in self._pending:  # else the first in a long line would all be cut off half way
                         limit.reschedule(loop.time() + left_s)
                     place.callback(loop.call_later(self._pace.place_s, place.close).cancel)
                     self._dawdling[accepted] = limit
-                    if len(self._dawdling) > DAWDLERS_MAX:
+                    if len(self._dawdling) > STALLED_MAX:
                         self._end_oldest(self._dawdling)
                     await self._shake(accepted, protocol)
         except BaseException:
@@ -433,7 +433,7 @@ class Handshakes:
             del shaken  # it holds its exception, whose traceback holds this frame
 
 
-async def after_the_connected() -> None:
+async def yield_to_established() -> None:
     """Returns when the readers that wait now have had their turn, or after GIVE_WAY_S."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(GIVE_WAY_S):
@@ -453,7 +453,7 @@ async def _first_record(accepted: socket.socket) -> None:
         except BlockingIOError:
             continue
         except ConnectionResetError as e:
-            raise e if wanted > 5 else Speechless("closed before sending any data") from None
+            raise e if wanted > 5 else ClosedWithoutData("closed before sending any data") from None
         if head[:1] not in (b"", b"\x16") or head[1:2] not in (b"", b"\x03"):
             raise NotTls("the data received is not TLS")
         if len(head) >= 5:
@@ -467,7 +467,7 @@ async def _first_record(accepted: socket.socket) -> None:
                 wanted = length
                 continue
         elif not head:
-            raise Speechless("closed before sending any data")
+            raise ClosedWithoutData("closed before sending any data")
         # Woken with less than was asked for: the peer has ended its side, or this kernel does not count for us.
         await asyncio.sleep(0.02)
     raise ConnectionResetError("closed during the TLS ClientHello")

@@ -23,7 +23,7 @@ NODE_URI = "rostra://node/"
 #: A node that was away when its certificate ended is let in with it for so long, and gets a new one at once.
 LAPSED_S = 30 * 86_400
 #: How a server refuses a node that was away while the cluster CA was changed.
-OF_FORMER_CA = "the certificate of this node is of a former cluster CA"
+OF_PREVIOUS_CA = "the certificate of this node is of a former cluster CA"
 
 #: What the key of a certificate may be used for (RFC 5280 §4.2.1.3); and what that of a CA is.
 _KEY_USES = (

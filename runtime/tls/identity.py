@@ -74,7 +74,7 @@ class NodeIdentity:
         #: The certificates that peers may stand under.
         self.anchors_pem = ""
         #: Of a server: those of join tokens, under which nodes may ask to be let in, and nothing else.
-        self.guests_pem = ""
+        self.join_token_cas_pem = ""
         self._chain_pem = ""
         #: Hex SHA-256 of the CA that issued what this node shows, "" while it is not the cluster's.
         self.issuer = ""
@@ -144,10 +144,10 @@ class NodeIdentity:
         self.install_certificate(pem_chain, anchors_pem, trust_enrolment=trust_enrolment)
         joining.unlink(missing_ok=True)
 
-    def let_knock(self, guests_pem: str) -> None:
+    def set_join_token_cas(self, join_token_cas_pem: str) -> None:
         """Nodes that show a certificate under these may ask to be let in. Takes 0.14 ms for each: not for the loop."""
-        if guests_pem != self.guests_pem:
-            self.guests_pem = guests_pem
+        if join_token_cas_pem != self.join_token_cas_pem:
+            self.join_token_cas_pem = join_token_cas_pem
             if self._server_context is not None:
                 self._server_context.renew()
 
@@ -167,7 +167,7 @@ class NodeIdentity:
         return self.renew_at > 0
 
     @property
-    def ends_at(self) -> float:
+    def expires_at(self) -> float:
         """When the certificate that it shows ends, in seconds since 1970."""
         from cryptography import x509
 
@@ -250,7 +250,7 @@ class NodeIdentity:
         self._cluster_pem, self._trusts_secret, self.issuer = tuple(cluster_pem), trust["enrolment"], issuer
         self.renew_at = renew_at
 
-    def enrol_anew(self) -> None:
+    def discard_certificate(self) -> None:
         """Let go of the certificate, which no server takes any more. Raises BadRequest where there is no secret to get
         another one by."""
         with exclusive(self._directory):

@@ -31,7 +31,7 @@ def listen(what: str, host: str, port: int, backlog: int) -> socket.socket:
     """A listener that systemd keeps over a restart. Raises OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.create_server((host, port), family=family, backlog=backlog)
-    systemd.keep_socket(what, host, port, listener.fileno())
+    systemd.store_socket(what, host, port, listener.fileno())
     return listener
 
 
@@ -47,7 +47,7 @@ async def serve(
 
     async def let_in(accepted: socket.socket, host: str) -> None:
         with contextlib.suppress(OSError):  # also ssl.SSLError and TimeoutError: the client learns of it, not our log
-            await handshakes.shake(accepted, protocol, of_host.setdefault(host, asyncio.Lock()))
+            await handshakes.handshake(accepted, protocol, of_host.setdefault(host, asyncio.Lock()))
 
     listener.setblocking(False)
     async with Tasks("tls") as tasks:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
-from rostra.runtime.files import placing
+from rostra.runtime.files import atomic_file
 from rostra.runtime.wall_clock import show_time
 from rostra.server.backup.dump import DumpReader, load_dump
 from rostra.server.backup.recovery_data import RecoveryData
@@ -115,7 +115,7 @@ def open_with_key(file: IO[bytes], key: RecoveryKey) -> Saved:
 
 def save(path: Path, pieces: Iterable[bytes]) -> Saved:
     """Write them to `path`; where anything fails, it is as it was. Raises OSError, BadRequest, TooLarge."""
-    with placing(path) as file:
+    with atomic_file(path) as file:
         for piece in pieces:
             file.write(piece)
         return look(file)

@@ -13,7 +13,7 @@ from functools import partial
 
 from rostra.runtime import log as logging
 from rostra.runtime.tls.identity import NodeIdentity
-from rostra.runtime.wall_clock import Wall, show_time
+from rostra.runtime.wall_clock import WallClock, show_time
 from rostra.server.ca.node_certificates import NodeCertificates
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.cluster_ca import trust_of
@@ -41,7 +41,7 @@ class OwnCertificate:
     async def keep(self) -> None:
         """Ends only by cancellation."""
         limited = logging.RateLimited(log, 600.0)
-        wall, pause_s = Wall(), RETRY_MIN_S
+        wall, pause_s = WallClock(), RETRY_MIN_S
         while True:
             self._trust_changed.clear()
             try:

@@ -228,7 +228,7 @@ class Autopilot:
         servers = self._look()
         self.rounds += 1
         waiting, rows = self._roster.waiting(), self._node.store.tables.members.rows
-        if not raft.members_settled:
+        if not raft.members_committed:
             return
         invited = self._node.store.tables.invited_servers()
         for step in plan(servers, waiting, rows, self.config, self._now(), invited):

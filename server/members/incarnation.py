@@ -23,7 +23,7 @@ from rostra.runtime.log import get
 from rostra.runtime.tls.identity import read_key_hash, read_node_id
 from rostra.server.members.bootstrap_file import FILE_NAME as BOOTSTRAP
 from rostra.server.members.bootstrap_file import Membership, Stored
-from rostra.server.raft.journal import BEGINNING_PLACE, Place
+from rostra.server.raft.journal import START_POSITION, Position
 from rostra.server.raft.messages import LINEAGE_MAX
 from rostra.wire.errors import BadRequest, RostraError
 
@@ -42,7 +42,7 @@ class Lived:
     name: str
     key_hash: str
     starts: int = 0
-    place: Place = BEGINNING_PLACE
+    place: Position = START_POSITION
     lineage: tuple[str, ...] = ()  # names of its latest processes
 
 
@@ -59,15 +59,15 @@ class Life:
         self.lineage = (*former, uuid.uuid4().hex[:12])[-LINEAGE_MAX:]
 
     @property
-    def place(self) -> Place:
-        return self._lived.place if self._lived is not None else BEGINNING_PLACE
+    def place(self) -> Position:
+        return self._lived.place if self._lived is not None else START_POSITION
 
     def begin(self, cluster_id: str, node_id: str, name: str, key_hash: str) -> None:
         """It is about to speak: this is another start. Blocks. Raises OSError."""
         self._lived = Lived(cluster_id, node_id, name, key_hash, self.starts, self.place, self.lineage)
         self._write()
 
-    def reached(self, place: Place) -> None:
+    def reached(self, place: Position) -> None:
         """All of the journal up to there is on the disk. Blocks. Raises OSError."""
         with self._writing:
             if self._lived is not None:
@@ -198,7 +198,7 @@ def way_out(node_id: str, name: str, directory: Path) -> str:
     )
 
 
-def accept(directory: Path, place: Place) -> None:
+def accept(directory: Path, place: Position) -> None:
     """After a recovery, which an operator has chosen knowing the price: the log as it is counts. Raises OSError."""
     for path in paths(directory):
         lived = _read(path)[0]
@@ -206,7 +206,7 @@ def accept(directory: Path, place: Place) -> None:
             write_durably(path, _dump(replace(lived, place=place)))
 
 
-def noted_places(directory: Path) -> list[Place]:
+def noted_places(directory: Path) -> list[Position]:
     """The places that the notes name."""
     notes = [_read(path)[0] for path in paths(directory)]
     return [lived.place for lived in notes if lived is not None]

@@ -136,7 +136,7 @@ class Standing:
     # -- who is there -------------------------------------------------------------------------------------------
 
     async def _ask_around(self, *, is_led: bool = False) -> None:
-        others = [m for m in self._raft.heard if m.id != self._node.node_id]
+        others = [m for m in self._raft.accepted_peers if m.id != self._node.node_id]
         known = [host_port(*self._peers.where(m)) for m in others] + [address_of(m) for m in others]
         own = host_port(self._host, self._port)
         addresses = [a for a in dict.fromkeys([*known, *self._candidates()]) if a != own][:ASKED_MAX]
@@ -147,7 +147,9 @@ class Standing:
             async with asyncio.timeout(2.0):
                 reply, key_hash = await self._ask(address, JOIN, self._asking())
             said = parse_server(reply)
-            member = next((m for m in self._raft.heard if m.key_hash == key_hash and m.id == said.node_id), None)
+            member = next(
+                (m for m in self._raft.accepted_peers if m.key_hash == key_hash and m.id == said.node_id), None
+            )
             if member is None:
                 if not is_led:
                     self._hear(said, reply, key_hash)  # whoever that is, this server does not know it

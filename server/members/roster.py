@@ -158,7 +158,7 @@ class Roster:
         if member is not None:
             self._hint(member.id, said.address, said.rpc_port)
             answer |= self.introduction() or {"membership": dump_membership(self._membership(raft))}
-            if raft.members_settled:
+            if raft.members_committed:
                 return {**answer, "state": MEMBER}
             # A server that the list names is told all the same: unless it hears the others, the list may never be
             # settled.
@@ -406,7 +406,7 @@ class Roster:
         """One change at a time. Raises Conflict with the one that is on its way."""
         if self._change:
             raise Conflict(f"another change of the servers is in progress ({self._change}): try again when it is done")
-        if not self._leading().members_settled:
+        if not self._leading().members_committed:
             raise Conflict(
                 "another change of the servers is in progress, begun by the previous leader: try again when it is done"
             )
@@ -453,7 +453,7 @@ class Roster:
     async def keep_rows(self) -> None:
         """On the leader: names belong to the servers of the committed list, and to no former one. Raises NoLeader."""
         raft, rows = self._leading(), self._node.store.tables.members
-        if not raft.members_settled or not self._node.store.cluster_id:
+        if not raft.members_committed or not self._node.store.cluster_id:
             return
         keys = {m.name: m.key_hash for m in raft.members}
         for row in [r for r in rows.rows.values() if r.voter and keys.get(r.name) != r.key_hash]:
@@ -547,7 +547,7 @@ class Roster:
         return {
             "members": members,
             "index": raft.members_index,
-            "settled": raft.members_settled,
+            "settled": raft.members_committed,
             "change": self._change,
             "removed": [
                 {"id": i, "name": name, "address": address, "ago_s": round(self._now() - at)}

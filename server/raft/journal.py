@@ -39,9 +39,9 @@ from rostra.wire.errors import Conflict, Internal
 Entry = tuple[bytes, int, int]
 
 #: (number of a segment, offset in it): how far the records of a server go. It only ever grows, whatever they say.
-Place = tuple[int, int]
+Position = tuple[int, int]
 #: Of a server that has no journal yet.
-BEGINNING_PLACE: Place = (0, 0)
+START_POSITION: Position = (0, 0)
 
 FORMAT = 2
 MAGIC = b"ROSTRA-J"
@@ -247,8 +247,8 @@ class Replay:
         self._needed: int | None = None  # the log begins with this entry
 
     @property
-    def place(self) -> Place:
-        return (self.segments[-1].number, self.segments[-1].end) if self.segments else BEGINNING_PLACE
+    def position(self) -> Position:
+        return (self.segments[-1].number, self.segments[-1].end) if self.segments else START_POSITION
 
     def read(self, disk: Disk, *, cluster_id: str | None = None, node_id: str | None = None) -> None:
         """Raises DamagedJournal, NewerFormat, WrongJournal; what was read up to there stays."""
@@ -401,8 +401,8 @@ class Inspection:
         return self.entries[-1][2] if self.entries else 0
 
     @property
-    def place(self) -> Place:
-        return (self.segments[-1].number, self.segments[-1].end) if self.segments else BEGINNING_PLACE
+    def position(self) -> Position:
+        return (self.segments[-1].number, self.segments[-1].end) if self.segments else START_POSITION
 
     def term_at(self, index: int) -> int | None:
         """The term of entry `index`, None if it is not in the log."""
@@ -529,7 +529,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         self._tail = self._segments[-1].end  # offset of the next frame
         self._synced = self._tail  # everything below is on disk
         #: Everything up to there is on disk.
-        self.place: Place = (self._segments[-1].number, self._tail)
+        self.position: Position = (self._segments[-1].number, self._tail)
         self.bytes = sum(segment.end for segment in self._segments)  # on disk, in all segments
         self._noted: tuple[int, int] | None = None  # (commit index, end) if the last COMMIT record vouches for all
         self._jobs: list[_Job] = []  # in the lane: a sync, a removal
@@ -549,7 +549,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         node_id: str,
         segment_bytes: int = SEGMENT_BYTES,
         allocate_bytes: int = ALLOCATE_BYTES,
-        reached: Place = BEGINNING_PLACE,
+        reached: Position = START_POSITION,
     ) -> Journal:
         """The journal on `disk`, made if there is none. Blocks. `reached`: a place that was on this server's disk once.
 
@@ -557,11 +557,11 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         """
         found = Replay()
         found.read(disk, cluster_id=cluster_id, node_id=node_id)
-        if found.place < reached:
+        if found.position < reached:
             raise DamagedJournal(
-                f"{disk.path}: the journal ends at byte {found.place[1]} of {segment_name(found.place[0])}, and this"
-                f" server's had reached byte {reached[1]} of {segment_name(reached[0])}: it is an older copy, or its"
-                f" end is lost, and it lacks entries that this server acknowledged. {_REPLACE}"
+                f"{disk.path}: the journal ends at byte {found.position[1]} of {segment_name(found.position[0])},"
+                f" and this server's had reached byte {reached[1]} of {segment_name(reached[0])}: it is an older copy,"
+                f" or its end is lost, and it lacks entries that this server acknowledged. {_REPLACE}"
             )
         for name in disk.names():
             if name.endswith(".new") and _NAME.fullmatch(name.removesuffix(".new")):
@@ -826,7 +826,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
     def _synced_up_to(self, lsn: int, end: int, seconds: float) -> None:
         self._is_syncing = False
         self.durable_lsn, self._synced = max(self.durable_lsn, lsn), end
-        self.place = (self._segments[-1].number, end)
+        self.position = (self._segments[-1].number, end)
         self._count_bytes()
         while self._undurable and self._undurable[0][0] <= lsn:
             self._undurable.popleft()
@@ -891,7 +891,7 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
                 note = encode_frame(_COMMIT.pack(COMMIT, self._commit, offset), self._tail, self._salt)
                 data = b"".join([*self._buffer, note])
                 writer.write(offset, data)
-                self.place = (self._segments[-1].number, offset + len(data))
+                self.position = (self._segments[-1].number, offset + len(data))
         except Exception:  # nobody was told that this is on the disk
             self._failed = True
         self._buffer.clear()

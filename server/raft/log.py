@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 from rostra.runtime import log as logging
-from rostra.runtime.metrics import Histogram, durations, numbers
+from rostra.runtime.metrics import Histogram, counters_to_map, durations
 from rostra.server.raft.active_configuration import Membership
 from rostra.server.raft.amnesia import Lives
 from rostra.server.raft.applying import Applying
@@ -26,7 +26,7 @@ from rostra.server.raft.configuration_change import Changes
 from rostra.server.raft.disk import Disk, delete
 from rostra.server.raft.elections import LEASE, Elections, boottime_ns
 from rostra.server.raft.fail_stop import or_stop
-from rostra.server.raft.journal import BEGINNING_PLACE, Place
+from rostra.server.raft.journal import START_POSITION, Position
 from rostra.server.raft.leadership_transfer import Handover, choose_heir
 from rostra.server.raft.message_filter import Guard
 from rostra.server.raft.messages import Message
@@ -78,9 +78,9 @@ class RaftLog:
     `on_role_change(is_leader, leader_id, term)` and `on_members(members)` run on the loop; `on_opened()` when the
     journal is on the disk, before a word is said to anyone. `starts`: how many-th start of this server this is, from 1
     on; `lineage`: names of its latest processes, this one last; `reached`: a place of the journal that was on the disk
-    once; `on_reached(place)` on the loop, now and then, and last at the end of `stop`. Without a directory or disk
+    once; `on_position(position)` on the loop, now and then, and last at the end of `stop`. Without a directory or disk
     (`-dev`, one server only) nothing is kept, a server's own vote included. `fail_stop(reason)` must end the process
-    (exit 70); so must `on_outlived(reason)`, for good (exit 78): the others know that this server has lost what it
+    (exit 70); so must `on_log_lost(reason)`, for good (exit 78): the others know that this server has lost what it
     promised. `start` raises DamagedJournal or NewerFormat (exit 78). `clock` (ns), `perf` (s) and `chance` are given by
     the simulator.
     """
@@ -101,10 +101,10 @@ class RaftLog:
         on_opened: Callable[[], None] = lambda: None,
         starts: int = 0,
         lineage: tuple[str, ...] = (),
-        reached: Place = BEGINNING_PLACE,
-        on_reached: Callable[[Place], None] = lambda _place: None,
+        reached: Position = START_POSITION,
+        on_position: Callable[[Position], None] = lambda _place: None,
         fail_stop: Callable[[str], NoReturn],
-        on_outlived: Callable[[str], None] | None = None,
+        on_log_lost: Callable[[str], None] | None = None,
         retire: Callable[[Path], None] = delete,
         sync_inline: bool = False,
         disk: Disk | None = None,
@@ -114,13 +114,13 @@ class RaftLog:
     ) -> None:
         self._node_id, self._cluster_id = node_id, cluster_id
         self._storage = Storage(
-            directory, disk, sync_inline=sync_inline, reached=reached, on_reached=on_reached, retire=retire
+            directory, disk, sync_inline=sync_inline, reached=reached, on_position=on_position, retire=retire
         )
         self._membership = Membership(0, tuple(members))
         self._state, self._dial, self._timing, self._limits = state, dial, timing, limits
         self._clock, self._perf, self._chance = clock, perf, chance or random.Random()  # noqa: S311
         self._on_role_change, self._on_members, self._on_opened = on_role_change, on_members, on_opened
-        self._fail_stop, self._on_outlived = fail_stop, on_outlived or fail_stop
+        self._fail_stop, self._on_outlived = fail_stop, on_log_lost or fail_stop
         self._starts, self._lineage = starts, lineage
         self._lease_ns = int(timing.election_min_s * LEASE * 1e9)
 
@@ -312,16 +312,16 @@ class RaftLog:
         return self._membership.members
 
     @property
-    def heard(self) -> Members:
+    def accepted_peers(self) -> Members:
         """The members, and the servers that this one listens to besides, whose votes count for nothing."""
-        return self._membership.heard(is_settled=self.members_settled)
+        return self._membership.heard(is_settled=self.members_committed)
 
     @property
     def members_index(self) -> int:
         return self._membership.index
 
     @property
-    def members_settled(self) -> bool:
+    def members_committed(self) -> bool:
         """Whether the list in force is committed."""
         return self._is_running and self._membership.index <= self._core.commit_index()
 
@@ -393,9 +393,9 @@ class RaftLog:
         A server that was away while the others changed could not hear a leader that came meanwhile without this. It
         goes on hearing servers that were introduced before. Empty `strangers` end that: it hears the members only.
         """
-        known = self.heard
+        known = self.accepted_peers
         self._membership.introduce(strangers)
-        heard = self.heard
+        heard = self.accepted_peers
         if set(heard) != set(known) and self._is_running:
             unlisted = [f"{m.name} ({m.host}:{m.port})" for m in heard if m not in self.members]
             log.warn("the set of accepted servers outside the member list changed", servers=unlisted)
@@ -409,8 +409,8 @@ class RaftLog:
         self._core.set_peers(deciding, [m.id for m in others if not m.votes])
         self._replication.set_members((m.id, m.votes) for m in others)
         self._elections.set_voters(m.id for m in members if m.votes)
-        self._links.set_members(self.heard)
-        self._witness.forget_all_but({m.key_hash for m in self.heard})
+        self._links.set_members(self.accepted_peers)
+        self._witness.forget_all_but({m.key_hash for m in self.accepted_peers})
         for follower_id, follower in self._replication.followers.items():
             follower.up = self._links.links[follower_id].is_up
         self._on_members(members)
@@ -452,9 +452,9 @@ class RaftLog:
         return min(self._elections.heard_age_s(), (self._clock() - self._led_ns) / 1e9)
 
     @property
-    def place(self) -> Place:
+    def position(self) -> Position:
         """How far the journal is on the disk."""
-        return self._journal.place
+        return self._journal.position
 
     def lease_valid(self) -> bool:
         """Whether no other server can lead now, and all that was acknowledged before this leadership is applied."""
@@ -501,7 +501,7 @@ class RaftLog:
             "pre_votes": self._elections.pre_votes,
             "read_rounds": self._reads.begun,
             "pauses": self._stalls.pauses,
-            **numbers(self._counters),
+            **counters_to_map(self._counters),
             **self._links.metrics(),
             **self._snapshots.metrics(),
             **self._proposals.metrics(),
@@ -584,7 +584,7 @@ class RaftLog:
         if hangs and others_vote and self._core.is_leader():
             self._core.step_down()
 
-    def tell_commit(self) -> None:
+    def announce_commit(self) -> None:
         """A follower waits for what is committed: it should hear of it now."""
         if self._notice is not None:
             self._notice.cancel()

@@ -15,7 +15,7 @@ from typing import Any
 import msgpack
 
 from rostra.runtime import log as logging
-from rostra.runtime.metrics import Histogram, durations, numbers
+from rostra.runtime.metrics import Histogram, counters_to_map, durations
 from rostra.server.raft.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import BATCH
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout, TooLarge
@@ -128,4 +128,4 @@ class Proposals:
         fail_all((outcome for _, outcome in pending), NoLeader)
 
     def metrics(self) -> dict[str, Any]:
-        return {"pending": len(self.pending), **numbers(self._counters)}
+        return {"pending": len(self.pending), **counters_to_map(self._counters)}

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from rostra.runtime import log as logging
 from rostra.server.raft.disk import DirectoryDisk, Disk, delete
-from rostra.server.raft.journal import Journal, Place
+from rostra.server.raft.journal import Journal, Position
 
 log = logging.get("raft")
 
@@ -18,7 +18,7 @@ PLACE_EVERY_S = 5.0
 
 
 class Storage:
-    """`reached`: a place of the journal that was on the disk once; `on_reached(place)`: how far it is now.
+    """`reached`: a place of the journal that was on the disk once; `on_position(position)`: how far it is now.
     `retire`: see `DirectoryDisk`.
 
     Without a directory or a disk the journal is in memory only. The simulator gives a disk, which is no thread's
@@ -31,12 +31,12 @@ class Storage:
         disk: Disk | None,
         *,
         sync_inline: bool,
-        reached: Place,
-        on_reached: Callable[[Place], None],
+        reached: Position,
+        on_position: Callable[[Position], None],
         retire: Callable[[Path], None] = delete,
     ) -> None:
         self._directory, self.disk, self._sync_inline, self._retire = directory, disk, sync_inline, retire
-        self._reached, self._on_reached, self._next_s = reached, on_reached, 0.0
+        self._reached, self._on_reached, self._next_s = reached, on_position, 0.0
         self._journal: Journal
 
     async def open(self, *, cluster_id: str, node_id: str, segment_bytes: int) -> Journal:
@@ -65,8 +65,8 @@ class Storage:
     def note_place(self) -> None:
         """Called on a timer."""
         now = asyncio.get_running_loop().time()
-        if now >= self._next_s and self._journal.place != self._reached:
-            self._reached, self._next_s = self._journal.place, now + PLACE_EVERY_S
+        if now >= self._next_s and self._journal.position != self._reached:
+            self._reached, self._next_s = self._journal.position, now + PLACE_EVERY_S
             self._on_reached(self._reached)
 
     async def close(self) -> None:
@@ -74,7 +74,7 @@ class Storage:
             self._close()
         else:
             await asyncio.get_running_loop().run_in_executor(None, self._close)
-        self._on_reached(self._journal.place)
+        self._on_reached(self._journal.position)
 
     def _close(self) -> None:
         self._journal.close()

@@ -34,7 +34,7 @@ PEERS_FILES = ("server/raft/peers.json", "raft/peers.json")
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Position:
     """Where the parts of a data directory are. `data` is what the operator named, or what is above it."""
 
     data: Path
@@ -46,18 +46,18 @@ class Place:
         return self.data / "agent.lock", self.data / "server" / "lock", self.raft / "lock"
 
 
-def find(directory: Path) -> Place:
+def find(directory: Path) -> Position:
     """A data directory, its server/ or its server/raft/. Raises BadRequest."""
     directory = Path(os.path.abspath(directory))
     if not directory.is_dir():
         raise BadRequest(f"{directory}: {'not a directory' if directory.exists() else 'no such directory'}")
     if (directory / "server" / "raft").is_dir() or (directory / "node-id").exists():
-        return Place(directory, directory / "server" / "raft")
+        return Position(directory, directory / "server" / "raft")
     if (directory / "raft").is_dir():
-        return Place(directory.parent, directory / "raft")
+        return Position(directory.parent, directory / "raft")
     if any(directory.glob("journal-*")) or any(directory.glob("snapshot-*")):
         inside = directory.name == "raft" and directory.parent.name == "server"
-        return Place(directory.parents[1] if inside else directory, directory)
+        return Position(directory.parents[1] if inside else directory, directory)
     raise BadRequest(f"{directory} is no data directory of a server: there is no server/raft in it")
 
 
@@ -70,7 +70,7 @@ def look(directory: Path) -> Found:
         raise BadRequest(f"{e.filename or place.data}: {e.strerror}") from None
 
 
-def _look(place: Place) -> Found:
+def _look(place: Position) -> Found:
     node_id = read_node_id(place.data)
     if not place.raft.is_dir():
         return Found(str(place.data), node_id, "")
@@ -87,7 +87,7 @@ def _look(place: Place) -> Found:
         problems.append(e.message)
     if not log.segments and not log.damage and snapshot is not None:
         problems.append(f"{place.raft}: the log is gone, and without it this server must never vote again")
-    if (noted := max(noted_places(place.data), default=log.place)) > log.place:
+    if (noted := max(noted_places(place.data), default=log.position)) > log.position:
         notes.append(
             f"{place.raft} is an older copy of the log, or has lost its end: it had reached byte {noted[1]} of segment"
             f" {noted[0]} once. What this server has acknowledged since is not in it, and without a recovery it does"
@@ -112,7 +112,7 @@ def _look(place: Place) -> Found:
     )
 
 
-def _identity(place: Place, cluster_id: str, node_id: str) -> tuple[Membership | None, list[str]]:
+def _identity(place: Position, cluster_id: str, node_id: str) -> tuple[Membership | None, list[str]]:
     """The cluster as it was founded, and why a server would not start with this identity."""
     wrong = []
     path = place.data / "server" / FILE_NAME
@@ -139,7 +139,7 @@ def _founding(founded: Membership | None) -> Members:
     )
 
 
-def _in_use(place: Place) -> str:
+def _in_use(place: Position) -> str:
     for path in place.locks:
         try:
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -204,7 +204,7 @@ def write(change: Change) -> Path:
     return backup
 
 
-def _check_unchanged(keep: Found, entries: list[tuple[bytes, int, int]], place: Place) -> None:
+def _check_unchanged(keep: Found, entries: list[tuple[bytes, int, int]], place: Position) -> None:
     now = (entries[-1][1:] if entries else None, len(entries))
     then = effective(entries, keep.commit_index, keep.snapshot, None, ())["entries"]
     if tuple(then) != tuple(keep.entries):
@@ -231,7 +231,7 @@ def _append(disk: DirectoryDisk, change: Change) -> tuple[int, int]:
             raise Internal(failures[0] if failures else f"{disk.path}: not written")
     finally:
         journal.close()
-    return journal.place
+    return journal.position
 
 
 def _check_written(change: Change, disk: DirectoryDisk, backup: Path) -> None:
@@ -241,7 +241,7 @@ def _check_written(change: Change, disk: DirectoryDisk, backup: Path) -> None:
         raise Internal(f"{disk.path} does not read back as it was written. Put back what is in {backup}")
 
 
-def _backup(place: Place) -> Path:
+def _backup(place: Position) -> Path:
     """A copy of what is changed here, or removed when the server runs again; of snapshots another link."""
     server = place.data / "server"
     backup = server / time.strftime("before-recovery-%Y%m%dT%H%M%SZ", time.gmtime())

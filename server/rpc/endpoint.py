@@ -25,8 +25,8 @@ from rostra.runtime.log import RateLimited, get
 from rostra.runtime.networks import OUTSIDE, Networks
 from rostra.runtime.tls.contexts import (
     HANDSHAKE_S,
+    ClosedWithoutData,
     Handshakes,
-    Speechless,
     explain,
     peer_ca_key,
     peer_join_token,
@@ -34,7 +34,7 @@ from rostra.runtime.tls.contexts import (
     peer_node,
     peer_public_key,
 )
-from rostra.runtime.tls.enrolment_ca import OF_FORMER_CA
+from rostra.runtime.tls.enrolment_ca import OF_PREVIOUS_CA
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.agent_sessions import Agents
@@ -226,7 +226,7 @@ class Endpoint:
         """A stranger is at the door. Nothing that he makes happen may leave this function."""
         try:
             await serve(accepted, address)
-        except Speechless:
+        except ClosedWithoutData:
             accepted.close()
         except (OSError, ssl.SSLError, TimeoutError) as e:
             self._reject(address, explain(e))
@@ -242,7 +242,7 @@ class Endpoint:
     async def _tls(self, accepted: socket.socket, address: str, handshakes: Handshakes) -> None:
         connection, first = self._expecting(address)
         try:
-            await handshakes.shake(accepted, lambda: connection)
+            await handshakes.handshake(accepted, lambda: connection)
         except BaseException:
             connection.abort("no TLS")  # its callbacks hold it
             raise
@@ -351,7 +351,7 @@ class Endpoint:
             raise BadRequest(f"the hello names no node: {NODE_NAME_RULE}")
         self._check_revoked(peer)
         if peer.ca_key and not is_trusted(self._node.store.tables, peer.ca_key):
-            raise Denied(f"{OF_FORMER_CA}: without `encrypt` it needs a join token")
+            raise Denied(f"{OF_PREVIOUS_CA}: without `encrypt` it needs a join token")
         if protocol != "knock" and bool(peer.join_token) != (protocol == "join"):
             raise Denied("a join token can only be used to join")
         if protocol in ("raft", "peer"):

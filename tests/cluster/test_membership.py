@@ -269,7 +269,7 @@ async def test_a_member_is_told_whom_to_hear_although_the_list_that_says_so_is_n
         about = away._bootstrap.asking()
         me = Peer(key_hash=about["key_hash"], address="", name=about["name"], node_id=about["node_id"])
         reply = core._roster.answer_join(about, me)  # in the turn of the change: nobody has it yet
-        assert not raft.members_settled
+        assert not raft.members_committed
         assert reply["state"] != MEMBER
 
         async def ask(_address: str, _kind: str, _args: dict[str, Any]) -> tuple[dict[str, Any], str]:
@@ -433,7 +433,7 @@ async def test_h21_nobody_is_introduced_to_who_has_a_leader_or_has_only_just_los
 
         def is_heard() -> bool:
             reply = core._roster.answer_join({**about, **shown}, peer)
-            return reply["state"] != WAITING and "s9" in [m.name for m in raft.heard]
+            return reply["state"] != WAITING and "s9" in [m.name for m in raft.accepted_peers]
 
         monkeypatch.setattr(roster, "ALONE_S", 0.0)
         await eventually(lambda: raft.leader_id)

@@ -246,7 +246,7 @@ async def test_the_leader_takes_nothing_from_what_an_agent_has_said_of_its_node(
 async def test_a_crowd_at_the_door_takes_no_place_from_who_comes_from_the_host_of_a_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rostra.server.rpc.endpoint.Handshakes", partial(Handshakes, strangers_max=8, timeout_s=600))
+    monkeypatch.setattr("rostra.server.rpc.endpoint.Handshakes", partial(Handshakes, pending_max=8, timeout_s=600))
     async with Cluster(tmp_path) as cluster:
         port = (await cluster.leading()).rpc_port
         doors = [

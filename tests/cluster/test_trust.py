@@ -25,7 +25,7 @@ from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets
-from rostra.runtime.wall_clock import Wall
+from rostra.runtime.wall_clock import WallClock
 from rostra.server.backup.dump import DumpReader, sealed
 from rostra.server.ca.own_certificate import OwnCertificate
 from rostra.server.members import enrolment
@@ -175,7 +175,7 @@ async def test_a_certificate_is_renewed_after_two_thirds_of_its_life(tmp_path: P
 
 async def test_a_clock_that_jumps_past_the_renewal_has_the_certificate_renewed_within_seconds(tmp_path: Path) -> None:
     set_by_s = 0.0
-    wall = Wall(lambda: time.time() + set_by_s, look_s=0.01)
+    wall = WallClock(lambda: time.time() + set_by_s, look_s=0.01)
     async with Cluster(tmp_path, size=1) as cluster, Client(cluster, "c1", wall=wall) as client:
         await eventually(lambda: client.identity.is_enrolled)
         await eventually(lambda: client.identity.anchor_hashes == reported(cluster, "c1"))

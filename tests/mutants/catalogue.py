@@ -743,7 +743,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/members/roster.py",
         (
             "            answer |= self.introduction()",
-            "            answer |= raft.members_settled and self.introduction()",
+            "            answer |= raft.members_committed and self.introduction()",
         ),
         ('or {"membership": dump_membership(self._membership(raft))}', "or {}"),
         by="tests/cluster/test_membership.py test_a_member_is_told_whom_to_hear_although_the_list_that_says_so_is_not_committed",
@@ -1270,7 +1270,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "LIVED.2",
         "a journal that ends before what is noted is believed",
         JOURNAL,
-        ("        if found.place < reached:\n", "        if False:\n"),
+        ("        if found.position < reached:\n", "        if False:\n"),
         by="test_peer_history.py test_a_servers_own_notes_of_its_journal_are_believed",
         seeds=SEEDS,
     ),

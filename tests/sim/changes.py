@@ -173,7 +173,7 @@ class Operator:
         while True:
             leader = self._leader()
             if leader is not None and leader.raft is not None:
-                if leader.raft.members_settled and not any(m.id == machine.id for m in leader.raft.members):
+                if leader.raft.members_committed and not any(m.id == machine.id for m in leader.raft.members):
                     return  # it was removed meanwhile
                 status = next((p for p in leader.raft.peers() if p.id == machine.id), None)
                 if leader.id == machine.id or (
@@ -203,7 +203,7 @@ class Operator:
         """Until a leader says that the list is settled and as `edit` makes it, and `is_done` agrees."""
         while True:
             leader = self._leader()
-            if leader is not None and leader.raft is not None and leader.raft.members_settled:
+            if leader is not None and leader.raft is not None and leader.raft.members_committed:
                 members = leader.raft.members
                 wanted = edit(members)
                 if wanted == members and is_done(members) and self._leads_now(leader):

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from rostra.server.raft.journal import Place, inspect_journal
+from rostra.server.raft.journal import Position, inspect_journal
 from rostra.server.raft.peer_history import FILE_NAME as WITNESS
 from rostra.wire.errors import RostraError
 from tests.sim.disk import OpenDisk
@@ -30,12 +30,12 @@ class Kept:
 
     files: dict[str, bytes]
     lineage: tuple[str, ...]
-    reached: Place
-    place: Place  # where the journal in it ends
+    reached: Position
+    place: Position  # where the journal in it ends
 
     @staticmethod
     def of(machine: Machine) -> Kept:
-        place = inspect_journal(OpenDisk(machine.disk, None)).place  # type: ignore[arg-type]
+        place = inspect_journal(OpenDisk(machine.disk, None)).position  # type: ignore[arg-type]
         return Kept(machine.disk.copy(), machine.lineage, machine.reached, place)
 
     def put(self, machine: Machine) -> None:

@@ -19,7 +19,7 @@ from rostra.server.members.roster import Roster
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers, dial
 from rostra.server.raft.configuration import Member, Members
-from rostra.server.raft.journal import BEGINNING_PLACE, Place
+from rostra.server.raft.journal import START_POSITION, Position
 from rostra.server.raft.log import RaftLog
 from rostra.server.raft.messages import LINEAGE_MAX
 from rostra.server.raft.pysyncobj_adapter import LEADER
@@ -68,7 +68,7 @@ class Machine:
         self.is_gone = False
         #: what is noted beside the server's key: its processes, and how far its journal has been on the disk
         self.lineage: tuple[str, ...] = ()
-        self.reached = BEGINNING_PLACE
+        self.reached = START_POSITION
         #: a part of what it had is missing: it is expected not to start, or to stop
         self.has_lost = False
         #: all of it was put back from an older copy: what it says under terms is not its own word
@@ -126,7 +126,7 @@ class Machine:
         """Another server is installed here, with an empty disk and a new identity; not started yet."""
         self.disk.wipe()
         self.generation += 1
-        self.lineage, self.reached = (), BEGINNING_PLACE
+        self.lineage, self.reached = (), START_POSITION
         self.has_lost = self.is_copy = False
         self._identify()
 
@@ -234,7 +234,7 @@ class Server:
             starts=len(self.machine.lineage) + 1,
             lineage=(*self.machine.lineage, self.process)[-LINEAGE_MAX:],
             reached=self.machine.reached,
-            on_reached=self._reached,
+            on_position=self._reached,
             fail_stop=self.fail_stop,
             clock=self.loop.boottime_ns,
             perf=self.loop.perf,
@@ -272,10 +272,10 @@ class Server:
     def _opened(self) -> None:
         self.machine.lineage += (self.process,)
 
-    def _reached(self, place: Place) -> None:
+    def _reached(self, place: Position) -> None:
         self.world.after(0.002, self._note, place)
 
-    def _note(self, place: Place) -> None:
+    def _note(self, place: Position) -> None:
         if self.machine.server is self:
             self.machine.reached = max(place, self.machine.reached)
 
@@ -338,14 +338,14 @@ class Server:
         for member in members:
             self.peers.hear_say(member.id, member.host, member.port)
         if self.raft is not None:
-            before = self.raft.heard
+            before = self.raft.accepted_peers
             self.raft.introduce(members)
-            if self.raft.heard != before:
-                self.world.note(self.host, "hears " + " ".join(m.host for m in self.raft.heard))
+            if self.raft.accepted_peers != before:
+                self.world.note(self.host, "hears " + " ".join(m.host for m in self.raft.accepted_peers))
 
     def _follow_servers(self) -> None:
         listed = {m.id for m in self.members}
-        heard = self.raft.heard if self.raft is not None else ()
+        heard = self.raft.accepted_peers if self.raft is not None else ()
         strangers = [m for m in heard if m.id not in listed]
         servers = (*self.members, *strangers)
         self._server_ids.clear()

@@ -127,7 +127,7 @@ class Cluster:
         """name -> suffrage, as the leader has it; empty while nobody leads or a change is on its way."""
         leader = self.leader()
         raft = leader.node.raft if leader is not None else None
-        return {m.name: m.suffrage for m in raft.members} if raft is not None and raft.members_settled else {}
+        return {m.name: m.suffrage for m in raft.members} if raft is not None and raft.members_committed else {}
 
     async def stop(self, name: str) -> None:
         await self.cores.pop(name).stop()

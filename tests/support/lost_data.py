@@ -120,7 +120,7 @@ async def prepare(directory: Path) -> Servers:
     await live.level()
     raft = live.cores["w2"].node.raft
     assert raft is not None
-    place = raft.place
+    place = raft.position
     await eventually(lambda: min(noted_places(w2)) >= place, 20.0, what="w2 has noted twice how far its log goes")
     for name in NAMES:
         shutil.copytree(live.directory / name, directory / name, ignore=_passing)

@@ -12,7 +12,7 @@ import time
 import pytest
 import uvloop
 
-from rostra.runtime.tls.contexts import Handshakes, NotTls, Speechless
+from rostra.runtime.tls.contexts import ClosedWithoutData, Handshakes, NotTls
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import Secret
 from rostra.wire.scheduler import get_scheduler
@@ -53,7 +53,7 @@ class Door:
 
     async def _shake(self, accepted):
         try:
-            await self.handshakes.shake(accepted, asyncio.Protocol)
+            await self.handshakes.handshake(accepted, asyncio.Protocol)
         except (OSError, ssl.SSLError) as e:
             self.errors.append(e)
         else:
@@ -155,12 +155,12 @@ async def test_who_only_looks_whether_the_door_opens_is_known_as_such(tmp_path, 
                 visitor.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
             await eventually(lambda: door.handshakes.pending)
         await eventually(lambda: door.errors)
-        assert isinstance(door.errors[0], Speechless)
+        assert isinstance(door.errors[0], ClosedWithoutData)
 
 
 async def test_of_too_many_strangers_the_oldest_must_go(tmp_path):
     a, b = nodes(tmp_path)
-    async with Door(a, strangers_max=3, timeout_s=600) as door:
+    async with Door(a, pending_max=3, timeout_s=600) as door:
         held = [await asyncio.open_connection(*door.address) for _ in range(5)]
         for reader, _ in held[:2]:
             assert await asyncio.wait_for(reader.read(), 60) == b""
@@ -188,7 +188,7 @@ async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_
     ours, theirs = socket.socketpair()
     with ours, theirs:
         handshakes = Handshakes(context, timeout_s=600)
-        shaking = asyncio.create_task(handshakes.shake(ours, asyncio.Protocol))
+        shaking = asyncio.create_task(handshakes.handshake(ours, asyncio.Protocol))
         await eventually(lambda: handshakes.pending)
         due = handshakes._pending[ours].when() or math.inf
         for waiting in range(1, 201):  # noqa: B007 - `answer_a_ping` counts it down

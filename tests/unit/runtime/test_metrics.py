@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from rostra.runtime.metrics import Histogram, Metrics, durations, numbers
+from rostra.runtime.metrics import Histogram, Metrics, counters_to_map, durations
 
 
 def test_counters_gauges_and_samples_have_consul_s_json_form():
@@ -113,7 +113,7 @@ def test_counters_in_fields_are_plain_maps_and_histograms_have_their_buckets() -
     counted = Counted()
     counted.sync.add(0.0002)
     counted.sync.add(2.0)
-    shown = numbers(counted)
+    shown = counters_to_map(counted)
     assert (shown["denied"], shown["closed"]) == (2, {"done": 1})
     buckets = shown["sync"].pop("buckets")
     assert shown["sync"] == {"count": 2, "sum_s": 2.0002, "max_s": 2.0}

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from rostra.agent.cluster.cache import Results
 from rostra.agent.proxycfg.leaf import Leaf, Leaves, renewal_at_ms
-from rostra.runtime.wall_clock import Wall
+from rostra.runtime.wall_clock import WallClock
 from rostra.wire.errors import BadRequest, Denied
 from tests.support.local_servers import TRUST_DOMAIN, LocalServers
 from tests.support.waiting import eventually
@@ -60,7 +60,7 @@ async def test_all_who_ask_share_one_leaf_and_another_token_gets_its_own() -> No
 async def test_a_leaf_is_renewed_while_somebody_follows_it() -> None:
     servers = LocalServers()
     set_by_s = 0.0
-    wall = Wall(lambda: time.time() + set_by_s, look_s=0.01)
+    wall = WallClock(lambda: time.time() + set_by_s, look_s=0.01)
     async with leaves(servers, wall=wall, random=lambda: 0.0) as held:
         changes: list[None] = []
         stop = held.follow("web", lambda: changes.append(None))
@@ -76,7 +76,7 @@ async def test_a_leaf_is_renewed_while_somebody_follows_it() -> None:
 async def test_a_leaf_that_begins_after_a_clock_that_was_set_back_is_renewed_once() -> None:
     servers = LocalServers()
     set_by_s = 0.0
-    wall = Wall(lambda: time.time() + set_by_s, look_s=0.01)
+    wall = WallClock(lambda: time.time() + set_by_s, look_s=0.01)
     async with leaves(servers, wall=wall) as held:
         held.follow("web", lambda: None)
         first = await held.get("web")
@@ -91,7 +91,7 @@ async def test_a_leaf_that_is_past_its_renewal_when_it_comes_is_not_asked_for_wi
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     servers = LocalServers()
-    async with leaves(servers, wall=Wall(lambda: time.time() + 30 * 86400)) as held:
+    async with leaves(servers, wall=WallClock(lambda: time.time() + 30 * 86400)) as held:
         held.follow("web", lambda: None)
         first = await held.get("web")
         assert await held.wait("web", first.index, 0.2) is first
@@ -102,7 +102,7 @@ async def test_a_leaf_that_is_past_its_renewal_when_it_comes_is_not_asked_for_wi
 async def test_a_defect_in_a_renewal_does_not_end_the_renewals() -> None:
     servers = LocalServers()
     set_by_s = 0.0
-    wall = Wall(lambda: time.time() + set_by_s, look_s=0.01)
+    wall = WallClock(lambda: time.time() + set_by_s, look_s=0.01)
     async with leaves(servers, wall=wall) as held:
         held.follow("web", lambda: None)
         first = await held.get("web")

@@ -138,7 +138,7 @@ def test_stalled_handshakes_that_go_on_at_once_are_handled_in_turns(run):
 
 
 def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.contexts.DAWDLERS_MAX", 4)
+    monkeypatch.setattr("rostra.runtime.tls.contexts.STALLED_MAX", 4)
 
     async def test(port, address, strangers):
         hello = hello_of(port.node)
@@ -151,7 +151,7 @@ def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
 
 
 def test_stalled_handshakes_of_one_address_end_none_of_another(run, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.contexts.DAWDLERS_MAX", 4)
+    monkeypatch.setattr("rostra.runtime.tls.contexts.STALLED_MAX", 4)
 
     async def test(port, address, strangers):
         hello = hello_of(port.node)

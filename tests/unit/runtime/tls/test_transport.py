@@ -32,7 +32,7 @@ class Link(asyncio.Protocol):
         self.layer.connection_made(self)  # type: ignore[arg-type]
         self.write, self.got, self.ended, self.reads = self.incoming.write, b"", "", True
 
-    async def shake(self):
+    async def handshake(self):
         with contextlib.suppress(ssl.SSLWantReadError):
             self.peer.do_handshake()
         self.layer.data_received(self.outgoing.read())
@@ -75,7 +75,7 @@ def identity(tmp_path):
 async def links(identity, buffers, count):
     made = [Link(identity, buffers) for _ in range(count)]
     for link in made * 2:
-        await link.shake()
+        await link.handshake()
     assert all(link.shaken.done() for link in made)
     return made
 
@@ -111,11 +111,11 @@ async def test_a_peer_that_is_not_trusted_is_told_so_and_reaches_nobody(identity
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.load_cert_chain(stranger.cert_path, stranger.key_path)
     link.peer = context.wrap_bio(link.incoming, link.outgoing)
-    await link.shake()
+    await link.handshake()
     link.peer.do_handshake()
     link.peer.write(b"with the end of the handshake")
 
-    await link.shake()
+    await link.handshake()
     link.layer.connection_lost(None)
 
     assert (link.got, link.ended) == (b"", "aborted")
@@ -152,7 +152,7 @@ def test_a_peer_that_ends_its_side_and_takes_nothing_is_cut_off(identity, loop, 
 
     async def main():
         (ours, theirs), above = socket.socketpair(), Flood()
-        shaking = Handshakes(identity.server_context, timeout_s=600).shake(ours, lambda: above)
+        shaking = Handshakes(identity.server_context, timeout_s=600).handshake(ours, lambda: above)
         _, peer = await asyncio.gather(shaking, asyncio.to_thread(identity.client_context().wrap_socket, theirs))
         with peer:
             peer.shutdown(socket.SHUT_WR)

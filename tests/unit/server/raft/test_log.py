@@ -304,7 +304,7 @@ async def test_who_asks_what_is_committed_is_not_kept_waiting_for_the_next_notic
     peer.heard.clear()
     peer.answers(entries)
     assert await write == 1
-    raft.tell_commit()  # unless a heartbeat was due in the turn of the commit, and has told it
+    raft.announce_commit()  # unless a heartbeat was due in the turn of the commit, and has told it
     assert [message["commit_index"] for message in peer.heard] == [raft.commit_index]
 
 

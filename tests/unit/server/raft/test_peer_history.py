@@ -126,7 +126,7 @@ async def test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told
 
 async def test_a_member_that_knows_better_ends_this_server_for_good(machine: Machine, tmp_path: Path) -> None:
     ends: list[str] = []
-    raft = await start(machine, tmp_path, on_outlived=ends.append)
+    raft = await start(machine, tmp_path, on_log_lost=ends.append)
     peer = Peer(raft, "b")
     peer.say(type="outlived", reason="it has been seen in start 9 before")
     assert ends == ["b says: it has been seen in start 9 before"]
@@ -135,7 +135,7 @@ async def test_a_member_that_knows_better_ends_this_server_for_good(machine: Mac
 
 async def test_a_servers_own_notes_of_its_journal_are_believed(machine: Machine, tmp_path: Path) -> None:
     reached: list[tuple[int, int]] = []
-    raft = await machine.start(tmp_path, on_reached=reached.append)
+    raft = await machine.start(tmp_path, on_position=reached.append)
     await raft.propose(b"write")
     await raft.stop()
     raft = await machine.start(tmp_path, reached=reached[-1])
@@ -151,7 +151,7 @@ async def test_how_far_the_journal_is_is_noted_while_the_server_runs(
 ) -> None:
     monkeypatch.setattr("rostra.server.raft.storage.PLACE_EVERY_S", 0.01)
     reached: list[tuple[int, int]] = []
-    raft = await machine.start(tmp_path, on_reached=reached.append)
+    raft = await machine.start(tmp_path, on_position=reached.append)
     await raft.propose(b"write")
-    await eventually(lambda: reached and reached[-1] == raft.place)
+    await eventually(lambda: reached and reached[-1] == raft.position)
     assert sorted(set(reached)) == reached
