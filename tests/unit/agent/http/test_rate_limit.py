@@ -162,10 +162,10 @@ async def test_at_its_limit_a_token_gets_the_place_of_a_query_whose_client_has_g
     api = await serve(config=Config(watches_per_token=1))
     _, writer = await asyncio.open_connection(api.host, api.port)
     writer.write(b"GET /v1/kv/a?index=999 HTTP/1.1\r\nHost: a\r\n\r\n")
-    await eventually(lambda: api.server._parked._of)
+    await eventually(lambda: api.server._blocking_queries._of)
     assert (await api.get("/v1/kv/a?index=999&wait=1ms")).status == 429
     assert (await api.get("/v1/kv/a?index=0&wait=1ms")).status == 404
     writer.close()
     await eventually(lambda: api.server._reaper._half_closed)
     assert (await api.get("/v1/kv/a?index=999&wait=1ms")).status == 404
-    await eventually(lambda: not api.server._parked._of)
+    await eventually(lambda: not api.server._blocking_queries._of)

@@ -10,7 +10,7 @@ import pytest
 from rostra.agent.cluster.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import Agent, CurrentConfig
-from rostra.agent.http.reads import how_long
+from rostra.agent.http.reads import blocking_wait_s
 from rostra.agent.http.routing import Request
 from rostra.server.state.catalog import Register
 from rostra.server.state.kv import DeleteKey, SetKey
@@ -226,8 +226,8 @@ async def test_reads_see_every_write_that_was_acknowledged_before(api):
 @pytest.mark.parametrize(
     ("wait", "seconds"), [("", 20), ("?wait=30m", 1800), ("?wait=2h", 3600), ("?wait=0s", 20), ("?wait=5s", 5)]
 )
-def test_how_long_a_question_waits_is_bounded_by_the_settings_alone(wait, seconds):
+def test_blocking_wait_s_a_question_waits_is_bounded_by_the_settings_alone(wait, seconds):
     servers = StoreServers()
     config = Config(default_query_time_s=20.0, max_query_time_s=3600.0)
     agent = Agent(servers, Results(servers), current_config=CurrentConfig(config))
-    assert how_long(Request("GET", f"/v1/kv/a{wait}", headers={}), agent) == seconds
+    assert blocking_wait_s(Request("GET", f"/v1/kv/a{wait}", headers={}), agent) == seconds
