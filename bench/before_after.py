@@ -1,6 +1,6 @@
 """Has a change made anything slower, by a few percent?
 
-    python bench/before_after.py BEFORE/.venv/bin/rostra AFTER/.venv/bin/rostra --runs 5 --dur 1 kv-put health …
+    python -m bench.before_after BEFORE/.venv/bin/rostra AFTER/.venv/bin/rostra --runs 5 --dur 1 kv-put health …
 
 A machine's speed drifts by a third within a minute, so one run after the other shows nothing so small. Here the shared
 harness runs twice at once, each in a network namespace of its own, and the two take turns at each single measurement.
@@ -9,7 +9,7 @@ What follows the two programs is for the harness. Needs root, and ROSTRA_SHARED.
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import json
 import os
 import socket
@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from processes import ENVIRONMENT
+from bench.processes import ENVIRONMENT
 
 OUT = Path(__file__).resolve().with_name("out")
 SIDES = ("before", "after")
@@ -56,8 +56,9 @@ def be_one_side(shared: str, fd: int) -> None:
             other.recv(1)
 
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    sys.path.insert(0, f"{shared}/bench")
-    harness: Any = importlib.import_module("bench")
+    spec = importlib.util.spec_from_file_location("harness", f"{shared}/bench/bench.py")
+    harness: Any = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(harness)
     harness.quiet, harness.measured = take_turns, partial(harness.measured, tries=1)
     start = harness.Cluster
     harness.Cluster = lambda *how: with_its_client_at_a_follower(start(*how))
@@ -86,7 +87,17 @@ def main() -> int:
     ends[1].send(b"!")  # `before` begins
     for side, program, end in zip(SIDES, sys.argv[1:3], ends):
         (figures := OUT / f"{side}.jsonl").write_text("")
-        command = ["unshare", "--net", sys.executable, __file__, "--side", str(end.fileno()), "--out", str(figures)]
+        command = [
+            "unshare",
+            "--net",
+            sys.executable,
+            "-m",
+            __spec__.name,
+            "--side",
+            str(end.fileno()),
+            "--out",
+            str(figures),
+        ]
         command += ["--target", f"{shared}/bench/targets/rostra.sh", *sys.argv[3:]]
         environment = ENVIRONMENT | {"ROSTRA_BIN": program, "BENCH_STATE": str(OUT / side)}
         with end:

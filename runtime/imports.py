@@ -1,7 +1,7 @@
 """Libraries without what they import and Rostra never uses. That would be 6 MB of an agent which may take 60.
 
 aiohttp's `__init__.py` brings its whole client, which parses the system's roots twice. structlog's brings its adapters
-for other frameworks, and greenlet where that is installed. `bench/checks.py` measures what is left.
+for other frameworks, and greenlet where that is installed. `bench/agent/checks.py` measures what is left.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ that this thread used since the last tick, less its wait for a processor.
 
 A tick does not see the part of a step before it is due. Of steps of 3 ms every hundredth counts as more than 2: that
 shows frequent steps, and costs next to nothing. ROSTRA_LOOP_TICK_MS in the environment makes the ticks
-finer: 1 costs 3 %, 0 measures each turn of the loop and never sleeps. bench/steps.py uses them.
+finer: 1 costs 3 %, 0 measures each turn of the loop and never sleeps. bench/agent/loop_lag.py uses them.
 """
 
 from __future__ import annotations

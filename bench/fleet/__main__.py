@@ -1,6 +1,6 @@
 """What does a fleet cost three servers, and what happens to it at a fault? See bench/README.md.
 
-    python bench/fleet rest [--agents 2000] [--seconds 20] [--virtual]
+    python -m bench.fleet rest [--agents 2000] [--seconds 20] [--virtual]
 
 Each scenario has the sizes of its bar unless options say otherwise. It runs in namespaces of its own (network,
 processes, mounts), so nothing outlives it, however it ends. Exit status 1: a bar is missed; 2: it could not be run.
@@ -20,12 +20,9 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1])]  # for `processes`, and `tests.sim`
-
-import scenarios  # noqa: E402
-from layout import Layout  # noqa: E402
-from processes import ENVIRONMENT, Failure, Verdicts, die_with_parent, guarded  # noqa: E402
+from bench.fleet import scenarios
+from bench.fleet.layout import Layout
+from bench.processes import ENVIRONMENT, Failure, Verdicts, die_with_parent, guarded
 
 #: What differs from the defaults of the options.
 SCENARIOS: dict[str, dict[str, Any]] = {
@@ -101,7 +98,7 @@ def launch(argv: list[str], options: argparse.Namespace) -> tuple[int, dict[str,
     figures = directory / "figures.json"
     apart = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", *(["--map-root-user"] if os.getuid() else [])]
     child = subprocess.Popen(
-        [*apart, sys.executable, str(HERE), *argv, f"--inside={figures}"],
+        [*apart, sys.executable, "-m", "bench.fleet", *argv, f"--inside={figures}"],
         env={**os.environ, "TMPDIR": str(directory)},
         preexec_fn=die_with_parent,
         start_new_session=True,
@@ -159,14 +156,14 @@ def play(options: argparse.Namespace) -> int:
     if options.scenario == "catalog":
         ENVIRONMENT["ROSTRA_LOOP_TICK_MS"] = "1"
     if options.virtual:
-        from virtual_time import install
+        from bench.fleet.virtual_time import install
 
         install()  # before the product is imported: its defaults name the clock
-        from virtual import virtual_stage
+        from bench.fleet.virtual import virtual_stage
 
         made = virtual_stage(layout)
     else:
-        from real import real_stage
+        from bench.fleet.real import real_stage
 
         made = real_stage(layout, options.per_process)
     how = "on the virtual clock" if options.virtual else "on real sockets"

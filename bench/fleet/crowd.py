@@ -14,9 +14,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-from layout import BEACON, PREFIX, STAMP, Layout
-from light import SPEAKER, LightAgent, Tally
-
+from bench.fleet.layout import BEACON, PREFIX, STAMP, Layout
+from bench.fleet.light import SPEAKER, LightAgent, Tally
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.catalog import SERF_HEALTH, Nodes, Register, ServiceNames
 from rostra.server.state.health import Checks, ServiceInstances

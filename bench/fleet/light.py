@@ -19,8 +19,7 @@ from types import SimpleNamespace
 from typing import Any
 from weakref import WeakSet
 
-from layout import STAMP
-
+from bench.fleet.layout import STAMP
 from rostra.agent import wiring
 from rostra.agent.cluster.cache import Results
 from rostra.agent.cluster.interface import Delta

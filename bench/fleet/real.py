@@ -16,10 +16,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from layout import Layout, address_of
-from processes import ENVIRONMENT, Failure, Fleet, eventually, rss_mb
-from raft_rpc import Line
-from stage import Used
+from bench.fleet.layout import Layout, address_of
+from bench.fleet.stage import Used
+from bench.processes import ENVIRONMENT, Failure, Fleet, eventually, rss_mb
+from bench.raft.writes import Line
 
 #: So many agents of a process enrol, or take their first answers, at a time.
 GENTLY = 4
@@ -56,7 +56,7 @@ class Real:
         _run("mount", "-t", "tmpfs", "agents", str(keys))
         for first in range(processes):
             with open(self._log, "a") as log:
-                command = [sys.executable, str(Path(__file__).with_name("worker.py"))]
+                command = [sys.executable, "-m", "bench.fleet.worker"]
                 pipe = subprocess.PIPE
                 worker = subprocess.Popen(
                     command, stdin=pipe, stdout=pipe, stderr=log, text=True, env=ENVIRONMENT, start_new_session=True

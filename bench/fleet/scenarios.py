@@ -14,9 +14,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from layout import HOT, STAMP
-from processes import Failure, Verdicts
-from stage import Stage
+from bench.fleet.layout import HOT, STAMP
+from bench.fleet.stage import Stage
+from bench.processes import Failure, Verdicts
 
 #: After the last change, the agents get so long to have them all.
 STRAGGLERS_S = 10.0

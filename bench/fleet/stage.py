@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, Protocol
 
-from layout import Layout
+from bench.fleet.layout import Layout
 
 
 class Used(NamedTuple):

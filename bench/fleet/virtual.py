@@ -24,14 +24,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pysyncobj.syncobj
-from busy import BusyLoop, Costs, FreeLoop, Host, Wire
-from crowd import Crowd
-from layout import Layout, address_of, name_of
-from light import SPEAKER, LightAgent, Tally, lighten
-from processes import Failure
-from stage import Used
-from virtual_time import Hands
 
+from bench.fleet.busy import BusyLoop, Costs, FreeLoop, Host, Wire
+from bench.fleet.crowd import Crowd
+from bench.fleet.layout import Layout, address_of, name_of
+from bench.fleet.light import SPEAKER, LightAgent, Tally, lighten
+from bench.fleet.stage import Used
+from bench.fleet.virtual_time import Hands
+from bench.processes import Failure
 from rostra import __version__
 from rostra.agent import wiring
 from rostra.agent.cluster.join import ServerHint
@@ -60,7 +60,7 @@ LOOK_S = 0.02
 
 @contextmanager
 def virtual_stage(layout: Layout) -> Iterator[Virtual]:
-    measured = subprocess.run([sys.executable, str(Path(__file__).with_name("costs.py"))], stdout=subprocess.PIPE)
+    measured = subprocess.run([sys.executable, "-m", "bench.fleet.costs"], stdout=subprocess.PIPE)
     if measured.returncode:
         raise Failure("the costs of sockets could not be measured")
     costs = Costs(**json.loads(measured.stdout))

@@ -15,10 +15,10 @@ from dataclasses import replace
 from typing import Any
 
 import uvloop
-from crowd import Crowd
-from layout import Layout, address_of, name_of
-from light import SPEAKER, LightAgent, Tally, lighten
 
+from bench.fleet.crowd import Crowd
+from bench.fleet.layout import Layout, address_of, name_of
+from bench.fleet.light import SPEAKER, LightAgent, Tally, lighten
 from rostra.agent.config import load
 from rostra.runtime import log as logging
 from rostra.wire import scheduler

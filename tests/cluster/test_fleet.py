@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-BENCH = Path(__file__).resolve().parents[2] / "bench" / "fleet"
+REPO = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.long
@@ -22,7 +22,9 @@ BENCH = Path(__file__).resolve().parents[2] / "bench" / "fleet"
 def test_each_change_reaches_all_light_agents_that_watch_it(stage: list[str]) -> None:
     small = ["--agents=20", "--per-process=10", "--hot=4", "--rate=2", "--seconds=2", "--within=240"]
 
-    done = subprocess.run([sys.executable, BENCH, "fanout", *small, *stage], capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, "-m", "bench.fleet", "fanout", *small, *stage], cwd=REPO, capture_output=True, text=True
+    )
 
     assert done.returncode in (0, 1), done.stdout + done.stderr
     assert re.search(r"4 changes, deliveries +80 +80 +ok", done.stdout), done.stdout + done.stderr

@@ -238,7 +238,7 @@ def load(meshes: list[Mesh], each_second: int) -> Iterator[Counter[bool]]:
 
 
 def test_a_rotation_waits_for_stragglers_outlives_kills_and_fails_no_handshake(processes: Processes) -> None:
-    """`bench/rotation.py` does the same with a real partition and 500 connections a second."""
+    """`bench/mesh/rotation.py` does the same with a real partition and 500 connections a second."""
     cluster = Cluster(processes, ["s1", "s2", "s3"], ["c1", "c2", "c3"])
     cluster.start()
     cluster.wait_until_healthy(60)

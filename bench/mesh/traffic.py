@@ -1,6 +1,6 @@
 """What do our resources cost Envoy and the agent, how soon does it obey, and what does a canary lose?
 
-    python bench/traffic.py [--turns 9] [speed obey weights canary auto hang many]
+    python -m bench.mesh.traffic [--turns 9] [speed obey weights canary auto hang many]
 
 Three servers and three hosts, each with web, api and the unit of the proxies; the api of c3 is v2. `speed` and `many`
 have hosts of their own. It needs Envoy, nginx and wrk.
@@ -28,7 +28,9 @@ from typing import Any
 
 import aiohttp
 import psutil
-from processes import (
+
+from bench.agent.loop_lag import between, steps_of
+from bench.processes import (
     ENVIRONMENT,
     HTTP,
     ROSTRA,
@@ -43,8 +45,6 @@ from processes import (
     parser,
     rss_mb,
 )
-from steps import between, steps_of
-
 from rostra.agent.xds.program import find_envoy
 from rostra.agent.xds.shapes import address, extension
 

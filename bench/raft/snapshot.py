@@ -1,6 +1,6 @@
 """Snapshots of a large state: do they hold up the loop, how soon has a new disk caught up, what stays in memory?
 
-    python bench/raft_snapshot.py [--keys 100000] [--value 100] [--snapshots 3]
+    python -m bench.raft.snapshot [--keys 100000] [--value 100] [--snapshots 3]
 
 Three servers are filled through the leader's local RPC socket. A snapshot is saved and restored by `rostra snapshot`.
 Then writes go on until each server has taken one of its own. The histograms of all loops tell how long their steps were
@@ -24,10 +24,21 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 
-from processes import ENVIRONMENT, HTTP, ROSTRA, Failure, Fleet, Node, Verdicts, eventually, guarded, parser, rss_mb
-from raft_rpc import Line
-from steps import between, show, steps_of
-
+from bench.agent.loop_lag import between, show, steps_of
+from bench.processes import (
+    ENVIRONMENT,
+    HTTP,
+    ROSTRA,
+    Failure,
+    Fleet,
+    Node,
+    Verdicts,
+    eventually,
+    guarded,
+    parser,
+    rss_mb,
+)
+from bench.raft.writes import Line
 from rostra.wire.frames import FrameDecoder, frame, pack, unpack
 
 SMALL = 100_000

@@ -1,6 +1,6 @@
 """What spans and access logs cost, also while the collector is away. Needs Envoy and wrk; takes about 80 s.
 
-    python bench/telemetry.py
+    python -m bench.mesh.telemetry
 
 A request passes two listeners of Envoy, and an injected fault answers it with 200: no application hides the cost. For
 each setting it prints requests a second, p99, Envoy's processor time a request, the agent's share of a core and its
@@ -12,14 +12,10 @@ from __future__ import annotations
 import argparse
 import re
 import subprocess
-import sys
 import time
-from pathlib import Path
 from typing import Any
 
 import psutil
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from tests.support.mesh_entries import all_http, entry
 from tests.support.processes import Agent, Processes, eventually, free_port

@@ -1,6 +1,6 @@
 """What one write costs, stage by stage: microseconds of processor time per write in each process that it goes through.
 
-    ROSTRA_BIN=…/rostra python bench/write_path.py [--seconds 5] [--connections 1,64]
+    ROSTRA_BIN=…/rostra python -m bench.raft.write_path [--seconds 5] [--connections 1,64]
 
 Three servers and a client's agent. Writes of a small key go to the agent on the leader's host, on a follower's and on
 a client's. `agent` is the one that is asked: HTTP, RPC and the reply. `core` is its server's, where that is another one
@@ -17,7 +17,7 @@ import statistics
 import time
 from pathlib import Path
 
-from processes import HTTP, Fleet, Node, eventually, guarded, parser
+from bench.processes import HTTP, Fleet, Node, eventually, guarded, parser
 
 BODY = b"v" * 64
 

@@ -1,6 +1,6 @@
 """Writes a second at the leader's local RPC socket: three real cores on loopback, mTLS between them, fdatasync on.
 
-    python bench/raft_rpc.py [--callers 1,64,256] [--what set,noop] [--seconds 3] [--keys 10000] [--value 100-200]
+    python -m bench.raft.writes [--callers 1,64,256] [--what set,noop] [--seconds 3] [--keys 10000] [--value 100-200]
 
 The load generator speaks the agents' protocol: callers share one connection, and each waits for its answer before its
 next write. `set` writes keys (values differ each time, so each write changes a row); `noop` deletes keys that are not
@@ -29,8 +29,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-import etcd
-
+from bench.raft import etcd
 from rostra.runtime.lifeline import Child, spawn
 from rostra.server.settings import ServerSettings
 from rostra.wire.frames import FrameDecoder, frame, pack, unpack

@@ -1,6 +1,6 @@
 """Does a small write cost the same however much is already stored?
 
-    python bench/write_cost.py [services heartbeats intentions one-destination policies roles tokens]
+    python -m bench.raft.write_cost [services heartbeats intentions one-destination policies roles tokens]
 
 Each row runs at two sizes, the second ten times the first, on a new cluster of one server and one client agent with
 ACLs and default deny. Requests go to the client agent, one after the other. The cost is the CPU time of all processes
@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from processes import HTTP, Failure, Fleet, Verdicts, guarded, parser
+from bench.processes import HTTP, Failure, Fleet, Verdicts, guarded, parser
 
 MANAGEMENT = str(uuid.uuid4())
 #: The harness polls with the default token; the measured requests send their token.

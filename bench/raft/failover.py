@@ -1,6 +1,6 @@
 """How long until writes are acknowledged again when the leader is killed, and when its packets are dropped?
 
-    python bench/failover_drop.py [--rounds 5] [--only kill|drop|link]
+    python -m bench.raft.failover [--rounds 5] [--only kill|drop|link]
 
 `kill`: kill -9 of the leader's agent and core. `drop`: the servers and a client agent each in a network namespace of
 its own, and nft drops all that the leader sends and gets, so that no connection is closed. `link`: its cable is pulled.
@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from processes import Failure, Fleet, Node, Verdicts, eventually, guarded, median, parser, spread
+from bench.processes import Failure, Fleet, Node, Verdicts, eventually, guarded, median, parser, spread
 
 KILL_BAR_S, DROP_BAR_S = 0.6, 1.0
 #: Through an agent whose server was the one that went: it takes up to 1.25 s to leave a server that is silent.

@@ -1,6 +1,6 @@
 """Does DNS at a client's agent go on while the leader is killed, how soon does it follow health, and 1,000 names?
 
-    python bench/names.py [kill] [health] [many] [--seconds 10] [--changes 300]
+    python -m bench.agent.dns [kill] [health] [many] [--seconds 10] [--changes 300]
 
 Three servers and two clients; dnsperf asks c1. `kill`: 5,000 questions a second for 20 names, and after a third of
 the time kill -9 of the leader; three times, so that the agent's own server is likely among the dead. `health`: a TTL
@@ -17,7 +17,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from processes import DNS, Failure, Fleet, Node, Verdicts, eventually, guarded, median, parser
+from bench.processes import DNS, Failure, Fleet, Node, Verdicts, eventually, guarded, median, parser
 
 RATE = 5000
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """The data plane alone: application → client proxy → mTLS → server proxy → application, from static snapshots.
 
-    bench/proxy.py [--dur 3] [--runs 1] [--only bulk,c64,c1,new] [--profile DIR]
+    bench/mesh/proxy.py [--dur 3] [--runs 1] [--only bulk,c64,c1,new] [--profile DIR]
 
 Starts nginx and iperf3 as applications and three proxies (one for callers, one in front of each application), then
 wrk and iperf3 through them, at most 3 s each. Prints one line per measure and the proxies' memory and CPU. With
@@ -24,9 +24,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.append(str(ROOT / "tests" / "support"))
-from mesh_certs import MeshCA, service_uri  # noqa: E402
+ROOT = Path(__file__).resolve().parents[2]
+from tests.support.mesh_certs import MeshCA, service_uri
 
 BODY = "0123456789" * 10
 TICK = os.sysconf("SC_CLK_TCK")

@@ -1,6 +1,6 @@
 """How soon does the page show what, how much does it load, and how fast does a large topology move?
 
-    python bench/page.py [--only fresh|catalog|topology]
+    python -m bench.agent.web_ui [--only fresh|catalog|topology]
 
 fresh: 3 servers and 3 clients with proxies of both kinds; from a first call to its figures on an open page.
 catalog: 5,000 services with 20,000 instances; each first view is that of a new browser profile.
@@ -18,11 +18,8 @@ import sys
 import time
 from contextlib import closing, suppress
 from itertools import cycle
-from pathlib import Path
 from statistics import median
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from tests.support.browser import Visit, chromium
 from tests.support.mesh_entries import entry, intentions

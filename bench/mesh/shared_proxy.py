@@ -1,6 +1,6 @@
 """Is a service as fast in a proxy that 20 services share as in a proxy of its own?
 
-    python bench/shared_proxy.py [--runs 3] [--dur 2]
+    python -m bench.mesh.shared_proxy [--runs 3] [--dur 2]
 
 Two clusters of two hosts, one with `proxy { shared = true }`. In each, `caller` on one host reaches nginx and iperf3 on
 the other. They are measured in turns. Needs nginx, wrk and iperf3. Exit status 1 for a missed bar.
@@ -13,8 +13,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
-from processes import Fleet, Node, Verdicts, eventually, guarded, median, parser, spread
-from proxy import applications, free_port, iperf, stop_all, wrk
+from bench.mesh.proxy import applications, free_port, iperf, stop_all, wrk
+from bench.processes import Fleet, Node, Verdicts, eventually, guarded, median, parser, spread
 
 SHARED, BAR = 20, 0.95
 

@@ -1,6 +1,6 @@
 """How soon do proxies obey a change of policy, what do many entries cost, and what does a shared proxy save?
 
-    python bench/policy.py [--rounds 10] [--open 1000] [--services 5000] [--entries 2000]
+    python -m bench.mesh.policy [--rounds 10] [--open 1000] [--services 5000] [--entries 2000]
 
 Three servers and three client agents with a shared proxy each; `web` and `api` run on all three. Times count from the
 moment at which the write is sent. Exit status 1 for a missed bar.
@@ -20,8 +20,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from deny import BACKEND, UPSTREAM, reach, set_intention
-from processes import (
+from bench.agent.loop_lag import between, steps_of
+from bench.mesh.deny import BACKEND, UPSTREAM, reach, set_intention
+from bench.processes import (
     ENVIRONMENT,
     HTTP,
     ROSTRA,
@@ -35,7 +36,6 @@ from processes import (
     parser,
     rss_mb,
 )
-from steps import between, steps_of
 
 SHARED = 20
 

@@ -1,6 +1,6 @@
 """Does a rotation of the mesh's root fail a handshake, under load, with stragglers and kills?
 
-    python bench/rotation.py [--rate 500] [--open 64]
+    python -m bench.mesh.rotation [--rate 500] [--open 64]
 
 Three servers and two client agents, each in a network namespace. `web` and `api` run on both clients, behind proxies in
 a unit of their own. nft cuts c2 off from the servers, while its proxies go on carrying traffic; a third proxy of c1 is
@@ -24,10 +24,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from deny import UPSTREAM, reach
-from failover_drop import PREFIX, Network
-from policy import echo, register
-from processes import (
+from bench.mesh.deny import UPSTREAM, reach
+from bench.mesh.policy import echo, register
+from bench.processes import (
     ENVIRONMENT,
     ROSTRA,
     Failure,
@@ -41,6 +40,7 @@ from processes import (
     parser,
     send,
 )
+from bench.raft.failover import PREFIX, Network
 
 SERVERS = "10.78.0.11-10.78.0.13"
 CUT = f"table inet rsb {{ chain in {{ type filter hook input priority -10; ip saddr {SERVERS} drop; }}; "

@@ -1,6 +1,6 @@
 """How soon is a node without power critical, and does a poor network ever fail a living one?
 
-    python bench/node_failure.py [--cuts 20] [--seconds 600] [--only power|loss|probes]
+    python -m bench.agent.node_failure [--cuts 20] [--seconds 600] [--only power|loss|probes]
 
 Three servers and three client agents, each in a network namespace. `power`: a client's cable is pulled at a random
 moment; the time until a follower's agent shows its serfHealth critical. `loss`: one client's cable loses 30 % of the IP
@@ -16,8 +16,8 @@ import re
 import sys
 import time
 
-from failover_drop import PREFIX, Network
-from processes import Fleet, Node, Verdicts, eventually, guarded, median, parser
+from bench.processes import Fleet, Node, Verdicts, eventually, guarded, median, parser
+from bench.raft.failover import PREFIX, Network
 
 CRITICAL_BAR_S = 5.0
 HOSTS = ["s1", "s2", "s3", "c1", "c2", "c3"]

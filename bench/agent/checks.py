@@ -1,6 +1,6 @@
 """What do checks cost a client's agent: 200 services with an HTTP check each second, and 20 checks at rest?
 
-    python bench/checks.py [--seconds 30] [--services 200]
+    python -m bench.agent.checks [--seconds 30] [--services 200]
 
 At rest the checks run every 10 s. The target notes when each request comes; intervals are the gaps between those of one
 check. Processor and memory are of the agent with all below it. Exit status 1 for a missed bar.
@@ -17,7 +17,7 @@ from collections import defaultdict
 from itertools import pairwise
 from pathlib import Path
 
-from processes import Failure, Fleet, Node, Verdicts, eventually, guarded, parser, rss_mb
+from bench.processes import Failure, Fleet, Node, Verdicts, eventually, guarded, parser, rss_mb
 
 AT_REST, AT_REST_EVERY_S = 20, 10
 ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok"

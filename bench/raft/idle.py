@@ -1,6 +1,6 @@
 """Does an idle cluster of three servers with the default timing keep its leader?
 
-    python bench/raft_idle.py [--minutes 30] [--stall [--stall-ms 250] [--every-s 10] [--at leader|follower|both]]
+    python -m bench.raft.idle [--minutes 30] [--stall [--stall-ms 250] [--every-s 10] [--at leader|follower|both]]
 
 Counts the elections that servers began, changes of the leader and of the term. With `--stall` one server stands still
 for 250 ms every 10 s: in turn its loop (SIGSTOP, SIGCONT of the core) and its disk (each fdatasync takes that much
@@ -17,10 +17,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from processes import Failure, Fleet, Node, Verdicts, eventually, guarded, parser, send
-
-sys.path.append(str(Path(__file__).resolve().parents[1]))
-
+from bench.processes import Failure, Fleet, Node, Verdicts, eventually, guarded, parser, send
 from tests.support.slow_sync import SlowSync, compiled
 
 LOOK_EVERY_S = 5.0

@@ -1,6 +1,6 @@
 """What does the flow ledger cost proxies, agents and disks, and how long does a question to 200 hosts take?
 
-    python bench/flows.py [--turns 5] [speed agent fleet sizes]
+    python -m bench.mesh.flows [--turns 5] [speed agent fleet sizes]
 
 Three servers; the host c1 has a ledger and c2 has none. It needs Envoy, nginx, wrk and iperf3. Exit status 1 for a
 missed bar.
@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from processes import Fleet, Verdicts, eventually, guarded, median, parser, rss_mb, spread
-from proxy import free_port, iperf, wrk
-from steps import between, steps_of
-from traffic import NGINX, register
 
+from bench.agent.loop_lag import between, steps_of
+from bench.mesh.proxy import free_port, iperf, wrk
+from bench.mesh.traffic import NGINX, register
+from bench.processes import Fleet, Verdicts, eventually, guarded, median, parser, rss_mb, spread
 from rostra.agent.cluster.server_link import ServerAddress, ServerLink
 from rostra.agent.flows.collector import packed
 from rostra.agent.flows.flow_log import FlowLog

@@ -1,4 +1,4 @@
-"""Hostile clients, one process each, and what others notice of them: `bench/steps.py --hostile` measures with it.
+"""Hostile clients, one process each, for `loop_lag.py --hostile`.
 
 Each kind is one connection that sends as fast as it is taken, and opens the next one when it is ended; `xds` has as
 many as an agent takes of strangers. The attackers run at the lowest priority, so that what is measured is what the
@@ -22,8 +22,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from processes import DNS, ENVIRONMENT, HTTP, Node, die_with_parent, rss_mb
-
+from bench.processes import DNS, ENVIRONMENT, HTTP, Node, die_with_parent, rss_mb
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.wire.frames import frame, pack
@@ -170,7 +169,14 @@ class Attackers:
     def __init__(self, kinds: list[str], agent: Node, server: Node, directory: Path) -> None:
         self._agent = agent
         self._commands = [
-            [sys.executable, __file__, kind, server.address if kind in RPC_KINDS else agent.address, str(directory)]
+            [
+                sys.executable,
+                "-m",
+                __spec__.name,
+                kind,
+                server.address if kind in RPC_KINDS else agent.address,
+                str(directory),
+            ]
             for kind in kinds
         ]
         self._checks = [kind for kind in kinds if kind in CHECK_KINDS]

@@ -1,6 +1,6 @@
 """What does `?filter=` cost a read of 100 healthy instances at a client's agent?
 
-    python bench/filtered.py [--seconds 1] [--turns 5]
+    python -m bench.agent.filters [--seconds 1] [--turns 5]
 
 The filter leaves all rows in, so both answers are equally long. Needs wrk. Exit status 1 for a missed bar.
 """
@@ -11,8 +11,8 @@ import subprocess
 import sys
 from urllib.parse import quote
 
-from closed import Load
-from processes import HTTP, Failure, Fleet, Node, Verdicts, guarded, median, parser
+from bench.agent.acl import Load
+from bench.processes import HTTP, Failure, Fleet, Node, Verdicts, guarded, median, parser
 
 INSTANCES = 100
 PLAIN = "/v1/health/service/web?passing"

@@ -1,6 +1,6 @@
 """What does access control cost, how soon is a right gone, and what do floods of refused clients do to the others?
 
-    python bench/closed.py [--seconds 2] [--turns 7] [--flood 60] [--rounds 20]
+    python -m bench.agent.acl [--seconds 2] [--turns 7] [--flood 60] [--rounds 20]
 
 Three servers and a client's agent, once open and once closed (`default_policy = "deny"`), get the same requests, each
 with one of 200 tokens; closed, each has five policies. Then rights are taken back while a query is parked, and refused
@@ -29,8 +29,21 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from processes import DNS, ENVIRONMENT, HTTP, ROSTRA, Failure, Fleet, Node, Verdicts, guarded, median, parser, rss_mb
-from write_path import cpu_us
+from bench.processes import (
+    DNS,
+    ENVIRONMENT,
+    HTTP,
+    ROSTRA,
+    Failure,
+    Fleet,
+    Node,
+    Verdicts,
+    guarded,
+    median,
+    parser,
+    rss_mb,
+)
+from bench.raft.write_path import cpu_us
 
 MANAGEMENT = str(uuid.uuid4())
 TOKENS, POLICIES, FLOODS = 200, 5, 6

@@ -1,6 +1,6 @@
 """How long from an intention that denies to the end of an open connection, and from a failing check to DNS?
 
-    python bench/deny.py [--rounds 10]
+    python -m bench.mesh.deny [--rounds 10]
 
 Three servers and two client agents; `web` on one reaches `api` on the other through the sidecars that the agents
 supervise. Each round opens a connection through them, denies it at a server, and notes when its end arrives and that a
@@ -17,7 +17,7 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from processes import DNS, Failure, Fleet, Node, Verdicts, eventually, guarded, median, parser, spread
+from bench.processes import DNS, Failure, Fleet, Node, Verdicts, eventually, guarded, median, parser, spread
 
 UPSTREAM, BACKEND, HEALTH = 9191, 9001, 9002
 INTERVAL_S = 1.0

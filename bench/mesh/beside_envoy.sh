@@ -2,7 +2,7 @@
 # The built-in proxy and Envoy (L4, one worker) in one run of the shared mesh.py. ROSTRA_SHARED, RUNS and DUR are as in
 # side_by_side.sh. With FULL=1 neither of the two resumes a session, so each new connection is a full handshake.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 : "${ROSTRA_SHARED:?set ROSTRA_SHARED to the folder that holds bench/ and peers/}"
 bin=$PWD/.venv/bin state=$(mktemp -d)
 trap 'rm -rf "$state"' EXIT

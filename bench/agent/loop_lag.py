@@ -1,6 +1,6 @@
 """Does any step of a loop take longer than 2 ms while a large service changes under many watchers?
 
-    python bench/steps.py [--instances 1000] [--watchers 300] [--seconds 15] [--at c1,s2]
+    python -m bench.agent.loop_lag [--instances 1000] [--watchers 300] [--seconds 15] [--at c1,s2]
 
 Three servers and a client agent as processes; the service is registered through the catalog API; the watchers are
 blocking queries for its passing instances over keep-alive connections, at the client agent and then at a server's; one
@@ -10,11 +10,11 @@ it shows is the machine's, whose interrupts and stolen time count as a loop's ow
 2 ms is repeated, up to three times: what a program does, it does with each change, so a loop that is clean once is
 clean. Exit status 1 for a loop that never is.
 
-    python bench/steps.py --hostile KIND[,KIND…]|all [--eight] [--seconds 30]
+    python -m bench.agent.loop_lag --hostile KIND[,KIND…]|all [--eight] [--seconds 30]
 
 measures the same loops, and what other clients wait, while one hostile connection of each kind floods c1 or the leader
-(`bench/hostile.py`), and with `--eight` eight at once. Bars: no step over 5 ms at the victims, others' p99 at most 3
-times the quiet one, no node failed, no election, memory back to within 10 %.
+(`bench/agent/hostile_clients.py`), and with `--eight` eight at once. Bars: no step over 5 ms at the victims, others'
+p99 at most 3 times the quiet one, no node failed, no election, memory back to within 10 %.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ import time
 from typing import Any
 
 import uvloop
-from hostile import EIGHT, GRPC, KINDS, Attackers, Others, resident_mb, sidecar
-from processes import ENVIRONMENT, Fleet, Node, Verdicts, eventually, guarded, parser
 
+from bench.agent.hostile_clients import EIGHT, GRPC, KINDS, Attackers, Others, resident_mb, sidecar
+from bench.processes import ENVIRONMENT, Fleet, Node, Verdicts, eventually, guarded, parser
 from rostra.runtime.loop_lag import LoopSteps
 
 SERVICE = "big"
@@ -213,14 +213,14 @@ def instance(i: int, status: str, output: str = "") -> dict[str, Any]:
 def measure(fleet: Fleet, at: Node, options: argparse.Namespace) -> tuple[dict[str, int], list[tuple[float, float]]]:
     """Steps over the limit by loop, and when the first and the last watcher had each change."""
     control = subprocess.Popen(
-        [sys.executable, __file__, "--be-idle"],
+        [sys.executable, "-m", __spec__.name, "--be-idle"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
         env=ENVIRONMENT,
     )
     watchers = subprocess.Popen(
-        [sys.executable, __file__, "--be-the-watchers", at.address, str(options.watchers)],
+        [sys.executable, "-m", __spec__.name, "--be-the-watchers", at.address, str(options.watchers)],
         stdout=subprocess.PIPE,
         text=True,
     )

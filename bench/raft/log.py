@@ -1,6 +1,6 @@
 """How many durable log entries a second three servers agree on: three processes on loopback, callers inside the leader.
 
-    python bench/raft_log.py [--tls] [--inline] [--memory] [--callers 1,64,256] [--seconds 3] [--kill N]
+    python -m bench.raft.log [--tls] [--inline] [--memory] [--callers 1,64,256] [--seconds 3] [--kill N]
 
 Prints one line per number of callers: operations a second and latency. With --kill N: how long writes are interrupted
 when the leader is killed, N times.
@@ -210,7 +210,8 @@ class Server:
         flags = [flag for flag in ("--tls", "--inline", "--memory", "--verbose") if getattr(self.options, flag[2:])]
         self.process = await asyncio.create_subprocess_exec(
             sys.executable,
-            __file__,
+            "-m",
+            __spec__.name,
             *flags,
             *("--node", self.node, "--directory", str(self.directory), "--port", str(self.port)),
             stdin=asyncio.subprocess.PIPE,

@@ -1,6 +1,6 @@
 """How fast `rostra agent -dev` is there, how large it is, and how surely it goes.
 
-    python bench/startup.py [--runs 5]
+    python -m bench.agent.startup [--runs 5]
 
 Warm (one start before), worst of the runs: HTTP answers, the node is in the catalog with serfHealth passing and an
 index of at least 2; the resident memory of each process; `rostra version`; SIGINT and SIGTERM end everything with exit
@@ -17,7 +17,19 @@ import subprocess
 import sys
 import time
 
-from processes import ENVIRONMENT, ROSTRA, Failure, Verdicts, alive, descendants, guarded, parser, rss_mb, send, spread
+from bench.processes import (
+    ENVIRONMENT,
+    ROSTRA,
+    Failure,
+    Verdicts,
+    alive,
+    descendants,
+    guarded,
+    parser,
+    rss_mb,
+    send,
+    spread,
+)
 
 
 def free_ports(host: str, n: int) -> list[int]:

@@ -1,6 +1,6 @@
 """What do 10,000 connections of strangers and impostors cost a server?
 
-    python bench/rpc_attack.py [--tries 10000] [--at-once 8]
+    python -m bench.raft.connection_flood [--tries 10000] [--at-once 8]
 
 Three servers; each attack is tried in turn on the RPC port of one of them, at its own leader's: no certificate, one of
 another CA, an expired one, the certificate of a node that is no server, a server's name with another key, a server's
@@ -22,10 +22,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from processes import Failure, Fleet, Verdicts, eventually, guarded, parser, rss_mb
-
-sys.path.append(str(Path(__file__).resolve().parents[1]))
-
+from bench.processes import Failure, Fleet, Verdicts, eventually, guarded, parser, rss_mb
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets
 from tests.support import rpc_attack

@@ -1,6 +1,6 @@
 """Does a default read through any agent show every write that was acknowledged before the read began?
 
-    python bench/stale_reads.py [--reads 100000]
+    python -m bench.raft.stale_reads [--reads 100000]
 
 Writers count keys up through the client agent; readers ask every agent (the client's, the leader's, the followers') for
 the same keys. After a third of the reads the leader is killed with kill -9, after two thirds it is started again, and
@@ -16,7 +16,7 @@ import random
 import sys
 import time
 
-from processes import HTTP, Failure, Fleet, Node, Verdicts, eventually, guarded, parser
+from bench.processes import HTTP, Failure, Fleet, Node, Verdicts, eventually, guarded, parser
 
 READERS_PER_AGENT, WRITERS = 6, 3
 

@@ -1,0 +1,1 @@
+"""Benchmarks of the agent: checks, DNS, ACLs, the web UI and its event loop."""

@@ -1,0 +1,1 @@
+"""Thousands of simulated agents against three servers."""

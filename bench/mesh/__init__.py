@@ -1,0 +1,1 @@
+"""Benchmarks of the service mesh: proxies, intentions, certificates and telemetry."""

@@ -1,0 +1,1 @@
+"""Benchmarks of the servers: the Raft log, writes, failover and snapshots."""
