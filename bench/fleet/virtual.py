@@ -76,7 +76,7 @@ def _leave_the_machine() -> None:
     lighten()
     gc.disable()  # a collection of the agents' garbage must not count as a server's work
     pysyncobj.syncobj.monotonicTime = lambda: Hands.world.now
-    wiring.JoinListener = lambda *_: SimpleNamespace(start=lambda *_: asyncio.sleep(0), stop=None)
+    wiring.JoinListener = lambda *_, **__: SimpleNamespace(start=lambda *_: asyncio.sleep(0), stop=None)
     Endpoint.listen_tcp = Endpoint.listen_unix = lambda *_: None
     for module in [m for name, m in sys.modules.items() if name.startswith("rostra.")]:
         if getattr(module, "peer_key_hash", None) is peer_key_hash:

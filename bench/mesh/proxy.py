@@ -24,9 +24,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
 from tests.support.mesh_certs import MeshCA, service_uri
 
+ROOT = Path(__file__).resolve().parents[2]
 BODY = "0123456789" * 10
 TICK = os.sysconf("SC_CLK_TCK")
 STARTED: list[subprocess.Popen[bytes]] = []
