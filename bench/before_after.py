@@ -1,10 +1,10 @@
-"""Has a change made anything slower, by a few percent?
+"""Compare the speed of two builds on the shared harness.
 
     python -m bench.before_after BEFORE/.venv/bin/rostra AFTER/.venv/bin/rostra --runs 5 --dur 1 kv-put health …
 
-A machine's speed drifts by a third within a minute, so one run after the other shows nothing so small. Here the shared
-harness runs twice at once, each in a network namespace of its own, and the two take turns at each single measurement.
-What follows the two programs is for the harness. Needs root, and ROSTRA_SHARED. The clusters' data is in bench/out.
+A machine's speed drifts by a third within a minute, which hides small differences between consecutive runs. So two
+copies of the harness run in separate network namespaces and alternate after every measurement. Arguments after the two
+programs go to the harness. Needs root and ROSTRA_SHARED. The clusters' data is in bench/out.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from bench.processes import ENVIRONMENT
 OUT = Path(__file__).resolve().with_name("out")
 SIDES = ("before", "after")
 NAMES = ("measure", "via", "mode", "qtype", "edns", "instances", "watchers", "conns")
-#: A row's figure is the first of these that it has, and this says whether more of it is faster.
+#: A row's result is the first of these keys that it has. The value is True if higher is faster.
 FIGURES = {"rps": True, "qps": True, "p50_ms": False}
 SLOWEST = 0.97
 RESTARTS_MAX = 20
 
 
 def with_its_client_at_a_follower(cluster: Any) -> Any:
-    """A client agent takes any server, and reads twice as fast from the leader: both sides have to be alike."""
+    """Move the client agent to a follower. Reads from the leader are twice as fast, so both sides must match."""
     for _ in range(RESTARTS_MAX):
         leader = cluster.leader()
         to_the_leader = ["ss", "-Htnp", "dst", f"{leader.addr}:8300"]
@@ -47,7 +47,7 @@ def with_its_client_at_a_follower(cluster: Any) -> Any:
 
 
 def be_one_side(shared: str, fd: int) -> None:
-    """The harness waits for a quiet machine before each measurement: now it lets the other side measure."""
+    """Run the harness for one build. Its pause before each measurement hands the machine to the other build."""
     other = socket.socket(fileno=fd)
 
     def take_turns() -> None:
@@ -67,7 +67,7 @@ def be_one_side(shared: str, fd: int) -> None:
 
 
 def rows(side: str) -> Iterator[tuple[str, str, float]]:
-    """(name, unit, figure)"""
+    """Yield the name, unit and value of each result of one side."""
     for row in map(json.loads, (OUT / f"{side}.jsonl").read_text().splitlines()):
         if unit := next((unit for unit in FIGURES if unit in row), ""):
             yield " ".join("edns" if row[n] is True else str(row[n]) for n in NAMES if row.get(n)), unit, row[unit]

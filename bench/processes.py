@@ -1,8 +1,7 @@
-"""The processes that the benches measure: servers and client agents on loopback addresses, and how to ask them.
+"""The harness shared by the benchmarks: servers and client agents on loopback addresses, and the report of results.
 
-A `Fleet` starts real agents (127.0.2.x by default, each address a host), records the pids of all that it started and
-of their children, and ends exactly those, whatever happens. `Verdicts` collects figures against their bars, prints
-them and gives the exit status. Linux, standard library.
+A `Fleet` starts real agents, each on its own address (127.0.2.x by default). It records their PIDs and their
+children's, and always ends exactly those. `Verdicts` compares results with their targets and gives the exit status.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ HTTP, DNS = 8500, 8600
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 CLONE_NEWNET = 0x40000000
 
-#: What is installed has its bytecode; an environment that forbids to write it measures the compiler.
+#: Allow bytecode caching, as in an installation; otherwise the benchmark would measure the compiler.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
 T = TypeVar("T")
@@ -42,11 +41,11 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Failure(Exception):
-    """The bench could not be run."""
+    """The benchmark could not run."""
 
 
 class OutOfTime(Failure):
-    """The whole of it has taken too long."""
+    """The benchmark exceeded its time limit."""
 
 
 # -- one agent ----------------------------------------------------------------------------------------------------
@@ -54,7 +53,7 @@ class OutOfTime(Failure):
 
 @dataclass(eq=False)
 class Node:
-    """One agent, with the core that it spawns where it is a server. `namespace`: of the network, "" for ours."""
+    """One agent, and its server process if it is a server. `namespace` is its network namespace, or "" for this one."""
 
     name: str
     address: str
@@ -90,7 +89,7 @@ class Node:
         self.pids.add(self.process.pid)
 
     def tree(self) -> list[int]:
-        """The agent's pid and those of all its descendants, noted for the clean-up."""
+        """Return the PIDs of the agent and its descendants, and record them for cleanup."""
         if self.process is None or self.process.poll() is not None:
             return []
         found = [self.process.pid, *descendants(self.process.pid)]
@@ -98,7 +97,7 @@ class Node:
         return found
 
     def server_pid(self) -> int:
-        """The core that the agent spawned, 0 while there is none."""
+        """Return the PID of the agent's server process, or 0 if there is none."""
         for pid in self.tree():
             try:
                 if b"rostra.server" in Path(f"/proc/{pid}/cmdline").read_bytes():
@@ -108,7 +107,7 @@ class Node:
         return 0
 
     def kill(self) -> None:
-        """kill -9 of the agent and everything below it, at one moment."""
+        """Kill the agent and all its descendants at once with SIGKILL."""
         for pid in self.tree():
             send(pid, signal.SIGKILL)
         if self.process is not None:
@@ -116,13 +115,13 @@ class Node:
             self.process = None
 
     def socket(self, timeout_s: float = 10.0) -> socket.socket:
-        """A connection to the agent's HTTP port, made in its namespace."""
+        """Connect to the agent's HTTP port from its namespace."""
         return connect(self.address, HTTP, timeout_s=timeout_s, namespace=self.namespace)
 
     def ask(
         self, method: str, path: str, body: Any = None, *, timeout_s: float = 10.0
     ) -> tuple[int, bytes, dict[str, str]]:
-        """(status, body, headers) over a connection of its own. Raises OSError, HTTPException."""
+        """Send a request on a new connection. Return (status, body, headers). Raises OSError or HTTPException."""
         connection = http.client.HTTPConnection(self.address, HTTP, timeout=timeout_s)
         connection.sock = self.socket(timeout_s)
         try:
@@ -146,7 +145,7 @@ class Node:
         return answer
 
     def samples(self) -> dict[tuple[str, str], float]:
-        """The agent's Prometheus samples, by (name, labels as they stand)."""
+        """Return the agent's Prometheus samples by (name, label text)."""
         _, body, _ = self.ask("GET", "/v1/agent/metrics?format=prometheus")
         found: dict[tuple[str, str], float] = {}
         for line in body.decode().splitlines():
@@ -161,7 +160,7 @@ class Node:
 
 
 class Fleet:
-    """`servers` servers s1… and `clients` client agents c1… Use as `with Fleet(...) as fleet`."""
+    """A context manager that runs servers s1, s2, … and client agents c1, c2, …."""
 
     def __init__(
         self,
@@ -228,7 +227,7 @@ class Fleet:
         return self
 
     def settle(self, within_s: float = 30.0) -> None:
-        """All answer and know one leader, and all nodes are in the catalog with serfHealth passing."""
+        """Wait until all agents agree on a leader and all nodes are in the catalog with serfHealth passing."""
         eventually("one leader", within_s, self.leader)
         wanted = set(self.nodes)
         for node in self.nodes.values():
@@ -272,7 +271,7 @@ class Fleet:
         reap()
 
     def leader(self, among: Iterable[Node] = ()) -> Node | None:
-        """The server that every one of `among` (default: all that run) names as the leader; None where they differ."""
+        """Return the leader according to `among` (by default all running nodes), or None if they disagree."""
         named = set()
         for node in list(among) or [n for n in self.nodes.values() if n.process is not None]:
             try:
@@ -289,7 +288,7 @@ class Fleet:
 
 
 def descendants(root: int) -> list[int]:
-    """All live processes below `root`."""
+    """Return the PIDs of all live descendants of `root`."""
     children: dict[int, list[int]] = {}
     for entry in os.listdir("/proc"):
         if entry.isdigit():
@@ -324,12 +323,12 @@ def send(pid: int, number: int) -> None:
 
 
 def die_with_parent() -> None:
-    """For a process in a session of its own, which no signal to the bench's group reaches."""
+    """Have the kernel kill this process when its parent exits. Needed in a new session, which group signals miss."""
     _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
 def reap() -> None:
-    """Bury the dead that this process adopted."""
+    """Reap the exited processes that this process adopted."""
     try:
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
@@ -343,7 +342,7 @@ def rss_mb(pid: int) -> float:
 
 
 def connect(host: str, port: int, *, timeout_s: float = 10.0, namespace: str = "") -> socket.socket:
-    """A TCP connection, with Nagle off. A socket belongs to the namespace that its thread was in when it was made."""
+    """Open a TCP connection with TCP_NODELAY. A socket stays in the namespace of the thread that created it."""
     if not namespace:
         made = socket.create_connection((host, port), timeout_s)
     else:
@@ -377,7 +376,7 @@ def in_namespace(namespace: str, make: Callable[[], T]) -> T:
 
 
 def eventually(what: str, within_s: float, look: Callable[[], T], *, every_s: float = 0.02) -> T:
-    """The first true value of `look`. What it raises counts as not yet. Raises Failure."""
+    """Poll `look` and return its first true value. Exceptions count as false. Raises Failure on timeout."""
     deadline = time.monotonic() + within_s
     while True:
         last: object
@@ -399,7 +398,7 @@ def eventually(what: str, within_s: float, look: Callable[[], T], *, every_s: fl
 
 
 class Verdicts:
-    """Figures against their bars; `finish` prints them and gives the exit status."""
+    """Results and their targets. `finish` prints them and returns the exit status."""
 
     def __init__(self, title: str) -> None:
         self._title = title
@@ -411,12 +410,12 @@ class Verdicts:
         self._rows.append((what, figure, bar, "" if ok is None else "ok" if ok else "MISSED"))
 
     def most(self, what: str, value: float, bar: float, unit: str = "s", *, digits: int = 2) -> None:
-        """A figure that must not exceed its bar."""
+        """Record a result that must not exceed its target."""
         self.add(what, f"{value:.{digits}f} {unit}", f"≤ {bar:g} {unit}", value <= bar)
 
     @contextmanager
     def kept(self) -> Iterator[None]:
-        """Where the rest of a run fails, the figures so far are printed."""
+        """Print the results so far if the rest of the run fails."""
         try:
             yield
         except BaseException:
@@ -450,7 +449,7 @@ def parser(doc: str | None) -> argparse.ArgumentParser:
 
 
 def guarded(run: Callable[[], int], *, within_s: float) -> int:
-    """`run`, ended by an alarm after `within_s`; SIGTERM ends it as Ctrl-C does, so that nothing stays behind."""
+    """Call `run` with a time limit of `within_s`. SIGTERM acts like Ctrl-C, so that cleanup always runs."""
 
     def out_of_time(*_: Any) -> None:
         raise OutOfTime(f"not done within {within_s:g} s")

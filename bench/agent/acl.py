@@ -1,11 +1,11 @@
-"""What does access control cost, how soon is a right gone, and what do floods of refused clients do to the others?
+"""Measure the cost of ACLs, how soon a revocation takes effect, and the effect of floods of denied requests.
 
     python -m bench.agent.acl [--seconds 2] [--turns 7] [--flood 60] [--rounds 20]
 
-Three servers and a client's agent, once open and once closed (`default_policy = "deny"`), get the same requests, each
-with one of 200 tokens; closed, each has five policies. Then rights are taken back while a query is parked, and refused
-clients ask as fast as they can while others write. `rostra init` and a join are timed, too. Needs wrk and dnsperf. Exit
-status 1 for a missed bar.
+Two clusters of three servers and a client agent get the same requests, each with one of 200 tokens. One cluster has no
+ACLs. The other has `default_policy = "deny"` and five policies per token. Then permissions are revoked during a
+blocking query, and denied clients flood two agents while other clients write. `rostra init` and a join are also timed.
+Needs wrk and dnsperf. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ CLOSED = {
         "tokens": {"initial_management": MANAGEMENT, "agent": MANAGEMENT, "default": MANAGEMENT},
     }
 }
-#: Requests by wrk: a method, a path with a number in it, and a token of the file in turn.
+#: Lua script for wrk: one method, a path that contains a number, and each token of a file in turn.
 SCRIPT = """
 local tokens, n = {}, 0
 function init(args)
@@ -68,7 +68,7 @@ request = function()
 end
 """
 Work = tuple[str, str, str | None]
-#: By what was asked and where, then by fleet: (answers a second, microseconds of processor time for one) of each turn.
+#: (responses per second, CPU microseconds per response) of each run, by request and agent, then by cluster.
 Rates = dict[str, dict[str, list[tuple[float, float]]]]
 WORK: dict[str, Work] = {
     "KV PUT": ("PUT", "/v1/kv/bench/%d", "128"),
@@ -78,7 +78,7 @@ WORK: dict[str, Work] = {
 
 
 class Load:
-    """wrk, with the tokens of a file."""
+    """A wrk process that uses the tokens in a file."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -91,12 +91,12 @@ class Load:
         argv = ["wrk", "-t1", f"-c{connections}", f"-d{max(1, round(seconds))}s", "--timeout", "20s", "-s"]
         argv += [str(self.directory / "load.lua"), f"http://{node.address}:{HTTP}", "--", str(tokens), method, path]
         argv += [body] if body else []
-        # The kernel may share processors out by session: no load shall get less than the agent that it asks.
+        # The kernel may share CPU time by session, and the load must not get less than the agent under test.
         return subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, start_new_session=True)
 
     @staticmethod
     def rate(process: Any) -> tuple[float, int]:
-        """(answers a second, how many of them were no 2xx or 3xx)."""
+        """Return the responses per second, and how many were neither 2xx nor 3xx."""
         said = process.communicate(timeout=300)[0]
         found = re.search(r"Requests/sec:\s+([\d.]+)", said)
         if found is None:
@@ -123,7 +123,7 @@ def put(node: Node, path: str, body: Any) -> Any:
 
 
 def make_tokens(node: Node) -> list[str]:
-    """With `POLICIES` policies each, of which one allows what is asked."""
+    """Create tokens with `POLICIES` policies each, one of which allows the measured requests."""
     rules = [
         'key_prefix "bench/" { policy = "write" }'
         ' service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
@@ -147,10 +147,9 @@ def _dns_rate(node: Node, questions: Path, seconds: float) -> float:
 
 
 def throughput(fleets: dict[str, Fleet], load: Load, tokens: dict[str, Path], seconds: int, turns: int) -> Rates:
-    """Both fleets get each load at the same time, with all their processes and the loads on one processor.
+    """Measure both clusters at the same time, with all processes and loads pinned to one CPU.
 
-    The speed of a shared machine changes by a third from one second to the next, so turns that follow each other cannot
-    be compared. Here both have the same seconds, and an equal share of them.
+    The speed of a shared machine changes by a third within seconds, so consecutive runs cannot be compared.
     """
     found: Rates = {}
     questions = load.directory / "questions"
@@ -183,7 +182,7 @@ def throughput(fleets: dict[str, Fleet], load: Load, tokens: dict[str, Path], se
 
 @contextmanager
 def _on_one_processor(fleets: Iterable[Fleet]) -> Iterator[None]:
-    """Their processes, and whatever this one starts."""
+    """Pin the clusters' processes, and any that this process starts, to one CPU."""
     pids = [os.getpid(), *(pid for fleet in fleets for node in fleet.nodes.values() for pid in node.tree())]
 
     def allow(processors: set[int]) -> None:
@@ -204,7 +203,7 @@ def _cpu_us(fleet: Fleet) -> float:
 
 
 def revocations(fleet: Fleet, rounds: int) -> list[float]:
-    """Seconds from the acknowledgement that a right is gone to the end of a parked query, and to the first refusal."""
+    """Measure the seconds from an acknowledged revocation to the end of a blocking query, and to the first denial."""
     took = []
     leader = fleet.leader()
     assert leader is not None
@@ -240,7 +239,7 @@ def revocations(fleet: Fleet, rounds: int) -> list[float]:
 
 
 def flood(fleet: Fleet, load: Load, tokens: Path, seconds: float, verdicts: Verdicts) -> None:
-    """Refused clients at two agents, while others write at the same ones: with them and without them in turn."""
+    """Measure writes at two agents, alternately with and without a flood of denied requests."""
     rightless = load.directory / "rightless"
     rightless.write_text(put(fleet["s1"], "/v1/acl/token", {"Description": "may do nothing"})["SecretID"] + "\n")
     write, read = WORK["KV PUT"], WORK["KV GET"]
@@ -270,7 +269,7 @@ def _terms(fleet: Fleet) -> int:
 
 
 def first_steps(verdicts: Verdicts) -> None:
-    """A closed server from nothing, and another host in it."""
+    """Time the bootstrap of a server with ACLs, and the join of a second host."""
     directory = Path(tempfile.mkdtemp(prefix="rostra-bench-"))
     agents = []
     try:

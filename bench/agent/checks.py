@@ -1,9 +1,9 @@
-"""What do checks cost a client's agent: 200 services with an HTTP check each second, and 20 checks at rest?
+"""Measure the cost of checks to a client agent: 200 HTTP checks a second, and 20 checks that run every 10 s.
 
     python -m bench.agent.checks [--seconds 30] [--services 200]
 
-At rest the checks run every 10 s. The target notes when each request comes; intervals are the gaps between those of one
-check. Processor and memory are of the agent with all below it. Exit status 1 for a missed bar.
+The checked server records when each request arrives, which gives the real intervals. CPU and memory include the agent's
+child processes. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok"
 
 
 class Target:
-    """Answers every check, on a thread that ends with the bench."""
+    """An HTTP server on a daemon thread that answers every check."""
 
     def __init__(self) -> None:
         self.asked: defaultdict[bytes, list[float]] = defaultdict(list)  # by path
@@ -49,7 +49,7 @@ def register(agent: Node, target: Target, services: int, every_s: int) -> None:
         check = {"HTTP": f"{target.url}/{every_s}/{n}", "Interval": f"{every_s}s"}
         agent.put("/v1/agent/service/register", {"Name": f"web-{n}", "Port": 8000 + n, "Check": check})
     eventually("all pass", 60, lambda: not agent.get("/v1/health/state/critical"), every_s=0.5)
-    time.sleep(2)  # what the registrations have set going is no part of the figure
+    time.sleep(2)  # exclude the work that the registrations started
 
 
 def processor_s(pids: list[int]) -> float:

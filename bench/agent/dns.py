@@ -1,11 +1,15 @@
-"""Does DNS at a client's agent go on while the leader is killed, how soon does it follow health, and 1,000 names?
+"""Measure DNS at a client agent: during a leader failure, after a health change, and with 1,000 names.
 
     python -m bench.agent.dns [kill] [health] [many] [--seconds 10] [--changes 300]
 
-Three servers and two clients; dnsperf asks c1. `kill`: 5,000 questions a second for 20 names, and after a third of
-the time kill -9 of the leader; three times, so that the agent's own server is likely among the dead. `health`: a TTL
-check at c2 is turned over, and c1 is asked until it follows. `many`: 1,000 services, from their first question on.
-Exit status 1 for a missed bar.
+The cluster has three servers and two clients, and dnsperf queries c1.
+
+- `kill`: 5,000 queries a second for 20 names; the leader is killed after a third of the time. This runs three times, so
+  that the agent's own server is likely among those killed.
+- `health`: a TTL check at c2 is toggled, and c1 is polled until its answer changes.
+- `many`: 1,000 services, including the first query for each.
+
+Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ RATE = 5000
 
 
 def register(fleet: Fleet, prefix: str, count: int) -> list[str]:
-    """Services of three instances, on nodes without an agent; their names."""
+    """Register services with three instances each, on nodes without an agent. Return their names."""
 
     def one(n: int) -> None:
         service = {"Service": f"{prefix}{n // 3}", "Port": 80}
@@ -37,7 +41,7 @@ def register(fleet: Fleet, prefix: str, count: int) -> list[str]:
 
 
 def found(node: Node, service: str) -> int:
-    """How many addresses it names."""
+    """Return the number of addresses in the DNS response."""
     name = bytes([len(service)]) + service.encode() + b"\x07service\x06consul\0"
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.settimeout(3.0)
@@ -82,20 +86,20 @@ def kill(fleet: Fleet, verdicts: Verdicts, seconds: float) -> None:
 
 
 def overflown(node: Node) -> int:
-    """Datagrams for which its socket had no room."""
+    """Return the number of datagrams dropped because the socket's buffer was full."""
     place = f"{socket.inet_aton(node.address)[::-1].hex().upper()}:{DNS:04X}"
     with open("/proc/net/udp", encoding="ascii") as lines:
         return sum(int(line.split()[-1]) for line in lines if line.split()[1] == place)
 
 
 def health(fleet: Fleet, verdicts: Verdicts, changes: int) -> None:
-    """Each change is one of another service: a check that turns over again and again would be damped."""
+    """Time how soon DNS follows a check. Each change uses another service, to avoid flap damping."""
     here, there, took_ms = fleet["c2"], fleet["c1"], []
     services = [f"turn{n}" for n in range((changes + 1) // 2)]
     for one in services:
         here.put("/v1/agent/service/register", {"Name": one, "Port": 80, "Check": {"TTL": "1h", "Status": "passing"}})
     eventually("all are in DNS", 30, lambda: all(found(there, one) for one in services))
-    with ThreadPoolExecutor(1) as pool:  # the change may be there before its request is answered
+    with ThreadPoolExecutor(1) as pool:  # DNS may show the change before the HTTP request returns
         for verb, count in (("fail", 0), ("pass", 1)):
             for one in services:
                 began = time.perf_counter()

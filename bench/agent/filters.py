@@ -1,8 +1,8 @@
-"""What does `?filter=` cost a read of 100 healthy instances at a client's agent?
+"""Measure what `?filter=` adds to a read of 100 healthy instances at a client agent.
 
     python -m bench.agent.filters [--seconds 1] [--turns 5]
 
-The filter leaves all rows in, so both answers are equally long. Needs wrk. Exit status 1 for a missed bar.
+The filter matches all rows, so both responses have the same length. Needs wrk. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations

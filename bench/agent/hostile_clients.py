@@ -1,8 +1,8 @@
-"""Hostile clients, one process each, for `loop_lag.py --hostile`.
+"""Hostile clients for `loop_lag.py --hostile`, one process each.
 
-Each kind is one connection that sends as fast as it is taken, and opens the next one when it is ended; `xds` has as
-many as an agent takes of strangers. The attackers run at the lowest priority, so that what is measured is what the
-victim gives them, not what the machine does.
+Each kind opens one connection, sends as fast as the receiver reads, and reconnects when the connection closes. `xds`
+opens as many connections as an agent accepts from unauthenticated clients. The clients run at the lowest priority, so
+that the result shows how much time the agent gives them rather than how the kernel schedules them.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ TCP_KINDS: dict[str, tuple[int, Callable[[], Iterator[bytes]]]] = {
     "http-chunks": (HTTP, lambda: itertools.chain([CHUNKED], again(b"1\r\nx\r\n"))),
     "proxy": (HTTP, lambda: again(f"GET /v1/agent/connect/proxy/{SIDECAR} HTTP/1.1\r\nHost: x\r\n\r\n".encode())),
 }
-#: Targets of checks: the port, what is sent first, and what is sent again and again.
+#: Targets of checks: the port, the first bytes sent, and the bytes sent repeatedly.
 CHECK_KINDS = {
     "check": (18_181, b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", b"1\r\nx\r\n"),
     "check-h2": (18_182, b"", H2_SETTINGS),
@@ -80,13 +80,13 @@ EIGHT = ["dns-tcp", "dns-udp", "rpc-credit", "rpc-unknown", "rpc-watch", "http-p
 
 
 def identity(fleet: Path) -> NodeIdentity:
-    """The attackers', enrolled as any node may be that has the secret."""
+    """Return the hostile clients' identity, enrolled with the cluster secret like any node."""
     secret = json.loads((fleet / "agents.json").read_text())["encrypt"]
     return NodeIdentity.open(fleet / "hostile", "hostile", parse_secrets(secret))
 
 
 def attack(kind: str, host: str, directory: str) -> None:
-    """For ever. `directory`: the fleet's."""
+    """Run one kind of attack until killed. `directory` is the cluster's directory."""
     os.nice(19)
     os.setsid()
     die_with_parent()
@@ -120,7 +120,7 @@ def attack(kind: str, host: str, directory: str) -> None:
 
 
 def flood(connection: Any, blobs: Iterator[bytes]) -> None:
-    """Sends, and takes the answers away, until the other side ends it."""
+    """Send data and discard the responses until the peer closes the connection."""
     ended = threading.Event()
 
     def take() -> None:
@@ -152,7 +152,7 @@ def be_target(host: str, port: int, head: bytes, one: bytes) -> None:
 
 
 def be_strangers(host: str) -> None:
-    """All send together, and less than an agent ends a connection for."""
+    """Send on many unauthenticated connections at once, staying below the limit at which the agent closes one."""
     while True:
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
             dialled = [stack.enter_context(socket.create_connection((host, GRPC), 10)) for _ in range(XDS_CONNECTIONS)]
@@ -164,7 +164,7 @@ def be_strangers(host: str) -> None:
 
 
 class Attackers:
-    """Use as `with Attackers(kinds, agent, server, directory)`."""
+    """A context manager that runs one process per kind of hostile client."""
 
     def __init__(self, kinds: list[str], agent: Node, server: Node, directory: Path) -> None:
         self._agent = agent
@@ -202,7 +202,7 @@ class Attackers:
 
 
 class Others:
-    """A client that reads and writes at each of `nodes`, one request at a time; how long each took, in ms."""
+    """A well-behaved client that reads and writes at each of `nodes` and records each latency in milliseconds."""
 
     def __init__(self, nodes: list[Node]) -> None:
         self._nodes, self._stop = nodes, threading.Event()
@@ -250,7 +250,7 @@ def resident_mb(nodes: list[Node]) -> float:
 
 
 def sidecar() -> dict[str, Any]:
-    """The registration of a proxy that nobody runs, so that its snapshot can be asked for."""
+    """Return the registration of a proxy that is never started, so that its snapshot can be requested."""
     return {
         "Kind": "connect-proxy",
         "ID": SIDECAR,

@@ -1,20 +1,19 @@
-"""Does any step of a loop take longer than 2 ms while a large service changes under many watchers?
+"""Measure event loop steps while a large service changes under many watchers, or under hostile clients.
 
     python -m bench.agent.loop_lag [--instances 1000] [--watchers 300] [--seconds 15] [--at c1,s2]
 
-Three servers and a client agent as processes; the service is registered through the catalog API; the watchers are
-blocking queries for its passing instances over keep-alive connections, at the client agent and then at a server's; one
-instance changes its health each second. Prints the histogram of the loop's steps of every agent and core after the
-warm-up, and how long a change took to reach the first and the last watcher. "idle loop" is one that does nothing: what
-it shows is the machine's, whose interrupts and stolen time count as a loop's own. Therefore a measure with a step over
-2 ms is repeated, up to three times: what a program does, it does with each change, so a loop that is clean once is
-clean. Exit status 1 for a loop that never is.
+The cluster has three servers and a client agent. The watchers are blocking queries for the service's passing instances,
+first at the client agent and then at a server's agent. One instance changes its health each second. The program prints
+a histogram of the steps of every process, and the time until the first and the last watcher saw a change.
+
+"idle loop" is a loop that does nothing: it shows the machine's own interrupts and stolen time. Because of that noise, a
+measurement with a step over 2 ms is repeated up to three times. Exits with 1 if a loop exceeds the limit every time.
 
     python -m bench.agent.loop_lag --hostile KIND[,KIND…]|all [--eight] [--seconds 30]
 
-measures the same loops, and what other clients wait, while one hostile connection of each kind floods c1 or the leader
-(`bench/agent/hostile_clients.py`), and with `--eight` eight at once. Bars: no step over 5 ms at the victims, others'
-p99 at most 3 times the quiet one, no node failed, no election, memory back to within 10 %.
+This form measures the same loops, and the latency of other clients, while one hostile connection of each kind (eight
+with `--eight`) floods c1 or the leader. Targets: no step over 5 ms, p99 of other clients at most 3 times the quiet
+value, no failed node, no election, and memory back to within 10%.
 """
 
 from __future__ import annotations
@@ -40,14 +39,14 @@ SERVICE = "big"
 IDLE = "idle loop"
 LIMIT_MS, TRIES = 2.0, 3
 HOSTILE_STEP_MS = 5.0
-changes = itertools.count()  # over all measurements: registering what is registered already is no change
+changes = itertools.count()  # shared by all measurements, because an identical registration changes nothing
 
 
 # -- the watchers, a process of their own ---------------------------------------------------------------------------
 
 
 class Watcher:
-    """One blocking query after the other on one connection. Bodies are counted, not kept."""
+    """A connection that sends one blocking query after another and discards the bodies."""
 
     __slots__ = ("_head", "_left", "answers", "host", "index", "socket")
 
@@ -63,7 +62,7 @@ class Watcher:
         self.socket.send(f"GET {path} HTTP/1.1\r\nHost: {self.host}\r\n\r\n".encode())
 
     def read(self, buffer: bytearray) -> bool:
-        """True when an answer is complete, and the next question has been asked."""
+        """Read from the socket. Return True if a response is complete and the next request has been sent."""
         if not self._left:
             try:
                 self._head += self.socket.recv(65536)
@@ -93,7 +92,7 @@ class Watcher:
 
 
 def watch(host: str, port: int, watchers: int) -> None:
-    """Prints a line of JSON each time that all watchers were answered: when the first and when the last was."""
+    """Print a JSON line for each change: the times at which the first and the last watcher saw it."""
     all_of_them = {}
     poll = select.epoll()
     for _ in range(watchers):
@@ -114,7 +113,7 @@ def watch(host: str, port: int, watchers: int) -> None:
 
 
 def idle() -> None:
-    """A loop that only ticks, measured as the others are. Answers each line of input with its buckets."""
+    """Run an idle event loop with the usual instrumentation. Print its histogram for each line of input."""
 
     async def run() -> None:
         steps = LoopSteps()
@@ -134,7 +133,7 @@ Buckets = dict[float, int]  # upper bound in ms → how many steps were not long
 
 
 def steps_of(node: Node) -> dict[str, Buckets]:
-    """The loops that this node's agent knows of: its own, and its core's."""
+    """Return the step histograms of a node's agent and server process."""
     found: dict[str, Buckets] = {}
     for (name, labels), value in node.samples().items():
         bound = next((part[4:-1] for part in labels.split(",") if part.startswith('le="')), "")
@@ -154,7 +153,7 @@ def all_steps(fleet: Fleet, control: subprocess.Popen[str]) -> dict[str, Buckets
 
 
 def between(before: Buckets, after: Buckets) -> dict[float, int]:
-    """Steps per bucket, not cumulative."""
+    """Return the non-cumulative number of steps per bucket between two histograms."""
     out, below = {}, 0
     for bound in sorted(after):
         upto = after[bound] - before.get(bound, 0)
@@ -211,7 +210,7 @@ def instance(i: int, status: str, output: str = "") -> dict[str, Any]:
 
 
 def measure(fleet: Fleet, at: Node, options: argparse.Namespace) -> tuple[dict[str, int], list[tuple[float, float]]]:
-    """Steps over the limit by loop, and when the first and the last watcher had each change."""
+    """Return the steps over the limit by loop, and when the first and the last watcher saw each change."""
     control = subprocess.Popen(
         [sys.executable, "-m", __spec__.name, "--be-idle"],
         stdin=subprocess.PIPE,
@@ -243,7 +242,7 @@ def measure(fleet: Fleet, at: Node, options: argparse.Namespace) -> tuple[dict[s
             if n >= warm_up:
                 lags.append((seen["first"] - began, seen["last"] - began))
             time.sleep(max(0.0, began + 1.0 - time.monotonic()))
-        time.sleep(0.6)  # an agent asks its core at most twice a second
+        time.sleep(0.6)  # an agent polls its server process at most twice a second
         after = all_steps(fleet, control)
     finally:
         for child in (watchers, control):
@@ -272,7 +271,7 @@ def judge(fleet: Fleet, at: Node, options: argparse.Namespace, verdicts: Verdict
 
 
 def first_srv(at: Node, limit_ms: float) -> tuple[int, int]:
-    """(answers, steps over the limit) of the first SRV question for the service at an agent."""
+    """Return the number of records and of slow steps for an agent's first SRV query for the service."""
     before = steps_of(at)
     question = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00" + b"".join(
         bytes([len(label)]) + label for label in (SERVICE.encode(), b"service", b"consul", b"")
@@ -293,7 +292,7 @@ def first_srv(at: Node, limit_ms: float) -> tuple[int, int]:
 
 
 def longest(before: dict[str, Buckets], after: dict[str, Buckets]) -> tuple[float, str, int]:
-    """(upper bound of the longest step in ms, the loop that it was on, how many were over the bar) of the loops."""
+    """Return the longest step's upper bound in milliseconds, its loop, and the number of steps over the limit."""
     steps = {loop: between(before[loop], after[loop]) for loop in after}
     bound, where = max((bound, loop) for loop, histogram in steps.items() for bound, n in histogram.items() if n)
     over = sum(n for histogram in steps.values() for bound, n in histogram.items() if bound > HOSTILE_STEP_MS)
@@ -319,7 +318,7 @@ def under_attack(fleet: Fleet, kinds: list[str], seconds: int, verdicts: Verdict
                 if check["CheckID"] == "serfHealth" and check["Node"] != "hostile":
                     failed.add(check["Node"])
             time.sleep(0.5)
-        time.sleep(0.6)  # an agent asks its core at most twice a second
+        time.sleep(0.6)  # an agent polls its server process at most twice a second
         after = {**steps_of(agent), **steps_of(leader)}
     time.sleep(5)
     name = "+".join(kinds) if len(kinds) < 3 else f"{len(kinds)} at once"
@@ -349,7 +348,8 @@ def hostile(options: argparse.Namespace) -> int:
         extra = {"ports": {"grpc": GRPC}}
         with Fleet(keep=options.keep, prefix=options.network, extra=extra, log_level="info") as fleet:
             fleet["c1"].put("/v1/agent/service/register", sidecar())
-            # The first caller makes the agent load Envoy's definitions, which stay: that is no flood's memory.
+            # The first caller makes the agent load Envoy's definitions for good; do not count that memory against the
+            # flood.
             with socket.create_connection((fleet["c1"].address, GRPC), 30) as first:
                 first.recv(1)
             for each in runs:

@@ -1,11 +1,14 @@
-"""How soon is a node without power critical, and does a poor network ever fail a living one?
+"""Measure how soon a node without power becomes critical, and whether packet loss fails a live node.
 
     python -m bench.agent.node_failure [--cuts 20] [--seconds 600] [--only power|loss|probes]
 
-Three servers and three client agents, each in a network namespace. `power`: a client's cable is pulled at a random
-moment; the time until a follower's agent shows its serfHealth critical. `loss`: one client's cable loses 30 % of the IP
-packets each way. `probes`: another client reaches no server, so it lives by probes alone, and one in three of those
-gets no answer. These two run at the same time, for `--seconds`. Needs root. Exit status 1 for a missed bar.
+Three servers and three client agents each run in a network namespace.
+
+- `power`: a client's link goes down at a random moment; time until a follower's agent shows serfHealth as critical.
+- `loss`: one client loses 30% of its IP packets in each direction.
+- `probes`: another client reaches no server, so only probes keep it alive, and a third of them fail.
+
+The last two run together for `--seconds`. Needs root. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -24,12 +27,12 @@ HOSTS = ["s1", "s2", "s3", "c1", "c2", "c3"]
 #: Packets are dropped where they arrive: a sender's kernel would know of its own drop, and try again sooner.
 ARRIVING = "table inet rsb {{ chain in {{ type filter hook input priority -10; policy accept; {}; }}; }}"
 LOSS = "numgen random mod 100 < 30 counter drop"
-#: Whole connections, by the port that they come from: no repetition of a packet saves such a probe.
+#: Drop whole connections by source port, so that retransmission cannot save the probe.
 PROBES = "tcp sport 8300 drop; tcp dport 8301 jhash ip saddr . tcp sport mod 3 == 0 counter drop"
 
 
 def serf_health(asked: Node, name: str) -> tuple[str, int]:
-    """Its status, and the index of its last change."""
+    """Return the status of a node's serfHealth check and the index of its last change."""
     (check,) = (one for one in asked.get(f"/v1/health/node/{name}") if one["CheckID"] == "serfHealth")
     return check["Status"], check["ModifyIndex"]
 

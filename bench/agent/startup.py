@@ -1,10 +1,11 @@
-"""How fast `rostra agent -dev` is there, how large it is, and how surely it goes.
+"""Measure the startup time, memory and shutdown of `rostra agent -dev`.
 
     python -m bench.agent.startup [--runs 5]
 
-Warm (one start before), worst of the runs: HTTP answers, the node is in the catalog with serfHealth passing and an
-index of at least 2; the resident memory of each process; `rostra version`; SIGINT and SIGTERM end everything with exit
-status 0; kill -9 of the agent ends its children. Every start is at fresh ports. Exit status 1 for a missed bar.
+After one warm-up start, it reports the worst run for: the first HTTP response; the node in the catalog with serfHealth
+passing and an index of at least 2; each process's resident memory; and `rostra version`. It checks that SIGINT and
+SIGTERM end all processes with status 0, and that killing the agent ends its children. Every start uses new ports. Exits
+with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def free_ports(host: str, n: int) -> list[int]:
 
 
 class Dev:
-    """One `agent -dev`, from exec on."""
+    """One `agent -dev` process, timed from its start."""
 
     def __init__(self, host: str) -> None:
         self.host = host
@@ -65,7 +66,7 @@ class Dev:
             connection.close()
 
     def until(self, path: str, good: object) -> float:
-        """Seconds from exec until `good(status, body, headers)`."""
+        """Return the seconds from the start until `good(status, body, headers)` is true."""
         while time.monotonic() - self.began < 15:
             try:
                 if good(*self.ask(path)):  # type: ignore[operator]
@@ -78,7 +79,7 @@ class Dev:
         raise Failure(f"{path} is not as expected after 15 s")
 
     def up(self) -> tuple[float, float]:
-        """(seconds to HTTP, seconds to a healthy node)."""
+        """Return the seconds until HTTP responds and until the node is healthy."""
         first = self.until("/v1/agent/self", lambda status, body, headers: status == 200)
 
         def healthy(status: int, body: bytes, headers: dict[str, str]) -> bool:
@@ -94,7 +95,7 @@ class Dev:
         return first, second
 
     def gone(self, within_s: float = 10) -> float:
-        """Seconds from now until no process is left."""
+        """Return the seconds until all its processes have exited."""
         began = time.monotonic()
         while time.monotonic() - began < within_s:
             self.process.poll()
@@ -125,7 +126,7 @@ def main() -> int:
             try:
                 first, health = dev.up()
                 names = ["agent" if pid == dev.process.pid else "core" for pid in sorted(dev.pids)]
-                if i:  # the one before warms the file cache
+                if i:  # the first run only warms the file cache
                     firsts.append(first)
                     healths.append(health)
                     sizes = [f"{name} {rss_mb(pid):.0f} MB" for name, pid in zip(names, sorted(dev.pids))]

@@ -1,8 +1,8 @@
-"""What a change costs a server's watches, by how many different rights its watchers have.
+"""Measure the cost of a change to a server's watches, by the number of distinct permission sets among the watchers.
 
-    python -m bench.watch_rights [--watchers 300] [--rights 10] [--instances 200] [--changes 300]
+    python -m bench.agent.watch_permissions [--watchers 300] [--rights 10] [--instances 200] [--changes 300]
 
-In one process: processor time per change, with streams that count their bytes and throw them away.
+Runs in one process, with streams that count and discard their bytes, and prints the CPU time per change.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ TIMES_MAX = 1.5
 
 @dataclass(frozen=True)
 class Rights(Everything):
-    """The rules of one token: equal to those of the same number."""
+    """The permissions of one token. Two are equal if they have the same number."""
 
     number: int
 
@@ -44,7 +44,7 @@ class Sink:
 
 
 async def cost(options: argparse.Namespace, rights: int) -> float:
-    """Microseconds of processor time for each change."""
+    """Return the CPU time per change in microseconds."""
     store, sink = Store(), Sink()
     tasks: set[asyncio.Task[None]] = set()
 

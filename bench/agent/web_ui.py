@@ -1,11 +1,13 @@
-"""How soon does the page show what, how much does it load, and how fast does a large topology move?
+"""Measure the web UI: time to show data, bytes loaded, and the frame rate of a large topology.
 
     python -m bench.agent.web_ui [--only fresh|catalog|topology]
 
-fresh: 3 servers and 3 clients with proxies of both kinds; from a first call to its figures on an open page.
-catalog: 5,000 services with 20,000 instances; each first view is that of a new browser profile.
-topology: 500 services and 3,000 edges, reported as proxies do. Frames are those that Chromium's compositor has drawn.
-It needs `chromium` and the extra `lab`. Exit status 1 for a missed bar.
+- `fresh`: 3 servers and 3 clients with both kinds of proxy; time from a first call until an open page shows its
+  metrics.
+- `catalog`: 5,000 services with 20,000 instances; each first view uses a new browser profile.
+- `topology`: 500 services and 3,000 edges; counts the frames that Chromium's compositor drew.
+
+Needs `chromium` and the `lab` extra. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from tests.support.processes import REPO, Cluster, Processes, eventually, proces
 from tests.support.traffic import App, ask, caller, counted, serve, status, write
 
 SHOWN = "([where, what]) => document.querySelector(where)?.textContent.includes(what) && performance.now()"
-#: The page notes the frame itself: to wait for it from outside would cost the browser time meanwhile.
+#: The page records the frame itself, because polling from outside would slow the browser.
 NOTES = """new MutationObserver(() => (%s)(%s) && requestAnimationFrame(() => setTimeout(() => {
   window.shownAt ??= performance.now();
   console.log("shown");
@@ -46,7 +48,7 @@ def judge(what: str, figures: list[float], unit: str, bar: float, *, at_least: b
 
 
 def shown(visit: Visit, where: str, what: str) -> float:
-    """Waits for it; the seconds since the page was asked for."""
+    """Wait until the element is shown. Return the seconds since the page was requested."""
     return visit.page.wait_for_function(SHOWN, arg=[where, what]).json_value() / 1000
 
 
@@ -69,7 +71,7 @@ def fresh(browser: Any, running: Processes) -> None:
         (web,) = caller(c2, "web", "api")
         guests = {(f"guest{i}", to): caller(c3, f"guest{i}", to)[0] for i, to in enumerate(("db", "api") * 2)}
         visit.open("topology")
-        # No connection may try whether the proxies are up: it would be the first.
+        # Do not probe the proxies with a connection: it would be the first call, which is what is measured.
         for host, name in ((c1, "api"), (c2, "web"), (c3, "guest3")):
             eventually("Envoy serves", lambda: (status(host, name)["Envoy"] or {}).get("Current"), 30)  # noqa: B023
         time.sleep(3)
@@ -156,7 +158,7 @@ def topology(browser: Any, running: Processes) -> None:
         page.mouse.down()
         browser.start_tracing(page=page, categories=["viz"])
         began = time.monotonic()
-        for _ in range(3):  # long enough for new figures to come meanwhile
+        for _ in range(3):  # long enough for new metrics to arrive
             page.mouse.move(1000, 500, steps=50)
             page.mouse.move(600, 300, steps=50)
         seconds = time.monotonic() - began

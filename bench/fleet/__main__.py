@@ -1,9 +1,9 @@
-"""What does a fleet cost three servers, and what happens to it at a fault? See bench/README.md.
+"""Measure what a fleet of agents costs three servers, at rest and during failures. See bench/README.md.
 
     python -m bench.fleet rest [--agents 2000] [--seconds 20] [--virtual]
 
-Each scenario has the sizes of its bar unless options say otherwise. It runs in namespaces of its own (network,
-processes, mounts), so nothing outlives it, however it ends. Exit status 1: a bar is missed; 2: it could not be run.
+Each scenario uses the sizes of its target unless options override them. It runs in its own network, process and mount
+namespaces, so nothing outlives it. Exits with 1 if a target is missed, and with 2 if it could not run.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from bench.fleet import scenarios
 from bench.fleet.layout import Layout
 from bench.processes import ENVIRONMENT, Failure, Verdicts, die_with_parent, guarded
 
-#: What differs from the defaults of the options.
+#: Each scenario's overrides of the default options.
 SCENARIOS: dict[str, dict[str, Any]] = {
     "rest": {},
     "steady": {},
@@ -45,7 +45,7 @@ ONLY_REAL = ("model", "catalog", "cold", "restart", "certificates", "intention")
 
 
 def model() -> None:
-    """`steady` with real sockets and on the virtual clock, side by side."""
+    """Run `steady` on real sockets and on the virtual clock, and compare the results."""
 
 
 def read_options(argv: list[str]) -> argparse.Namespace:
@@ -93,7 +93,7 @@ def _play_of(scenario: str) -> Any:
 
 
 def launch(argv: list[str], options: argparse.Namespace) -> tuple[int, dict[str, float]]:
-    """The exit status of a run, and the figures that it has left."""
+    """Run a scenario in new namespaces. Return its exit status and results."""
     directory = Path(tempfile.mkdtemp(prefix="fleet-"))
     figures = directory / "figures.json"
     apart = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", *(["--map-root-user"] if os.getuid() else [])]
@@ -104,7 +104,8 @@ def launch(argv: list[str], options: argparse.Namespace) -> tuple[int, dict[str,
         start_new_session=True,
     )
     try:
-        status = child.wait(options.within + 10)  # its own alarm says more, but may ring where all is caught
+        # a fallback: the child's own alarm may be swallowed by an exception handler
+        status = child.wait(options.within + 10)
         return (status, json.loads(figures.read_text())) if figures.exists() else (2, {})
     except subprocess.TimeoutExpired:
         print(f"failed: not done within {options.within:g} s; see --within", file=sys.stderr)
@@ -158,7 +159,7 @@ def play(options: argparse.Namespace) -> int:
     if options.virtual:
         from bench.fleet.virtual_time import install
 
-        install()  # before the product is imported: its defaults name the clock
+        install()  # before Rostra is imported, because default arguments capture the clock
         from bench.fleet.virtual import virtual_stage
 
         made = virtual_stage(layout)

@@ -1,8 +1,8 @@
-"""Loops and connections on the virtual clock of `tests/sim`, where a server's work takes time.
+"""Event loops and connections on the virtual clock of `tests/sim`, in which a server's work takes time.
 
-A turn of a server's loop lasts as long as its Python takes this processor, plus the `Costs` of what the kernel and TLS
-would have done in it. What arrives meanwhile waits, and what the turn sends leaves at its end. So each server has a
-core of its own, and queues form as they would. Agents take no time.
+An iteration of a server's loop lasts as long as its Python code took, plus the `Costs` of the kernel and TLS. Data that
+arrives meanwhile waits, and data that the iteration sends leaves at its end. So each server has its own CPU core, and
+queues form realistically. Agents take no time.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ RECORD_BYTES = 22
 
 
 class Costs(NamedTuple):
-    """Seconds, see `costs.py`."""
+    """The costs of the kernel and TLS in seconds, as `costs.py` measures them."""
 
     handshake_s: float = 0.0
     receive_s: float = 0.0
@@ -33,7 +33,7 @@ class Costs(NamedTuple):
 
 
 class FreeLoop(Loop):
-    """That of all agents. Tasks have their contexts here: `light.SPEAKER` is in them."""
+    """The event loop of all agents, which takes no time. It keeps task contexts, which hold `light.SPEAKER`."""
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name, Clock(0.0, 1.0), unhandled=self._tell)
@@ -68,11 +68,11 @@ class FreeLoop(Loop):
 
 
 class BusyLoop(FreeLoop):
-    """That of a server. With `costs` None, as while the fleet is set up, it takes no time either."""
+    """A server's event loop. While `costs` is None, as during setup, it takes no time."""
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
-        del scheduler._of_loop[self]  # the product's own shares of a turn, and not the simulator's
+        del scheduler._of_loop[self]  # use Rostra's scheduler budgets instead of the simulator's
         self.used_s = 0.0
         self._is_busy = False
         self._began = self._more_s = 0.0
@@ -125,7 +125,7 @@ class BusyLoop(FreeLoop):
 
 
 class Host:
-    """`accept(wire)` is called on `loop` when somebody connects. `identity` is what its certificate says."""
+    """A simulated host with a TLS `identity`. `accept(wire)` is called on `loop` for each incoming connection."""
 
     def __init__(self, address: str, loop: FreeLoop, identity: Any, accept: Callable[[Wire], None]) -> None:
         self.address, self.loop, self.identity, self.accept = address, loop, identity, accept
@@ -135,7 +135,7 @@ class Host:
 
     async def dial(self, there: Host, factory: Callable[[], Any], is_tls: bool) -> tuple[Wire, Any]:
         if self.is_cut or there.is_cut:
-            await self.loop.create_future()  # until who dials gives up
+            await self.loop.create_future()  # until the client gives up
         await asyncio.sleep(2 * ONE_WAY_S)
         if there.loop.is_dead:
             raise ConnectionRefusedError(f"nobody listens at {there.address}")
@@ -165,14 +165,14 @@ class Host:
         self.loop.create_task(self._let_in(accepted))
 
     async def _let_in(self, accepted: Callable[[], None]) -> None:
-        """As `Handshakes.handshake`: few at a time, after those who are connected, and each takes two turns."""
+        """Simulate a paced TLS handshake: few at a time, after established connections, two loop iterations each."""
         async with self._places:
             await yield_to_established()
             accepted()
             await asyncio.sleep(0)
 
     def die(self) -> None:
-        """Its system closes what it had open."""
+        """Simulate a killed process: its kernel closes all its connections."""
         for wire in list(self.wires):
             wire.abort()
         self.loop.kill()
@@ -187,7 +187,7 @@ class Wire:
         self.far: Wire
         self.on_open: Callable[[], Any]
         self._protocol: Any = None
-        self._is_broken = False  # by a cut; both ends give a connection up before TCP would have mended it
+        self._is_broken = False  # by a partition; both ends time out before TCP would recover
         here.wires[self] = None
 
     def carry(self, protocol: Any) -> Any:
@@ -201,7 +201,7 @@ class Wire:
             self.loop.sends(self.far, data)
 
     def take(self, data: bytes | None) -> None:
-        """b"": it is open. None: it has ended."""
+        """Receive data. Empty bytes mean that the connection opened, and None that it closed."""
         if self not in self.here.wires:
             return
         if data is None:
@@ -234,7 +234,7 @@ class Wire:
         return self if name in ("ssl_object", "socket") else default
 
     def getsockopt(self, level: int, name: int, size: int) -> bytes:
-        """Every field of `tcp_info` is the round trip in microseconds."""
+        """Return a `tcp_info` in which every field is the round-trip time in microseconds."""
         return round(2e6 * ONE_WAY_S).to_bytes(4, "little") * (size // 4)
 
     def setsockopt(self, *_: Any) -> None:

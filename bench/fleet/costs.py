@@ -1,8 +1,7 @@
-"""What the kernel, TLS and the loop cost a server on this machine. The virtual clock has none of them, and adds these.
+"""Measure what the kernel, TLS and the event loop cost a server, for the virtual clock to add.
 
-Prints one line of JSON, in seconds of processor time. An echo server on uvloop with the product's TLS is asked by a
-second process: messages one by one, in bursts, and large ones. It knows nothing of a fleet, so a run with real sockets
-is an independent check.
+Prints one JSON line of CPU seconds. A second process sends single messages, bursts and large messages to an echo server
+that uses uvloop and Rostra's TLS. No fleet is involved, so a fleet on real sockets is an independent check.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ SMALL, LARGE = b"s" * 16, b"l" * 16_000
 
 
 class Echo(asyncio.Protocol):
-    """Answers "+" with a large message, "-" not at all, "?" with the time that it has used, all else with itself."""
+    """An echo server. "+" gets a large response, "-" gets none, and "?" gets the CPU time used."""
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
@@ -60,7 +59,7 @@ def measure(address: Any, identity: NodeIdentity, server: int) -> dict[str, floa
         return float(first.recv(100))
 
     def burst(message: bytes, answer_bytes: int) -> float:
-        """Of each message, where the server finds them all at once."""
+        """Return the cost per message when many arrive at once."""
         before = used_s()
         for _ in range(ROUNDS):
             os.kill(server, signal.SIGSTOP)

@@ -1,7 +1,7 @@
-"""The light agents of one loop, and the orders that a scenario gives them: each public coroutine is one.
+"""The simulated agents of one event loop. Each public coroutine is a command that a scenario can send.
 
-Arguments and answers are plain JSON. `worker.py` has a crowd on real sockets, `virtual.py` one on the virtual clock.
-Times are of `time.monotonic`, which all processes of a machine share.
+Arguments and results are plain JSON. `worker.py` runs a crowd on real sockets, and `virtual.py` on the virtual clock.
+Times come from `time.monotonic`, which all processes of a machine share.
 """
 
 from __future__ import annotations
@@ -44,9 +44,10 @@ class Crowd:
             await agent.make_key()
 
     async def start(self, at_once: int, over_s: float = 0.0, is_cold: bool = False) -> list[float]:
-        """When each had its certificate, and its instances in the catalog. `over_s` spreads the beginnings.
+        """Start the agents over `over_s` seconds. Return when each had its certificate and its instances in the
+        catalog.
 
-        `is_cold`: nothing is spared. Each searches for the servers, and serves DNS from its start.
+        With `is_cold`, no shortcut is taken: each agent searches for the servers and serves DNS from the start.
         """
         hearsay: list[Any] = []
 
@@ -63,7 +64,7 @@ class Crowd:
         return await self._each(start, at_once)
 
     async def watch(self, at_once: int, with_dns: bool = False) -> list[float]:
-        """When each had the first answers of all that the layout has it watch."""
+        """Start the layout's watches. Return the time at which each agent had all first results."""
 
         async def watch(agent: LightAgent) -> None:
             SPEAKER.set(agent)
@@ -129,7 +130,7 @@ class Crowd:
         self._made, self._late_s, self._sessions = {}, 0.0, self._count_sessions()
 
     async def seen(self) -> dict[str, Any]:
-        """Since `begin`."""
+        """Return the watch statistics since `begin`."""
         return {
             "counts": {**self._tally.counts, "sessions": self._count_sessions() - self._sessions},
             "made": self._made,
@@ -141,12 +142,12 @@ class Crowd:
         return sum(map(len, self._tally.arrivals.values()))
 
     async def where(self) -> dict[str, int]:
-        """How many have their session with each server."""
+        """Return the number of agents connected to each server."""
         links = (agent.parts.servers for agent in self._agents.values())
         return Counter(link.server_hello["name"] for link in links if link.connected)
 
     async def current(self, until: float) -> list[float]:
-        """When each showed the beacons in all its views. One that does not by `until` is left out."""
+        """Return the time at which each agent's views showed the beacons. Omit agents that did not by `until`."""
         ends, behind = [], list(self._agents.values())
         while behind and time.monotonic() < until:
             await asyncio.sleep(2 * LOOK_S)
@@ -166,7 +167,7 @@ class Crowd:
     # -- what happens to the fleet
 
     async def change(self, plan: list[tuple[float, int, str, str, str]]) -> None:
-        """Each is (when, agent, check, status, output), in order of time. Returns after the last."""
+        """Apply check updates, given as (time, agent, check, status, output) in order of time."""
         for at, number, check_id, status, output in plan:
             if (agent := self._agents.get(number)) is not None:
                 await asyncio.sleep(at - time.monotonic())
@@ -177,7 +178,7 @@ class Crowd:
     # -- what an operator does, through one of these agents
 
     async def set_beacons(self, not_at: str = "", last: bool = False) -> None:
-        """An instance of each service that somebody watches. `not_at`: a server that is away."""
+        """Register a beacon instance of each watched service, avoiding the server `not_at`."""
         link, layout = self._link(not_at, last), self._layout
         names = {BEACON}.union(*map(layout.watched_by, range(layout.agents)))
         await _write_all(link, (Register(BEACON, "192.0.2.1", service={"id": n, "name": n}) for n in sorted(names)))
@@ -187,7 +188,7 @@ class Crowd:
         await _write_all(self._link(), [SetIntention(stamp, "mesh", "deny")])
 
     async def fill(self, first: int, last: int, services: int, per_node: int, status: str = "passing") -> None:
-        """Instances with these numbers, of nodes that have no agent."""
+        """Register the instances with these numbers on nodes without an agent."""
 
         def register(n: int) -> Register:
             node, service_id = n // per_node, f"instance-{n}"
@@ -203,7 +204,7 @@ class Crowd:
         return await self._link().call(kind, {}, timeout_s=60)
 
     async def health(self) -> dict[str, tuple[str, int]]:
-        """Status of serfHealth, and the index of its last change, by the name of each light agent."""
+        """Return each simulated agent's serfHealth status and the index of its last change, by node name."""
         while True:
             with suppress(RostraError):
                 index = (await self._link().barrier("default")).index
@@ -215,13 +216,13 @@ class Crowd:
             await asyncio.sleep(0.5)
 
     def _link(self, not_at: str = "", last: bool = False) -> Any:
-        """`last`: a cut takes the first agents."""
+        """Return an agent's link to the servers. Use `last` during a partition, which cuts off the first agents."""
         links = [agent.parts.servers for agent in self._agents.values()][:: -1 if last else 1]
         return next((one for one in links if one.connected and one.server_hello["name"] != not_at), links[0])
 
 
 async def _write_all(link: Any, commands: Iterable[Any]) -> None:
-    """Each is repeated until it is done; the scenario's alarm bounds that."""
+    """Write the commands, retrying each until it succeeds or the scenario times out."""
     left = iter(commands)
 
     async def write() -> None:

@@ -1,6 +1,6 @@
-"""Which agent has and watches what, and where it is. Pure: the scenarios and every process of agents compute the same.
+"""The services, watches and address of each simulated agent. Pure, so that every process computes the same layout.
 
-Agents have numbers from 0. An instance is (number of its agent, id); its one check has the same id.
+Agents are numbered from 0. An instance is (agent number, ID), and its one check has the same ID.
 """
 
 from __future__ import annotations
@@ -9,16 +9,16 @@ from dataclasses import dataclass
 
 #: The service that all agents watch, where a layout has it.
 HOT = "hot"
-#: A node and a service of that name are registered while a fault lasts. A view that shows them is current.
+#: A node and a service with this name are registered during a failure. A view that shows them is current.
 BEACON = "beacon"
-#: The output of a check, or the source of an intention, begins so where its way is timed.
+#: Prefix of a check's output or an intention's source whose propagation is timed.
 STAMP = "change-"
 PREFIX = "agent-"
 
 
 @dataclass(frozen=True)
 class Layout:
-    """`instances` and `watched` services are each agent's. `hot`: the instances of HOT in the whole fleet."""
+    """The size of a fleet: `instances` and `watched` services per agent, and `hot` instances of HOT in total."""
 
     agents: int
     instances: int
@@ -38,7 +38,7 @@ class Layout:
         return max(1, self.agents * self.instances // self.per_service)
 
     def instances_on(self, agent: int) -> dict[str, str]:
-        """The name of the service, by id."""
+        """Return the service name of each instance on an agent, by ID."""
         first = agent * self.instances
         own = {f"own-{n}": f"service-{(first + n) % self._services}" for n in range(self.instances)}
         return own | {f"{HOT}-{n}": HOT for n in range(agent, self.hot, self.agents)}
@@ -53,5 +53,5 @@ def name_of(agent: int) -> str:
 
 
 def address_of(agent: int) -> str:
-    """Each has its own: servers pace new names by address, and a cut takes a range of them."""
+    """Return an agent's own address. Servers rate-limit new names by address, and a partition cuts off a range."""
     return f"127.1.{agent // 250}.{agent % 250 + 1}"

@@ -1,7 +1,7 @@
-"""A light agent is the product's `RunningAgent`, with all that a server can notice of it and little else.
+"""A simulated agent: Rostra's `RunningAgent`, reduced to what a server can observe.
 
-It keeps key, certificate, session, join port, anti-entropy, checks, result cache and the snapshots of proxies. It lacks
-HTTP, child processes, metrics and files of registrations. `lighten` changes this process, so that hundreds fit into it.
+It keeps its key, certificate, connection, join port, anti-entropy, checks, cache and proxy snapshots. It has no HTTP
+API, child processes, metrics or registration files. `lighten` patches this process so that hundreds of agents fit.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from rostra.wire import resume, rpc
 from rostra.wire.frames import pack, unpack
 from rostra.wire.resume import mark_of_row
 
-#: The agent for which this task works: it dials from that one's address.
+#: The agent that the current task belongs to. Connections use that agent's source address.
 SPEAKER: ContextVar[LightAgent] = ContextVar("speaker")
-#: Bytes of a request's id in a frame, by its first one.
+#: The length of a request ID in a frame, by its first byte.
 _ID_BYTES = {0xCC: 2, 0xCD: 3, 0xCE: 5}
 
 
 class Tally:
-    """What the watches of this process have brought since `begin`."""
+    """Statistics of the deltas that this process's watches received since `begin`."""
 
     def __init__(self) -> None:
         self.begin(is_on=False)
 
     def begin(self, *, is_on: bool = True, judges: bool = False) -> None:
-        """`judges`: look at each delta for whether it says anything."""
+        """Reset the statistics. With `judges`, also check each delta for being empty."""
         self.is_on, self.judges = is_on, judges
         self.counts: Counter[str] = Counter()
         self.arrivals: dict[str, dict[int, float]] = {}  # stamp -> agent -> when it first had it
@@ -58,7 +58,7 @@ class Tally:
 
 
 class LightAgent(wiring.RunningAgent):
-    """`begin` in a task of its own; `parts` are there afterwards."""
+    """A simulated agent. Run `begin` in its own task; `parts` is available afterwards."""
 
     parts: Agent
 
@@ -69,7 +69,7 @@ class LightAgent(wiring.RunningAgent):
         self._hearsay: list[Any] = []
 
     async def begin(self, hearsay: list[Any]) -> None:
-        """Agents that share `hearsay` search for the servers once: that spares each of them a handshake."""
+        """Start the agent. Agents that share `hearsay` discover the servers only once, which saves a handshake each."""
         self._hearsay = hearsay
         SPEAKER.set(self)
         await self.start()
@@ -78,11 +78,13 @@ class LightAgent(wiring.RunningAgent):
         await self._own_identity()
 
     async def serve_dns(self) -> None:
-        """Not at the start: every node that joins later would be a delta for each agent that is there."""
+        """Start the DNS watches. Call this after all agents have joined, or each join would send a delta to every
+        agent.
+        """
         await self._dns()
 
     async def learn_the_fleet(self) -> None:
-        """Its size, as it would within a minute."""
+        """Fetch the size of the fleet, which a real agent learns within a minute."""
         await self._known.learn()
 
     @property
@@ -92,7 +94,7 @@ class LightAgent(wiring.RunningAgent):
     def _agent(self, *given: Any) -> Any:
         made = super()._agent(*given)
         self.parts = made[0]
-        # Its first full comparison comes anywhere in the period, as in a fleet that has been up for long.
+        # Spread the first full anti-entropy runs over the period, as in a long-running fleet.
         self.parts.sync.random = chain([random.uniform(-1.0, 0.5)], iter(random.random, None)).__next__
         return made
 
@@ -120,9 +122,9 @@ class LightAgent(wiring.RunningAgent):
 
 
 class _Link(ServerLink):
-    """Counts what its watches bring."""
+    """A link to the servers that counts the deltas of its watches."""
 
-    #: Of all agents of this process. More handshakes at a time would make its loop seconds late for all the others.
+    #: A limit for all agents of this process. More concurrent handshakes would delay its loop by seconds.
     dials: AbstractAsyncContextManager[Any] = nullcontext()
 
     def __init__(self, **given: Any) -> None:
@@ -168,7 +170,7 @@ def _without_indexes(instance: Any) -> Any:
 
 
 def lighten(dials_at_once: int = 0) -> None:
-    """Take out of `running` what a process has once, and let the agents share what they would all decode."""
+    """Remove per-process parts from the agent's wiring, and let all agents share decoded data."""
     if dials_at_once:
         _Link.dials = asyncio.Semaphore(dials_at_once)
     wiring.ServerLink = _Link
@@ -184,7 +186,7 @@ def lighten(dials_at_once: int = 0) -> None:
 
 
 def _unpack_shared(payload: bytes) -> Any:
-    """2,000 agents that each hold 2,000 nodes would need 5 GB. Nobody changes a row in place."""
+    """Decode equal rows once: 2,000 agents with 2,000 nodes each would need 5 GB. Rows are never modified in place."""
     if len(payload) < 256 or payload[0] & 0xF0 != 0x90:
         return unpack(payload)
     end = 1 + _ID_BYTES.get(payload[1], 1)
@@ -198,14 +200,14 @@ _marks: dict[int, tuple[Any, bytes]] = {}  # by the id of a row, which is kept s
 
 
 def _mark_shared(pair: tuple[Any, Any]) -> bytes:
-    """Real agents would each hash their rows on a host of their own, all at the same time."""
+    """Hash each row once for all agents. Real agents would do this in parallel on their own hosts."""
     if (known := _marks.get(id(pair[1]))) is None or known[0][0] != pair[0]:
         known = _marks[id(pair[1])] = pair, mark_of_row(pair)
     return known[1]
 
 
 def _sleep(sleep: Any, seen: WeakSet[Any], delay_s: float, result: Any = None) -> Any:
-    """A task's first long sleep ends anywhere in it. So a short run has its share of what comes once a minute."""
+    """Shorten a task's first long sleep at random, so that a short run includes its share of periodic work."""
     if delay_s >= 30 and (task := asyncio.current_task()) not in seen:
         seen.add(task)
         delay_s *= random.random()

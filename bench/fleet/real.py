@@ -1,6 +1,6 @@
-"""The stage of real processes: three servers of `bench/processes.py`, and light agents in processes of `worker.py`.
+"""The stage with real processes: three servers, and simulated agents in `worker.py` processes.
 
-`__main__.py` has put this process into namespaces of its own, so addresses, firewall and mounts are free to use.
+`__main__.py` has put this process into its own namespaces, so it may change addresses, the firewall and mounts.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from bench.fleet.stage import Used
 from bench.processes import ENVIRONMENT, Failure, Fleet, eventually, rss_mb
 from bench.raft.writes import Line
 
-#: So many agents of a process enrol, or take their first answers, at a time.
+#: The number of agents per process that enroll, or fetch their first results, at a time.
 GENTLY = 4
 
 
@@ -39,7 +39,7 @@ def real_stage(layout: Layout, per_process: int) -> Iterator[Real]:
 
 
 class Real:
-    """Implements `Stage`."""
+    """A `Stage` of real processes and sockets."""
 
     now, sleep = staticmethod(time.monotonic), staticmethod(time.sleep)
 
@@ -128,7 +128,7 @@ class Real:
 
 
 def cpu_s(pid: int) -> float:
-    """Of all its threads, by the clock that `clock_getcpuclockid` names."""
+    """Return the CPU time of all threads of a process."""
     return time.clock_gettime(~pid << 3 | 2)
 
 

@@ -1,7 +1,6 @@
-"""What is done to a fleet, and its figures against the bars. Each takes a `Stage` whose agents have not started.
+"""The fleet scenarios and their targets. Each takes a `Stage` whose agents have not started.
 
-Processor time is that of the processes, and means much the same on a busy machine. Times by the clock do not: each
-scenario says how late the agents' own loops were.
+CPU times vary little on a busy machine, but latencies do. So each scenario also reports the agents' event loop lag.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ from bench.fleet.layout import HOT, STAMP
 from bench.fleet.stage import Stage
 from bench.processes import Failure, Verdicts
 
-#: After the last change, the agents get so long to have them all.
+#: How long the agents may take to receive everything after the last change.
 STRAGGLERS_S = 10.0
 
 
 class Window:
-    """What servers and agents use from now until `close`."""
+    """The resource use of servers and agents from its creation until `close`."""
 
     def __init__(self, stage: Stage, *, judges: bool = False) -> None:
         self._stage = stage
@@ -48,16 +47,16 @@ class Window:
         return self
 
     def grown(self, read: Callable[[dict[str, Any]], int]) -> int:
-        """By how much a number of the log has grown, as the most advanced server has it."""
+        """Return the growth of a Raft counter at the most advanced server."""
         return max(map(read, self.after.values())) - max(map(read, self._before.values()))
 
     def counted(self, what: str) -> int:
-        """By the servers that still run, together. One that was started again has begun at 0."""
+        """Return a counter's growth summed over the running servers. A restarted server counts from 0."""
         pairs = ((one["counts"][what], self._before[name]["counts"][what]) for name, one in self.after.items())
         return sum(now - before if now >= before else now for now, before in pairs)
 
     def steps_over(self, server: str, bound_ms: float) -> tuple[int, str]:
-        """How many steps of its core's loop were longer, and the bound of the longest. Ticks see only some."""
+        """Return how many sampled steps of a server's loop exceeded the limit, and the upper bound of the longest."""
         before, after = self._before[server]["steps"]["buckets"], self.after[server]["steps"]["buckets"]
         more = {bound: count - before.get(bound, 0) for bound, count in after.items()}
         longest = max((bound for bound, count in more.items() if count), key=float, default="0")
@@ -73,7 +72,7 @@ class Window:
             to.add(what, figure, *(() if bar is None else (f"≤ {100 * bar:g} %", share <= bar)))
 
     def judge_calm(self, to: Verdicts, *, has_fault: bool = False) -> None:
-        """Whether the run was what it was meant to be."""
+        """Check that nothing unplanned disturbed the run."""
         elections = self.grown(lambda numbers: numbers["raft"].get("term", 0))
         bar = () if has_fault else ("0; 0", not self.counts["sessions"] and not elections)
         to.add("new sessions; new terms", f"{self.counts['sessions']}; {elections}", *bar)
@@ -87,7 +86,7 @@ class Window:
 
 
 def rest(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """Nothing changes."""
+    """Measure an idle fleet."""
     empty = {name: stage.used(name).rss_mb for name in stage.servers}
     _populate(stage)
     window, agents = Window(stage), stage.layout.agents
@@ -108,7 +107,7 @@ def rest(stage: Stage, options: Namespace, to: Verdicts) -> None:
 
 
 def steady(stage: Stage, options: Namespace, to: Verdicts) -> dict[str, float]:
-    """1 % of the instances change in a minute."""
+    """Change 1% of the instances each minute."""
     _populate(stage)
     layout = stage.layout
     rate = options.rate or layout.agents * layout.instances / 100 / 60
@@ -126,7 +125,7 @@ def steady(stage: Stage, options: Namespace, to: Verdicts) -> dict[str, float]:
 
 
 def fanout(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """All agents watch one service, which changes now and then."""
+    """Make occasional changes to one service that all agents watch."""
     _populate(stage)
     window, _ = _changes(stage, options, to, options.rate, HOT.__eq__, bar_ms=100)
     window.judge_cpu(to)
@@ -134,7 +133,7 @@ def fanout(stage: Stage, options: Namespace, to: Verdicts) -> None:
 
 
 def service(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """All agents watch one large service, which changes often."""
+    """Make frequent changes to one large service that all agents watch."""
     _populate(stage)
     window, last_ms = _changes(stage, options, to, options.rate, HOT.__eq__)
     window.judge_cpu(to)
@@ -147,7 +146,7 @@ def service(stage: Stage, options: Namespace, to: Verdicts) -> None:
 
 
 def flap(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """A check on 1 % of the agents changes between passing and critical once a second."""
+    """Toggle a check on 1% of the agents between passing and critical once a second."""
     _populate(stage)
     agents = random.sample(range(stage.layout.agents), max(1, round(stage.layout.agents * (options.share or 0.01))))
     seconds = 2 * math.ceil(options.seconds / 4)
@@ -170,7 +169,7 @@ def flap(stage: Stage, options: Namespace, to: Verdicts) -> None:
 
 
 def intention(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """Each agent makes the snapshot of a proxy of one service, whose intentions change."""
+    """Change the intentions of one service for which every agent builds a proxy snapshot."""
     _populate(stage)
     window, count = Window(stage), max(1, round(options.seconds * options.rate))
     for n in range(count):
@@ -184,7 +183,7 @@ def intention(stage: Stage, options: Namespace, to: Verdicts) -> None:
 def _changes(
     stage: Stage, options: Namespace, to: Verdicts, rate: float, of: Callable[[str], bool], bar_ms: float | None = None
 ) -> tuple[Window, list[float]]:
-    """Checks of such services go to warning, each once: neither damping nor the guard has a say."""
+    """Return changes that set each check to warning once, which avoids flap damping and the health guard."""
     layout, agents = stage.layout, range(stage.layout.agents)
     instances = [(n, i, name) for n in agents for i, name in layout.instances_on(n).items() if of(name)]
     count = max(1, round(rate * options.seconds))
@@ -205,7 +204,7 @@ def _changes(
 def _judge_arrivals(
     stage: Stage, window: Window, to: Verdicts, expected: dict[str, int], bar_ms: float | None
 ) -> list[float]:
-    """Closes the window. For each change, the milliseconds until the last who watches it had it."""
+    """Close the window, and report the milliseconds until the last watcher saw each change."""
     wanted = sum(expected.values())
     _until(stage, STRAGGLERS_S, lambda: sum(stage.tell("arrived")) >= wanted)
     window.close()
@@ -224,13 +223,13 @@ def _judge_arrivals(
 
 
 def kill_server(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """A follower gets kill -9."""
+    """Kill a follower with SIGKILL."""
     _populate(stage)
     _lose(stage, options, to, _a_server(stage, leads=False))
 
 
 def kill_leader(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """The leader gets kill -9."""
+    """Kill the leader with SIGKILL."""
     _populate(stage)
     _lose(stage, options, to, _a_server(stage, leads=True))
 
@@ -246,7 +245,7 @@ def _lose(stage: Stage, options: Namespace, to: Verdicts, server: str) -> None:
 
 
 def restart(stage: Any, options: Namespace, to: Verdicts) -> None:
-    """All servers get kill -9, and are started again."""
+    """Kill all servers with SIGKILL and restart them."""
     _populate(stage)
     health, window, servers = stage.ask("health"), Window(stage), list(stage.servers)
     for do in (stage.kill, stage.start, window.restarted):
@@ -259,7 +258,7 @@ def restart(stage: Any, options: Namespace, to: Verdicts) -> None:
 
 
 def cut(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """30 % of the agents lose every packet for --seconds."""
+    """Drop all packets of 30% of the agents for --seconds."""
     _populate(stage)
     health, window = stage.ask("health"), Window(stage)
     count = round(stage.layout.agents * (options.share or 0.3))
@@ -286,7 +285,7 @@ def _judge_views(
 
 
 def _judge_fault(stage: Stage, to: Verdicts, window: Window, before: dict[str, Any], has_bars: bool = False) -> None:
-    """`before`: the health of the nodes that have not been touched."""
+    """Check the recovery from a failure. `before` is the earlier health of the unaffected nodes."""
     after = stage.ask("health")
     failed, full = sum(after.get(name) != one for name, one in before.items()), window.counts["full"]
     to.add(f"live nodes that were failed within {window.seconds:.0f} s", str(failed), "0", not failed)
@@ -302,7 +301,7 @@ def _judge_fault(stage: Stage, to: Verdicts, window: Window, before: dict[str, A
 
 
 def cold(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """All agents start within --seconds, enrol, register and watch."""
+    """Start all agents within --seconds; each enrolls, registers and watches."""
     stage.tell("make_keys")
     window, agents = Window(stage), stage.layout.agents
     ends = stage.tell("start", at_once=agents, over_s=options.seconds, is_cold=True)
@@ -315,7 +314,7 @@ def cold(stage: Stage, options: Namespace, to: Verdicts) -> None:
 
 
 def certificates(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """The cluster CA is exchanged: every node trusts another, gets a certificate of it, and drops the former."""
+    """Rotate the cluster CA: every node trusts the new one, gets a certificate from it, and drops the previous one."""
     _populate(stage)
     health, former = stage.ask("health"), stage.ask("act", kind="cluster-ca.status")["ca"]
     window = Window(stage)
@@ -341,7 +340,7 @@ def _judge_work(stage: Stage, to: Verdicts, window: Window) -> None:
 
 
 def catalog(stage: Any, options: Namespace, to: Verdicts) -> None:
-    """A large catalog of nodes without agents is written; a follower is killed and started."""
+    """Write a large catalog of nodes without agents, then kill and restart a follower."""
     empty = {name: stage.used(name).rss_mb for name in stage.servers}
     _populate(stage)
     count, window = options.filled, Window(stage)
@@ -396,7 +395,7 @@ def _all_pass(stage: Stage) -> bool:
 
 
 def _a_server(stage: Stage, *, leads: bool) -> str:
-    """Of two followers, the one with more connections."""
+    """Return the follower with the most connections."""
     numbers = {name: stage.metrics(name) for name in stage.servers}
     if not (such := [name for name in numbers if numbers[name]["is_leader"] == leads]):
         raise Failure("the servers have no leader")

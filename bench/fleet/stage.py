@@ -1,4 +1,4 @@
-"""What a scenario plays on: three servers and a fleet, in `real.py` or `virtual.py`."""
+"""The interface of what a scenario runs on: three servers and a fleet. `real.py` and `virtual.py` implement it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from bench.fleet.layout import Layout
 
 
 class Used(NamedTuple):
-    """Of a server so far. `cpu_s` is of its core and of the agent beside it, `rss_mb` of its core."""
+    """A server's resource use so far. `cpu_s` includes the agent on its host; `rss_mb` does not."""
 
     cpu_s: float
     rss_mb: float
@@ -16,30 +16,30 @@ class Used(NamedTuple):
 
 class Stage(Protocol):
     layout: Layout
-    servers: list[str]  # that run
+    servers: list[str]  # those that are running
 
     def now(self) -> float: ...
 
     def sleep(self, seconds: float) -> None: ...
 
     def populate(self) -> None:
-        """Start the agents, gently, and return when each has its instances in the catalog and its views."""
+        """Start the agents gradually, and wait until each has its instances in the catalog and in its views."""
 
     def tell(self, order: str, **arguments: Any) -> list[Any]:
-        """Give an order to each `Crowd`, and wait for the answers."""
+        """Send a command to every `Crowd` and return the results."""
 
     def ask(self, order: str, **arguments: Any) -> Any:
-        """Give it to one of them."""
+        """Send a command to one `Crowd` and return the result."""
 
     def used(self, server: str) -> Used: ...
 
     def metrics(self, server: str) -> dict[str, Any]:
-        """See `server/methods/metrics.py`."""
+        """Return a server's metrics, as `server/methods/metrics.py` reports them."""
 
     def agents_used(self) -> tuple[float, int]:
-        """Processor time of all light agents so far, and the bytes that they have received, TLS included."""
+        """Return the CPU time of all simulated agents, and the bytes that they received, including TLS."""
 
     def kill(self, server: str) -> None: ...
 
     def cut(self, agents: int) -> None:
-        """No packet reaches or leaves the first so many. 0 heals it."""
+        """Drop all packets to and from the first agents. A count of 0 heals the partition."""

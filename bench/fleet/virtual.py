@@ -1,8 +1,8 @@
-"""The stage on the virtual clock: three of the product's `Server` and all light agents in this process, see `busy.py`.
+"""The stage on the virtual clock: three `Server` objects and all simulated agents in this process (see `busy.py`).
 
-Log, state, sessions, codec, watches and the leader's duties are the product's. TLS is left out and paid for by
-`costs.py`; the disk is the simulator's. The members are written into the log before their agents start, and setting up
-takes no time. What threads of a server do, and the agent beside it, is not counted.
+The Raft log, state, connections, codec, watches and leader duties are Rostra's own. TLS is replaced by the costs from
+`costs.py`, and the disk is the simulator's. Members are written to the log before their agents start, and setup takes
+no time. A server's other threads and the agent on its host are not counted.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class Server:
         self.host.identity = self.core._identity
 
     def _accept(self, wire: Wire) -> None:
-        """As `Endpoint._tls`, after the handshake."""
+        """Hand a connection to the RPC endpoint as if its TLS handshake had just finished."""
         endpoint, shown = self.core._endpoint, wire.there.identity
         connection, first = endpoint._expecting(wire.there.address)
         wire.carry(connection)
@@ -117,7 +117,7 @@ class Server:
 
 
 class Agent(LightAgent):
-    """It has been enrolled long ago, and its certificate is good for ever."""
+    """A simulated agent that is already enrolled, with a certificate that never expires."""
 
     def __init__(self, stage: Virtual, number: int, tally: Tally) -> None:
         name, address = name_of(number), address_of(number)
@@ -153,7 +153,7 @@ def _identity_of(number: int) -> Any:
 
 
 class Virtual:
-    """Implements `Stage`."""
+    """A `Stage` on the virtual clock."""
 
     def __init__(self, layout: Layout, costs: Costs, directory: Path) -> None:
         self.layout, self._costs, self.servers = layout, costs, list(SERVERS)
@@ -200,7 +200,7 @@ class Virtual:
         self._crowd = self._run(self.loop, gather())
         self.ask("start", at_once=self.layout.agents, over_s=STARTS_S)
         self.ask("watch", at_once=100)
-        self.sleep(2.0)  # after its start each agent compares all once more, and tells where it lies
+        self.sleep(2.0)  # after its start, each agent runs a full anti-entropy sync and reports its coordinate
         for server in self.cores.values():
             server.loop.costs = self._costs
 
@@ -229,7 +229,7 @@ class Virtual:
 
 
 async def _enrol(node: Any, agents: int) -> None:
-    """What enrolment and the leader would write, one node after the other, at a cost that grows with the fleet."""
+    """Write all members at once. Real enrollment would write them one by one, at a cost that grows with the fleet."""
 
     async def enrol(number: int) -> None:
         one, address = _identity_of(number), address_of(number)

@@ -1,4 +1,4 @@
-"""Puts the virtual clock in the place of this process's own. That has to happen before the product is imported."""
+"""Replaces this process's clock with the virtual clock. This must happen before Rostra is imported."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 class Hands:
-    """`world` is a `tests.sim.world.World` once there is one."""
+    """Holds the `tests.sim.world.World` that provides the time, once it exists."""
 
     world: Any = None
 
@@ -20,6 +20,6 @@ def install() -> None:
 
 
 def _fine() -> float:
-    """It goes on within a turn of a server's loop, by what that turn has cost so far."""
+    """Return the virtual time, including what the current loop iteration has cost so far."""
     running = Hands.world.running if Hands.world is not None else None
     return time.monotonic() if running is None else running.perf()

@@ -1,7 +1,7 @@
-"""A process of light agents on real sockets. `real.py` starts it.
+"""A process of simulated agents on real sockets, started by `real.py`.
 
-It reads orders for its `Crowd` as lines of JSON, and answers each with one. The first line says which agents it has.
-It ends with its standard input.
+It reads commands for its `Crowd` as JSON lines and answers each with one line. The first line names its agents. It
+exits when its standard input closes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from rostra.wire import scheduler
 
 
 class Loop(uvloop.Loop):
-    """Each agent dials from its own address."""
+    """An event loop that connects from the current agent's own address."""
 
     async def create_connection(self, factory: Any, host: Any = None, port: Any = None, **how: Any) -> Any:
         if host is not None and (agent := SPEAKER.get(None)) is not None:
@@ -55,7 +55,7 @@ def gather(layout: dict[str, Any], numbers: list[int], config_file: str, directo
 async def obey() -> None:
     loop, orders = asyncio.get_running_loop(), asyncio.StreamReader(limit=64 << 20)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
-    # A real agent has a loop's share for itself. Here one agent would wait for the shares of all others.
+    # A real agent has a whole scheduler budget to itself. Here, one budget would be shared by all agents.
     unhurried = scheduler.Scheduler(loop.call_soon, turn_s=0.05, backlog_s=0.05, slice_s=0.05, backlog_every_turns=1)
     scheduler._of_loop[loop] = dict.fromkeys((scheduler.GENERAL, scheduler.CLUSTER), unhurried)
     crowd = gather(**json.loads(await orders.readline()))
@@ -72,4 +72,4 @@ if __name__ == "__main__":
         Loop().run_until_complete(obey())
     except Exception as error:
         sys.excepthook(type(error), error, error.__traceback__)
-    os._exit(0)  # the orderly end of 500 agents would take longer than all else
+    os._exit(0)  # a graceful shutdown of 500 agents would take longer than the run

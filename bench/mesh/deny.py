@@ -1,11 +1,11 @@
-"""How long from an intention that denies to the end of an open connection, and from a failing check to DNS?
+"""Measure how soon a deny intention closes an open connection, and how soon DNS follows a failing check.
 
     python -m bench.mesh.deny [--rounds 10]
 
-Three servers and two client agents; `web` on one reaches `api` on the other through the sidecars that the agents
-supervise. Each round opens a connection through them, denies it at a server, and notes when its end arrives and that a
-new one is refused; then allows it again. Afterwards the answer of api's HTTP check is turned over and DNS is asked at a
-server's and at the other client's agent until it follows. Exit status 1 for a missed bar.
+The cluster has three servers and two client agents; `web` on one calls `api` on the other through their sidecars. Each
+round opens a connection, writes a deny at a server, times the close, checks that a new connection is refused, and
+allows the call again. Then api's HTTP check is toggled, and DNS is polled at a server's agent and at the other client
+until it changes. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ INTERVAL_S = 1.0
 
 
 class Backend:
-    """What stands behind `api`: a TCP port that says everything back, and a page that its check asks."""
+    """The application behind `api`: a TCP echo port, and an HTTP endpoint for its check."""
 
     def __init__(self, host: str) -> None:
         self.healthy = True
@@ -60,7 +60,7 @@ class Backend:
 
 
 def reach(host: str) -> socket.socket:
-    """A connection to `api` through web's sidecar, proved by an echo. Raises OSError."""
+    """Open a connection to `api` through web's sidecar and verify it with an echo. Raises OSError."""
     connection = socket.create_connection((host, UPSTREAM), 2.0)
     try:
         connection.sendall(b"hello")
@@ -77,10 +77,10 @@ def set_intention(node: Node, action: str) -> None:
 
 
 def deny_once(at: Node, host: str) -> float:
-    """Seconds from sending the intention to the end of the open connection."""
+    """Return the seconds from sending a deny intention until the open connection closes."""
     set_intention(at, "allow")
     with eventually("api through the sidecars", 15, lambda: reach(host)) as connection:
-        time.sleep(0.3 + random.random() / 5)  # nothing else that is still on its way ends it
+        time.sleep(0.3 + random.random() / 5)  # let earlier changes arrive, so that only the deny can close it
         connection.sendall(b"again")
         if connection.recv(5, socket.MSG_WAITALL) != b"again":
             raise Failure("an allowed connection ended by itself")
@@ -112,7 +112,7 @@ def is_in_dns(node: Node) -> bool:
 
 
 def follow(nodes: list[Node], backend: Backend, healthy: bool) -> float:
-    """Turn the check's answer over; seconds until DNS at the last of `nodes` follows."""
+    """Toggle the check. Return the seconds until DNS has changed at all `nodes`."""
     time.sleep(random.random() * INTERVAL_S)
     backend.healthy = healthy
     began = time.monotonic()

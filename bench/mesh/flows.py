@@ -1,9 +1,9 @@
-"""What does the flow ledger cost proxies, agents and disks, and how long does a question to 200 hosts take?
+"""Measure the cost of the flow log to proxies, agents and disks, and the time of a query to 200 hosts.
 
     python -m bench.mesh.flows [--turns 5] [speed agent fleet sizes]
 
-Three servers; the host c1 has a ledger and c2 has none. It needs Envoy, nginx, wrk and iperf3. Exit status 1 for a
-missed bar.
+The cluster has three servers; host c1 has a flow log and c2 has none. Needs Envoy, nginx, wrk and iperf3. Exits with 1
+if a target is missed.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.wire.frames import unpack
 
-#: By host and kind of application, where it is reached through the mesh.
+#: The address of each application through the mesh, by host and kind.
 Ports = dict[tuple[str, str], int]
 
 
@@ -85,7 +85,7 @@ def speed(ports: Ports, verdicts: Verdicts, turns: int) -> None:
 
 
 def agent(fleet: Fleet, verdicts: Verdicts) -> None:
-    """Lines as Envoy writes them, for a minute: 500 callers, and each request with a path of its own."""
+    """Feed the agent Envoy's log lines for a minute: 500 callers, and a different path for each request."""
     busy, idle = (psutil.Process(host.tree()[0]) for host in fleet.clients)
     line = "End\t{}\t1\t0\t{}\trequest\tapi\tspiffe://x.consul/ns/default/dc/dc1/svc/s{}\t21000\t200\t-\tGET\t/{}/{}\n"
     busy.cpu_percent(), idle.cpu_percent()
@@ -118,7 +118,7 @@ def fortnight(flow_log: FlowLog, *shape: Any) -> FlowLog:
 
 
 async def many(fleet: Fleet, verdicts: Verdicts) -> None:
-    """The hosts are real to the servers, and have real ledgers. One process answers for all of them."""
+    """Query many hosts. One process simulates all of them, with real connections and real flow logs."""
     secrets = parse_secrets([json.loads((fleet.directory / "agents.json").read_text())["encrypt"]])
     flow_logs = [fortnight(FlowLog(None, 1 << 30, print), f"api-{i}", 20, 10) for i in range(50)]
 

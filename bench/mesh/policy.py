@@ -1,9 +1,9 @@
-"""How soon do proxies obey a change of policy, what do many entries cost, and what does a shared proxy save?
+"""Measure how soon proxies apply a policy change, the cost of many entries, and the savings of a shared proxy.
 
     python -m bench.mesh.policy [--rounds 10] [--open 1000] [--services 5000] [--entries 2000]
 
-Three servers and three client agents with a shared proxy each; `web` and `api` run on all three. Times count from the
-moment at which the write is sent. Exit status 1 for a missed bar.
+The cluster has three servers and three client agents with a shared proxy each; `web` and `api` run on all clients.
+Times start when the write is sent. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ SHARED = 20
 
 
 def echo(hosts: list[str]) -> None:
-    """Behind `api`, in one thread: a thousand of them would be what is measured."""
+    """Run the echo server behind `api` in one thread, because a thousand threads would dominate the measurement."""
     ready = selectors.DefaultSelector()
     for host in hosts:
         ready.register(socket.create_server((host, BACKEND)), selectors.EVENT_READ, "listener")
@@ -71,7 +71,7 @@ def until_reached(host: Node, began: float) -> float:
 
 
 def deny_all(at: Node, hosts: list[Node], count: int) -> tuple[float, float]:
-    """Milliseconds until the last open connection has ended, and from the next allow to the first success."""
+    """Return the milliseconds from a deny until the last connection closes, and from an allow to the first success."""
     held = [eventually("a connection", 30, lambda i=i: reach(hosts[i % len(hosts)].address)) for i in range(count)]
     began = time.monotonic()
     set_intention(at, "deny")
@@ -87,7 +87,7 @@ def deny_all(at: Node, hosts: list[Node], count: int) -> tuple[float, float]:
 
 
 def resolve(at: Node, host: Node) -> float:
-    """Milliseconds from the end of a redirect to nowhere until a connection gets through."""
+    """Return the milliseconds from removing a redirect to a missing service until a connection succeeds."""
     at.put("/v1/config", {"Kind": "service-resolver", "Name": "api", "Redirect": {"Service": "nowhere"}})
     time.sleep(0.5)
     with suppress(OSError), reach(host.address):
@@ -111,7 +111,7 @@ def fill(at: Node, services: int, entries: int) -> None:
 
 
 def plan_s(at: Node, directory: Path, services: int) -> float:
-    """Each service has three sources in the cluster, and a file in which one of them is denied."""
+    """Time an intention plan in which each service has three sources, and the file denies one of them."""
 
     def intentions(n: int, last: str) -> dict[str, object]:
         sources = [{"Name": f"s{n + i}", "Action": action} for i, action in enumerate(("allow", "allow", last), 1)]
@@ -161,7 +161,7 @@ def main() -> int:
         before = steps_of(at) | steps_of(hosts[0])
         took = [resolve(at, hosts[0]) for _ in range(options.rounds)]
         longest(f"one of {options.entries} resolvers to the first connection", took, 100)
-        time.sleep(0.6)  # an agent asks its core at most twice a second
+        time.sleep(0.6)  # an agent polls its server process at most twice a second
         for loop, after in (steps_of(at) | steps_of(hosts[0])).items():
             over = {bound: n for bound, n in between(before[loop], after).items() if bound > 2 and n}
             verdicts.add(f"  steps over 2 ms in {loop}, by their bound", str(over or 0), "0", not over)

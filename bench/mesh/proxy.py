@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""The data plane alone: application → client proxy → mTLS → server proxy → application, from static snapshots.
+"""Measure the built-in proxy alone, from static snapshots: application → proxy → mTLS → proxy → application.
 
-    bench/mesh/proxy.py [--dur 3] [--runs 1] [--only bulk,c64,c1,new] [--profile DIR]
+    python -m bench.mesh.proxy [--dur 3] [--runs 1] [--only bulk,c64,c1,new] [--profile DIR]
 
-Starts nginx and iperf3 as applications and three proxies (one for callers, one in front of each application), then
-wrk and iperf3 through them, at most 3 s each. Prints one line per measure and the proxies' memory and CPU. With
---profile, py-spy records the two busy proxies while each measure runs. Only processes started here are stopped.
+Starts nginx and iperf3 as applications, a proxy in front of each and one for the callers. Runs wrk and iperf3 through
+them for at most 3 s each, and prints the results with the proxies' memory and CPU. With --profile, py-spy records the
+two busy proxies during each measurement.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ def main() -> None:
 
 
 def applications(state: Path) -> tuple[int, int]:
-    """Starts nginx and iperf3; their ports."""
+    """Start nginx and iperf3, and return their ports."""
     app_http, app_tcp = free_port(), free_port()
     conf = state / "nginx.conf"
     temp = "".join(f"{n}_temp_path {state}/{n};" for n in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))

@@ -1,11 +1,11 @@
-"""Does a rotation of the mesh's root fail a handshake, under load, with stragglers and kills?
+"""Check that a rotation of the mesh root fails no handshake, under load, a partition and killed processes.
 
     python -m bench.mesh.rotation [--rate 500] [--open 64]
 
-Three servers and two client agents, each in a network namespace. `web` and `api` run on both clients, behind proxies in
-a unit of their own. nft cuts c2 off from the servers, while its proxies go on carrying traffic; a third proxy of c1 is
-stopped. The leader, another server and the agent of c1 are killed while the new root is handed out, and again once it
-signs. Needs root. Exit status 1 for a missed bar.
+Three servers and two client agents each run in a network namespace. `web` and `api` run on both clients, behind proxies
+with a separate supervisor. nft cuts c2 off from the servers while its proxies keep carrying traffic, and a third proxy
+on c1 is stopped. The leader, another server and c1's agent are killed while the new root is distributed, and again once
+it signs. Needs root. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ SERVERS = "10.78.0.11-10.78.0.13"
 CUT = f"table inet rsb {{ chain in {{ type filter hook input priority -10; ip saddr {SERVERS} drop; }}; "
 CUT += f"chain out {{ type filter hook output priority -10; ip daddr {SERVERS} drop; }}; }}"
 CALLERS = 16
-#: What a proxy logs of a connection that fails. It would dial the other instance, so its caller need not notice.
+#: A proxy's log lines for a failed connection. It retries another instance, so the caller may not notice.
 FAILURES = ("handshake failed", "endpoint failed", "no endpoint", "connection denied")
 
 
 class Load:
-    """New connections at a steady rate, each proved by an echo. One that is late is made up for."""
+    """A client that opens connections at a steady rate, catching up when late, and verifies each with an echo."""
 
     def __init__(self, hosts: list[Node], rate: int) -> None:
         self._ended, self._began, self._every_s = threading.Event(), time.monotonic(), CALLERS / rate
@@ -73,14 +73,14 @@ class Load:
         return counted
 
     def end(self) -> tuple[Counter[str], float]:
-        """What became of them, and in how many seconds."""
+        """Stop the load. Return the connections' outcomes and the elapsed seconds."""
         self._ended.set()
         return sum((call.result() for call in self._calls), Counter[str]()), time.monotonic() - self._began
 
 
 @contextmanager
 def proxies_of(host: Node) -> Iterator[int]:
-    """The unit of its proxies, by its pid. The agent finds it at its next start."""
+    """Start a node's proxy supervisor and return its PID. The agent finds it at its next start."""
     argv = ["ip", "netns", "exec", host.namespace, str(ROSTRA), "connect", "proxies", *host.arguments]
     with log_of(host).open("ab") as log, subprocess.Popen(argv, stdout=log, stderr=log, env=ENVIRONMENT) as unit:
         try:

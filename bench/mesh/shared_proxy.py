@@ -1,9 +1,9 @@
-"""Is a service as fast in a proxy that 20 services share as in a proxy of its own?
+"""Compare a service's speed in a proxy shared by 20 services with its speed in its own proxy.
 
     python -m bench.mesh.shared_proxy [--runs 3] [--dur 2]
 
-Two clusters of two hosts, one with `proxy { shared = true }`. In each, `caller` on one host reaches nginx and iperf3 on
-the other. They are measured in turns. Needs nginx, wrk and iperf3. Exit status 1 for a missed bar.
+Two clusters of two hosts, one with `proxy { shared = true }`, are measured alternately. In each, `caller` on one host
+calls nginx and iperf3 on the other. Needs nginx, wrk and iperf3. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def register(node: Node, name: str, port: int, **proxy: object) -> None:
 
 
 def entries(fleet: Fleet, ports: tuple[int, int], is_shared: bool) -> tuple[int, int]:
-    """Where the caller reaches the two applications."""
+    """Return the caller's upstream addresses for the two applications."""
     here, there, found = fleet["c1"], fleet["s1"], (free_port(), free_port())
     for name, port in zip(("web", "bulk"), ports):
         register(there, name, port)

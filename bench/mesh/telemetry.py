@@ -1,10 +1,10 @@
-"""What spans and access logs cost, also while the collector is away. Needs Envoy and wrk; takes about 80 s.
+"""Measure the cost of spans and access logs, also while the collector is down. Needs Envoy and wrk; takes 80 s.
 
     python -m bench.mesh.telemetry
 
-A request passes two listeners of Envoy, and an injected fault answers it with 200: no application hides the cost. For
-each setting it prints requests a second, p99, Envoy's processor time a request, the agent's share of a core and its
-memory, and the items a second that it has delivered and dropped.
+A request passes two Envoy listeners, and an injected fault answers it with 200, so no application hides the cost. For
+each setting it prints requests per second, p99, Envoy's CPU time per request, the agent's CPU and memory, and the items
+per second delivered and dropped.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""What do our resources cost Envoy and the agent, how soon does it obey, and what does a canary lose?
+"""Measure the cost of Rostra's Envoy configuration, how soon Envoy applies a change, and requests lost in a canary.
 
     python -m bench.mesh.traffic [--turns 9] [speed obey weights canary auto hang many]
 
-Three servers and three hosts, each with web, api and the unit of the proxies; the api of c3 is v2. `speed` and `many`
-have hosts of their own. It needs Envoy, nginx and wrk.
-Times count from the moment at which the write is sent. Exit status 1 for a missed bar.
+The cluster has three servers and three hosts, each with web, api and a proxy supervisor; api on c3 is v2. `speed` and
+`many` use their own hosts. Times start when the write is sent. Needs Envoy, nginx and wrk. Exits with 1 if a target is
+missed.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class Mesh:
         return subprocess.run([ROSTRA, "traffic", "shift", "api", "v2", *words, at], env=ENVIRONMENT).returncode
 
     def load(self, goes_on: Callable[[int], bool], per_s: float = math.inf, method: str = "POST") -> Counter[str]:
-        """From web of c1, on 16 connections; by who has answered. This client repeats no POST by itself."""
+        """Send requests from web on c1 over 16 connections, without retries. Count them by responding instance."""
         found, began, sent = Counter[str](), time.monotonic(), 0
 
         async def call() -> None:
@@ -124,7 +124,7 @@ def started(fleet: Fleet, ends: ExitStack, *argv: str) -> subprocess.Popen[bytes
 
 
 def units_of(fleet: Fleet, ends: ExitStack) -> list[subprocess.Popen[bytes]]:
-    """Before the agents start. Their Envoys are of our session, as static ones are: Linux shares time by session."""
+    """Start the proxy supervisors before the agents, in this process session: Linux shares CPU time by session."""
     units = [started(fleet, ends, str(ROSTRA), "connect", "proxies", *host.arguments) for host in fleet.clients]
     eventually("the units run", 30, lambda: all((host.data_dir / "proxies.lock").exists() for host in fleet.clients))
     return units
@@ -154,7 +154,7 @@ def failed(found: Counter[str]) -> int:
 
 
 def static(node: Node, service: str, peer: str, port: int, to_port: int) -> str:
-    """What one would write by hand: mutual TLS with the peer's identity, RBAC, and the caller's name in a header."""
+    """Return a handwritten Envoy configuration: mutual TLS with identity checks, RBAC, and a caller header."""
     leaf, roots = node.get(f"/v1/agent/connect/ca/leaf/{service}"), node.get("/v1/connect/ca/roots")["Roots"][0]
     identity = {"exact": leaf["ServiceURI"].removesuffix(service) + peer}
     own = {
@@ -197,7 +197,7 @@ def static(node: Node, service: str, peer: str, port: int, to_port: int) -> str:
 
 
 def speed(fleet: Fleet, verdicts: Verdicts, ends: ExitStack, turns: int) -> None:
-    """Each host has an Envoy for its web and one for its api. c1 has a ledger, c2 none. Our CPU has the agent's."""
+    """Compare Rostra's Envoys with static ones. Only c1 has a flow log. Rostra's CPU time includes the agent's."""
     start, (c1, c2) = partial(started, fleet, ends), fleet.clients
     units = units_of(fleet, ends)
     ends.enter_context(fleet)
@@ -227,7 +227,7 @@ def speed(fleet: Fleet, verdicts: Verdicts, ends: ExitStack, turns: int) -> None
     for turn in range(turns):
         for name in ([*urls] * 2)[turn % 3 :][:3]:
             before_s, (rate, p99_ms) = cpu_s(name), wrk(urls[name], TURN_S)
-            time.sleep(0.6)  # the agent counts the last lines of the ledger
+            time.sleep(0.6)  # the agent counts the last lines of the flow log
             found[name].append((rate, p99_ms, (cpu_s(name) - before_s) / (rate * TURN_S) * 1e6))
     for name, its in found.items():
         rates, _, cpu_us = zip(*its)
@@ -239,7 +239,7 @@ def speed(fleet: Fleet, verdicts: Verdicts, ends: ExitStack, turns: int) -> None
 
 
 def wrk(url: str, seconds: int) -> tuple[float, float]:
-    """Requests a second, and their p99 in ms. Raises Failure."""
+    """Run wrk. Return the requests per second and the p99 in milliseconds. Raises Failure."""
     argv = ["wrk", "-t1", "-c64", f"-d{seconds}s", "--latency", f"http://{url}/"]
     said = subprocess.run(argv, capture_output=True, text=True).stdout
     rate, p99 = re.search(r"Requests/sec: +([1-9]\S*)", said), re.search(r"99% +([0-9.]+)(us|ms|s)", said)
@@ -249,7 +249,7 @@ def wrk(url: str, seconds: int) -> tuple[float, float]:
 
 
 def obey(mesh: Mesh) -> None:
-    """Each entry names a new subset, so that a cluster has to get warm first."""
+    """Time how soon Envoy applies an entry. Each entry names a new subset, so that a cluster must warm up first."""
 
     def until(is_c3: bool, began: float) -> float:
         for host in mesh.hosts:

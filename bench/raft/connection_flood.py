@@ -1,13 +1,11 @@
-"""What do 10,000 connections of strangers and impostors cost a server?
+"""Measure what 10,000 connections from unauthenticated or impersonating clients cost a server.
 
     python -m bench.raft.connection_flood [--tries 10000] [--at-once 8]
 
-Three servers; each attack is tried in turn on the RPC port of one of them, at its own leader's: no certificate, one of
-another CA, an expired one, the certificate of a node that is no server, a server's name with another key, a server's
-certificate in another's name, frames that are too long, msgpack that wants to become large (depth, count, length),
-pickles. Every connection must be closed by the server in bounded time and counted; the log has few lines, nobody is
-elected, and the server's memory grows by at most 5 MB, from after the first 500 tries on (what the first ones need
-stays). Exit status 1 for a missed bar.
+The attacks take turns on the leader's RPC port: no certificate, one from another CA, an expired one, one of a client
+node, a server's name with another key, a server's certificate with another name, oversized frames, msgpack bombs and
+pickles. The server must close and count every connection in bounded time, log few lines, hold no election, and grow by
+at most 5 MB after the first 500 attempts. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ from tests.support import rpc_attack
 from tests.support.rpc_attack import Outcome, Target
 
 GROWTH_MB, BOUND_S, WARM_UP = 5.0, 6.0, 500
-#: They wait for the server's patience, which is another test's matter.
+#: These attacks only wait for the server's timeout, which another test covers.
 SLOW = ("no bytes", "half a TLS hello", "a TLS hello and silence", "no hello", "half a hello", "a Raft message on")
 
 Attack = Callable[[Target], Outcome]
@@ -85,7 +83,7 @@ def main() -> int:
             target = Target.of(leader.address, 8300, fleet.directory, secret, member)
             mark = fleet.directory / "mark"
             kinds = {name: attack for name, attack in attacks(mark).items() if options.only in name}
-            # Everyone has its certificate, so that nothing of its own is under way when the attacks begin.
+            # Wait until every node has its certificate, so that no enrollment overlaps with the attacks.
             eventually("certificates", 30, lambda: has_certificates(fleet))
             tries = Tries(target, kinds)
             pid = leader.server_pid()
@@ -125,7 +123,7 @@ def main() -> int:
     return guarded(run, within_s=120 + options.tries / 20)
 
 
-#: One line in 10 s each.
+#: Each logs at most one line in 10 s.
 KEYS = ("rejected a connection", "dropped a connection")
 
 

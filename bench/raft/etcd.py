@@ -1,8 +1,7 @@
-"""A cluster of three etcd members under the same load as `raft_rpc.py`'s: gRPC puts, callers sharing one connection.
+"""Three etcd members under the same load as in `writes.py`: gRPC puts from callers that share one connection.
 
-Speaks just enough HTTP/2 for that: constant headers, one message each way, flow control by the book. Members talk to
-each other without TLS, which is in etcd's favour. `rival` is what `raft_rpc.py` takes; where no etcd is installed
-(Debian: `etcd-server`; ETCD_BIN names another) it says so.
+The client implements just enough HTTP/2: constant headers, one message each way, and flow control. The members use no
+TLS between them, which favors etcd. Needs Debian's `etcd-server`, or the binary in ETCD_BIN.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ ETCD = os.environ.get("ETCD_BIN") or shutil.which("etcd") or ""
 DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, END_HEADERS, ACK = 1, 4, 1
 _HEAD = struct.Struct(">BHBBI")  # length in three bytes, type, flags, stream
-#: What an HTTP/2 connection begins with: the preface, no settings, and a window that no run uses up.
+#: The start of an HTTP/2 connection: the preface, empty settings, and a window larger than any run needs.
 _BEGIN = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 Measure = Callable[[str, int, float], tuple[float, float, float]]
@@ -43,7 +42,7 @@ def _text(value: bytes) -> bytes:
 
 
 def _headers(path: str, authority: str) -> bytes:
-    """POST and http from the static table, the rest as literals that are not indexed (RFC 7541)."""
+    """Encode request headers: POST and http from the static table, the rest as unindexed literals (RFC 7541)."""
     return (
         b"\x83\x86\x04" + _text(path.encode()) + b"\x01" + _text(authority.encode())
         + b"\x0f\x10" + _text(b"application/grpc") + b"\x00" + _text(b"te") + _text(b"trailers")
@@ -51,7 +50,7 @@ def _headers(path: str, authority: str) -> bytes:
 
 
 def _message(*fields: bytes) -> bytes:
-    """A gRPC message of byte fields 1, 2, …"""
+    """Encode a gRPC message whose fields 1, 2, … are bytes."""
     body = b""
     for number, value in enumerate(fields, 1):
         length = len(value)
@@ -84,7 +83,7 @@ class Load:
         self._socket.close()
 
     def run(self, what: str, callers: int, seconds: float) -> list[float]:
-        """Seconds that each request took."""
+        """Run the load and return each request's latency in seconds."""
         sock, messages, headers = self._socket, self._messages[what], self._headers[what]
         sock.setblocking(False)
         poll = select.poll()
@@ -168,7 +167,7 @@ def _ports(count: int) -> list[int]:
 
 @contextlib.contextmanager
 def rival(directory: Path) -> Iterator[Measure | None]:
-    """Three members on loopback with their data in `directory`; None where there is no etcd."""
+    """Run three members on loopback with their data in `directory`. Yield None if etcd is not installed."""
     if not ETCD:
         print("no etcd here (Debian: etcd-server; or ETCD_BIN)")
         yield None
@@ -209,7 +208,7 @@ def rival(directory: Path) -> Iterator[Measure | None]:
 
 
 def _leader(urls: list[str], ports: list[int]) -> int:
-    """The client port of the member that leads."""
+    """Return the leader's client port."""
     until = time.monotonic() + 20
     while time.monotonic() < until:
         for url, port in zip(urls, ports):

@@ -1,12 +1,14 @@
-"""How long until writes are acknowledged again when the leader is killed, and when its packets are dropped?
+"""Measure the time until writes resume after the leader is killed or cut off.
 
     python -m bench.raft.failover [--rounds 5] [--only kill|drop|link]
 
-`kill`: kill -9 of the leader's agent and core. `drop`: the servers and a client agent each in a network namespace of
-its own, and nft drops all that the leader sends and gets, so that no connection is closed. `link`: its cable is pulled.
-Each round asks a follower's agent and the client agent at once, over new connections; a writer goes on meanwhile.
-Afterwards: every acknowledged key is there, the ex-leader follows the new one, and no further election was held.
-Needs root for all but `kill`. Exit status 1 for a missed bar.
+- `kill`: the leader's agent and server process get SIGKILL.
+- `drop`: nft drops all the leader's packets, so that no connection closes. Needs root.
+- `link`: the leader's link goes down. Needs root.
+
+Each round writes through a follower's agent and the client agent at once, on new connections, beside a continuous
+writer. Afterwards, every acknowledged key must exist, the previous leader must follow the new one, and there must be no
+further election. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from collections.abc import Callable
 from bench.processes import Failure, Fleet, Node, Verdicts, eventually, guarded, median, parser, spread
 
 KILL_BAR_S, DROP_BAR_S = 0.6, 1.0
-#: Through an agent whose server was the one that went: it takes up to 1.25 s to leave a server that is silent.
+#: Applies to an agent that was connected to the lost server: it takes up to 1.25 s to leave a silent server.
 CLIENT_BAR_S = 1.5
 PREFIX = "rsb-"
 SWITCH = PREFIX + "sw"
@@ -37,7 +39,7 @@ def ip(*words: str) -> None:
 
 
 class Network:
-    """One namespace per host on a bridge, which has its own. Everything is deleted at the end."""
+    """A network namespace per host, joined by a bridge in another namespace. All are deleted on exit."""
 
     def __init__(self, hosts: list[str], first: int) -> None:
         self.hosts, self._first = hosts, first
@@ -118,7 +120,7 @@ def put(node: Node, key: str, timeout_s: float = 12.0) -> bool:
 
 
 def time_of(nodes: list[Node], ask: Callable[[Node], bool]) -> dict[str, float]:
-    """Ask all at once, each until it succeeds: the seconds that it took."""
+    """Retry a write at all agents concurrently. Return the seconds until each succeeded."""
     began = time.monotonic()
     took: dict[str, float] = {}
 
@@ -145,7 +147,7 @@ def read(node: Node) -> bool:
 
 
 def raft(node: Node) -> tuple[int, int]:
-    """(term, elections that this server began) as its agent shows them."""
+    """Return a server's term and the number of elections that it started."""
     samples = node.samples()
     return int(samples["consul_server_raft_term", ""]), int(samples["consul_server_raft_elections", ""])
 

@@ -1,11 +1,10 @@
-"""Does an idle cluster of three servers with the default timing keep its leader?
+"""Check that an idle cluster of three servers with the default timing keeps its leader.
 
     python -m bench.raft.idle [--minutes 30] [--stall [--stall-ms 250] [--every-s 10] [--at leader|follower|both]]
 
-Counts the elections that servers began, changes of the leader and of the term. With `--stall` one server stands still
-for 250 ms every 10 s: in turn its loop (SIGSTOP, SIGCONT of the core) and its disk (each fdatasync takes that much
-longer while one key is written, so that there is something to sync). `both`: the leader for the first half of the time,
-a follower for the second. Exit status 1 for any election.
+With `--stall`, one server stalls for 250 ms every 10 s, alternately in its event loop (SIGSTOP) and on its disk (a slow
+fdatasync during one write). `both` stalls the leader for the first half of the time and a follower for the second.
+Exits with 1 if any election is held.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ LOOK_EVERY_S = 5.0
 
 
 def standing(fleet: Fleet) -> dict[str, tuple[int, int]]:
-    """(term, elections that it began) of each server."""
+    """Return each server's term and the number of elections that it started."""
     found = {}
     for node in fleet.servers:
         samples = node.samples()
@@ -49,7 +48,7 @@ def stall(node: Node, disk: SlowSync, what: str, ms: int) -> None:
 
 
 def watch(fleet: Fleet, options: argparse.Namespace, disks: dict[str, SlowSync]) -> Verdicts:
-    time.sleep(5)  # what follows a start is no idling
+    time.sleep(5)  # let the startup work finish
     leader = eventually("one leader", 20, fleet.leader)
     first = last = standing(fleet)
     leaders, stalls = [leader.name], {"loop": 0, "disk": 0}

@@ -1,9 +1,9 @@
-"""How many durable log entries a second three servers agree on: three processes on loopback, callers inside the leader.
+"""Measure durable Raft log entries per second: three processes on loopback, with the callers inside the leader.
 
     python -m bench.raft.log [--tls] [--inline] [--memory] [--callers 1,64,256] [--seconds 3] [--kill N]
 
-Prints one line per number of callers: operations a second and latency. With --kill N: how long writes are interrupted
-when the leader is killed, N times.
+Prints throughput and latency for each number of callers. With --kill N, it kills the leader N times and prints how long
+writes were interrupted.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
-"""Snapshots of a large state: do they hold up the loop, how soon has a new disk caught up, what stays in memory?
+"""Measure snapshots of a large state: event loop steps, the time for an empty server to catch up, and memory.
 
     python -m bench.raft.snapshot [--keys 100000] [--value 100] [--snapshots 3]
 
-Three servers are filled through the leader's local RPC socket. A snapshot is saved and restored by `rostra snapshot`.
-Then writes go on until each server has taken one of its own. The histograms of all loops tell how long their steps were
-meanwhile. Each is repeated, and the best time counts: what the program does, it does each time, while the machine's
-interrupts count as a loop's steps too.
-Then a follower loses its disk: it is killed, removed, started with an empty directory and let in; the time until it has
-applied what the leader had. Bars: no step over 5 ms with 100,000 keys, 25 ms with more; caught up in 10 s with
-100,000; the log in memory below its bound. Exit status 1 for a missed bar.
+Three servers are filled through the leader's local RPC socket. `rostra snapshot` saves and restores a snapshot, and
+writes then continue until each server has taken a Raft snapshot. Each step is repeated and the best run counts, because
+the machine's interrupts also lengthen loop steps. Finally, a follower is killed, removed, started with an empty
+directory and admitted, and timed until it has caught up.
+
+Targets: no step over 5 ms with 100,000 keys, or 25 ms with more; caught up in 10 s with 100,000 keys; the Raft log in
+memory below its limit. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from rostra.wire.frames import FrameDecoder, frame, pack, unpack
 
 SMALL = 100_000
 CAUGHT_UP_S = 10.0  # with so many keys
-#: What is written so that snapshots become due: few keys, large values.
+#: The writes that trigger Raft snapshots: few keys with large values.
 FILLER_BYTES, FILLERS = 16 << 10, 64
 AT_ONCE = 256
 RAFT = "consul_server_raft_"
@@ -59,7 +59,7 @@ class Writer:
         self._sequence = self._done = 0
 
     def write(self, items: Iterable[tuple[str, bytes]]) -> None:
-        """Returns when all are done. Raises Failure for one that is not."""
+        """Write all commands and wait for them. Raises Failure if one fails."""
         for key, value in items:
             self._sequence += 1
             numbers = (self._client, self._sequence, self._done + 1)
@@ -96,7 +96,7 @@ def fill(leader: Node, options: argparse.Namespace) -> float:
 
 
 def take(fleet: Fleet, leader: Node) -> None:
-    """Write until every server has taken one more."""
+    """Write until every server has taken one more Raft snapshot."""
     taken = {node.name: number(node, "snapshots_taken") for node in fleet.servers}
     writer, began = Writer(leader), time.monotonic()
     while any(number(node, "snapshots_taken") == taken[node.name] for node in fleet.servers):
@@ -116,7 +116,7 @@ def restore(fleet: Fleet, leader: Node) -> None:
 
 
 def operator(leader: Node, what: str) -> None:
-    """`rostra snapshot save` or `restore`."""
+    """Run `rostra snapshot save` or `restore`."""
     command = [ROSTRA, "snapshot", what, f"-http-addr={leader.address}:{HTTP}", leader.directory / "saved.snap"]
     done = subprocess.run(command, capture_output=True, text=True, env=ENVIRONMENT)
     if done.returncode:
@@ -124,14 +124,14 @@ def operator(leader: Node, what: str) -> None:
 
 
 def steps_of_all(fleet: Fleet) -> dict[str, dict[float, int]]:
-    time.sleep(0.6)  # an agent asks its core at most twice a second
+    time.sleep(0.6)  # an agent polls its server process at most twice a second
     return {loop: steps for node in fleet.servers for loop, steps in steps_of(node).items()}
 
 
 def judge_steps(
     what: str, do: Callable[[Fleet, Node], None], fleet: Fleet, leader: Node, options: argparse.Namespace, to: Verdicts
 ) -> None:
-    """The steps of all loops while it is done."""
+    """Check the steps of all event loops during an operation against the limit."""
     bar = 5.0 if options.keys <= SMALL else 25.0
     fewest: dict[str, int] = {}
     for n in range(options.snapshots):

@@ -1,10 +1,10 @@
-"""Does a default read through any agent show every write that was acknowledged before the read began?
+"""Check that a default read through any agent shows every write acknowledged before the read began.
 
     python -m bench.raft.stale_reads [--reads 100000]
 
-Writers count keys up through the client agent; readers ask every agent (the client's, the leader's, the followers') for
-the same keys. After a third of the reads the leader is killed with kill -9, after two thirds it is started again, and
-its agent is asked while it catches up. Exit status 1 for one stale answer.
+Writers increment keys through the client agent, and readers read them through every agent. The leader is killed after a
+third of the reads and restarted after two thirds; its agent is also read while it catches up. Exits with 1 on any stale
+response.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Run:
                 except (OSError, TimeoutError, asyncio.IncompleteReadError):
                     status, body = 0, b""
                 if (status, body) != (200, b"true"):
-                    # It may still be done, after a later one even: this key says nothing any more.
+                    # The write may still be applied, even after a later one, so this key can no longer be checked.
                     self.write_errors += 1
                     if key in self.keys:
                         self.keys.remove(key)

@@ -40,7 +40,7 @@ def services(size: int) -> Iterator[Request]:
 
 
 def heartbeats(size: int) -> Iterator[Request]:
-    """Two heartbeats per check, spread over all services: one changes the status, and one changes only the output."""
+    """Return two heartbeats per check, spread over all services: one changes the status, and one only the output."""
     checks = HEARTBEATS // 2
     for n in range(HEARTBEATS):
         yield "PUT", f"/v1/agent/check/pass/service:web-{n % checks * size // checks}?note=beat-{n}", None
@@ -75,7 +75,7 @@ def tokens(size: int) -> Iterator[Request]:
 
 @dataclass(frozen=True)
 class Row:
-    """`setup` is sent first and is not measured. `target` limits the ratio of the costs at 10 * `size` and `size`."""
+    """One measurement. `setup` is not measured. `target` limits the ratio of the costs at 10 * `size` and `size`."""
 
     title: str
     size: int
@@ -96,7 +96,7 @@ ROWS = {
 
 
 def cpu_s(pids: Iterable[int]) -> float:
-    """CPU time of these processes, from their CPU clocks: /proc counts only in ticks of 10 ms."""
+    """Return the CPU time of these processes from their CPU clocks; /proc counts only in ticks of 10 ms."""
     total, clock = 0.0, ctypes.c_int()
     for pid in pids:
         if _libc.clock_getcpuclockid(pid, ctypes.byref(clock)):

@@ -1,12 +1,15 @@
-"""What one write costs, stage by stage: microseconds of processor time per write in each process that it goes through.
+"""Measure the CPU time of one write in each process that it passes through.
 
     ROSTRA_BIN=…/rostra python -m bench.raft.write_path [--seconds 5] [--connections 1,64]
 
-Three servers and a client's agent. Writes of a small key go to the agent on the leader's host, on a follower's and on
-a client's. `agent` is the one that is asked: HTTP, RPC and the reply. `core` is its server's, where that is another one
-than the leader: it forwards. `leader` is the leader's loop: RPC, proposal, apply and reply; `disk` its other threads:
-the journal. `followers` is the mean of the other cores: journal and apply. A figure of two builds means something only
-where both were measured one after the other on a quiet machine.
+Small keys are written to the agent on the leader's host, on a follower's and on a client's. The columns:
+
+- `agent`: the agent that gets the request (HTTP, RPC and the response).
+- `server`: that agent's server, if it is a follower that forwards.
+- `leader`: the leader's event loop (RPC, proposal, apply and reply). `disk`: its other threads (the journal).
+- `followers`: the mean of the other servers (journal and apply).
+
+Compare two builds only if both were measured consecutively on a quiet machine.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ BODY = b"v" * 64
 
 
 def cpu_us(pid: int) -> tuple[float, float]:
-    """Microseconds of processor time that the main thread of a process and its other threads have used."""
+    """Return the CPU microseconds used by a process's main thread and by its other threads."""
     main = others = 0.0
     for task in Path(f"/proc/{pid}/task").iterdir():
         ran_ns = int((task / "schedstat").read_text().split()[0])
@@ -35,7 +38,7 @@ def cpu_us(pid: int) -> tuple[float, float]:
 
 
 async def load(node: Node, connections: int, seconds: float) -> list[float]:
-    """Seconds that each write took."""
+    """Run the load and return each write's latency in seconds."""
     took: list[float] = []
     until = time.perf_counter() + seconds
 

@@ -1,12 +1,11 @@
-"""Writes a second at the leader's local RPC socket: three real cores on loopback, mTLS between them, fdatasync on.
+"""Measure writes per second at the leader's local RPC socket, with three servers on loopback, mTLS and fdatasync.
 
     python -m bench.raft.writes [--callers 1,64,256] [--what set,noop] [--seconds 3] [--keys 10000] [--value 100-200]
 
-The load generator speaks the agents' protocol: callers share one connection, and each waits for its answer before its
-next write. `set` writes keys (values differ each time, so each write changes a row); `noop` deletes keys that are not
-there: logged, replicated, synced, deduplicated and answered like any write, but no row changes. All four processes
-share the machine. Printed beside it: raw pwrite+fdatasync on the same disk, the CPU time that each process took, and
-what three members of etcd do under the same load (`--alone` leaves them out).
+The load generator speaks the agents' protocol. Callers share one connection, and each waits for its reply before its
+next write. `set` changes a key with each write. `noop` deletes missing keys: each write is logged, replicated, synced
+and deduplicated, but changes no row. The program also prints raw pwrite and fdatasync on the same disk, each process's
+CPU time, and the result of three etcd members under the same load (`--alone` omits etcd).
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from rostra.server.settings import ServerSettings
 from rostra.wire.frames import FrameDecoder, frame, pack, unpack
 from rostra.wire.rpc import check_hello, hello
 
-#: (what, callers) -> the least operations a second; and the sequential median in ms.
+#: Targets: the minimum operations per second by (what, callers), and the median latency of one caller in ms.
 BARS = {("set", 64): 30_000, ("set", 256): 40_000, ("noop", 256): 55_000}
 SEQUENTIAL_MS = 0.9
 TICK_S = 1 / os.sysconf("SC_CLK_TCK")
@@ -45,7 +44,7 @@ TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 
 
 class Servers:
-    """Three cores. Use as `async with`."""
+    """An async context manager that runs three server processes."""
 
     def __init__(self, directory: Path, count: int = 3) -> None:
         secret = base64.b64encode(os.urandom(32)).decode()
@@ -84,7 +83,7 @@ class Servers:
         await asyncio.gather(*(child.stop(3.0) for child in self.children))
 
     def leader(self, within_s: float = 20.0) -> int:
-        """Which of them leads, once it has done its first duties."""
+        """Return the leader, once it has finished its first duties."""
         until = time.monotonic() + within_s
         while time.monotonic() < until:
             for i, path in enumerate(self.sockets):
@@ -111,7 +110,7 @@ def _free_ports(count: int) -> list[int]:
 
 
 class Line:
-    """A session with a core at its local socket, blocking."""
+    """A blocking RPC connection to a server's local socket."""
 
     def __init__(self, path: str, node: str) -> None:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -145,7 +144,7 @@ class Line:
         return answer[2]
 
 
-#: The answer to a write that was done: length of the frame, array of 3 and uint32, the id, "ok" and true.
+#: The reply to a successful write: frame length, an array of 3 and a uint32 marker, the ID, "ok" and true.
 _DONE = struct.Struct(">IHI4s")
 _DONE_IS = (10, 0x93CE, b"\xa2ok\xc3")
 
@@ -171,7 +170,7 @@ class Load:
         self._id = max(line._id, 1 << 16)  # from here on, ids are packed in 5 bytes, see _DONE
 
     def run(self, what: str, callers: int, seconds: float) -> list[float]:
-        """Seconds that each write took."""
+        """Run the load and return each write's latency in seconds."""
         sock, tails = self._line.socket, self._tails[what]
         sock.setblocking(False)
         poll = select.poll()
@@ -234,7 +233,7 @@ def _tail(kind: str, args: dict[str, Any]) -> bytes:
 
 
 def raw_sync(directory: Path, seconds: float = 0.5, size: int = 256) -> tuple[float, float]:
-    """(operations a second, median in ms) of pwrite + fdatasync into a file that was written before."""
+    """Return the rate and the median milliseconds of pwrite plus fdatasync on a preallocated file."""
     fd, name = tempfile.mkstemp(dir=directory)
     try:
         os.pwrite(fd, bytes(4 << 20), 0)
@@ -253,20 +252,20 @@ def raw_sync(directory: Path, seconds: float = 0.5, size: int = 256) -> tuple[fl
 
 
 def cpu_s(pid: int) -> float:
-    """CPU time of a process so far."""
+    """Return the CPU time that a process has used."""
     with open(f"/proc/{pid}/stat", encoding="ascii") as file:
         fields = file.read().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) * TICK_S
 
 
 def _batches(servers: Servers, leader: int) -> int:
-    """How many entries of Raft the leader has made of proposals."""
+    """Return the number of Raft entries into which the leader has batched proposals."""
     with Line(servers.sockets[leader], servers.settings[leader].node_name) as line:
         return int(line.ask("act", "server.metrics", {}, "")["raft"]["batches"])
 
 
-#: Other stores that the same load is put on. Each runs as long as its context, with its data in that directory; what
-#: it gives measures: (what, callers, seconds) -> (ops/s, p50 ms, p99 ms). None: it is not to be had here.
+#: Other stores to compare with. Each is a context manager that takes a data directory and yields a function (what,
+#: callers, seconds) -> (ops/s, p50 ms, p99 ms), or None if the store is not installed.
 RIVALS: dict[str, Callable[[Path], AbstractContextManager[etcd.Measure | None]]] = {"etcd": etcd.rival}
 
 
