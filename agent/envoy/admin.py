@@ -1,4 +1,4 @@
-"""Asks the admin of an Envoy that this host runs. Each has a directory below `envoy/`, and its socket in there."""
+"""Client for the admin API of this host's Envoys. Each has its admin socket in its own directory under `envoy/`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from rostra.wire.scheduler import get_scheduler
 
 ADS_SOCKET, ADMIN_SOCKET = "ads.sock", "admin.sock"
 ANSWER_S, ANSWER_BYTES_MAX = 5.0, 32 << 20
-#: Copying megabytes at once would hold the loop.
+#: Responses are read in pieces, because copying megabytes at once would block the event loop.
 _PIECE_BYTES = 128 << 10
 
 
 @contextmanager
 def short_path(path: Path) -> Iterator[str]:
-    """Another name for it: that of a socket has 107 bytes at most. Raises OSError."""
+    """Yield a short alias of `path`, because a Unix socket path is limited to 107 bytes. Raises OSError."""
     directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{directory}/{path.name}"
@@ -29,7 +29,7 @@ def short_path(path: Path) -> Iterator[str]:
 
 
 async def ask_admin(directory: Path, page: str, method: str = "GET", **query: str) -> bytes:
-    """The body of an answer with status 200. Raises Timeout, with why there is none."""
+    """Request an admin page and return its body. Raises Timeout, with the reason, unless the status is 200."""
     try:
         async with asyncio.timeout(ANSWER_S):
             with short_path(directory / ADMIN_SOCKET) as path:

@@ -1,9 +1,9 @@
-"""Envoy's aggregated discovery service over gRPC, incremental and state-of-the-world.
+"""Envoy's aggregated discovery service (ADS) over gRPC, both incremental and state-of-the-world.
 
-An Envoy that was started by hand names one proxy, and its token has to allow it to be that service for as long as the
-stream lasts. Envoy keeps its listeners when a stream ends, so one whose token the servers refuse is told to remove them
-first. The agent's own Envoys come by a socket that nobody else can reach. `ads_ports.py` imports this when the
-first one calls, so an agent without Envoy has neither gRPC nor protobuf in its memory.
+An Envoy that was started by hand names one proxy, and its token must allow it to act as that service for as long as the
+stream lasts. Envoy keeps its listeners when a stream ends, so if the servers refuse its token, it is first told to
+remove them. The agent's own Envoys connect through a private socket. `ads_ports.py` imports this module at the first
+connection, so an agent without Envoy loads neither gRPC nor protobuf.
 """
 
 from __future__ import annotations
@@ -40,25 +40,25 @@ from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError, Timeou
 from rostra.wire.http2_frames import Frames
 from rostra.wire.scheduler import get_scheduler
 
-#: Connections that have shown no token yet; streams of one connection; Envoys of one proxy, with their successors.
+#: Limits: unauthenticated connections; streams per connection; Envoys per proxy, including hot restart successors.
 STRANGERS_MAX, STREAMS_MAX, OF_PROXY_MAX = 128, 4, 4
 HELLO_S, DUMP_S = 10.0, 10.0
-#: An Envoy whose token is refused has so long to name its listeners and routes, and so many routes are closed for it.
+#: For an Envoy whose token is refused: the time it has to name its listeners and routes, and the most routes closed.
 CLOSING_S, CLOSED_ROUTES_MAX = 2.0, 1024
-#: Envoy's headers have some hundred bytes. A client's first frame comes after the preface.
+#: Envoy's headers take a few hundred bytes. A client's first frame follows the HTTP/2 preface.
 HEADERS_BYTES_MAX, _PREFACE_BYTES = 2048, 24
-#: grpclib holds a message of any size. So much may a connection send at once, and then each second.
+#: Burst and sustained rate that a connection may send, because grpclib buffers a message of any size.
 BURST_BYTES, BYTES_PER_S = 1 << 20, 64 << 10
 _SERVICE = "/envoy.service.discovery.v3.AggregatedDiscoveryService"
 _STATUSES = {Denied: Status.PERMISSION_DENIED, NotFound: Status.NOT_FOUND, BadRequest: Status.INVALID_ARGUMENT}
 
-#: Of the stream that is served.
+#: The connection of the stream that is being served.
 _connection: ContextVar[_Paced] = ContextVar("connection")
 _limited = _log.RateLimited(_log.get("agent.ads"), 60.0)
 
 
 class Ads(Server):
-    """For the connections of one kind of callers. `is_own`: they are Envoys that this agent has had started."""
+    """The gRPC server for one ADS socket. `is_own` is true for the private socket of the agent's own Envoys."""
 
     def __init__(self, envoys: Envoys, is_own: bool) -> None:
         self._envoys, self._is_own = envoys, is_own
@@ -91,7 +91,7 @@ class Ads(Server):
                 await self._feed(is_delta, stream, first)
         except Exception as raised:
             error = raised.exceptions[0] if isinstance(raised, ExceptionGroup) else raised
-            if isinstance(error, StreamTerminatedError):  # Envoy has gone
+            if isinstance(error, StreamTerminatedError):  # Envoy has disconnected
                 raise asyncio.CancelledError from None
             why = error.message if isinstance(error, RostraError) else repr(error)
             _limited.warn("an Envoy is not served", key=type(error).__name__, reason=why)
@@ -145,7 +145,7 @@ class Ads(Server):
 
 
 async def _close_listeners(stream: Stream[Any, Any], session: Session, is_delta: bool, request: Any = None) -> None:
-    """Remove the listeners of an Envoy that is refused, and close the routes of their open connections.
+    """Remove the listeners of a refused Envoy, and close the routes of their open connections.
 
     The responses repeat the names that Envoy has sent, and contain nothing else.
     """
@@ -168,15 +168,15 @@ async def _close_listeners(stream: Stream[Any, Any], session: Session, is_delta:
 
 @dataclass
 class _Rights:
-    """Of an Envoy that was started by hand. The agent gets leaves with the token of the registration, not with this."""
+    """The ACL check of an Envoy that was started by hand. Leaves are signed with the registration's token instead."""
 
     envoys: Envoys
     proxy_id: str
     token: str = field(repr=False)
-    known: Known = field(init=False)  # set by `ask`
+    known: Known = field(init=False)  # set by `authorize`
 
     async def ask(self) -> str:
-        """The service that it stands for. Raises Denied, also for a proxy that the token could not know of."""
+        """Resolve the token and return the proxy's service. Raises Denied, also to hide whether the proxy exists."""
         envoys, shown = self.envoys, repr(self.proxy_id[:128])
         self.known = await envoys.rights_of(Caller(self._in_force))
         can, row = self.known.can, envoys.proxy(self.proxy_id)
@@ -189,7 +189,7 @@ class _Rights:
         return self._service
 
     async def must_close(self) -> bool:
-        """Whether the servers themselves refuse its token, and not `acl.down_policy` in their absence."""
+        """Return whether the servers themselves refuse the token, rather than `acl.down_policy` in their absence."""
         return await self.envoys.configs.revocations.must_close(self.proxy_id, self._in_force)
 
     async def watch(self, feed: Feed) -> None:
@@ -203,7 +203,7 @@ class _Rights:
                 with watches.following(token, lambda _: changed.set(), of_proxy=True):
                     while token == self._in_force:
                         changed.clear()
-                        # A state from before `ask` may be out of date, so the servers confirm it.
+                        # A state from before `authorize` may be out of date, so the servers confirm it.
                         if (state := watches.state(token)) and state.can != self.known.can:
                             self._judge(token, await watches.ask(token) or state)
                             feed.process_token = self.known
@@ -226,7 +226,10 @@ class _Rights:
 
 
 async def resources_of(envoys: Envoys, proxy_id: str) -> Json:
-    """What its Envoy is told, or what one would be told that was started by hand now. Raises Timeout, NotFound."""
+    """Return a proxy's xDS resources. If no Envoy is connected, compile them as for one started by hand.
+
+    Raises Timeout or NotFound.
+    """
     feed = envoys.feed_of(proxy_id)
     if feed is None and (row := envoys.proxy(proxy_id)):
         feed = _feed_of(envoys, partial(_still, envoys, proxy_id, service_of(row)), True, by_hand=True)
@@ -264,7 +267,7 @@ def _feed_of(
 
 
 def _still(envoys: Envoys, proxy_id: str, service: str) -> list[str]:
-    """Rights were asked for that service. An id that has gone to another one must not bring its key."""
+    """Return the ID while it is a proxy of the authorized service. A reused ID must not leak another service's key."""
     if (row := envoys.proxy(proxy_id)) is None or service_of(row) != service:
         raise NotFound(f"{proxy_id} is no longer a proxy of {service}")
     return [proxy_id]
@@ -286,14 +289,14 @@ def _connected(envoys: Envoys, feed: Feed, by_hand: str) -> Iterator[None]:
 
 
 class _Paced(asyncio.Protocol):
-    """Stands before grpclib's protocol, which bounds neither time nor memory."""
+    """A wrapper that adds time, rate and memory limits to grpclib's protocol, which has none."""
 
     def __init__(self, inner: Any, open_ones: dict[_Paced, None], is_own: bool) -> None:
         self._inner, self._open_ones, self._is_own = inner, open_ones, is_own
         self._burst_bytes = BURST_BYTES * (64 if is_own else 1)
         self._loop, self._turns = asyncio.get_running_loop(), get_scheduler()
         self._frames, self._waiting = Frames(HEADERS_BYTES_MAX, _PREFACE_BYTES), memoryview(b"")
-        self._context = copy_context()  # the tasks of its streams inherit this one, not that of the turns
+        self._context = copy_context()  # stream tasks inherit this context, not the scheduler's
         self._context.run(_connection.set, self)
         self.feeds = 0
         self._paid_until = 0.0
@@ -339,7 +342,7 @@ class _Paced(asyncio.Protocol):
     def _go_on(self) -> None:
         self._is_queued = False
         while self._waiting and not self.transport.is_closing():
-            if self._is_stuck:  # else each ping would add to what it does not read
+            if self._is_stuck:  # otherwise each ping would add an unread reply to the buffer
                 self.transport.pause_reading()
                 return
             self._handle_frame()
@@ -355,18 +358,18 @@ class _Paced(asyncio.Protocol):
             self._context.run(self._inner.data_received, piece)
             if len(self._inner.processor.streams) > STREAMS_MAX:
                 self.transport.abort()
-        except Exception:  # grpclib and h2 raise many kinds for what is no HTTP/2
+        except Exception:  # grpclib and h2 raise many kinds of errors for invalid HTTP/2
             self.transport.abort()
 
     def _queue(self) -> None:
-        """A known Envoy does not wait behind the floods of strangers. BYTES_PER_S bounds what it can make of that."""
+        """Pause reading and wait for the scheduler. Known Envoys go before untrusted clients, within BYTES_PER_S."""
         if not self.transport.is_closing():
             self._is_queued = True
             self.transport.pause_reading()
             self._turns.queue(self._go_on, of_many=self._is_own or self.feeds > 0)
 
     def _look(self) -> None:
-        """Only a stream that is served entitles it to its place."""
+        """Close the connection unless it has an authorized stream. Repeats every HELLO_S."""
         self._looking = self._loop.call_later(HELLO_S, self._look)
         if not self.feeds:
             self.transport.abort()

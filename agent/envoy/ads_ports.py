@@ -1,4 +1,4 @@
-"""The sockets at which Envoy asks this agent. They listen from the start; `ads.py` is loaded at the first call."""
+"""The ADS listeners of the agent. They are bound at startup; `ads.py` is imported at the first connection."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from rostra.runtime.tasks import Tasks
 
 
 async def load_ads() -> Any:
-    """The module, which takes some tenths of a second and 15 MB."""
+    """Import `ads.py` in a thread and return it. The import takes a few tenths of a second and 15 MB."""
     return await asyncio.to_thread(importlib.import_module, "rostra.agent.envoy.ads")
 
 
 class AdsPorts:
-    """Call on the loop."""
+    """The ADS sockets and the tasks that serve them. Create and use it on the event loop."""
 
     def __init__(self, envoys: Envoys) -> None:
         self._envoys = envoys
@@ -33,7 +33,7 @@ class AdsPorts:
         self._tasks.supervise("ADS for this host's Envoys", self._serve_own)
 
     def listen(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
-        """For Envoys that are started by hand. `host` may be unix://PATH. Raises OSError."""
+        """Listen for Envoys that are started by hand. `host` may be unix://PATH. Raises OSError."""
         if host.startswith("unix://"):
             sock = _unix(host.removeprefix("unix://"), int(self._envoys.config().unix_mode, 8))
         else:

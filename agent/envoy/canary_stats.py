@@ -1,8 +1,8 @@
-"""Reports to the leader what this host's Envoys have counted of requests to the subsets of services with a splitter.
+"""Report canary stats to the leader: this host's requests to each subset of a service that has a splitter.
 
-Callers count, so a request that never reached its instance is a failure too, and so is a try that was repeated.
-Denied requests say nothing about a subset, and are counted apart: all those of a caller that the intentions deny, and
-every response with status 403 or the gRPC status PERMISSION_DENIED.
+The calling Envoy does the counting, so a request that never reached its instance is a failure too, as is a retried
+attempt. Denied requests say nothing about a subset and are counted separately: all requests of a caller that the
+intentions deny, and every response with status 403 or the gRPC status PERMISSION_DENIED.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from rostra.wire.errors import Denied, RostraError
 
 EVERY_S = 1.0
 ROWS_MAX = 256
-#: A destination may learn of an allow later than its caller's agent, so a caller counts as denied for more rounds.
+#: A destination may learn of an allow later than the caller's agent, so a caller stays denied for this many rounds.
 _DENIED_ROUNDS = 3
-#: Of gRPC, the statuses that blame the server, and 7, with which Envoy denies a request.
+#: The gRPC statuses here are the server errors, and 7, with which Envoy denies a request.
 _COUNTERS = (
     r"(?:retry\.)?upstream_rq_(?:completed|5xx|403|50[0234])|upstream_rq_time|upstream_cx_none_healthy"
     r"|upstream_cx_connect_fail|grpc\.(?:2|4|7|13|14|15)"
@@ -39,7 +39,7 @@ _COUNTER = re.compile(
     r"^cluster\.(?:[^.]+~)?([^.~]+)\.([^~]+)\.default\.[^.]+\.internal\.[^.]+\.consul\.(?:source~([^.]+)\.)?"
     rf"({_COUNTERS})$"
 )
-#: By the last part of a counter's name, or by the upper bound of a latency bucket.
+#: Keyed by the last part of a counter's name, or by the upper bound of a latency bucket.
 _Counts = Counter[str | float]
 
 
@@ -53,7 +53,7 @@ class _Leg(NamedTuple):
 
     @property
     def stat_key(self) -> tuple[str, str, str]:
-        """As `counted` has it. Only a shared Envoy names the source: see `Own.stat`."""
+        """Return the key that `parse_stats` uses. Only a shared Envoy names the source: see `Own.stat`."""
         return self.service, self.subset, re.sub(r"[^\w-]", "_", self.source)
 
 
@@ -66,7 +66,9 @@ class CanaryCounter:
     denied_rounds: int = 0
 
     def take(self, now: _Counts, is_denied: bool) -> None:
-        """`now`: Envoy's counters. `is_denied`: the intentions allow this caller no request."""
+        """Add the increase of Envoy's counters `now`. `is_denied`: the intentions deny all of this caller's
+        requests.
+        """
         last, self.last = now if self.last is None else self.last, now
         rise = now if now["completed"] < last["completed"] else now - last  # a restart resets the counters
         self.denied_rounds = _DENIED_ROUNDS if is_denied else max(0, self.denied_rounds - 1)
@@ -83,7 +85,7 @@ class CanaryCounter:
 
 
 async def report_canary_stats(envoys: Envoys, servers: Servers) -> None:
-    """For as long as the agent runs."""
+    """Read the Envoys' counters and report them to the leader every EVERY_S, until cancelled."""
     await envoys.is_in_use.wait()
     tallies: dict[_Leg, CanaryCounter] = {}
     while True:
@@ -95,19 +97,19 @@ async def report_canary_stats(envoys: Envoys, servers: Servers) -> None:
                 how = {"format": "json", "usedonly": "", "histogram_buckets": "cumulative", "filter": _COUNTER.pattern}
                 found = await asyncio.to_thread(counted, await ask_admin(envoys.directory / name, "stats", **how))
                 legs = [leg for leg in tallies if leg.envoy == name]
-                # After the counters, so that a deny is known by the time that its failures are.
+                # Read intentions after the counters, so that a deny is known before its failures are counted.
                 pairs = {(leg.source, leg.service): tokens[leg] for leg in legs}
                 denied = {pair: await _is_denied(envoys, *pair, token) for pair, token in pairs.items()}
                 for leg in legs:
                     key = leg.stat_key if envoys.is_shared(name) else (leg.service, leg.subset, "")
                     tallies[leg].take(found.get(key, Counter()), denied[leg.source, leg.service])
-        with suppress(RostraError):  # `rostra traffic` says if it has no counts
+        with suppress(RostraError):  # `rostra traffic` reports missing counts
             if tallies:
                 await servers.call("traffic.report", {"rows": _rows(tallies)[:ROWS_MAX]})
 
 
 def counted(page: bytes) -> dict[tuple[str, ...], _Counts]:
-    """Envoy's counters by service, subset and source."""
+    """Parse Envoy's JSON stats into counters by service, subset and source."""
     found: dict[tuple[str, ...], _Counts] = {}
     for stat in (each for one in json.loads(page)["stats"] for each in one.get("histograms", (one,))):
         if match := _COUNTER.match(stat["name"]):
@@ -122,9 +124,9 @@ def counted(page: bytes) -> dict[tuple[str, ...], _Counts]:
 
 
 def _rows(tallies: dict[_Leg, CanaryCounter]) -> list[tuple[str, str, str, list[int]]]:
-    """A row for each subset and Envoy, then one for each caller with failures or denials.
+    """Return a row for each subset and Envoy, then one for each caller with failures or denials.
 
-    Agents of earlier releases leave out the second kind, which has another number of counters.
+    Agents of earlier releases omit the second kind, which has a different number of counters.
     """
     sums: dict[tuple[str, str, str], _Counts] = {}
     of_callers = []
@@ -139,7 +141,7 @@ def _rows(tallies: dict[_Leg, CanaryCounter]) -> list[tuple[str, str, str, list[
 
 
 async def _is_denied(envoys: Envoys, source: str, destination: str, token: str) -> bool:
-    """Whether the destination refuses this source in the handshake, which the source sees as a 503."""
+    """Return whether the destination refuses this source in the TLS handshake, which the source sees as a 503."""
     try:
         entry = await envoys.configs.results.fetch(IntentionsFor(destination), token=token)
     except Denied:  # then its failures count, which errs on the side of a rollback
@@ -155,7 +157,7 @@ async def _is_denied(envoys: Envoys, source: str, destination: str, token: str) 
 
 
 def _legs(envoys: Envoys) -> Iterator[tuple[_Leg, str]]:
-    """Each with the token of its proxy."""
+    """Yield each pair of caller and subset behind a splitter, with the token of the caller's proxy."""
     for proxy_id, fed in [pair for feed in envoys.feeds for pair in feed.proxies.items()]:
         name = envoys.name_of(proxy_id)
         if fed.view is None or not name:

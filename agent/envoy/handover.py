@@ -1,9 +1,9 @@
-"""Moves the listeners of one sidecar between the built-in proxy and Envoy without closing their ports.
+"""Move the listeners of one sidecar between the built-in proxy and Envoy without closing their ports.
 
 The new proxy listens beside the old one (`connect_proxy/hot_restart.py`) and then gets all new connections. Only then
-does the old one close its listener. It keeps its process and its intentions until its connections have ended, or for
-DRAIN_S at most. If the new proxy never becomes ready, the old one goes on serving. `proxycfg/placement.py` names the
-steps.
+does the old proxy close its listener. It keeps running and enforcing intentions until its connections have ended, or
+for at most DRAIN_S. If the new proxy never becomes ready, the old one keeps serving. `proxycfg/placement.py` defines
+the steps.
 """
 
 from __future__ import annotations
@@ -70,12 +70,12 @@ class Handover:
         return any(step is not Step.BUILTIN for step in self.placement.values())
 
     def notes(self) -> list[str]:
-        """For `rostra proxy status`."""
+        """Describe each handover in progress, for `rostra proxy status`."""
         moving = ((key, step) for key, step in self.placement.items() if not step.is_settled)
         return [f"listener {key} is being handed over: {step.value}" for key, step in moving]
 
     def want(self, wanted: Placement, *, at_once: bool = False) -> None:
-        """`at_once`: there is nothing to take over from."""
+        """Start moving the listeners to `wanted`. With `at_once`, skip the steps: there is nothing to take over."""
         before, self._wanted = self.placement, wanted
         self.placement = {key: step if at_once else before.get(key, step) for key, step in wanted.items()}
         if before and self.placement != before:
@@ -130,7 +130,7 @@ class Handover:
             case Step.RELEASED if self._has_settled(key, look) or is_late:
                 return Step.BUILTIN_DRAINS
             case Step.BUILTIN_DRAINS if look.builtin_is_current() or is_late:
-                stays = any(one.builtin_listens for one in self.placement.values())  # then it drains by itself
+                stays = any(one.builtin_listens for one in self.placement.values())  # then it drains on its own
                 if stays or not to_envoy or waited_s > DRAIN_S or await look.builtin_is_idle():
                     return Step.ENVOY if key == PUBLIC else Step.RECONNECTING
             case Step.RECONNECTING if is_late or not to_envoy:
@@ -151,14 +151,14 @@ class Handover:
         return step
 
     def _has_settled(self, key: str, look: _Look) -> bool:
-        """Whether the built-in proxy has steered new connections for so long that the old listener's queue is empty."""
+        """Return whether new connections have been steered away long enough to empty the old listener's queue."""
         if key not in self._confirmed_at and look.builtin_is_current():
             self._confirmed_at[key] = self._clock()
         return self._clock() - self._confirmed_at.get(key, self._clock()) >= HANDSHAKES_S
 
 
 class _Look:
-    """The state of a sidecar's two proxies at one moment. Each is asked at most once, for all listeners."""
+    """The state of a sidecar's two proxies at one moment. Each query is sent at most once, for all listeners."""
 
     def __init__(self, host: Host, proxy_id: str) -> None:
         self._host, self._id = host, proxy_id
@@ -176,12 +176,14 @@ class _Look:
         return self._is_builtin_idle
 
     async def envoy_is_ready(self, key: str, is_late: bool) -> bool:
-        """Whether Envoy accepts connections on this listener, or cannot until the built-in proxy has closed it."""
+        """Return whether Envoy accepts connections on this listener, or must wait for the built-in proxy to
+        close it.
+        """
         feed = self._host.feed_of(self._id)
         if feed is None or (made := feed.proxies[self._id].made) is None:
             return False
         names = self._named(key, (name for kind, name in made.resources if kind == LISTENERS))
-        if not names:  # an escape hatch has named it, or the upstream is closed
+        if not names:  # an escape hatch has renamed it, or the upstream is closed
             return is_late and feed.is_current(self._id)
         refusals = (feed.session.refused.get((LISTENERS, name)) for name in names)
         if any(one and "already in use" in one.reason for one in refusals):  # a process of an earlier release
@@ -201,14 +203,14 @@ class _Look:
         return page is not None and all(count == b"0" for count in counts)
 
     async def _envoy_listens(self, key: str) -> bool | None:
-        """None if Envoy does not answer. It lists its first listeners before it has started to accept on them."""
+        """Return whether Envoy listens, or None unless it is ready: it lists listeners before it accepts on them."""
         state, listeners = await self._ask("ready"), await self._ask("listeners", format="json")
         if state is None or listeners is None:
             return None
         return bool(self._named(key, (one["name"] for one in json.loads(listeners).get("listener_statuses", ()))))
 
     def _named(self, key: str, names: Iterable[str]) -> list[str]:
-        """Those of Envoy's listener names that belong to this key."""
+        """Return the Envoy listener names that belong to this placement key."""
         feed = self._host.feed_of(self._id)
         scope = feed.proxies[self._id].scope if feed else ""
         own = (name for name in names if name.startswith(scope))

@@ -1,7 +1,7 @@
-"""How the proxies of this host fare with Envoy: for `rostra proxy status`, the log, and the health of their services.
+"""The status of this host's Envoy proxies: for `rostra proxy status`, the process log, and health checks.
 
-A problem shows as a check that passes: a warning would take the instance out of the mesh, and it still serves with
-what it has. The check is there only while the problem is.
+A problem is shown as a passing check, which exists only while the problem does. A warning would take the instance out
+of the mesh, although it still serves with its last configuration.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from rostra.runtime.wall_clock import show_time
 from rostra.server.state.rows import ServiceRow
 
 LOOK_S = 1.0
-#: What lasts for fewer looks is a start, a restart or a port that changes hands.
+#: A problem seen in fewer polls is ignored: it is a start, a restart or a port handover.
 LOOKS_MIN = 5
 ALARM_S = 14 * 86400
 _FILE_BYTES_MAX = 64 << 10
@@ -35,7 +35,7 @@ log = _log.get("agent.envoy")
 
 
 def status_of(envoys: Envoys, row: ServiceRow) -> Json:
-    """As `/v1/agent/connect/proxies` shows a proxy."""
+    """Return a proxy's entry of `/v1/agent/connect/proxies`."""
     feed, name = envoys.feed_of(row.id), envoys.name_of(row.id)
     fed = feed.proxies[row.id] if feed else None
     leaf = leaf_of(envoys, row.id)
@@ -64,13 +64,13 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
 
 
 def leaf_of(envoys: Envoys, proxy_id: str) -> Leaf | None:
-    """The one that a proxy was given last, whoever serves it."""
+    """Return the leaf certificate that the proxy was last sent, whether it is Envoy or built in."""
     view = envoys.view_of(proxy_id)
     return view.snapshot.leaf if view else envoys.configs.leaf_of(proxy_id)
 
 
 def certificate_ends(envoys: Envoys, proxy_id: str) -> Iterator[tuple[str, float]]:
-    """Of each certificate that a gateway shows to strangers: its entry, and its end in seconds since 1970."""
+    """Yield the config entry and the expiry (Unix time) of each certificate that a gateway shows to clients."""
     view = envoys.view_of(proxy_id)
     for (kind, name), entry in view.traffic.own.entries.items() if view else ():
         if kind.endswith("-certificate") and (ends := _end(kind, entry["Certificate"], int(time.monotonic() / 60))):
@@ -78,7 +78,7 @@ def certificate_ends(envoys: Envoys, proxy_id: str) -> Iterator[tuple[str, float
 
 
 async def report_problems(envoys: Envoys) -> None:
-    """For as long as the agent runs."""
+    """Poll the proxies until cancelled. Log each lasting problem, and show it as a check of the proxy."""
     await envoys.is_needed.wait()
     seen: dict[str, dict[str, int]] = {}
     while True:
@@ -96,7 +96,7 @@ async def report_problems(envoys: Envoys) -> None:
 
 
 def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
-    """What an operator has to mend."""
+    """Yield a message for each problem of the proxy that an operator has to fix."""
     if problem := envoys.configs.revocations.problem_of(proxy_id):
         yield str(problem)
     elif feed := envoys.feed_of(proxy_id):
@@ -128,7 +128,7 @@ def _with_user(envoys: Envoys, proxy_id: str, problem: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _end(kind: str, given: str, minute: int) -> float:
-    """0 for one that cannot be read: Envoy says why. A file is read once a minute."""
+    """Return a certificate's expiry, or 0 if unreadable (Envoy reports why). `minute` expires the cached result."""
     from cryptography import x509
 
     with suppress(OSError, ValueError):

@@ -1,8 +1,8 @@
-"""The Envoys of this host: which proxies need one, which processes that takes, and who is connected.
+"""The Envoys of this host: which proxies need one, which processes must run, and which are connected.
 
-Entries say what a service speaks, so a sidecar's division (`registration/proxy_choice.py`) is watched like its
-snapshot. Without a usable Envoy the built-in proxy has all listeners. While an Envoy that was started by hand serves a
-proxy, the agent runs nothing for that one.
+Config entries set a service's protocol, so a sidecar's division between Envoy and the built-in proxy
+(`registration/proxy_choice.py`) is watched like its snapshot. Without a usable Envoy, the built-in proxy has all
+listeners. While an Envoy that was started by hand serves a proxy, the agent runs no process for that proxy.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ if TYPE_CHECKING:
     from rostra.agent.envoy.stream import Feed
     from rostra.agent.proxycfg.envoy_snapshots import View
 
-#: The name of the Envoy that sidecars share, and the beginning of it where they have keys for the bootstrap.
+#: The name of the Envoy that sidecars share. It gets a suffix for sidecars that have bootstrap settings.
 SHARED = "shared"
 LOOK_AGAIN_S = 5.0
 
 
 class _Divided:
-    """The division of one proxy, kept current. It stays as it is while the servers refuse."""
+    """A watch on how one proxy is divided between Envoy and the built-in proxy. Server errors keep the last result."""
 
     def __init__(self, owner: Envoys, row: ServiceRow, token: str, former: _Divided | None) -> None:
         self._owner, self.row, self.token = owner, row, token
@@ -69,7 +69,7 @@ class _Divided:
             self._due.cancel()
 
     def place(self) -> None:
-        """Without a usable Envoy, every listener is the built-in proxy's. They move once there is one.
+        """Start moving each listener to its proxy. Until there is a usable Envoy, that is the built-in proxy.
 
         An Envoy that was started by hand has all listeners whatever their protocol, so nothing is handed over.
         """
@@ -97,7 +97,10 @@ class _Divided:
 
 @dataclass(eq=False)
 class Envoys:
-    """Constructed without IO. `feeds`: each with the id of its proxy where it was started by hand, else ""."""
+    """The registry of this host's Envoys. The constructor does no I/O.
+
+    `feeds` maps each ADS stream to its proxy ID if its Envoy was started by hand, and otherwise to "".
+    """
 
     local: LocalAgent
     configs: ProxyConfigs
@@ -106,18 +109,18 @@ class Envoys:
     feeds: dict[Feed, str] = field(default_factory=dict)
     on_change: list[Callable[[], None]] = field(default_factory=list)
     compiling: asyncio.Lock = field(default_factory=asyncio.Lock)
-    #: Set once a proxy needs Envoy or has one, and once this host is to run one.
+    #: `is_needed` is set once a proxy needs Envoy or has one; `is_in_use` once this host is to run one.
     is_needed: asyncio.Event = field(default_factory=asyncio.Event)
     is_in_use: asyncio.Event = field(default_factory=asyncio.Event)
-    #: Why this host cannot run Envoy.
+    #: Why this host cannot run Envoy; "" if it can.
     lack: str = ""
-    #: By proxy id: why the agent cannot listen for Prometheus.
+    #: By proxy ID: why the agent cannot open the proxy's Prometheus listener.
     page_problems: dict[str, str] = field(default_factory=dict)
-    #: Milliseconds until an Envoy has answered an update.
+    #: Milliseconds that an Envoy takes to acknowledge or reject an update.
     updates: Histogram = field(default_factory=Histogram)
-    #: The names of those whose flows the agent reads.
+    #: The names of the Envoys whose flows the agent reads.
     counted: set[str] = field(default_factory=set)
-    #: And of those whose spans and access logs it reads.
+    #: The names of the Envoys whose spans and access logs the agent reads.
     recorded: set[str] = field(default_factory=set)
     #: Set while pushes are traced: see agent/telemetry/control_spans.py.
     trace_push: Callable[[str, str, int, float, bool], None] | None = None
@@ -127,8 +130,8 @@ class Envoys:
     _is_tried: bool = False
     _has_known_all: bool = False
     _divided: dict[str, _Divided] = field(default_factory=dict)
-    _names: dict[str, str] = field(default_factory=dict)  # by proxy id: of the Envoy that this host runs for it
-    _pages: dict[str, str] = field(default_factory=dict)  # by ID of a supervised proxy that has one, see `pages`
+    _names: dict[str, str] = field(default_factory=dict)  # by proxy ID: the name of its Envoy on this host
+    _pages: dict[str, str] = field(default_factory=dict)  # by proxy ID; see `metrics_addresses`
     _remover: Callable[[], None] | None = None
 
     def start(self) -> None:
@@ -155,7 +158,7 @@ class Envoys:
         metrics.gauge("xds.server.refused", lambda: sum(len(feed.session.refused) for feed in self.feeds))
 
     async def try_program(self) -> None:
-        """Returns once a proxy has needed Envoy, and there is one that will do."""
+        """Wait until a proxy needs Envoy, then poll until a usable Envoy binary is installed."""
         await self.is_needed.wait()
         while True:
             lack = await asyncio.to_thread(lambda: unusable(find_envoy()))
@@ -167,7 +170,7 @@ class Envoys:
             await asyncio.sleep(LOOK_AGAIN_S)
 
     def changed(self, proxy_ids: Collection[str] | None = None) -> None:
-        """Tell all who depend on divisions and feeds. `proxy_ids`: nothing has changed but these proxies."""
+        """Recompute the Envoy of each proxy, and notify callbacks and feeds. `proxy_ids` limits what has changed."""
         if proxy_ids is None or not self._has_known_all:
             proxy_ids = None
             self._names.clear()
@@ -194,7 +197,7 @@ class Envoys:
             tell()
 
     def moved(self, proxy_id: str) -> None:
-        """A listener of this sidecar has another place, or is at another step of its handover."""
+        """Rebuild a sidecar's configuration after one of its listeners has moved to another handover step."""
         fed = (feed.proxies[proxy_id].followed for feed in self.feeds if proxy_id in feed.proxies)
         for followed in filter(None, (self.configs.followed(proxy_id), *fed)):
             followed.placement_changed()
@@ -215,7 +218,7 @@ class Envoys:
 
     @property
     def is_decided(self) -> bool:
-        """Until then, proxies that have outlived the agent's last run must stay as they are."""
+        """Return whether all proxies are assigned. Until then, proxies that outlived the last agent must be kept."""
         return self._has_known_all
 
     def needs_envoy(self, proxy_id: str) -> bool:
@@ -233,7 +236,7 @@ class Envoys:
         return bool(self.lack or (one.division and one.division.has_builtin) or one.handover.needs_builtin)
 
     def name_of(self, proxy_id: str) -> str:
-        """Of the Envoy that this host runs for it; "" where there is none."""
+        """Return the name of the Envoy that this host runs for the proxy, or "" if there is none."""
         return self._names.get(proxy_id, "")
 
     @property
@@ -247,16 +250,16 @@ class Envoys:
         return name.startswith(SHARED)
 
     def processes(self) -> dict[str, Json]:
-        """By name, what `process.py` needs."""
+        """Return the settings of each Envoy process that must run, by name."""
         return {name: self._process(name, i) for name, i in {name: i for i, name in self._names.items()}.items()}
 
     def pages(self) -> dict[str, str]:
-        """By proxy id: where the agent is to listen for Prometheus."""
+        """Return the address of each proxy's Prometheus listener, which the agent serves, by proxy ID."""
         others = {i: at for i, at in self.configs.pages().items() if at and self._division(i) is None}
         return {i: at for i, at in (others | self._pages).items() if at and i not in self.feeds.values()}
 
     def feed_of(self, proxy_id: str) -> Feed | None:
-        """The newest."""
+        """Return the newest feed that serves the proxy, if any."""
         return next((feed for feed in reversed(self.feeds) if proxy_id in feed.proxies), None)
 
     def view_of(self, proxy_id: str) -> View | None:
@@ -272,7 +275,7 @@ class Envoys:
 
     @cached_property
     def directory(self) -> Path:
-        """Envoy's user passes it on the way to the agent's socket. The directory above keeps all others out."""
+        """Create and return `envoy/`. Envoy's user may traverse it to the ADS socket; its parent keeps others out."""
         config = self.config()
         found = Path(tempfile.mkdtemp(prefix="rostra-envoy-") if config.dev else config.data_dir).absolute() / "envoy"
         found.mkdir(exist_ok=True)
@@ -287,7 +290,7 @@ class Envoys:
         return ("127.0.0.1",)
 
     def _name(self, proxy_id: str, division: Division) -> str:
-        """Sidecars share an Envoy with those that have the same keys for its bootstrap."""
+        """Return the name of a proxy's Envoy. Sidecars with equal bootstrap settings share one."""
         is_apart = division.is_apart or self.config().proxy_shared is False
         mark = blake2b((proxy_id if is_apart else json.dumps(division.at_start)).encode(), digest_size=10).hexdigest()
         return f"own-{mark}" if is_apart else f"{SHARED}-{mark}" if division.at_start else SHARED
@@ -296,7 +299,7 @@ class Envoys:
         config, one = self.config(), self._divided[proxy_id]
         service = "" if self.is_shared(name) else service_of(one.row)
         given = one.division.at_start if one.division else {}
-        at_start = {key: value for key, value in given.items() if not key.endswith("_bind_addr")}  # those are resources
+        at_start = {key: value for key, value in given.items() if not key.endswith("_bind_addr")}  # sent by xDS
         sockets = f"unix://../{ADS_SOCKET}", f"unix://{ADMIN_SOCKET}"
         return {
             "directory": str(self.directory / name),
@@ -319,7 +322,7 @@ class Envoys:
         self._compare(list(self.local.services))
 
     def _compare(self, proxy_ids: Collection[str]) -> None:
-        """Follow the registrations of these IDs, which may have come, changed or gone."""
+        """Start, replace or stop the watches of these proxy IDs to match their registrations."""
         is_other = False
         for proxy_id in proxy_ids:
             service, before = self.local.services.get(proxy_id), self._divided.get(proxy_id)

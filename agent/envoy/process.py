@@ -1,7 +1,7 @@
 """Run one Envoy of this host, including its hot restarts. `proxies/supervisor.py` restarts it when it exits.
 
-A successor gets the very sockets of its predecessor, once it has all its resources. The predecessor tells its callers
-to reconnect, and ends after END_S.
+A successor inherits the sockets of its predecessor once it has all its resources. The predecessor tells its callers to
+reconnect, and exits after END_S.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rostra.runtime.lifeline import Child, child_process
 from rostra.runtime.tasks import TaskExited
 from rostra.wire.errors import Timeout
 
-#: So long connections outlive their listener's settings, and their process its successor's start.
+#: How long connections drain after their listener changes, and how long a process outlives its successor's start.
 DRAIN_S, END_S = 60, 90
 STOP_WITHIN_S, LOOK_S = 1.0, 0.25
 
@@ -33,7 +33,7 @@ log = _log.get("agent.proxies")
 
 @dataclass(eq=False)
 class EnvoyProcess:
-    """`wanted` has its `directory`, `start`, `threads` and `memory_mb`. `python()`: of the version installed now."""
+    """One Envoy and its hot restarts. `python()` returns the interpreter of the Rostra version installed now."""
 
     wanted: dict[str, Any]
     python: Callable[[], str]
@@ -41,12 +41,12 @@ class EnvoyProcess:
     is_stale: bool = field(default=False, init=False)
 
     async def live(self) -> None:
-        """Raises how its newest process ended. All its processes have ended when this returns."""
+        """Run Envoy, and hot restart it when stale. Raises Ended when the newest process exits, after stopping all."""
         directory, base_id = Path(self.wanted["directory"]), 1 + secrets.randbelow(1 << 27)
         directory.mkdir(0o700, exist_ok=True)
         async with AsyncExitStack() as lives:
             lives.callback(Path(f"/dev/shm/envoy_shared_memory_{base_id}0").unlink, missing_ok=True)  # noqa: S108
-            # By epoch, those that may still be told to end. Envoy names their sockets by the epoch modulo 3.
+            # By epoch, the predecessors that may still be told to exit. Envoy names their sockets by epoch modulo 3.
             formers: dict[int, Child] = {}
 
             async def lives_on(child: Child) -> None:
@@ -89,10 +89,12 @@ class EnvoyProcess:
 
 
 def _standing_in(path: Path) -> socket.socket:
-    """Takes what is sent to an Envoy that has ended. A successor that cannot tell it to end stalls, and then aborts
-    (envoyproxy/envoy#7468)."""
+    """Bind the hot restart socket of an Envoy that has exited, so that messages to it succeed.
+
+    A successor that cannot tell its parent to exit stalls, and then aborts (envoyproxy/envoy#7468).
+    """
     deaf = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-    with suppress(OSError), short_path(path) as short:  # at worst the successor is started again
+    with suppress(OSError), short_path(path) as short:  # at worst the successor is restarted
         path.unlink(missing_ok=True)
         deaf.bind(short)
         os.chown(path, *user_ids(), follow_symlinks=False)
@@ -100,14 +102,14 @@ def _standing_in(path: Path) -> socket.socket:
 
 
 async def _lives_on(child: Child) -> None:
-    """For LOOK_S. Raises how it ended."""
+    """Wait for LOOK_S. Raises Ended if the child exits meanwhile."""
     with suppress(TimeoutError):
         async with asyncio.timeout(LOOK_S):
             raise TaskExited(f"exit status {await child.wait()}")
 
 
 async def _has_taken_over(directory: Path, epoch: int) -> bool:
-    """Before that, a successor would end at once."""
+    """Return whether the Envoy of this epoch is live. A successor started before that would exit at once."""
     with suppress(Timeout):
         said = json.loads(await ask_admin(directory, "server_info"))
         return bool(said["state"] == "LIVE" and said["command_line_options"]["restart_epoch"] == epoch)

@@ -1,9 +1,8 @@
-"""What one Envoy is fed: the resources of each of its proxies, kept current, and what has become of them.
+"""The feed of one Envoy: the xDS resources of each of its proxies, kept current, and Envoy's responses to them.
 
-Resources are compiled and encoded in a thread, one proxy of the host at a time: a listener takes milliseconds.
-
-A proxy whose token is refused loses its listeners. Envoy drains a removed listener for a minute or more, and goes on
-serving its open connections meanwhile, so the routes of such a listener are replaced by ones that refuse every request.
+Resources are compiled and encoded in a thread, for one proxy of the host at a time: a listener takes milliseconds. A
+proxy whose token is refused loses its listeners. Envoy drains a removed listener for a minute or more and keeps serving
+its open connections, so the routes of such a listener are replaced by ones that refuse every request.
 """
 
 from __future__ import annotations
@@ -24,24 +23,24 @@ from rostra.agent.xds.shapes import KINDS, ROUTES, SECRETS, Key, Made
 from rostra.mesh.gateways import TERMINATING
 from rostra.server.state.authority import Holder
 
-#: So long a shared Envoy's first answer waits for its slowest proxy: with that answer a successor takes over.
+#: How long a shared Envoy's first response waits for its slowest proxy. That response lets a successor take over.
 ALL_KNOWN_S = 10.0
 AGAIN_S = 2.0
-#: An Envoy chooses the names that it asks for, and each closed route has to be encoded.
+#: A limit, because Envoy chooses the names that it requests, and each closed route has to be encoded.
 CLOSED_ROUTES_MAX = 16_384
-#: So begin the names of such listeners and routes, of a sidecar and of a terminating gateway.
+#: Name prefixes of the listeners and routes that enforce intentions, in a sidecar and in a terminating gateway.
 _WITH_INTENTIONS = ("public_listener", "default:", "upstream.")
 
 
 def closed_routes(names: Iterable[str]) -> dict[Key, Encoded | None]:
-    """Routes with these names that refuse every request. For a thread."""
+    """Encode routes with these names that refuse every request. Runs in a worker thread."""
     hosts = [routes.host("closed", [routes.refusal({"prefix": "/"}, 503, "proxy_closed")])]
     return {(ROUTES, name): protos.encode(ROUTES, {"name": name, "virtual_hosts": hosts}) for name in names}
 
 
 @dataclass(eq=False)
 class Fed:
-    """One proxy of an Envoy. `made` is of `view`; `held`: what Envoy has acknowledged of the CA."""
+    """One proxy that an Envoy serves. `compiled` comes from `view`; `held` is the CA state that Envoy acknowledged."""
 
     scope: str
     followed: EnvoyProxy
@@ -56,7 +55,7 @@ class Fed:
         self._compiler = Compiler(self.scope)
 
     def compile(self, view: View) -> tuple[Made, dict[Key, Encoded | None]]:
-        """And what differs from `made`. For a thread."""
+        """Compile the xDS resources; return them and the encoded changes. Runs in a worker thread."""
         made = self._compiler.compile(view.snapshot, view.traffic, is_behind=self.is_behind)
         before = self.made.resources if self.made else {}
         changes: dict[Key, Encoded | None] = dict.fromkeys(before.keys() - made.resources.keys())
@@ -73,9 +72,10 @@ class Fed:
 
 @dataclass(eq=False)
 class Feed:
-    """`proxy_ids()`: those that it is to serve, None while that is not known. Call `wake` when they may be others.
+    """The agent's side of one Envoy's ADS stream: compiles its proxies' resources and sends the changes.
 
-    `process_token` describes the token of an Envoy that was started by hand. Call `wake` after changing it.
+    `proxy_ids()` returns the proxies to serve, or None while they are unknown. `process_token` describes the token of
+    an Envoy that was started by hand. Call `wake` after either has changed.
     """
 
     configs: ProxyConfigs
@@ -94,12 +94,12 @@ class Feed:
         self._woken.set()
 
     def look_at_registrations(self) -> None:
-        """After any change of this agent's services and checks, most of which are of others."""
+        """Wake the feed if one of its proxies is registered differently. Most local changes concern other services."""
         if not all(fed.followed.is_of(self.configs.services.get(i)) for i, fed in self.proxies.items()):
             self.wake()
 
     async def once(self, within_s: float) -> None:
-        """Without an Envoy: until all its proxies are compiled, or the time is over."""
+        """Compile all proxies once, without an Envoy. Gives up after `within_s`."""
         with closing(self), suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 while True:
@@ -114,7 +114,7 @@ class Feed:
             fed.followed.close()
 
     async def run(self, send: Callable[[Update], Awaitable[None]]) -> None:
-        """Until it is cancelled. Raises what `send` and the session raise."""
+        """Send updates until cancelled. Errors of `send` and of the session propagate."""
         clock, session = asyncio.get_running_loop().time, self.session
         with closing(self):
             while True:
@@ -132,12 +132,12 @@ class Feed:
                         await self._woken.wait()
 
     def is_current(self, proxy_id: str) -> bool:
-        """Whether Envoy has answered all that this agent knows."""
+        """Return whether Envoy has acknowledged or rejected the proxy's latest configuration."""
         fed = self.proxies[proxy_id]
         return fed.view is not None and fed.view is fed.followed.view and self.session.has_all(*KINDS)
 
     def refusals(self, proxy_id: str) -> Iterator[str]:
-        """A sentence for all that is not in force."""
+        """Yield a message for each part of the proxy's configuration that is not in effect."""
         fed = self.proxies[proxy_id]
         if problem := self.configs.revocations.closed.get(proxy_id):
             yield str(problem)
@@ -152,7 +152,7 @@ class Feed:
         return {key: one.reason for key, one in self.session.refused.items() if key in own} | fed.unfit
 
     def _want(self, changes: dict[Key, Encoded | None], now: float) -> None:
-        """A page of counters stays while any proxy has it."""
+        """Pass changes to the session. A shared resource (a metrics listener) is removed only when no proxy has it."""
         self._closed_routes -= {name for (kind, name), one in changes.items() if kind == ROUTES and one}
         others = [fed.made.resources for fed in self.proxies.values() if fed.made]
         self.session.want({k: one for k, one in changes.items() if one or not any(k in its for its in others)}, now)
@@ -174,7 +174,7 @@ class Feed:
                     fed.made, changes = await asyncio.to_thread(fed.compile, view)
                 fed.view = view
                 self._want(changes, clock())
-                self.wake()  # what could not be encoded may have put it behind
+                self.wake()  # an encoding failure may have changed `is_behind`
         await self._close_routes(clock)
         late = [fed for proxy_id, fed in self.proxies.items() if fed.view is None and proxy_id not in closed]
         is_early = any(clock() < fed.since + ALL_KNOWN_S and not fed.followed.closed for fed in late)
@@ -185,15 +185,15 @@ class Feed:
         fed.followed.close()
         made, fed.followed.view = fed.made, None
         fed.view = fed.made = fed.held = None
-        fed.since, fed.unfit = now - AGAIN_S, {}  # so that it is followed again as soon as its token is accepted
+        fed.since, fed.unfit = now - AGAIN_S, {}  # so that its watches restart as soon as its token is accepted
         self._want(dict.fromkeys(made.resources if made else ()), now)
 
     async def _close_routes(self, clock: Callable[[], float]) -> None:
-        """Of closed proxies, and of services that a terminating gateway no longer serves.
+        """Close the routes of closed proxies, and of services that a terminating gateway no longer serves.
 
-        This goes by the names that Envoy asks for: it may have got those routes before the agent restarted.
+        This uses the names that Envoy requests, because it may have received those routes before the agent restarted.
         """
-        # A shared Envoy may have a closed proxy that it is no longer meant to serve: its protocol cannot be read.
+        # A shared Envoy may still have a closed proxy that is no longer assigned to it, as its protocol is unreadable.
         closed = [i for i in self.configs.revocations.closed if self.is_shared or i in self.proxies]
         scopes, asked = tuple(map(self._scope_of, closed)), self.session.routes_asked()
         names = {name for name in asked if name.startswith(scopes)} if scopes else set()
@@ -209,7 +209,7 @@ class Feed:
             self.session.want(await asyncio.to_thread(closed_routes, names - before), clock())
 
     def _scope_of(self, proxy_id: str) -> str:
-        """So long that nobody finds an id whose resources take the place of another proxy's."""
+        """Return a proxy's resource name prefix in a shared Envoy: a hash long enough to resist chosen collisions."""
         return blake2b(proxy_id.encode(), digest_size=10).hexdigest() + "~" if self.is_shared else ""
 
     def _follow(self, proxy_ids: list[str], now: float) -> None:
@@ -229,7 +229,7 @@ class Feed:
                 or fed.followed.setting != setting
                 or (fed.followed.closed and now > fed.since + AGAIN_S)
             ):
-                with closing(fed.followed):  # afterwards, so that what both watch is not asked for again
+                with closing(fed.followed):  # close it last, so that shared watches stay open
                     fed.followed, fed.since = EnvoyProxy(self.configs, service, setting, self.wake, token), now
 
     def _acknowledge(self) -> None:

@@ -1,7 +1,7 @@
-"""The ledger as the agent's loop sees it: what proxies report goes to one thread, and so do all questions.
+"""The event loop's interface to the flow log. Proxy reports and queries all run in one worker thread.
 
-A host that has never had a proxy has no thread, and no server asks it. Else it keeps a stream open, on which its server
-passes questions (`server/methods/flows.py`).
+A host that has never had a proxy starts no thread, and no server queries it. Any other host keeps a stream open, on
+which its server sends queries (`server/methods/flows.py`).
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ from rostra.wire.frames import RPC_FRAME_BYTES_MAX, unpack
 log = logging.get("agent.flows")
 T = TypeVar("T")
 
-#: What comes is gathered for so long: each batch wakes the thread.
+#: Reports are batched for this long, because each batch wakes the thread.
 BATCH_S = 0.25
-#: A question may read files for so long. The server waits longer.
+#: Time limit for a query to read files. The server's timeout is longer.
 READ_S = 5.0
 WAITING_BYTES_MAX, WAITING_CALLS_MAX, QUESTIONS_MAX = 16 << 20, 32_768, 32
-#: Of one batch, so many kinds of denied calls get a line. The ledger has all.
+#: Maximum number of distinct denied flows that are logged per batch. The flow log has all of them.
 _DENIALS_SAID_MAX = 16
 _AGAIN_S, _AGAIN_OF_OLD_SERVER_S = 1.0, 60.0
 
 
 class FlowCollector:
-    """Constructed without IO."""
+    """Collector of the flows that this host's proxies report. The constructor does no I/O."""
 
     def __init__(self, servers: Servers, envoys: Envoys) -> None:
         config = envoys.config()
@@ -78,7 +78,7 @@ class FlowCollector:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def report(self, calls: list[tuple[Flow, Counts]]) -> None:
-        """Of a built-in proxy."""
+        """Queue the calls that a built-in proxy reports, or count them as dropped if the queue is full."""
         self._begin()
         if len(self._calls) > WAITING_CALLS_MAX:
             self._dropped += sum(counts[0] for _, counts in calls)
@@ -87,12 +87,12 @@ class FlowCollector:
             self._has_news.set()
 
     async def answer(self, question: Question) -> Answer:
-        """For this host. Raises Timeout where too many wait."""
+        """Query this host's flow log. Raises Timeout if too many queries are pending."""
         ends = time.monotonic() + READ_S
         return await self._asked(lambda: self._flow_log.answer(question, time.time(), lambda: time.monotonic() > ends))
 
     async def metrics(self) -> Metrics:
-        """Nothing while the thread is held up, by a disk that hangs for example: the other numbers matter then."""
+        """Return the flow metrics, or none if the thread is stuck (on a hung disk, say), so that scrapes still work."""
         with suppress(Timeout, TimeoutError):
             async with asyncio.timeout(READ_S):
                 return await self._asked(self._flow_log.metrics)
@@ -148,10 +148,10 @@ class FlowCollector:
             self._flow_log.take(calls, time.time())
             self._flow_log.take(noted(lines.calls(bytes(text))), time.time())
             self._flow_log.drop(dropped)
-            self._flow_log.mishaps["dropped"] += lines.unreadable  # a restart of the agent cuts one
+            self._flow_log.mishaps["dropped"] += lines.unreadable  # an agent restart truncates one line
             lines.unreadable = 0
 
-        await asyncio.shield(self._run(work))  # a stop must not take the batch back
+        await asyncio.shield(self._run(work))  # cancellation must not lose the batch
         for flow, n in islice(denied.items(), _DENIALS_SAID_MAX):
             what = {"method": flow.method, "path": flow.route} if flow.method else {}
             event = "request denied" if flow.method else "connection denied"
@@ -168,7 +168,7 @@ class FlowCollector:
                 async with aclosing(self._servers.download("flows.questions", {})) as questions:
                     async for packed in questions:
                         self._tasks.start("answer about flows", self._tell(*unpack(packed)[:2]))
-            except RostraError as error:  # the answer to the operator names this host as silent
+            except RostraError as error:  # meanwhile, results list this host as silent
                 await asyncio.sleep(_AGAIN_OF_OLD_SERVER_S if isinstance(error, BadRequest) else 0)
             await asyncio.sleep(_AGAIN_S)
 
@@ -198,7 +198,7 @@ class FlowCollector:
 
 
 def packed(answer: Answer) -> dict[str, Any]:
-    """As much as one request to a server holds. Each service has its turn, so that none crowds the others out."""
+    """Encode as many flows as fit in one RPC frame. Services take turns, so that none crowds out the others."""
     of_service: dict[str, list[Any]] = {}
     for row in answer.tallies.items():
         of_service.setdefault(row[0].own, []).append(row)

@@ -1,8 +1,8 @@
-"""The files of the ledger: one for each minute, hour and day that had flows.
+"""The files of the flow log: one for each minute, hour and day that had flows.
 
-A file is called `SECONDS-BEGIN`, and is a msgpack array of blocks (`wire/blocks.py`) of flows with their tallies. It is
-replaced whole. An empty one says that its flows are lost: they were damaged, or had to make room. An empty block says
-that some are.
+A file is named `SECONDS-BEGIN` and holds a msgpack array of blocks (`wire/blocks.py`) of flows with their counters. It
+is replaced atomically. An empty file means that its flows are lost: they were damaged, or evicted to free space. An
+empty block means that some of them are lost.
 """
 
 from __future__ import annotations
@@ -18,34 +18,37 @@ from rostra.runtime.files import write_durably
 from rostra.wire.blocks import blocks_of, rows_in
 from rostra.wire.frames import pack, unpack
 
-#: Its seconds, and the Unix second at which it begins.
+#: A time slot: its length in seconds, and its start as a Unix time.
 Slot = tuple[int, int]
 _NAME = re.compile(r"(60|3600|86400)-([0-9]+)")
-#: So many files that were set aside stay, for whoever wants to look.
+#: Number of damaged files that are kept for inspection.
 _DAMAGED_MAX = 4
 
 
 class FlowLogFiles:
-    """For one thread. Without a directory it is in memory. `damaged(file, why)` is told of each that is set aside."""
+    """Storage of flows by time slot, in memory if there is no directory. Not thread-safe.
+
+    `damaged(file, reason)` is called for each damaged file that is set aside.
+    """
 
     def __init__(self, directory: Path | None, bytes_max: int, damaged: Callable[[str, str], None]) -> None:
         self._directory, self._bytes_max, self._damaged = directory, bytes_max, damaged
         self._memory: dict[Slot, bytes] = {}
         self.sizes: dict[Slot, int] = {}
-        #: Slots that lack some of their flows.
+        #: Slots that have lost some of their flows.
         self.lost: set[Slot] = set()
 
     def open(self) -> None:
-        """Raises OSError."""
+        """Index the existing files and remove temporary ones. Raises OSError."""
         for file in self._directory.glob("*") if self._directory else ():
             if named := _NAME.fullmatch(file.name):
                 self.sizes[int(named[1]), int(named[2])] = file.stat().st_size
-            elif file.name.startswith("."):  # a crash has left it
+            elif file.name.startswith("."):  # left by a crash
                 file.unlink()
         self.lost = {slot for slot, size in self.sizes.items() if not size}
 
     def rows(self, slot: Slot) -> Iterator[Any]:
-        """The fields of each flow, and its tally. Raises OSError."""
+        """Yield the fields and counters of each flow in the slot. Raises OSError."""
         try:
             if self.sizes.get(slot):
                 for block in unpack(self._path(slot).read_bytes() if self._directory else self._memory[slot]):
@@ -57,7 +60,7 @@ class FlowLogFiles:
             self._set_aside(slot, str(error))
 
     def add(self, at_s: int, tallies: Tallies) -> None:
-        """To the minute, the hour and the day. Raises OSError."""
+        """Add flows to the minute, hour and day that contain `at_s`. Raises OSError."""
 
         def merged(slot: Slot, new: Tallies) -> Iterator[Any]:
             for flow, tally in self.rows(slot):
@@ -69,13 +72,13 @@ class FlowLogFiles:
             self._write(slot, pack(blocks + [b""] * (slot in self.lost)))
 
     def lose(self, at_s: int) -> None:
-        """Some flows of that time could not be kept."""
+        """Mark the minute, hour and day that contain `at_s` as incomplete."""
         for slot in _slots_at(at_s):
             self.lost.add(slot)
             self.sizes.setdefault(slot, 0)
 
     def tidy(self, now_s: float) -> None:
-        """Drops what is too old. Where room lacks, minutes go first, then hours, then days. Raises OSError."""
+        """Remove expired slots. If over the size limit, evict minutes, then hours, then days. Raises OSError."""
         for slot in [slot for slot in self.sizes if now_s - sum(slot) > KEPT_S[slot[0]]]:
             if self._directory:
                 self._path(slot).unlink(missing_ok=True)

@@ -1,7 +1,7 @@
-"""The ledger of one host: the present minute in memory, all earlier ones on the shelf.
+"""The flow log of one host: the current minute in memory, and earlier ones in files.
 
-Callers choose paths, and a proxy names its peers. So each pair of services has a bounded number of classes in a day,
-and each service of flows. Time is given; one thread calls all of it.
+Callers choose paths and proxies name their peers, so cardinality is limited per day: path classes for each pair of
+services, and flows for each service. The caller passes in the time, and makes all calls from one thread.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from rostra.mesh import flows, paths
 from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, OTHERS, SOURCE, Counts, Flow, Question, Tallies, count, joined
 from rostra.runtime.metrics import Metrics
 
-#: Of one pair in a day: so many classes as they come, then only wider ones.
+#: Per pair of services and day: how many path classes are kept as they are, and how many more in a widened form.
 ROUTES_MAX, WIDER_MAX = 64, 32
-#: A flow with long names counts as several.
+#: Maximum flows per service and day. A flow with long names counts as several.
 OF_SERVICE_MAX, _FLOW_BYTES = 20_000, 128
-#: With more flows in memory, a minute is stored in parts.
+#: With more flows than this in memory, the current minute is stored early, in parts.
 PRESENT_MAX = 8192
 LIVE_MAX = 2048
-#: Of `rostra_mesh_requests_total`.
+#: Maximum number of series of `rostra_mesh_requests_total`.
 SERIES_MAX = 2000
 _BOUNDS_S = tuple(bound / 1e6 for bound in flows.BOUNDS_US[:-1])
 
 
 class Answer(NamedTuple):
-    """`is_partial`: some flows of that time are not among them."""
+    """The result of a flow query. `is_partial` is true if some flows of the period are missing."""
 
     tallies: Tallies
     is_partial: bool = False
 
 
 class FlowLog:
-    """`warn(event, **fields)` says what went wrong with files; the ledger goes on without them."""
+    """Flow counters by time. File errors are reported to `warn(event, **fields)` and are not fatal."""
 
     def __init__(self, directory: Path | None, bytes_max: int, warn: Callable[..., object]) -> None:
         self._files, self._warn = FlowLogFiles(directory, bytes_max, self._damaged), warn
@@ -56,7 +56,7 @@ class FlowLog:
             self._warn("cannot read the flow log", error=str(error))
 
     def take(self, calls: Iterable[tuple[Flow, Counts]], now_s: float) -> None:
-        """Without any calls it stores a minute that is over."""
+        """Count calls in the current minute. A finished minute is stored first, even if `calls` is empty."""
         minute, now_ms, present = int(now_s) // MINUTE * MINUTE, int(now_s * 1000), self._present
         if minute != self._minute:
             self.store(now_s)
@@ -72,7 +72,7 @@ class FlowLog:
             self._live.append((now_ms, flow, counts))
 
     def drop(self, calls: int) -> None:
-        """So many of this minute could not be counted."""
+        """Record that this many calls of the current minute could not be counted."""
         if calls:
             self.mishaps["dropped"] += calls
             self._files.lose(self._minute)
@@ -92,7 +92,7 @@ class FlowLog:
             self._warn("old flows cannot be removed", error=str(error))
 
     def answer(self, question: Question, now_s: float, is_late: Callable[[], bool] = lambda: False) -> Answer:
-        """It reads the newest slots first, and no more once it `is_late`."""
+        """Run a query. Slots are read newest first; once `is_late()` is true, a partial result is returned."""
         self.take((), now_s)
         if question.is_live:
             return self._last_calls(question, now_s)
@@ -120,7 +120,7 @@ class FlowLog:
         return Answer(found, is_partial)
 
     def metrics(self) -> Metrics:
-        """Of each pair of services, since the agent's start."""
+        """Return the metrics of each pair of services, accumulated since the agent started."""
         found, pairs = Metrics("rostra"), dict[tuple[str, ...], flows.Tally]()
         for flow, tally in self._with_present(dict(self._totals)).items():
             labels = dict(zip(("reporter", "source", "destination", "protocol", "class", "decision"), flow[:6]))

@@ -1,6 +1,7 @@
-"""Lines of Envoy's access log (`agent/xds/flows.py`) → flows and their counts.
+"""Parse the lines of Envoy's access log (`agent/xds/flows.py`) into flows and their counts.
 
-Envoy names only the rule that denies a request. For all else the intentions that it was last told are asked here.
+Envoy logs a rule only if it denies a request. In all other cases the rule is found here, by evaluating the intentions
+that Envoy was last sent.
 """
 
 from __future__ import annotations
@@ -20,24 +21,24 @@ from rostra.mesh.paths import CHARS_MAX, class_of
 
 _KEPT_MAX = 4096
 _METHODS = {method.encode(): method for method in METHODS.split()} | {b"": ""}
-#: The statuses of gRPC that blame the server, and the flags of a connection that was never made.
+#: The gRPC statuses that mean a server error, and Envoy's response flags for a connection that was never made.
 _GRPC_FAILURES, _UNREACHED = ("2", "4", "13", "14", "15"), re.compile("UF|UH|UO|URX|NC|NR")
 #: Envoy denies a gRPC request with this status and HTTP status 200. It is counted like a 403.
 _GRPC_DENIED = "7"
-#: Numbers and UUIDs, which would make each line a new one.
+#: Numbers and UUIDs in paths, which would make every line a cache miss.
 _VALUE = re.compile(rb"/(?:[0-9]|[0-9a-f]{8}-[0-9a-f]{4}-[0-9])[\w-]*")
 _REFUSED = re.compile(r"SAN.matcher,.certificate.SANs.are.\[[^\]]*?(spiffe://[^\],]+)")
 
 
 class Served(NamedTuple):
-    """A service for which an Envoy takes calls."""
+    """A service whose inbound traffic an Envoy handles."""
 
     protocol: str = "tcp"
     intentions: tuple[Intention, ...] = ()
 
 
 class Lines:
-    """`services`: by name in lower case. It remembers what lines mean, so other services need a new one."""
+    """A caching access log parser. `services` is keyed by lower-case name; if it changes, create a new parser."""
 
     def __init__(self, services: Mapping[str, Served]) -> None:
         self.services, self.unreadable = services, 0
@@ -72,7 +73,7 @@ class Lines:
         outcome = _class_of(status) if protocol == "http" else "failed" if _UNREACHED.search(status) else "ok"
         if kind in ("call", "dial"):
             meant, slash, subset = map(unquote, detail.partition("/"))
-            reached = (peer or meant * bool(slash)).lower()  # after a failover it is another one
+            reached = (peer or meant * bool(slash)).lower()  # after a failover, this is another service
             subset *= reached == meant.lower()
             return Flow(SOURCE, service, reached, protocol, outcome, subset=subset) if reached else None
         service, is_denied = service.lower(), detail != "-" if kind == "request" else detail.startswith("rbac")
@@ -82,7 +83,7 @@ class Lines:
             refused = _REFUSED.search(detail)
             peer, service, is_denied = _service_of(refused[1]) if refused else "", self._named_by(service), True
             protocol = self.services.get(service, Served()).protocol
-            if service and not refused and re.search("SAN.match", detail):  # Envoy 1.36 does not say whom it refuses
+            if service and not refused and re.search("SAN.match", detail):  # Envoy 1.36 does not log the refused peer
                 return Flow(DESTINATION, UNKNOWN, service, protocol, "failed", DENIED, "the handshake", port=int(port))
         if not (peer and service):
             return None
@@ -96,7 +97,7 @@ class Lines:
         )
 
     def _named_by(self, name: str) -> str:
-        """A terminating gateway knows the service only by SNI, which may begin with a subset."""
+        """Return the service name. A terminating gateway logs only `?` and the SNI, which may begin with a subset."""
         if not name.startswith("?"):
             return name
         whole = name[1:].rpartition(".default.")[0]

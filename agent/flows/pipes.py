@@ -1,7 +1,7 @@
-"""FIFOs into which this host's Envoys write an access log, one for each Envoy.
+"""The FIFOs into which this host's Envoys write their access logs, one for each Envoy.
 
-Envoy writes from a thread of its own, so no request waits for the agent. While the agent is down, lines are lost.
-While it hangs, they gather in Envoy. A FIFO outlives the agent, for Envoy holds it open.
+Envoy writes from a separate thread, so no request waits for the agent. While the agent is down, lines are lost. While
+it hangs, Envoy buffers them. A FIFO outlives the agent, because Envoy holds it open.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _READ_BYTES = 64 << 10
 
 
 class Pipes:
-    """Call on the loop. `heard` gets whole lines, each with its line break."""
+    """Reader of a set of FIFOs on the event loop. `on_lines` receives whole lines, each with its line break."""
 
     def __init__(self, heard: Callable[[bytes], None]) -> None:
         self._heard = heard
@@ -25,7 +25,7 @@ class Pipes:
         self._begun: dict[int, bytes] = {}
 
     def follow(self, wanted: set[Path]) -> None:
-        """Call it before Envoy is told of a path. Raises OSError."""
+        """Open exactly the FIFOs in `wanted`. Call this before sending a path to Envoy. Raises OSError."""
         for path in self._open.keys() - wanted:
             self._close(path)
         for path in wanted - self._open.keys():
@@ -33,7 +33,8 @@ class Pipes:
                 path.unlink(missing_ok=True)
                 os.mkfifo(path, 0o600)
             os.chown(path, *user_ids())
-            fd = self._open[path] = os.open(path, os.O_RDWR | os.O_NONBLOCK)  # as a writer, too, it never sees an end
+            # also open for writing, so it never reads EOF
+            fd = self._open[path] = os.open(path, os.O_RDWR | os.O_NONBLOCK)
             asyncio.get_running_loop().add_reader(fd, self._read, fd)
 
     def _close(self, path: Path) -> None:

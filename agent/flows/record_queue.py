@@ -1,4 +1,4 @@
-"""The records of this host's proxies that wait for the agent, within a bound, and what was seen of their traces."""
+"""A bounded queue of the telemetry records of this host's proxies, and stats on trace propagation."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Any
 import orjson
 
 WAITING_BYTES_MAX, _ROW_BYTES_MAX, _SLICE_S = 8 << 20, 8 << 10, 0.0005
-#: Whether an application copies the headers is judged by so many of its last spans, of this age at most.
+#: Number and maximum age of the recent spans that show whether an application propagates trace headers.
 RECENT_MAX, RECENT_S = 200, 3600
 
 
 class RecordQueue:
-    """`waiting` has whole lines."""
+    """Telemetry records that wait to be exported. `waiting` holds one record per line, and only whole lines."""
 
     def __init__(self) -> None:
         self.waiting, self.has_news = bytearray(), asyncio.Event()
@@ -31,7 +31,7 @@ class RecordQueue:
             self.has_news.set()
 
     def report(self, proxy_id: str, rows: list[Any], lost: int) -> None:
-        """Of a built-in proxy."""
+        """Queue the records of a built-in proxy, and count those that the proxy has `lost`."""
         self._lost += lost
         try:
             self.hear(b"".join(orjson.dumps([proxy_id, row])[:_ROW_BYTES_MAX] + b"\n" for row in rows))
@@ -43,7 +43,7 @@ class RecordQueue:
         await self.has_news.wait()
 
     def give_some(self, take: Callable[[bytes], bool]) -> int:
-        """For one slice of the loop. How many were lost since the last, or not taken."""
+        """Pass lines to `take` for one time slice. Return how many it refused, plus those lost since the last call."""
         until, lost, self._lost = time.monotonic() + _SLICE_S, self._lost, 0
         while time.monotonic() < until and (end := self.waiting.find(b"\n") + 1):
             line = bytes(self.waiting[:end])
@@ -58,6 +58,6 @@ class RecordQueue:
         self._recent[proxy_id].append((time.monotonic(), what))
 
     def propagation(self, proxy_id: str) -> dict[str, int]:
-        """Sampled requests: that its application got, that it sent within a trace, and that it sent without."""
+        """Count the application's recent sampled requests: received, sent within a trace, and sent without one."""
         since = time.monotonic() - RECENT_S
         return dict(Counter(what for at, what in self._recent.get(proxy_id, ()) if at > since))

@@ -1,7 +1,7 @@
-"""The open connections of this host's built-in proxies: listed or ended, for a caller here or by order of a server.
+"""List or close the open connections of this host's built-in proxies, for a local caller or for a server.
 
-`server/methods/connections.py` passes the orders, and has asked for the caller's rights. `read_host` reads what another
-host has answered, and believes nothing of its form.
+`server/methods/connections.py` sends the commands, after checking the caller's permissions. `read_host` parses another
+host's response, which it treats as untrusted.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ COLUMNS = ("Proxy", "Direction", "Source", "Destination", "Peer", "Open", "Bytes
 
 
 class Host(NamedTuple):
-    """`silent`: proxies that did not report. `of_envoy`: those of a service that is meant, whose Envoy cannot.
+    """The connections of one host. `open` counts all of them, even those that do not fit in `rows`.
 
-    `open` also counts the connections for which `rows` has no room.
+    `silent` lists the proxies that did not report, and `of_envoy` the matching proxies on Envoy, which cannot.
     """
 
     open: int
@@ -45,7 +45,7 @@ def sidecars(agent: Agent) -> list[ServiceRow]:
 
 
 async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, may: Callable[[str], bool]) -> Host:
-    """Those of the services that `may` lets pass."""
+    """List, or with `ends` close, the matching connections of the sidecars whose service `may` accepts."""
     envoys, named = agent.envoys, {source.lower(), destination.lower()} - {"", "*"}
     proxies = [row for row in sidecars(agent) if may(service_of(row))]
     ids = [row.id for row in proxies if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
@@ -62,7 +62,7 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
 
 
 async def serve_connection_commands(agent: Agent) -> None:
-    """For as long as the agent runs. A host that never has a sidecar keeps no stream open."""
+    """Run the servers' connection commands until cancelled. The stream is opened once this host has a sidecar."""
     has_sidecar, local = asyncio.Event(), agent.local
 
     def look_at(service_ids: Iterable[str]) -> None:
@@ -81,7 +81,7 @@ async def serve_connection_commands(agent: Agent) -> None:
                 async with aclosing(agent.servers.download("connections.orders", {})) as orders:
                     async for order in orders:
                         tasks.start("obey an order about connections", _obey(agent, *unpack(order)[:5]))
-            except RostraError as error:  # the answer to the operator names this host as silent
+            except RostraError as error:  # meanwhile, results list this host as silent
                 await asyncio.sleep(_AGAIN_OF_OLD_SERVER_S if isinstance(error, BadRequest) else 0)
             await asyncio.sleep(_AGAIN_S)
 
@@ -102,7 +102,7 @@ def _as_fit(items: tuple[Any, ...], bytes_max: int) -> bytes:
 
 
 def read_host(about: bytes | None, rows: bytes | None) -> Host | None:
-    """None where it was silent, or has answered nonsense."""
+    """Parse a host's response. Return None if it is missing or malformed."""
     with suppress(ValueError):
         match unpack_first(about or b""), unpack_first(rows) if rows else ():
             case [int(count), [*silent], [*of_envoy], *_], [*listed] if not count >> 48:

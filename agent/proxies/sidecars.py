@@ -1,7 +1,7 @@
-"""Which proxies this host runs: one for each sidecar that this agent registered itself, each with its service's token.
+"""Decide which proxies this host runs: one for each sidecar that the agent registered itself, with its token.
 
 A sidecar comes from `connect { sidecar_service }`; `proxy.config.supervise = false` leaves its process to the user.
-`envoy/instances.py` says what is Envoy's, and `supervisor.py` has the processes.
+`envoy/instances.py` decides what Envoy serves, and `supervisor.py` runs the processes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from rostra.agent.registration.proxy_choice import wants_supervision
 
 @dataclass(eq=False)
 class Sidecars:
-    """Constructed without IO. `http_addr` is where the proxies reach this agent, e.g. `http://127.0.0.1:8500`."""
+    """Keeps `processes` in line with the registrations. Proxies reach the agent at the URL `http_addr`."""
 
     local: LocalAgent
     processes: ProxyProcesses | ProxiesUnit
@@ -29,11 +29,11 @@ class Sidecars:
     tokens: Tokens = field(default_factory=Tokens)
     is_shared: bool = False
     envoys: Envoys | None = None
-    _builtin: dict[str, str] = field(default_factory=dict)  # by ID of a built-in proxy that runs here: its token
+    _builtin: dict[str, str] = field(default_factory=dict)  # the token of each built-in proxy to run, by ID
     _remover: Callable[[], None] | None = None
 
     def start(self) -> None:
-        """Call when HTTP answers: the first thing that a proxy does is to ask."""
+        """Start the proxies. Call this once the HTTP API is up, because a proxy requests its snapshot at once."""
         self._remover = self.local.on_change(self._local_changed)
         self.tokens.on_change.append(self._compare)
         if self.envoys is not None:
@@ -41,7 +41,7 @@ class Sidecars:
         self._compare()
 
     def follow(self, config: Config) -> None:
-        """For the next processes."""
+        """Apply a reloaded configuration. The log level affects only processes that start later."""
         self.log_level = config.log_level
         self._compare()
 
@@ -61,7 +61,7 @@ class Sidecars:
         self._compare(self.envoys.last_changed if self.envoys else None)
 
     def _compare(self, proxy_ids: Collection[str] | None = None) -> None:
-        """Look at these proxies again, or at all, and tell `processes` what is to run."""
+        """Re-evaluate these proxies (None: all), and tell `processes` what must run."""
         envoys = self.envoys
         if envoys is not None and not envoys.is_decided:
             return

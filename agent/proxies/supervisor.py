@@ -1,9 +1,9 @@
-"""The processes of this host's proxies: one for each that is wanted, started again with back-off when it ends.
+"""Supervise the processes of this host's proxies, and restart them with backoff when they exit.
 
-They are children of the agent, or of a unit of their own (`rostra connect proxies`), and then a restart of the agent
-ends no connection. The agent writes for that unit what is wanted: `<data dir>/proxies.json`, mode 0600, for the tokens
-are in it. Each process holds one end of a socket pair and dies with its parent. One that is wanted no longer is stopped
-in order within a second.
+They are children of the agent, or of a separate systemd unit (`rostra connect proxies`); with the unit, an agent
+restart closes no connection. The agent writes the desired state for the unit to `<data dir>/proxies.json`, with mode
+0600 because it contains tokens. Each process holds one end of a socket pair and dies with its parent. A process that is
+no longer wanted is stopped gracefully within a second.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from rostra.wire.errors import BadRequest, RostraError
 STOP_WITHIN_S = 1.0
 LOOK_EVERY_S = 0.25
 LOCK, FILE = "proxies.lock", "proxies.json"
-#: In place of a proxy's id: the process that serves all. No service has an empty id.
+#: The proxy ID of the shared process, which serves all proxies. No service has an empty ID.
 SHARED = ""
 
 log = _log.get("agent.proxies")
@@ -42,7 +42,7 @@ log = _log.get("agent.proxies")
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What runs. `http_addr` is where proxies reach their agent, e.g. `http://127.0.0.1:8500`."""
+    """The processes that should run. `http_addr` is the agent's URL for proxies, e.g. `http://127.0.0.1:8500`."""
 
     http_addr: str = ""
     log_level: str = ""
@@ -51,7 +51,7 @@ class Wanted:
     envoys: dict[str, dict[str, Any]] = field(default_factory=dict)  # by name, see envoy/process.py
 
     def by_process(self) -> dict[str, str]:
-        """What each process reads in its file of secrets."""
+        """Return the content of each process's token file, by proxy ID."""
         return {SHARED: json.dumps(self.tokens)} if self.is_shared and self.tokens else self.tokens
 
 
@@ -60,11 +60,11 @@ class _Running:
     task: asyncio.Task[None] | None = None
     child: Child | None = None
     token_fd: int = -1
-    succeeds: _Running | None = None  # whose ports it takes over
+    succeeds: _Running | None = None  # the process whose ports it takes over
 
 
 class ProxyProcesses:
-    """Constructed without IO."""
+    """The supervisor of proxy processes that are children of this process. The constructor does no I/O."""
 
     def __init__(
         self,
@@ -83,7 +83,10 @@ class ProxyProcesses:
         self._tasks = Tasks("agent.proxies")
 
     def follow(self, wanted: Wanted) -> None:
-        """Address and log level count for the next processes, a token at once: who is refused reads it again."""
+        """Start and stop processes to match `wanted`.
+
+        Address and log level apply to new processes. A token applies at once: a refused proxy rereads its token file.
+        """
         self._wanted, self._secrets = wanted, wanted.by_process()
         for running, proxy_id in self._all():
             if proxy_id in self._secrets:
@@ -109,11 +112,11 @@ class ProxyProcesses:
                 self._envoys[name].wanted, self._envoys[name].is_stale = how, True
 
     def renew(self) -> None:
-        """Each process is followed by a new one, which takes its ports over; what goes through the old one goes on."""
+        """Hot restart every process: a new one takes over its ports, and the old one finishes its connections."""
         for envoy in self._envoys.values():
             envoy.is_stale = True
         for proxy_id, running in list(self._running.items()):
-            if running.child is not None:  # else it begins anew by itself
+            if running.child is not None:  # otherwise it is about to be restarted anyway
                 self._retired[running] = proxy_id
                 self._begin(proxy_id, running)
 
@@ -130,7 +133,7 @@ class ProxyProcesses:
         return [*self._retired.items(), *((running, proxy_id) for proxy_id, running in self._running.items())]
 
     async def stop(self) -> None:
-        """Every process has ended when this returns."""
+        """Stop all processes and wait until they have exited."""
         ending = [running.task for running, _ in self._all() if running.task is not None]
         ending += [envoy.task for envoy in self._envoys.values() if envoy.task is not None]
         self.follow(Wanted())
@@ -138,7 +141,7 @@ class ProxyProcesses:
         await self._tasks.stop()
 
     def pids(self) -> dict[str, int]:
-        """The processes that run now, by proxy id."""
+        """Return the PIDs of the running built-in proxies, by proxy ID."""
         return {i: running.child.pid for i, running in self._running.items() if running.child is not None}
 
     def _tell_token(self, proxy_id: str, running: _Running) -> None:
@@ -147,8 +150,8 @@ class ProxyProcesses:
             os.pwrite(running.token_fd, self._secrets[proxy_id].encode(), 0)
 
     async def _run(self, proxy_id: str, running: _Running) -> None:
-        """One life of the process: raises how it ended. When cancelled, the process is stopped before this returns."""
-        # In no directory, argument or environment: only the two of us can open it.
+        """Run the process once. Raises Ended when it exits. If cancelled, stop the process before returning."""
+        # A memfd keeps the token out of directories, arguments and the environment: only parent and child can open it.
         running.token_fd = os.memfd_create("token")
         try:
             self._tell_token(proxy_id, running)
@@ -169,7 +172,7 @@ class ProxyProcesses:
             if not is_retired:
                 raise TaskExited(f"exit status {status}")
             assert running.task is not None
-            running.task.cancel()  # nothing comes after it
+            running.task.cancel()  # a retired process is not restarted
             await asyncio.sleep(0)
         finally:
             os.close(running.token_fd)
@@ -180,7 +183,7 @@ class ProxyProcesses:
 
 
 class ProxiesUnit:
-    """What an agent knows of the unit that runs its proxies: it follows like `ProxyProcesses`, by a file."""
+    """The agent's handle on the separate proxies unit. It acts like `ProxyProcesses`, but only writes a file."""
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / FILE
@@ -195,7 +198,7 @@ class ProxiesUnit:
             self._is_other.set()
 
     async def stop(self) -> None:
-        """The proxies go on while the agent is away."""
+        """Stop updating the file. The proxies keep running while the agent is down."""
         await self._tasks.stop()
 
     async def _write(self) -> None:
@@ -209,19 +212,19 @@ class ProxiesUnit:
 
 
 def find_processes(data_dir: str) -> ProxyProcesses | ProxiesUnit:
-    """The unit where one runs on this data directory, else processes of our own. Call on the loop. Raises OSError."""
+    """Return the unit if one runs on this data directory, else a supervisor. Needs the event loop. Raises OSError."""
     if not data_dir:
         return ProxyProcesses()
     directory = Path(data_dir)
     if is_locked(directory, LOCK):
         log.info("proxies are run by rostra connect proxies", directory=data_dir)
         return ProxiesUnit(directory)
-    (directory / FILE).unlink(missing_ok=True)  # a unit that is started later must not run the same ones
+    (directory / FILE).unlink(missing_ok=True)  # a unit that starts later must not run the same proxies
     return ProxyProcesses()
 
 
 def main(argv: Sequence[str]) -> int:
-    """`rostra connect proxies`, with the agent's flags. 0 after SIGINT or SIGTERM, 1 where it cannot start."""
+    """Run `rostra connect proxies` with the agent's flags. Return 0 after SIGINT or SIGTERM, 1 if it cannot start."""
     core_dumps.disable()
     try:
         config = load(argv)
@@ -264,9 +267,9 @@ async def _serve(config: Config) -> None:
 
 
 def _command() -> tuple[str, ...]:
-    """Of the version that is installed now.
+    """Return the command that starts a proxy of the version installed now.
 
-    The unit starts this program by a link, which an upgrade turns. `sys.executable` stays that of the former version.
+    The unit starts this program through a symlink, which an upgrade repoints. `sys.executable` stays the old version.
     """
     beside = Path(sys.argv[0]).resolve().with_name("python")
     is_installed = (beside.parent.parent / "pyvenv.cfg").exists()
@@ -274,7 +277,7 @@ def _command() -> tuple[str, ...]:
 
 
 async def _follow(file: Path, use: Callable[[Wanted], None]) -> None:
-    """Looks at the file again and again: one `stat` costs less than a protocol between the two."""
+    """Poll the file and pass each new content to `use`. A `stat` is cheaper than a protocol with the agent."""
     seen: tuple[int, int] | None = None
     while True:
         with suppress(FileNotFoundError):
@@ -286,7 +289,7 @@ async def _follow(file: Path, use: Callable[[Wanted], None]) -> None:
 
 
 def read_wanted(data: bytes) -> Wanted:
-    """Without what a newer agent may say besides. Raises BadRequest."""
+    """Parse `proxies.json`, ignoring fields that a newer agent may add. Raises BadRequest."""
     try:
         found: dict[str, Any] = json.loads(data)
         tokens = {str(proxy_id): str(token) for proxy_id, token in found["tokens"].items()}

@@ -1,6 +1,7 @@
-"""Tells the servers which roots this host's agent and proxies trust, while the mesh has more than one.
+"""Report to the servers which CA roots this host's agent and proxies trust, while the mesh has more than one.
 
-A rotation waits for that, see `server/ca/rotation.py`. A proxy holds what it has said to use, not what was sent to it.
+A CA rotation waits for these reports: see `server/ca/rotation.py`. A proxy is reported with the trust bundle that it
+has acknowledged, not with the one that it was sent.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _IDLE_S = 60.0
 
 
 async def report_trust_bundles(agent: Agent) -> None:
-    """For as long as the agent runs."""
+    """Send a report whenever the trusted roots change during a rotation. Runs until cancelled."""
     told: Any = None
     while True:
         try:
@@ -60,7 +61,7 @@ def _holders(agent: Agent, roots: dict[str, RootRow]) -> Iterator[Holder]:
 
 
 def some_of_each(holders: Iterable[Holder]) -> list[Holder]:
-    """As many as a report may have. Each bundle is named once before any is named twice, so none is hidden."""
+    """Return at most HOLDERS_MAX holders. Each distinct bundle appears once before any twice, so none is hidden."""
     seen: Counter[tuple[Any, ...]] = Counter()
     ranked = []
     for holder in holders:

@@ -1,9 +1,9 @@
-"""Closes a built-in proxy whose token is refused, by a snapshot without listeners that denies every source.
+"""Close a built-in proxy whose token is refused, by sending a snapshot without listeners that denies every source.
 
-A proxy treats 403 like any error: it reads its token file again, and goes on with the snapshot it has. So it first gets
-403, in case the file has a new token, and then this snapshot, which proxies of earlier releases obey as well. After
-that it gets 403 until its token is accepted again. The snapshot contains nothing of the cluster: its certificate is a
-self-signed placeholder, because a proxy rejects a snapshot without one.
+A proxy treats 403 like any error: it rereads its token file and keeps its current snapshot. So it first gets 403, in
+case the file has a new token, and then this snapshot, which proxies of earlier releases obey as well. After that it
+gets 403 until its token is accepted again. The snapshot contains no cluster data: its certificate is a self-signed
+placeholder, because a proxy rejects a snapshot without one.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from rostra.agent.proxycfg.revocation import Revocations
 from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot
 
 CLOSED_HASH = "closed"
-#: So long a process may take to find a new token: the unit and the shared process each poll a file four times a second.
+#: Time for a process to find a new token. The unit and the shared process each poll a file four times a second.
 GRACE_S = 1.0
-#: Of processes in their grace period. If there are more, the next is closed without one.
+#: Limits on the processes in their grace period. Any further process is closed without a grace period.
 REFUSED_MAX, REFUSED_KEPT_S = 1024, 60.0
 
 
@@ -30,7 +30,7 @@ class Closer:
     _refused_at: dict[bytes, float] = field(default_factory=dict)  # oldest first
 
     async def is_due(self, proxy_id: str, token: str, known_hash: str) -> bool:
-        """Whether a process that was just refused, and has the snapshot `known_hash`, gets the closed snapshot."""
+        """Return whether to send the closed snapshot to a refused process that has the snapshot `known_hash`."""
         is_serving = known_hash not in ("", CLOSED_HASH)
         if not is_serving and self.revocations.problem_of(proxy_id):
             return False  # otherwise the servers are asked anyway, so that `rostra proxy status` can name the token
@@ -49,7 +49,7 @@ class Closer:
 
 @cache
 def closed_snapshot() -> bytes:
-    """The document, which is the same for every proxy."""
+    """Return the JSON of the closed snapshot, which is the same for every proxy."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec

@@ -1,7 +1,7 @@
-"""A proxy's snapshot with its traffic (`agent/xds/traffic.py`), kept current for Envoy.
+"""Keep a proxy's snapshot and traffic configuration (`agent/xds/traffic.py`) current for Envoy.
 
-It is `snapshots.py`'s proxy with further questions: whole chains, entries, and what lies behind a gateway. The two
-sides are gathered apart, so that a deny waits for no upstream.
+This extends the proxy of `snapshots.py` with more watches: whole discovery chains, config entries, and the services
+behind a gateway. Inbound and outbound are gathered separately, so that a deny never waits for an upstream.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class Setting(NamedTuple):
-    """Of the Envoy that asks. `is_whole`: no built-in proxy runs beside it. `loopbacks`: those that its host has."""
+    """Settings of the requesting Envoy and its host. `is_whole` is true if no built-in proxy runs beside it."""
 
     is_whole: bool
     takes_hatches: bool
@@ -87,7 +87,7 @@ def _intention(row: Row) -> HttpIntention:
 
 @dataclass(eq=False)
 class _Instances:
-    """The endpoints of one chain. They change most often, and then nothing else is made anew."""
+    """The endpoints of one chain. They change most often, so they are watched apart and nothing else is rebuilt."""
 
     watched: WatchSet
     made_of: Any = None
@@ -95,10 +95,10 @@ class _Instances:
 
 
 class EnvoyProxy(FollowedProxy):
-    """`changed` is called when there is another `view`, or a `failure`.
+    """The watches of one proxy that Envoy serves. `changed` is called after a new `view` or a `failure`.
 
     `process_token` describes the token of an Envoy that was started by hand. A terminating gateway gets the key of a
-    service only if both that token and the one of its registration may have it.
+    service only if both that token and the token of its registration permit it.
     """
 
     def __init__(
@@ -117,11 +117,11 @@ class EnvoyProxy(FollowedProxy):
         self._own = Inbound(self._destination, {}, (), {})
         self._problems: list[str] = []
         self._chains: dict[tuple[str, str, Options], tuple[Source, Json]] = {}
-        self._linked: dict[str, Callable[[], None]] = {}  # by service: lets go of its leaf
+        self._linked: dict[str, Callable[[], None]] = {}  # by service: stops following its leaf
         self._instances: dict[tuple[str, Address | None], _Instances] = {}
         self._whole: Traffic | None = None
         self._hosts: list[str] | None = None
-        self._checks: list[CheckSpec] = []  # of its service, while they are exposed
+        self._checks: list[CheckSpec] = []  # the service's checks, while they are exposed
         self._unfollow_checks: Callable[[], None] | None = None
         self._token_state = owner.leaves.watches.state(self.token)
 
@@ -133,12 +133,12 @@ class EnvoyProxy(FollowedProxy):
         self._follow_instances(())
 
     def has_other_permissions(self, process_token: Known | None) -> bool:
-        """Whether this is a terminating gateway whose tokens may now serve other services than when it was made."""
+        """Return whether this is a terminating gateway whose tokens' permissions have changed since it was created."""
         now = self._owner.leaves.watches.state(self.token), process_token
         return self.row.kind == gateways.TERMINATING and now != (self._token_state, self._process_token)
 
     def why_not_yet(self) -> str:
-        """While there is no view."""
+        """Return the reason why there is no `view` yet."""
         of_leaf = self._owner.leaves.failure(self._destination, token=self.token)
         error = self.failure or (of_leaf and self.named(of_leaf))
         return error.message if error else "it waits for the servers"
@@ -160,7 +160,7 @@ class EnvoyProxy(FollowedProxy):
         traffic = self._whole = self._with_endpoints(answers.resolved.traffic) or self._whole
         if traffic is None:
             return None
-        if traffic.kind == SIDECAR:  # the entries of a gateway name its upstreams, so they come together
+        if traffic.kind == SIDECAR:  # a gateway's entries name its upstreams, so both must change together
             traffic = traffic._replace(own=own._replace(config=traffic.own.config))
         traffic = traffic._replace(telemetry=answers.resolved.telemetry, records=self.setting.records)
         view = View(self._snapshot(answers, leaf), traffic, self._holder(answers, leaf))
@@ -247,7 +247,7 @@ class EnvoyProxy(FollowedProxy):
         )
 
     def _exposed(self, proxy: Json) -> Iterator[Json]:
-        """Who may write an entry has no say about a host: it neither opens nor takes the ports of others there."""
+        """Yield the valid exposed paths. A config entry may neither expose nor take the ports of other services."""
         is_registered = bool((self.row.proxy or {}).get("expose", {}).get("paths"))
         for path in proxy.get("expose", {}).get("paths", ()):
             port, rows = path.get("listener_port"), (one.row for one in self._owner.services.values())
@@ -261,7 +261,7 @@ class EnvoyProxy(FollowedProxy):
                 yield path
 
     def _exposed_checks(self, proxy: Json) -> list[Json]:
-        """The paths for `Expose.Checks`. Only this host may request them."""
+        """Return the paths for `Expose.Checks`. Only this host may request them."""
         local = self._owner.local
         if not proxy.get("expose", {}).get("checks"):
             self._stop_exposing()
@@ -279,7 +279,7 @@ class EnvoyProxy(FollowedProxy):
         return [path | {"sources": sources} for path in paths]
 
     def _checks_of_service(self) -> list[CheckSpec]:
-        """`service:write` on the proxy's service gives no say about the checks of another service."""
+        """Return the checks of the proxy's service. Its `service:write` must not expose another service's checks."""
         service_id = (self.row.proxy or {}).get("destination_service_id") or self._destination
         checks = self._owner.local.checks_of(service_id)
         return [one.spec for one in checks if one.spec and one.row.service_name.lower() == self._destination.lower()]
@@ -296,7 +296,7 @@ class EnvoyProxy(FollowedProxy):
             self._owner.local.exposed_checks.withdraw(self)
 
     def _with_virtual(self, proxy: Json, upstreams: list[Json]) -> list[Json]:
-        """And each service of the mesh that intentions let this one call."""
+        """Return the upstreams with virtual addresses, plus each mesh service that intentions let this one call."""
         own, watched = self._destination, self._of_entries
         rules = [one for one in watched.each(Intentions(source=own), _intention) if one.source in (own, "*")]
         rules = [one._replace(action="allow") if one.permissions or one.jwt else one for one in rules]
@@ -341,7 +341,7 @@ class EnvoyProxy(FollowedProxy):
         return tuple(found)
 
     def _with_endpoints(self, traffic: Traffic) -> Traffic | None:
-        """None while those of a target are not known."""
+        """Return `traffic` with its endpoints filled in, or None while those of any target are unknown."""
         self._follow_instances({(one.name, one.bind or one.drained) for one in traffic.outbound})
         general, whole = self._own.entries.get(GLOBAL, {}), []
         for one in traffic.outbound:
@@ -371,7 +371,7 @@ class EnvoyProxy(FollowedProxy):
         return found
 
     def _meshed(self) -> list[str]:
-        """The services whose sidecars have the usual name."""
+        """Return the services that have a sidecar with the default name."""
         names = map(str, self._of_entries.rows(BARE_SERVICE_NAMES))
         return [name.removesuffix(SIDECAR_SUFFIX) for name in names if name.endswith(SIDECAR_SUFFIX)]
 
@@ -394,7 +394,7 @@ class EnvoyProxy(FollowedProxy):
         return tuple(Address(*pair) for pair in dict.fromkeys(pairs))
 
     def _of_ingress(self) -> Iterator[Json]:
-        """Its services as upstreams. Where one is named twice, its first limits count."""
+        """Yield a gateway's services as upstreams. If a service is named twice, its first limits apply."""
         entry = self._own.entry(self.row.kind)
         routes = [route for key, route in sorted(self._own.entries.items()) if key[0] in gateways.ROUTES]
         named = {one["Name"]: one for _, one in reversed(list(gateways.behind(entry, routes)))}
@@ -427,11 +427,11 @@ class EnvoyProxy(FollowedProxy):
                 self._problems.append(
                     f"{name} is closed because it has no leaf certificate: {self.named(error).message}"
                 )
-            elif self.view is None:  # an Envoy that has outlived the agent would lose that service meanwhile
+            elif self.view is None:  # else an Envoy that outlived the agent would briefly lose the service
                 self._of_entries.lacks()
 
     def _cannot_link(self, service: str) -> str:
-        """Why this terminating gateway may not serve `service`; "" if it may."""
+        """Return why this terminating gateway may not serve `service`, or "" if it may."""
         if self._process_token and not self._process_token.can.service_write(service):
             return f"Envoy's {self._process_token.who} lacks service:write on {service}"
         return self._token_state.cannot_proxy(service) if self._token_state else ""
@@ -445,7 +445,7 @@ class EnvoyProxy(FollowedProxy):
         return {name: by_priority(self._of_entries.each(query, Located(subset))) for name, subset in subsets.items()}
 
     def _expanded(self, named: dict[str, Any], all_names: Callable[[], Iterable[str]]) -> dict[str, Any]:
-        """With those in the place of `*`."""
+        """Return `named` with the wildcard `*` expanded to `all_names()`."""
         others = dict.fromkeys(self._few(all_names()), named["*"]) if "*" in named else {}
         spelled = {name.lower(): name for name in (*others, *named) if can_be_service(name)}
         return {name: (others | named)[name] for name in spelled.values()}

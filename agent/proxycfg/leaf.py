@@ -1,10 +1,10 @@
-"""Leaf certificates of this host's services: fetched once, renewed in time, shared by all who ask.
+"""The cache of leaf certificates for this host's services: signed once, renewed in time, and shared by all callers.
 
-A leaf belongs to (service, token), for a token decides who may have the key. Its key is made here and never leaves the
-host; the servers sign a request. It is renewed at a random point between 60 % and 90 % of its life, and when the
-active root changes. After that point it is renewed at once, and also when the clock is set to before its life. A leaf
-that nobody asked for since its last renewal is forgotten, not renewed. A leaf whose token the servers refuse is
-forgotten at once: nobody could get it any more, and it would hold up a rotation of the CA.
+A leaf is cached by (service, token), because the token decides who may have the key. The key is generated here and
+never leaves the host; the servers sign a CSR. A leaf is renewed at a random point between 60 % and 90 % of its
+lifetime, when the active root changes, and when the clock is set to before its start. A leaf that nobody has requested
+since its last renewal is evicted instead. A leaf whose token the servers refuse is evicted at once: nobody could get it
+any more, and it would hold up a CA rotation.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader, RostraErr
 if TYPE_CHECKING:
     from rostra.agent.cluster.cache import Live, Results
 
-#: How far the renewals of one host are spread after a change of root; the old root stays trusted for longer.
+#: Jitter of a host's renewals after a root change. The old root stays trusted for longer than this.
 ROOT_CHANGE_SPREAD_S = 30.0
 ROOTS_TIMEOUT_S = 10.0
 _LEAVES_MAX = 4096
@@ -56,23 +56,23 @@ class Leaf:
 
 
 def renewal_at_ms(leaf: Leaf, chance: float) -> int:
-    """When to renew, with `chance` from [0, 1): between 60 % and 90 % of the leaf's life."""
+    """Return the renewal time: between 60 % and 90 % of the leaf's lifetime, chosen by `chance` in [0, 1)."""
     life_ms = leaf.valid_before_ms - leaf.valid_after_ms
     return leaf.valid_after_ms + int(life_ms * (0.6 + 0.3 * chance))
 
 
 class _Held:
-    """One (service, token): its leaf, who waits for it, and the task that keeps it fresh."""
+    """The cache entry of one (service, token): its leaf, its waiters, and the task that renews it."""
 
     def __init__(self) -> None:
         self.leaf: Leaf | None = None
         self.error: RostraError | None = None
-        self.wanted = True  # asked for since the last renewal
+        self.wanted = True  # requested since the last renewal
         self.is_outdated = False
         self.holders = 0
         self.failures, self.failure = 0, ""
         self.task: asyncio.Task[None] | None = None
-        self.changed = asyncio.Event()  # another one after each change
+        self.changed = asyncio.Event()  # replaced after each change
         self.callbacks: list[Callable[[], None]] = []
         self.hurry = asyncio.Event()
 
@@ -85,7 +85,7 @@ class _Held:
 
 @dataclass(eq=False)
 class Leaves:
-    """Constructed without IO; the first `get` starts what it needs. `stop` ends it."""
+    """The leaf certificate cache. The first request starts its tasks, and `stop` ends them."""
 
     servers: Servers
     results: Results
@@ -106,11 +106,11 @@ class Leaves:
         await self._tasks.stop()
 
     async def get(self, service: str, *, token: str = "", timeout_s: float = 10.0) -> Leaf:
-        """A valid leaf for `service`; the first call has it signed. Raises RostraError."""
+        """Return a valid leaf for `service`, signed on first use. Raises RostraError."""
         return await self.wait(service, 0, timeout_s, token=token)
 
     async def wait(self, service: str, index: int, timeout_s: float, *, token: str = "") -> Leaf:
-        """The leaf as soon as its index is above `index`, or as it is after `timeout_s`. Raises RostraError."""
+        """Return the leaf once its index exceeds `index`, or the current one after `timeout_s`. Raises RostraError."""
         held = self._hold(service, token)
         held.holders += 1
         deadline = asyncio.get_running_loop().time() + timeout_s
@@ -130,13 +130,13 @@ class Leaves:
         return held.leaf
 
     def current(self, service: str, *, token: str = "") -> Leaf | None:
-        """The leaf if it is there now. Starts to fetch it otherwise."""
+        """Return the cached leaf. If there is none, start fetching it and return None."""
         return self._hold(service, token).leaf
 
     def follow(self, service: str, callback: Callable[[], None], *, token: str = "") -> Callable[[], None]:
-        """Keep the leaf fresh and call back after each change, until the function returned is called.
+        """Keep the leaf renewed and call `callback` after each change. Return a function that stops this.
 
-        That also ends when the token is refused, after a last call.
+        It also stops, after a last callback, when the token is refused.
         """
         held = self._hold(service, token)
         held.holders += 1
@@ -150,18 +150,18 @@ class Leaves:
         return stop
 
     def failure(self, service: str, *, token: str = "") -> RostraError | None:
-        """Why a leaf that is followed is not there; None while it is, or is asked for the first time."""
+        """Return why a followed leaf is missing, or None if it exists or the first attempt is still running."""
         held = self._held.get((service, token))
         return held.error if held is not None else None
 
     def renew(self, service: str, *, token: str = "") -> None:
-        """At once: the servers would put other host names into it now."""
+        """Renew the leaf now, because the servers would sign it with different host names."""
         held = self._hold(service, token)
         held.is_outdated = True
         held.hurry.set()
 
     def held(self) -> list[tuple[Leaf, int, str]]:
-        """Each leaf, how often in a row its renewal has failed, and with which kind of error."""
+        """Return each leaf with its number of consecutive renewal failures and the type of the last error."""
         return [(one.leaf, one.failures, one.failure) for one in self._held.values() if one.leaf is not None]
 
     def measure(self, metrics: Metrics) -> None:
@@ -169,7 +169,7 @@ class Leaves:
         metrics.gauge("leaf-certs.failing", lambda: sum(one.failures > 0 for one in self._held.values()))
 
     def root_ids(self) -> set[str]:
-        """Of the leaves that this agent would hand out now."""
+        """Return the IDs of the roots that signed the cached leaves."""
         return {held.leaf.root_id for held in self._held.values() if held.leaf is not None}
 
     # -- renewal --------------------------------------------------------------------------------------------------
@@ -199,14 +199,14 @@ class Leaves:
             held.tell()
 
     async def _keep(self, key: tuple[str, str], held: _Held) -> None:
-        """Sign, wait until it is time, sign again; ends when nobody wants it, or when the first attempt failed."""
+        """Sign and renew the leaf until nobody wants it, or until signing fails with no valid leaf and no follower."""
         delays = backoff(1.0, 60.0)
         while True:
             try:
                 roots = await self._watch_roots()
                 held.is_outdated = False
                 held.leaf = await self._sign(key, held.leaf, roots)
-            except Exception as e:  # what fails once must not end the renewals: nobody would ask for them again
+            except Exception as e:  # one failure must not end the renewals: nothing would restart them
                 error = e if isinstance(e, RostraError) else Internal(repr(e))
                 if isinstance(error, Denied):
                     self.watches.enable(self.servers)
@@ -238,7 +238,9 @@ class Leaves:
                 return
 
     async def _until_due(self, held: _Held, leaf: Leaf, due_ms: int) -> None:
-        """Sleep to the renewal point; a new root makes it sooner, or a clock that is set back to before the leaf."""
+        """Sleep until `due_ms`. Return sooner after a root change, or if the clock is set to before the leaf's
+        start.
+        """
         begin_s = leaf.valid_after_ms / 1000 if self._now_ms() >= leaf.valid_after_ms else -math.inf
         while not held.is_outdated:
             held.hurry.clear()
@@ -291,7 +293,7 @@ class Leaves:
         deadline = asyncio.get_running_loop().time() + ROOTS_TIMEOUT_S
         if not await self._roots.ready(ROOTS_TIMEOUT_S):
             raise Timeout("the roots of the mesh did not arrive")
-        # Right after the first start the answer can be empty: the leader is making the CA.
+        # Right after bootstrap the result can be empty, while the leader creates the CA.
         while "" not in self._roots.rows:
             left_s = deadline - asyncio.get_running_loop().time()
             if left_s <= 0 or not await self._roots.wait_change(self._roots.version, left_s):

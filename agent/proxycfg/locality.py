@@ -1,8 +1,7 @@
-"""Near instances first: those of the caller's zone, of its region, then all others.
+"""Locality priorities: instances in the caller's zone come first, then those in its region, then all others.
 
-An instance's region and zone are its own `Locality`, else its node's, else those keys of the node's metadata.
-
-A tier gets all requests while at least half of its instances are healthy. With fewer it shares them with the next.
+An instance's region and zone come from its own `Locality`, else its node's, else those keys of the node's metadata. A
+priority gets all requests while at least half of its instances are healthy. Otherwise it is merged with the next.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ _META = NodeRow._fields.index("meta")
 _OF_NODE, _OF_SERVICE = NodeRow._fields.index("locality"), ServiceRow._fields.index("locality")
 _PLACES = ("region", "zone")
 
-#: How far an instance is, and its endpoint while it is healthy.
+#: An instance's distance from the caller, and its endpoint, or None while it is unhealthy.
 Placed = tuple[int, Endpoint | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Located:
-    """Places each row of a subset. `here`: the caller's region and zone, as far as it has them."""
+    """A function from a subset's rows to `Placed`. `here` holds the caller's region and zone, if it has them."""
 
     subset: Subset
     here: tuple[tuple[str, str], ...] = ()
@@ -42,7 +41,7 @@ class Located:
 
 
 def _locality(row: Row) -> dict[str, str]:
-    """Rows from older servers end before their locality."""
+    """Return the region and zone of an instance. Rows from older servers have no locality field."""
     node, service, _ = row
     found = dict(node[_META])
     for locality in (*node[_OF_NODE : _OF_NODE + 1], *service[_OF_SERVICE : _OF_SERVICE + 1]):
@@ -51,7 +50,7 @@ def _locality(row: Row) -> dict[str, str]:
 
 
 def by_priority(instances: Iterable[Placed]) -> Priorities:
-    """Those of weight 0 come last."""
+    """Group the healthy endpoints into priorities, nearest first. Endpoints of weight 0 come last."""
     at: dict[int, list[Endpoint | None]] = {}
     for distance, endpoint in instances:
         at.setdefault(len(_PLACES) + 1 if endpoint and not endpoint.weight else distance, []).append(endpoint)

@@ -1,6 +1,6 @@
-"""Assign each listener of a sidecar to a proxy, and plan the steps that move it to the other one. Pure.
+"""Assign each listener of a sidecar to a proxy, and plan the steps that move it to the other one. No I/O.
 
-The built-in proxy's snapshot and Envoy's resources are both made from this, so they agree at every moment.
+The built-in proxy's snapshot and Envoy's resources are both built from this placement, so they always agree.
 `envoy/handover.py` moves listeners from step to step.
 
     to Envoy:                BUILTIN → OFFERED → ENVOY_JOINS → RELEASED → BUILTIN_DRAINS → (RECONNECTING →) ENVOY
@@ -17,7 +17,7 @@ from rostra.agent.registration.proxy_choice import is_envoys
 from rostra.connect_proxy.hot_restart import JOIN, RELEASE, SHARE
 from rostra.mesh.fields import Json
 
-#: The key of the public listener. That of an upstream is its address or socket path.
+#: The key of the public listener. An upstream's key is its address or socket path.
 PUBLIC = "public"
 
 
@@ -43,7 +43,7 @@ class Step(Enum):
 
     @property
     def envoy_serves(self) -> bool:
-        """Whether Envoy needs its routes and clusters. While Envoy drains, it has those without the listener."""
+        """Return whether Envoy needs the listener's routes and clusters. It keeps them while it drains."""
         return self not in (Step.BUILTIN, Step.OFFERED)
 
     @property
@@ -56,7 +56,7 @@ class Step(Enum):
 
     @property
     def order(self) -> str:
-        """What the built-in proxy does with its socket."""
+        """Return what the built-in proxy must do with its socket: SHARE, RELEASE, JOIN or ""."""
         return _ORDERS.get(self, "")
 
 
@@ -68,12 +68,12 @@ _ORDERS = {
     Step.BUILTIN_JOINS: JOIN,
 }
 
-#: By the key of each listener.
+#: The step of each listener, by its key.
 Placement = dict[str, Step]
 
 
 def key_of(proxy: Json, listener: Json) -> str:
-    """`listener`: an upstream of `proxy`, or `proxy` itself for the public one. "" for an upstream without address."""
+    """Return the key of an upstream ("" if it has no address), or PUBLIC if `listener` is `proxy` itself."""
     if listener is proxy:
         return PUBLIC
     bind = bind_of(listener)
@@ -81,13 +81,13 @@ def key_of(proxy: Json, listener: Json) -> str:
 
 
 def wanted_by(proxy: Json) -> Placement:
-    """Where the listeners of a merged sidecar belong."""
+    """Return the final placement of a sidecar's listeners. `proxy` must include the central defaults."""
     keyed = ((key_of(proxy, listener), listener) for listener in (proxy, *upstreams_of(proxy)))
     return {key: _wanted(proxy, listener) for key, listener in keyed if key}
 
 
 def step_of(placement: Placement, proxy: Json, listener: Json) -> Step:
-    """A listener that is new goes straight to where it belongs."""
+    """Return a listener's current step. A new listener starts at its final step."""
     return placement.get(key_of(proxy, listener)) or _wanted(proxy, listener)
 
 

@@ -1,7 +1,7 @@
-"""Orders from an agent to its proxies, such as "list your connections", and their reports.
+"""Commands from an agent to its built-in proxies, such as "list your connections", and their reports.
 
-Nobody can call a proxy: it calls its agent. So an order ends the proxy's wait for a snapshot, and travels in a header
-of that answer. The proxy reports in a request of its own. During an upgrade two processes do so for one proxy.
+A proxy has no control port: it long-polls its agent. So a command ends the proxy's wait for a snapshot, and travels in
+a header of that response. The proxy reports in a separate request. During a hot restart, two processes report.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-#: A proxy that has not reported by then is stopped, or of a version that takes no orders.
+#: A proxy that has not reported within this time is stopped, or too old to support commands.
 REPORT_S = 3.0
 
 
@@ -26,16 +26,16 @@ class _Command:
 
 
 class ProxyCommands:
-    """Those of one proxy, one at a time."""
+    """The commands for one proxy, which run one at a time."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self._turn = asyncio.Lock()
-        self._looking = asyncio.Lock()  # however many only look, one stands before an order that ends connections
+        self._looking = asyncio.Lock()  # at most one read-only command queues before one that closes connections
         self._open: _Command | None = None
 
     async def give(self, text: dict[str, Any]) -> list[dict[str, Any]] | None:
-        """The report of each process that took it; None where one is missing after REPORT_S."""
+        """Send a command. Return the report of each process that took it, or None if one is missing after REPORT_S."""
         order = _Command(text | {"ID": uuid.uuid4().hex})
         with suppress(TimeoutError):
             async with asyncio.timeout(REPORT_S), nullcontext() if text["End"] else self._looking, self._turn:
@@ -48,7 +48,7 @@ class ProxyCommands:
         return order.reports if order.done.is_set() else None
 
     def is_due(self, last_id: str | None) -> bool:
-        """Whether there is one for a process that has obeyed `last_id`; None: it takes none."""
+        """Return whether a command waits for a process that last ran `last_id` (None: it supports no commands)."""
         return last_id is not None and self._open is not None and self._open.text["ID"] != last_id
 
     def take(self, last_id: str | None) -> dict[str, Any] | None:
@@ -58,7 +58,7 @@ class ProxyCommands:
         return self._open.text
 
     def report(self, order_id: str, report: dict[str, Any]) -> None:
-        """One that comes too late is dropped."""
+        """Record a process's report. A late report is dropped."""
         order = self._open
         if order is not None and order.text["ID"] == order_id and not order.done.is_set():
             order.reports.append(report)

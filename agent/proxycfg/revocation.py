@@ -1,4 +1,4 @@
-"""Which proxies of this host are closed because the servers refuse a token (ADR 32).
+"""Track which proxies of this host are closed because the servers refuse a token (ADR 32).
 
 A proxy learns of intentions through two tokens. The agent watches them with the token of the proxy's registration, and
 the proxy's process presents a token of its own to the agent. If either is refused, a later deny could not reach the
@@ -25,7 +25,7 @@ log = _log.get("agent.revocation")
 
 
 class TokenProblem(NamedTuple):
-    """Why a proxy is closed, and what reopens it. Neither contains a secret."""
+    """The reason why a proxy is closed, and the fix that reopens it. Neither contains a secret."""
 
     reason: str
     fix: str
@@ -35,13 +35,13 @@ class TokenProblem(NamedTuple):
 
 
 def _or_grant(state: TokenState, fix: str) -> str:
-    """A token that still exists need not be replaced."""
+    """Return `fix`, with the option of granting the permission if the token still exists."""
     return f"grant the token that permission, or {fix}" if state.exists else fix
 
 
 @dataclass(eq=False, repr=False)
 class Revocations:
-    """Follows the token of every registered proxy. `on_change` is called when the state of one of them changes."""
+    """Watches on the token of every registered proxy. `on_change` is called when a token's state changes."""
 
     local: LocalAgent
     tokens: Tokens
@@ -56,7 +56,7 @@ class Revocations:
     _process_problems: dict[str, TokenProblem] = field(default_factory=dict)
 
     def compare(self, service_id: str) -> None:
-        """Call after a change of that registration, or of the agent's tokens."""
+        """Re-evaluate a service's token. Call this after its registration or the agent's tokens have changed."""
         service = self.local.services.get(service_id)
         if service is None or service.row.kind not in PROXIES:
             if service_id in self._token_of:
@@ -77,7 +77,7 @@ class Revocations:
             self.compare(service_id)
 
     def problem_of(self, proxy_id: str) -> TokenProblem | None:
-        """The problem with the token of its registration, else with that of a process that the user runs for it."""
+        """Return the problem with the registration's token, else with the token of a user-run process, else None."""
         service = self.local.services.get(proxy_id)
         is_users = service is not None and not wants_supervision(service)
         return self.closed.get(proxy_id) or (self._process_problems.get(proxy_id) if is_users else None)
@@ -89,28 +89,28 @@ class Revocations:
             self._process_problems.pop(proxy_id, None)
 
     def is_closed_with(self, proxy_id: str, token: str) -> bool:
-        """Whether the registration's token is refused, and `token` is that one or the one of the proxy's process."""
+        """Return whether the registration's token is refused, and `token` is that token or the process's token."""
         return proxy_id in self.closed and token in (self._token_of[proxy_id], self._process_tokens.get(proxy_id))
 
     async def must_close(self, proxy_id: str, token: str) -> bool:
-        """Whether the process that presents `token` must stop serving. False while the servers cannot say."""
+        """Return whether the process that presents `token` must stop serving. False while the servers cannot say."""
         if self.is_closed_with(proxy_id, token):
             return True
         if (state := await self.watches.ask(token)) is None:
             return False
         if proxy_id not in self._token_of:
-            # Schedulers deregister a proxy first and let it drain afterwards. That needs a service's token, no more.
+            # Schedulers deregister a proxy before it drains. Any service's token is enough for draining.
             writes = (grant.resource == "service" and grant.level == "write" for grant in state.can.grants)
             return not (state.can.default_allow or any(writes))
         return self.refused(proxy_id, token, state) or proxy_id in self.closed
 
     def refused(self, proxy_id: str, token: str, state: TokenState) -> bool:
-        """Whether a process of that proxy may not use `token`. If so, `problem_of` reports it."""
+        """Return whether a process of this proxy may not use `token`. If so, record the problem for `problem_of`."""
         if (proxy := self.local.services.get(proxy_id)) is None:
             return False
         service = service_of(proxy.row)
         reason = state.cannot_act_as(service)
-        # Anyone can present a bad token. That is no problem of a proxy whose process was served with another one.
+        # Anyone can present a bad token, so ignore it if the proxy's process was served with a different one.
         if reason and self._process_tokens.get(proxy_id, token) == token:
             fix = _or_grant(state, f"restart its process with a token that has service:write on {service}")
             problem = TokenProblem(f"the servers refuse the token of its process: {reason}", fix)
@@ -144,8 +144,8 @@ class Revocations:
             del self.closed[proxy_id]
             if proxy_id in self._token_of:
                 log.info("proxy reopens: its token is no longer refused", proxy=proxy_id)
-        # Callers must not choose a closed proxy, and its token cannot report a failed check. Later in this turn of the
-        # loop, because a change of the registration may be being announced.
+        # Callers must not choose a closed proxy, and its token cannot report a failed check. The call is deferred,
+        # because this may run inside a callback for a registration change.
         asyncio.get_running_loop().call_soon(lambda: self.local.withhold(proxy_id, proxy_id in self.closed))
         self._tell()
 

@@ -1,8 +1,8 @@
-"""A proxy's snapshot (`connect_proxy/snapshot.py`), kept current and served with its hash.
+"""Build each proxy's snapshot (`connect_proxy/snapshot.py`), keep it current, and serve it with its hash.
 
-Made from watches that the whole host shares: roots, the intentions of the destination, what `upstreams.py` asks for,
-and the leaf of `agent/proxycfg/leaf.py`. A change of any of them makes a new snapshot in the same turn of the loop, so
-a denied source is known to the proxy at once. A proxy whose token is refused has no snapshot: see `revocation.py`.
+A snapshot is built from watches that the whole host shares: CA roots, the destination's intentions, the queries of
+`upstreams.py`, and the leaf from `leaf.py`. Any change rebuilds it in the same iteration of the event loop, so the
+proxy learns of a deny at once. A proxy whose token is refused has no snapshot: see `revocation.py`.
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ log = _log.get("agent.proxycfg")
 
 
 def rule_of(row: Row) -> Rule | None:
-    """An intention, as a proxy gets it; None for a source that no certificate can name.
+    """Convert an intention to a snapshot rule. Return None for a source that no certificate can name.
 
-    Whoever may write one intention must not keep all others from the proxies.
+    Otherwise the author of one invalid intention could keep all others from reaching the proxies.
     """
     i = read_row(IntentionRow, row)
     if len(i.source) > NAME_CHARS_MAX or not i.source.isprintable():
@@ -83,27 +83,27 @@ def rule_of(row: Row) -> Rule | None:
 
 
 def in_order(rules: Iterable[Rule | None]) -> tuple[Rule, ...]:
-    """Highest precedence first, a deny before an allow; without None."""
+    """Sort rules by descending precedence, with a deny before an allow, and drop each None."""
     return tuple(sorted(filter(None, rules), key=lambda r: (-r.precedence, r.action == "allow", r.source)))
 
 
 class Served(NamedTuple):
-    """A snapshot, as HTTP sends it."""
+    """A snapshot with the encoding and hash that the HTTP API sends."""
 
     snapshot: ProxySnapshot
     encoded: bytes
     hash: str
-    holder: Holder  # what a proxy holds that uses it
-    placement: Placement = {}  # of the listeners, from which it was made
+    holder: Holder  # the CA state of a proxy that uses this snapshot
+    placement: Placement = {}  # the listener placement that it was built from
 
 
 def as_given(leaf: OwnLeaf) -> Leaf:
-    """As a proxy gets it."""
+    """Convert a cached leaf to the form that a snapshot holds."""
     return Leaf(leaf.cert_pem, leaf.key_pem, leaf.serial, leaf.valid_after_ms, leaf.valid_before_ms)
 
 
 class Resolved(NamedTuple):
-    """What entries make of a proxy. `config` has the central defaults; `traffic` is Envoy's, see envoy_snapshots.py."""
+    """A proxy's settings after config entries are applied. Only Envoy has `traffic`: see `envoy_snapshots.py`."""
 
     config: dict[str, Any]
     upstreams: list[tuple[Upstream, tuple[Instance, ...]]]
@@ -115,7 +115,7 @@ class Resolved(NamedTuple):
 
 
 class _Answers(NamedTuple):
-    """What the servers say about a proxy."""
+    """The query results that a proxy's snapshot is built from."""
 
     roots: dict[Key, Row]
     rules: tuple[Rule, ...]
@@ -123,19 +123,19 @@ class _Answers(NamedTuple):
 
 
 class FollowedProxy:
-    """The snapshot of one proxy, and what it is made from."""
+    """The snapshot of one proxy, and the watches that keep it current."""
 
     def __init__(self, owner: ProxyConfigs, service: LocalService) -> None:
         self._owner = owner
         self.row = service.row
         self.token = owner.token_of(service)
-        #: Makes a refusal say where that token is from.
+        #: Adds the origin of the token to an ACL error.
         self.named = partial(owner.tokens.named, token=self.token, of=service.row.id if service.token else "")
         self.targets = owner.targets
         self.served: Served | None = None
-        self.failure: RostraError | None = None  # why it was closed, if not for a change of the registration
+        self.failure: RostraError | None = None  # why it was closed, unless by a registration change
         self.closed = False
-        self.of_page: dict[str, Any] = {}  # the keys of its config about the page for Prometheus
+        self.of_page: dict[str, Any] = {}  # the Prometheus keys of its config
         self._destination = service_of(self.row)
         self._is_divided = owner.has_envoy and wants_supervision(service)
         self._watched = WatchSet(owner.results, self._changed, token=self.token)
@@ -143,7 +143,7 @@ class FollowedProxy:
         self._resolved: Resolved | None = None
         self._trust_domain = ""
         self._leave_leaf = owner.leaves.follow(self._destination, self._changed, token=self.token)
-        self._woken = asyncio.Event()  # another one after each change
+        self._woken = asyncio.Event()  # replaced after each change
         self.commands = ProxyCommands(self._wake)
         self._is_due = False
         self._changed()
@@ -157,7 +157,7 @@ class FollowedProxy:
         self._wake()
 
     async def wait(self, known_hash: str | None, deadline: float, last_order: str | None) -> None:
-        """Until the hash differs from `known_hash`, there is an order, the proxy is gone, or the time is over."""
+        """Wait until the hash differs from `known_hash`, a command is due, the proxy is closed, or `deadline`."""
         while not self.closed and (
             self.served is None or (self.served.hash == known_hash and not self.commands.is_due(last_order))
         ):
@@ -179,7 +179,7 @@ class FollowedProxy:
         return self._resolved.telemetry if self._resolved else Policy()
 
     def is_of(self, service: LocalService | None) -> bool:
-        """Whether it is still registered as it was."""
+        """Return whether `service` has the registration, token and allowed targets that this was created with."""
         now = (service.row, self._owner.token_of(service), self._owner.targets) if service is not None else None
         return now == (self.row, self.token, self.targets)
 
@@ -191,7 +191,7 @@ class FollowedProxy:
         self._woken = asyncio.Event()
 
     def _changed(self) -> None:
-        """One build per turn of the loop, whatever changed in it."""
+        """Schedule a rebuild: at most one per iteration of the event loop."""
         if not self._is_due and not self.closed:
             self._is_due = True
             asyncio.get_running_loop().call_soon(self._build)
@@ -206,7 +206,7 @@ class FollowedProxy:
             if isinstance(error, Denied):
                 self._owner.leaves.watches.enable(self._owner.leaves.servers)
             self._fail(self.named(error))
-        except ValueError as error:  # SnapshotError is one
+        except ValueError as error:  # includes SnapshotError
             self._fail(BadRequest(f"no snapshot can be made for {self.row.id}: {error}"))
         except Exception as error:
             self._fail(Internal(repr(error)))
@@ -228,7 +228,7 @@ class FollowedProxy:
                 tell()
 
     def _ask(self) -> _Answers | None:
-        """None while an answer is missing. A deny waits for no upstream: these stay until all are known anew."""
+        """Gather the query results, or None if one is missing. Stale upstreams are reused, so a deny never waits."""
         watched, query = self._watched, IntentionsFor(self._destination)
         own = watched.gather(lambda: (watched.rows(Roots()), watched.each(query, rule_of)))
         if own is None or "" not in own[0]:
@@ -240,8 +240,8 @@ class FollowedProxy:
         return _Answers(*own, self._resolved) if self._resolved else None
 
     def _resolve(self, trust_domain: str) -> Resolved:
-        """Names in one answer may lead to the next question."""
-        # Only a proxy that an earlier release stored can have more. Refuse it before a watch is opened for each.
+        """Apply config entries and resolve the upstreams. Names in one result may start further watches."""
+        # Only a proxy stored by an earlier release can exceed this. Refuse it before opening a watch per upstream.
         if not self._is_divided and (count := len(upstreams_of(self.row.proxy or {}))) > UPSTREAMS_MAX:
             raise SnapshotError(f"has {count} entries; the limit is {UPSTREAMS_MAX}", "Upstreams")
         proxy = with_defaults(self.row.proxy or {}, self._of_entries)
@@ -262,7 +262,7 @@ class FollowedProxy:
         return policy_of(self._destination, lambda key: next(iter(entries_in(rows(ConfigEntries(*key))).values()), {}))
 
     def _make(self) -> Served | None:
-        """None while an answer, the CA or the leaf is missing: the next change brings it."""
+        """Build the snapshot. Return None while a result, the CA or the leaf is missing; its arrival rebuilds."""
         answers = self._ask()
         leaf = self.leaf()
         if answers is None or leaf is None:
@@ -323,7 +323,7 @@ class FollowedProxy:
 
 @dataclass(eq=False, repr=False)
 class ProxyConfigs:
-    """The snapshots of this agent's proxies. A proxy's watches start with the first question about it."""
+    """The snapshots of this agent's proxies. A proxy's watches start at the first request for its snapshot."""
 
     _local: LocalAgent
     leaves: Leaves
@@ -335,12 +335,12 @@ class ProxyConfigs:
     has_envoy: bool = False
     counts_flows: bool = False
     on_page: list[Callable[[], None]] = field(default_factory=list)
-    with_page: set[FollowedProxy] = field(default_factory=set)  # those whose `of_page` is not empty
+    with_page: set[FollowedProxy] = field(default_factory=set)  # the proxies whose `metrics_config` is not empty
     #: Which proxy has each listener of a supervised sidecar. `envoy/instances.py` sets it.
     placement_of: Callable[[str], Placement] = field(default=lambda proxy_id: {})
     _proxies: dict[str, FollowedProxy] = field(default_factory=dict)
     _used: dict[str, tuple[str, Placement]] = field(default_factory=dict)  # by proxy: its acknowledged snapshot
-    _sent: dict[str, deque[tuple[str, Holder, Placement]]] = field(default_factory=dict)  # by proxy: its last few
+    _sent: dict[str, deque[tuple[str, Holder, Placement]]] = field(default_factory=dict)  # by proxy: last few sent
     _held: dict[str, Holder] = field(default_factory=dict)
     _remover: Callable[[], None] | None = None
     _stopped: bool = False
@@ -376,7 +376,7 @@ class ProxyConfigs:
         return self._local.services
 
     def divide(self, has_envoy: bool) -> None:
-        """With Envoy, a snapshot lacks the listeners that are Envoy's: see registration/proxy_choice.py."""
+        """Set whether Envoy is usable. If so, snapshots omit Envoy's listeners: see `registration/proxy_choice.py`."""
         if has_envoy != self.has_envoy:
             self.has_envoy = has_envoy
             for proxy_id in list(self._proxies):
@@ -388,14 +388,14 @@ class ProxyConfigs:
     async def wait(
         self, proxy_id: str, known_hash: str | None = None, timeout_s: float = 10.0, last_order: str | None = None
     ) -> Served:
-        """The snapshot once its hash differs from `known_hash`, or as it is after `timeout_s` or at a new order.
+        """Return the snapshot once its hash differs from `known_hash`, a command is due, or `timeout_s` has passed.
 
-        Raises NotFound, BadRequest, Timeout, or why there is no leaf or no answer.
+        Raises NotFound, BadRequest, Timeout, or the error that prevented the leaf or a query.
         """
         deadline = asyncio.get_running_loop().time() + timeout_s
         while True:
             proxy = self._of(proxy_id)
-            if proxy.served is None:  # the reason why there is no leaf is better than silence
+            if proxy.served is None:  # report why there is no leaf, rather than time out
                 try:
                     await self.leaves.get(str((proxy.row.proxy or {})["destination_service_name"]), token=proxy.token)
                 except RostraError as error:
@@ -404,7 +404,7 @@ class ProxyConfigs:
             if proxy.failure is not None:
                 raise proxy.failure
             if proxy.closed:
-                continue  # registered anew meanwhile, or gone: then this raises
+                continue  # re-registered meanwhile, or deregistered: then `_of` raises
             if proxy.served is None:
                 raise Timeout(f"the configuration of {proxy_id} is not complete yet")
             served = proxy.served
@@ -412,20 +412,20 @@ class ProxyConfigs:
             return served
 
     def acknowledge(self, proxy_id: str, used_hash: str) -> None:
-        """A proxy says which snapshot it uses."""
+        """Record which snapshot a proxy says it uses."""
         for sent_hash, holder, placement in self._sent.get(proxy_id, ()):
             if sent_hash == used_hash:
                 self._held[proxy_id], self._used[proxy_id] = holder, (used_hash, placement)
 
     def uses_placement(self, proxy_id: str) -> bool:
-        """Whether the built-in proxy has acknowledged a snapshot that was made from the present placement."""
+        """Return whether the built-in proxy has acknowledged a snapshot that was built from the current placement."""
         proxy, (used_hash, placement) = self._proxies.get(proxy_id), self._used.get(proxy_id, ("", {}))
         if proxy is not None and proxy.served is not None and proxy.served.hash == used_hash:
             placement = proxy.served.placement  # not every step changes the snapshot
         return placement == self.placement_of(proxy_id)
 
     def held_by(self, proxy_id: str) -> Holder | None:
-        """What it has acknowledged last; None where no process has got a snapshot of it."""
+        """Return the CA state that the proxy last acknowledged, or None if no process has received its snapshot."""
         if (proxy := self._proxies.get(proxy_id)) and proxy.leaf() is None:
             return Holder(proxy_id)
         return self._held.get(proxy_id, Holder(proxy_id) if proxy_id in self._sent else None)
@@ -437,17 +437,17 @@ class ProxyConfigs:
         return {one.row.id: one.of_page.get(PAGE, "") for one in self.with_page if self.followed(one.row.id) is one}
 
     def commands(self, proxy_id: str) -> ProxyCommands | None:
-        """None where no process has asked for this proxy's snapshot."""
+        """Return the proxy's command queue, or None if no process has requested its snapshot."""
         proxy = self._proxies.get(proxy_id)
         return proxy.commands if proxy is not None else None
 
     def telemetry_of(self, proxy_id: str) -> tuple[str, Policy]:
-        """And its service. Raises KeyError where no process has asked for its snapshot."""
+        """Return the proxy's service and telemetry policy. Raises KeyError if nobody has requested its snapshot."""
         proxy = self._proxies[proxy_id]
         return service_of(proxy.row), proxy.telemetry
 
     def leaf_of(self, proxy_id: str) -> Leaf | None:
-        """The one that a proxy was given last; None while it has no configuration."""
+        """Return the leaf in the proxy's current snapshot, or None if it has no snapshot."""
         proxy = self._proxies.get(proxy_id)
         return proxy.served.snapshot.leaf if proxy is not None and proxy.served is not None else None
 
@@ -457,13 +457,13 @@ class ProxyConfigs:
         return proxy.served.snapshot.public if proxy is not None and proxy.served is not None else None
 
     def failed(self, proxy: FollowedProxy, error: RostraError) -> None:
-        """There is no snapshot: those who wait are told, and the next question starts anew."""
+        """Pass `error` to the requests that wait for the proxy, and end its watches. The next request restarts them."""
         log.warn("cannot build the proxy's configuration", proxy=proxy.row.id, error=error.message)
         proxy.failure = error
         self._end(proxy.row.id)
 
     def _of(self, proxy_id: str) -> FollowedProxy:
-        if self._stopped:  # a proxy that waited is told so; it asks again, and goes on with what it has
+        if self._stopped:  # a waiting proxy gets this error, keeps its snapshot and retries
             raise Timeout("this agent is stopping")
         service = self._local.services.get(proxy_id)
         if service is None:
@@ -478,7 +478,7 @@ class ProxyConfigs:
         return proxy
 
     def _compare(self, proxy_ids: Iterable[str]) -> None:
-        """Those of these proxies that are gone or were registered differently lose their watches."""
+        """End the watches of those proxies that were deregistered or registered differently."""
         for proxy_id in proxy_ids:
             self.revocations.compare(proxy_id)
             service = self._local.services.get(proxy_id)

@@ -1,8 +1,8 @@
-"""From an upstream to the endpoints that its proxy dials: central defaults, the chain, subsets, failover.
+"""Resolve an upstream to the endpoints that its proxy dials: central defaults, discovery chain, subsets, failover.
 
-The built-in proxy relays TCP, so its chains are compiled without routers and splitters. The agent fails over, by the
-health in the catalog: the proxy gets the first target that has an instance. Entries of an upstream are written by its
-owner, so nothing in them may keep a snapshot from being made.
+The built-in proxy relays TCP, so its chains are compiled without routers and splitters. The agent does the failover, by
+catalog health: the proxy gets the first target that has a healthy instance. An upstream's config entries are written by
+its owner, so nothing in them may prevent the caller's snapshot from being built.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from rostra.server.state.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceR
 from rostra.wire.durations import MILLISECOND, parse_duration
 from rostra.wire.errors import BadRequest
 
-# By position: a thousand instances have thousands of rows.
+# Fields are read by position, for speed: a thousand instances have thousands of rows.
 _STATUS = CheckRow._fields.index("status")
 _CHECK_ID = CheckRow._fields.index("id")
 _PROXY = ServiceRow._fields.index("proxy")
@@ -64,7 +64,7 @@ _limited = _log.RateLimited(_log.get("agent.proxycfg"), 60.0)
 
 
 class Instance(NamedTuple):
-    """An endpoint, and its JSON: there are many, and after a change most of them are as they were."""
+    """An endpoint with its cached JSON. There are many, and a change leaves most of them the same."""
 
     endpoint: Endpoint
     encoded: orjson.Fragment
@@ -72,26 +72,26 @@ class Instance(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Subset:
-    """Makes an instance of each row that belongs to it. `port`: only proxies that serve this named port belong."""
+    """A function from the rows of a subset to instances. If `port` is set, a proxy must serve that named port."""
 
     filter: str = ""
     only_passing: bool = True
     port: str = ""
     ignored_checks: tuple[str, ...] = ()
-    #: Of a prepared query: its text, which makes equal subsets compare equal, and its test of a row.
+    #: For a prepared query: its text, which makes equal subsets compare equal, and its row predicate.
     query: str = ""
     chooses: Callable[[Row], bool] | None = field(default=None, compare=False)
 
     @classmethod
     def of_query(cls, query: QueryRow | None, port: str) -> Subset:
-        """The instances that a prepared query chooses; none if there is no query."""
+        """Return the subset that a prepared query selects, which is empty if there is no query."""
         if query is None:
             return cls(query="none", chooses=lambda row: False)
         return cls("", query.only_passing, port, tuple(query.ignore_check_ids or ()), repr(query), chooser(query))
 
     @classmethod
     def of(cls, given: Json) -> Subset:
-        """One of a resolver's `Subsets`."""
+        """Return the subset for one value of a service resolver's `Subsets`."""
         return cls(given.get("Filter", ""), "OnlyPassing" in given)
 
     def __call__(self, row: Row) -> Instance | None:
@@ -119,7 +119,7 @@ class Subset:
 
 
 def endpoint_of(row: Row, only_passing: bool = True) -> Endpoint | None:
-    """Where an instance of an upstream listens; None while its checks speak against it."""
+    """Return the endpoint of an upstream instance, or None if it is unhealthy or its address is invalid."""
     node, service, checks = row
     weight = service[_WEIGHT]
     for check in checks:
@@ -130,7 +130,7 @@ def endpoint_of(row: Row, only_passing: bool = True) -> Endpoint | None:
     try:
         return Endpoint(service[_SERVICE_ADDRESS] or node[_NODE_ADDRESS], service[_PORT], min(weight, WEIGHT_MAX))
     except SnapshotError:
-        return None  # nobody could dial it
+        return None
 
 
 class Source(NamedTuple):
@@ -146,7 +146,7 @@ class Source(NamedTuple):
     query: QueryRow | None = None
 
     def chain(self, options: Options) -> Json:
-        """Compile the chain, whose targets then carry what `instances_of` needs. Raises BadRequest."""
+        """Compile the discovery chain, and add what `instances_of` needs to its targets. Raises BadRequest."""
         chain = compile_chain(self.service, self.entries.get, options).chain
         more: Json = {"Query": self.query} if self.is_query else {}
         more |= {"Port": self.port, "SNI": port_server_name(self.port)} if self.port else {}
@@ -154,7 +154,7 @@ class Source(NamedTuple):
 
 
 def entries_in(rows: Mapping[Key, Row]) -> dict[EntryKey, Json]:
-    """Those of an answer."""
+    """Decode the config entries in a query result, keyed by kind and name."""
     entries = (read_row(ConfigEntryRow, row).entry for row in rows.values())
     return {key_of(entry): entry for entry in entries}
 
@@ -169,7 +169,7 @@ def is_query(upstream: Json) -> bool:
 
 
 def variant_of(upstream: Json) -> str:
-    """What tells an upstream from the plain one to the same name; "" for that one."""
+    """Return the suffix that marks an upstream to a prepared query or a named port, or "" for a plain one."""
     return ("?query" if is_query(upstream) else "") + (f"?port={port}" if (port := _port_of(upstream)) else "")
 
 
@@ -178,7 +178,7 @@ def _port_of(upstream: Json) -> str:
 
 
 def bind_of(upstream: Json) -> Address | None:
-    """Where the application connects; None if only transparently."""
+    """Return the local address of an upstream, or None if it is reached only by transparent proxying."""
     if path := upstream.get("local_bind_socket_path"):
         mode = upstream.get("local_bind_socket_mode")
         return Address(NO_HOST, 0, path, int(mode, 8) if mode else SOCKET_MODE)
@@ -187,7 +187,7 @@ def bind_of(upstream: Json) -> Address | None:
 
 
 def source_of(upstream: Json, watched: WatchSet) -> Source:
-    """What the chain of an upstream is compiled from. For functions that `watched.gather` calls."""
+    """Return the inputs of an upstream's discovery chain. Call this within `watched.gather`."""
     name, port = upstream["destination_name"], _port_of(upstream)
     if not is_query(upstream):
         return Source(name, entries_in(watched.rows_if_any(ChainEntries(name))), port)
@@ -201,7 +201,7 @@ def source_of(upstream: Json, watched: WatchSet) -> Source:
 
 
 def with_defaults(proxy: Json, watched: WatchSet) -> Json:
-    """The `proxy` of a registration, merged with the entries. For functions that `watched.gather` calls."""
+    """Return a registration's `proxy` merged with the central defaults. Call this within `watched.gather`."""
     chains = [ChainEntries(upstream["destination_name"]) for upstream in upstreams_of(proxy) if not is_query(upstream)]
     whole = [ConfigEntries(*GLOBAL), ConfigEntries("service-defaults", proxy["destination_service_name"])]
     entries: dict[EntryKey, Json] = {}
@@ -211,7 +211,7 @@ def with_defaults(proxy: Json, watched: WatchSet) -> Json:
 
 
 def resolve(given: Json, watched: WatchSet, here: Options) -> tuple[Upstream, tuple[Instance, ...]] | None:
-    """One merged upstream as its proxy gets it; None where it cannot be dialled. For what `watched.gather` calls."""
+    """Resolve an upstream with its defaults; return None if it cannot be dialed. Call within `watched.gather`."""
     name, config = given["destination_name"], given.get("config") or {}
     options = here._replace(
         datacenter=given.get("datacenter") or here.datacenter,
@@ -251,9 +251,9 @@ def resolve(given: Json, watched: WatchSet, here: Options) -> tuple[Upstream, tu
 
 
 def instances_of(target: Json, watched: WatchSet) -> tuple[Any, Subset]:
-    """The query for a target of a chain, and which of its rows count.
+    """Return the query for the instances of a chain's target, and the subset that filters its rows.
 
-    Terminating gateways stand for a service of which the mesh has no instance. They apply its subsets themselves.
+    Terminating gateways stand in for a service that has no instance in the mesh. They apply its subsets themselves.
     """
     own, outside = ConnectInstances(target["Service"]), GatewayInstances(target["Service"])
     port = target.get("Port", "")
@@ -265,7 +265,7 @@ def instances_of(target: Json, watched: WatchSet) -> tuple[Any, Subset]:
 
 
 def whole_in(config: Any, key: str, default: int = 0, most: int = 2**32 - 1) -> int:
-    """A number of an opaque configuration, in which anything may stand."""
+    """Read a non-negative integer from an unvalidated config map: `default` if invalid, and at most `most`."""
     value = _value(config, key)
     return int(min(value, most)) if type(value) in (int, float) and value >= 0 else default
 
@@ -280,7 +280,7 @@ def _of(target: Json, watched: WatchSet) -> tuple[Instance, ...]:
 
 def _balancing(given: Json) -> Balancing:
     policy = given.get("Policy", "least_request")
-    if policy in HASHING:  # a connection has nothing else that could be hashed
+    if policy in HASHING:  # a TCP connection has only its source IP to hash
         policy = "source_hash" if any("SourceIP" in one for one in given.get("HashPolicies", ())) else "random"
     return Balancing(policy, given.get("LeastRequestConfig", {}).get("ChoiceCount", 2))
 

@@ -1,8 +1,8 @@
-"""The servers' answers that one value is made of: as many as it needs at the moment, all of them or none.
+"""A dynamic set of watches from which one value is computed, only when all of them have a result.
 
-Whoever makes the value asks for the answers each time, and what one of them says may lead to another question. Each is
-a watch that the whole host shares (`agent/cluster/cache.py`). A watch that was not asked for this time ends. While
-one of them has no answer yet there is no value, so that nothing is made half of old answers and half of new ones.
+The function that computes the value reads its queries each time, and one result may lead to another query. Each query
+is a watch that the whole host shares (`agent/cluster/cache.py`). A watch that the function no longer reads is ended.
+While any watch lacks a result there is no value, so no value mixes old results with new ones.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from rostra.wire.errors import BadRequest, Denied
 if TYPE_CHECKING:
     from rostra.agent.cluster.cache import Live, Results
 
-#: For one value. A proxy needs one for the chain of each of its 256 upstreams, two for each of 17 targets, and a few.
+#: Per watch set. A proxy needs one for the chain of each of its 256 upstreams, two for each of 17 targets, and a few.
 WATCHES_MAX: Final = 10_000
-#: Of new rows in one turn of the loop: a first answer can have thousands.
+#: Maximum new rows converted per iteration of the event loop. A first result can have thousands.
 ROWS_MAX: Final = 250
-#: And so much processor time: the filter of a subset is a stranger's.
+#: CPU time limit for those rows, because a subset's filter is untrusted.
 ROWS_S: Final = 0.005
 
 T = TypeVar("T")
 
 
 class WatchSet:
-    """`changed` is called when there may be another value."""
+    """The watches behind one computed value. `changed` is called when the value may have changed."""
 
     def __init__(self, results: Results, changed: Callable[[], None], *, token: str = "") -> None:
         self._results = results
         self._tell = changed
-        #: Whether an answer has changed since the last `gather`.
+        #: Whether a result has changed since the last `gather`.
         self.is_stale = True
         self._token = token
         self._held: dict[Any, _Watch] = {}
@@ -45,47 +45,47 @@ class WatchSet:
         return len(self._held)
 
     def gather(self, ask: Callable[[], T]) -> T | None:
-        """What `ask` returns; None while something that it asked for has no answer. Raises why there will be none."""
+        """Return `compute()`, or None while a query that it read has no result. Raises the error of a failed query."""
         self._asked, self._room, self._left_s = set(), ROWS_MAX, ROWS_S
         self._is_lacking = self.is_stale = False
         found = ask()
         for query in self._held.keys() - self._asked:
             self._held.pop(query).end()
         if not self._room:
-            self._changed()  # the rest in another turn
+            self._changed()  # convert the remaining rows in the next iteration
             return None
         is_whole = all(watch.live.is_ready or watch.is_refused for watch in self._held.values())
         return found if is_whole and not self._is_lacking else None
 
     def lacks(self) -> None:
-        """Something is missing that is no answer of the servers. For functions that `gather` calls."""
+        """Make the current `gather` return None, because something other than a query result is missing."""
         self._is_lacking = True
 
     def is_empty(self, query: Any) -> bool:
-        """Whether its answer has come, and has no rows."""
+        """Return whether the query's result has arrived and has no rows."""
         live = self._watch(query).live
         return live.is_ready and not live.rows
 
     def rows(self, query: Any) -> dict[Key, Row]:
-        """The answer to `query`, empty while there is none. For functions that `gather` calls."""
+        """Return the rows of `query`, empty until they arrive. Call this within `gather`."""
         return self._watch(query).live.rows
 
     def rows_if_any(self, query: Any) -> dict[Key, Row]:
-        """As `rows`, but empty where the servers are too old for the question, or the token may not ask it."""
+        """Return `rows(query)`, or no rows if the servers are too old for the query or the token may not run it."""
         return self._watch(query, is_optional=True).live.rows
 
     def rows_if_supported(self, query: Any) -> dict[Key, Row]:
-        """As `rows`, but empty if the servers are too old for the query."""
+        """Return `rows(query)`, or no rows if the servers are too old for the query."""
         live = self._watch(query, is_optional=True).live
         if live.refusal is not None:
             raise live.refusal
         return live.rows
 
     def each(self, query: Any, make: Callable[[Row], T | None]) -> tuple[T, ...]:
-        """What `make` gives of the answer's rows, without None, in the order of their keys.
+        """Return `make(row)` for each row of the query, in key order, omitting None.
 
-        A row that stays as it is is not made anew; while all of them stay, the tuple is the same object. That
-        holds for an equal `make`.
+        Results are cached for an equal `make`: an unchanged row is not converted again, and while no row changes, the
+        same tuple object is returned.
         """
         watch = self._watch(query, make)
         began = time.thread_time()
@@ -119,7 +119,7 @@ class WatchSet:
 
 
 class _Watch:
-    """A watch, and what was made of its rows."""
+    """One watch, and the cached conversions of its rows."""
 
     __slots__ = ("_of", "_version", "end", "live", "made")
 
@@ -135,7 +135,7 @@ class _Watch:
         return isinstance(self.live.error, BadRequest | Denied)
 
     def make(self, make: Callable[[Row], Any], room: int, until: float) -> int:
-        """Makes up to `room` rows that are new, and returns how much room is left. Where it is none, some may lack."""
+        """Convert up to `room` new rows and return the room left. If that is 0, some rows may be unconverted."""
         live = self.live
         if self._version == live.version:
             return room
