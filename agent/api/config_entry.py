@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
@@ -266,7 +266,7 @@ def _idle(entry: Json) -> list[str]:
 
 
 async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[str]:
-    async def rows(query: Any) -> dict[Key, Row]:
+    async def rows(query: Any) -> Mapping[Key, Row]:
         return (await agent.results.fetch(query, token=request.token)).rows
 
     asks_http = "JWT" in entry or any("Permissions" in source for source in entry.get("Sources", ()))
@@ -344,7 +344,7 @@ async def chain(request: Request, agent: Agent) -> Response:
     if request.query.has("explain"):
         request.query.drop("explain")  # `answer` would explain which rows there are
     how = read_options(request, agent)
-    roots: RowSet | None = await agent.results.cached(Roots(), has_acls=False) if how.cached else None  # public
+    roots: RowSet[object] | None = await agent.results.cached(Roots(), has_acls=False) if how.cached else None  # public
     if roots is None:
         roots = await agent.results.fetch(Roots(), mode="stale" if how.cached else how.mode, token=request.token)
     if "" not in roots.rows:

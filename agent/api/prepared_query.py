@@ -235,7 +235,7 @@ def _instance_json(row: Row) -> dict[str, Any]:
 _INSTANCES = Shape(lambda key, row: _instance_json(row))
 
 
-def _find(request: Request, definitions: RowSet) -> QueryRow:
+def _find(request: Request, definitions: RowSet[object]) -> QueryRow:
     try:
         query = definitions_in(definitions).find(request.params["query"])
     except BadRequest as e:
@@ -245,7 +245,9 @@ def _find(request: Request, definitions: RowSet) -> QueryRow:
     return query
 
 
-async def _rows(request: Request, agent: Agent, query: Any, options: ReadOptions) -> tuple[RowSet, Barrier, bool]:
+async def _rows(
+    request: Request, agent: Agent, query: Any, options: ReadOptions
+) -> tuple[RowSet[object], Barrier, bool]:
     """The rows; and with `?cached` whether they are those of a watch, which are there without any server."""
     if options.cached:
         live = await agent.results.cached(query, token=request.token, has_acls=agent.config.acl_enabled)

@@ -72,7 +72,7 @@ class _Mesh:
         self._checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)
         self._services: dict[str, _Service] = {}
 
-    async def load(self, instances: RowSet, checks: RowSet, intentions: RowSet) -> None:
+    async def load(self, instances: RowSet[object], checks: RowSet[object], intentions: RowSet[object]) -> None:
         self._checks = await checks_by_owner(checks)
         async for (source, destination), row in in_turns(intentions.rows):
             self._intentions[source, destination.lower()] = read_row(IntentionRow, row)

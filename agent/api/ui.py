@@ -53,7 +53,7 @@ V = TypeVar("V")
 class Lists(NamedTuple):
     """What was read, and the headers that say how new it is."""
 
-    entries: list[RowSet]
+    entries: list[RowSet[object]]
     headers: dict[str, str]
 
 
@@ -160,7 +160,7 @@ async def read_lists(request: Request, agent: Agent, *queries: Any, watch: bool 
     With `watch`, a change of a row ends the wait at once. Without it, the lists are read once a second, which also
     notices an index that moves while the rows stay the same.
     """
-    versions: dict[Live, int] = {}
+    versions: dict[Live[object], int] = {}
     options, results = read_options(request, agent), agent.results
     now = asyncio.get_running_loop().time
     until = now() + options.wait_s
@@ -190,7 +190,7 @@ async def read_lists(request: Request, agent: Agent, *queries: Any, watch: bool 
     )
 
 
-async def _any_change(versions: Mapping[Live, int], timeout_s: float) -> None:
+async def _any_change(versions: Mapping[Live[object], int], timeout_s: float) -> None:
     """Wait until one of the watches is past its version, or for `timeout_s`. Raises what ended a watch."""
     waits = [asyncio.ensure_future(live.wait_change(version, timeout_s)) for live, version in versions.items()]
     try:
@@ -210,7 +210,7 @@ async def in_turns(found: Mapping[Any, V]) -> AsyncGenerator[tuple[Any, V], None
         yield item
 
 
-async def checks_by_owner(found: RowSet) -> defaultdict[tuple[str, str], list[CheckRow]]:
+async def checks_by_owner(found: RowSet[object]) -> defaultdict[tuple[str, str], list[CheckRow]]:
     """Group checks by their node and service ID, which is "" for a check of the node itself."""
     checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)
     async for _, row in in_turns(found.rows):

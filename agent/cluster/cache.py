@@ -22,13 +22,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from operator import itemgetter
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, ReadAnswer, Row, Servers
 from rostra.runtime.log import get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks
 from rostra.server.state.acl import PERMISSIONS_KEY
+from rostra.server.state.protocols import Query
+from rostra.server.state.rows import WireRow
 from rostra.server.state.watch_keys import watch_key_hash
 from rostra.wire.errors import Denied, NoLeader, RostraError
 
@@ -52,6 +54,9 @@ REFUSED_IDLE_S = 2.0
 #: unreachable and no cached read waits until they answer again.
 CHECK_S = 0.5
 _PERMISSIONS_HASH = watch_key_hash(PERMISSIONS_KEY)
+
+R = TypeVar("R", covariant=True)
+_CacheKey = tuple[Query[object], bytes]  # the query, and the hash of the token
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -89,11 +94,11 @@ class _ViewState:
     task: asyncio.Task[None] | None = None
 
 
-class RowSet:
+class RowSet(Generic[R]):
     """Rows in key order, at one index, with their rendered views."""
 
     def __init__(self) -> None:
-        self.rows: dict[Key, Row] = {}
+        self.rows: dict[Key, WireRow[R]] = {}
         self.keys: list[Key] = []
         self.index = 0
         self.version = 0
@@ -188,10 +193,10 @@ class RowSet:
                 state.parts.pop(key, None)
 
 
-class Entry(RowSet):
+class Entry(RowSet[R]):
     """One answer of a server, never changed. `valid` turns False when something that it read is touched."""
 
-    def __init__(self, answer: ReadAnswer) -> None:
+    def __init__(self, answer: ReadAnswer[R]) -> None:
         super().__init__()
         self.index = max(1, answer.index)
         self.hides = answer.hides
@@ -202,7 +207,7 @@ class Entry(RowSet):
         self.valid = True
         self.permissions_version = -1  # that of `Results` when the read was sent
         self.bytes_used = 256 + _estimate(answer.rows)
-        self._on_grown: Callable[[Entry, int], None] | None = None
+        self._on_grown: Callable[[Entry[object], int], None] | None = None
 
     def _joined(self, state: _ViewState) -> None:
         state.parts.clear()
@@ -216,7 +221,7 @@ class Entry(RowSet):
             self._on_grown(self, grown)
 
 
-def _estimate(rows: list[tuple[Key, Row]]) -> int:
+def _estimate(rows: list[tuple[Key, WireRow[R]]]) -> int:
     """Roughly the memory of decoded rows: a sample's fields, and the bytes of all values."""
     if not rows:
         return 0
@@ -229,13 +234,13 @@ def _estimate(rows: list[tuple[Key, Row]]) -> int:
     return size
 
 
-class Live(RowSet):
+class Live(RowSet[R]):
     """A watch shared by all who ask the same with the same token. Rows are only replaced, never changed in place.
 
     `version` grows with each change that altered rows; `epoch` grows when they did and the index did not rise.
     """
 
-    def __init__(self, results: Results, query: Any, token: str) -> None:
+    def __init__(self, results: Results, query: Query[R], token: str) -> None:
         super().__init__()
         self._results = results
         self._query = query
@@ -255,7 +260,7 @@ class Live(RowSet):
         self._callbacks: dict[object, Callable[[], None]] = {}
         self._waiters: dict[asyncio.Future[bool], int] = {}  # → the version that it has seen
         self._waking = False
-        self._building: tuple[bool, list[tuple[Key, Row]], list[Key]] | None = None
+        self._building: tuple[bool, list[tuple[Key, WireRow[R]]], list[Key]] | None = None
         self._task = results.tasks.supervise(f"watch {type(query).__name__}", self._follow)
 
     # -- for readers ----------------------------------------------------------------------------------------------
@@ -270,7 +275,7 @@ class Live(RowSet):
         """Whether no barrier has reported changed permissions since the watch began, or since `confirm` succeeded."""
         return self._permissions_version == self._results.permissions_version
 
-    def confirm(self, entry: Entry) -> bool:
+    def confirm(self, entry: Entry[object]) -> bool:
         """As `is_confirmed`, after comparing the rows with `entry`, a new answer to the same query and token."""
         if entry.permissions_version > self._permissions_version and (self.hides, self.rows) == (
             entry.hides,
@@ -370,7 +375,7 @@ class Live(RowSet):
             await asyncio.sleep(pause_s)
             pause_s = min(5.0, pause_s * 2)
 
-    def _take(self, delta: Delta) -> None:
+    def _take(self, delta: Delta[R]) -> None:
         if delta.full or self._building is None:
             self._building = (delta.full, [], [])
         full, rows, removed = self._building
@@ -400,7 +405,7 @@ class Live(RowSet):
             self.is_ready = True
             self._tell()
 
-    def _replace(self, index: int, rows: list[tuple[Key, Row]]) -> None:
+    def _replace(self, index: int, rows: list[tuple[Key, WireRow[R]]]) -> None:
         new = dict(rows)
         changed = [key for key, row in rows if self.rows.get(key) is not row]
         removed = [key for key in self.keys if key not in new]
@@ -414,7 +419,7 @@ class Live(RowSet):
         if changed or removed or went_back:
             self._changed()
 
-    def _change(self, index: int, rows: list[tuple[Key, Row]], removed: list[Key]) -> None:
+    def _change(self, index: int, rows: list[tuple[Key, WireRow[R]]], removed: list[Key]) -> None:
         came = {key for key, _ in rows}
         gone = [key for key in dict.fromkeys(removed) if key in self.rows and key not in came]
         changed = [(key, row) for key, row in rows if self.rows.get(key) != row]
@@ -479,7 +484,7 @@ class Moment:
 
     __slots__ = ("_has_acls", "_live", "_shown")
 
-    def __init__(self, live: Live, *, has_acls: bool = False) -> None:
+    def __init__(self, live: Live[object], *, has_acls: bool = False) -> None:
         """With `has_acls`, a reported change of permissions makes it invalid, too."""
         self._has_acls = has_acls
         self._live = weakref.ref(live)  # the rows of a watch that has ended are counted by nobody
@@ -507,7 +512,7 @@ class _Read:
 
     min_index: int
     permissions_version: int
-    task: asyncio.Task[Entry]
+    task: asyncio.Task[Entry[Any]]
 
 
 class Results:
@@ -520,15 +525,15 @@ class Results:
         self.misses = 0
         self.bytes_used = 0
         self.last_barrier = Barrier(index=0, known_leader=False, last_contact_ms=0)
-        self._entries: dict[tuple[Any, bytes], Entry] = {}  # least recently used first
-        self._by_watch_key: dict[int, dict[tuple[Any, bytes], None]] = {}
+        self._entries: dict[_CacheKey, Entry[Any]] = {}  # least recently used first
+        self._by_watch_key: dict[int, dict[_CacheKey, None]] = {}
         self._touched: dict[int, int] = {}  # granule → index at or after its last touch; oldest first
         self._floor = 0  # every granule not in _touched may have been touched up to here
         #: Grows whenever the permissions of any token may have changed, which includes every new connection.
         self.permissions_version = 0
         self._awaiting_servers: asyncio.Task[None] | None = None  # since a barrier of `check_permissions` was late
-        self._reads: dict[tuple[Any, bytes], _Read] = {}
-        self._lives: dict[tuple[Any, bytes], Live] = {}
+        self._reads: dict[_CacheKey, _Read] = {}
+        self._lives: dict[_CacheKey, Live[Any]] = {}
         self._token_keys: dict[str, bytes] = {"": b""}
         self._janitor: asyncio.Task[None] | None = None
         self.tasks = Tasks("agent.results")
@@ -543,12 +548,14 @@ class Results:
         metrics.gauge("cache.entries_count", lambda: len(self._entries))
         metrics.gauge("cache.watches", lambda: len(self._lives))
 
-    async def fetch(self, query: Any, *, mode: Mode = "default", token: str = "") -> Entry:
+    async def fetch(self, query: Query[R], *, mode: Mode = "default", token: str = "") -> Entry[R]:
         """Rows as new as `mode` demands at the time of the call. Raises RostraError."""
         entry, _ = await self.fetch_with_barrier(query, mode=mode, token=token)
         return entry
 
-    async def fetch_with_barrier(self, query: Any, *, mode: Mode = "default", token: str = "") -> tuple[Entry, Barrier]:
+    async def fetch_with_barrier(
+        self, query: Query[R], *, mode: Mode = "default", token: str = ""
+    ) -> tuple[Entry[R], Barrier]:
         """As `fetch`, with what the server said about itself."""
         barrier = self.last_barrier = await self.servers.barrier(mode)
         key = (query, self._token_key(token))
@@ -565,7 +572,9 @@ class Results:
             task.add_done_callback(lambda _: self._read_done(key, read))
         return await asyncio.shield(read.task), barrier
 
-    async def _read(self, key: tuple[Any, bytes], token: str, min_index: int, permissions_version: int) -> Entry:
+    async def _read(
+        self, key: tuple[Query[R], bytes], token: str, min_index: int, permissions_version: int
+    ) -> Entry[R]:
         answer = await self.servers.read(key[0], min_index=min_index, token=token)
         entry = Entry(answer)
         entry.permissions_version = permissions_version
@@ -580,7 +589,7 @@ class Results:
             self._store(key, entry)
         return entry
 
-    def _read_done(self, key: tuple[Any, bytes], read: _Read) -> None:
+    def _read_done(self, key: _CacheKey, read: _Read) -> None:
         if self._reads.get(key) is read:
             del self._reads[key]
         if not read.task.cancelled():
@@ -622,7 +631,7 @@ class Results:
         self.permissions_version += 1
         self.bytes_used = 0
 
-    def _store(self, key: tuple[Any, bytes], entry: Entry) -> None:
+    def _store(self, key: _CacheKey, entry: Entry[object]) -> None:
         if key in self._entries:
             self._drop(key)
         if entry.bytes_used > self.bytes_max // 2:
@@ -635,7 +644,7 @@ class Results:
             self._by_watch_key.setdefault(watch_key, {})[key] = None
         self._evict()
 
-    def _grown(self, entry: Entry, n: int) -> None:
+    def _grown(self, entry: Entry[object], n: int) -> None:
         self.bytes_used += n
         self._evict()
 
@@ -643,7 +652,7 @@ class Results:
         while self.bytes_used > self.bytes_max and self._entries:
             self._drop(next(iter(self._entries)))
 
-    def _drop(self, key: tuple[Any, bytes]) -> None:
+    def _drop(self, key: _CacheKey) -> None:
         entry = self._entries.pop(key)
         entry.valid = False
         entry._on_grown = None
@@ -665,7 +674,7 @@ class Results:
 
     # -- watches --------------------------------------------------------------------------------------------------
 
-    def live(self, query: Any, *, token: str = "") -> Live:
+    def live(self, query: Query[R], *, token: str = "") -> Live[R]:
         """The shared watch of `query`. It ends when nobody used it for `idle_s`."""
         key = (query, self._token_key(token))
         found = self._lives.get(key)
@@ -678,7 +687,7 @@ class Results:
         found.touch()
         return found
 
-    def live_if_ready(self, query: Any, *, token: str = "") -> Live | None:
+    def live_if_ready(self, query: Query[R], *, token: str = "") -> Live[R] | None:
         """The watch if there is one that has its answer and its servers. Never starts one."""
         found = self._lives.get((query, self._token_key(token)))
         if found is None or not found.is_current:
@@ -686,7 +695,7 @@ class Results:
         found.touch()
         return found
 
-    async def cached(self, query: Any, *, token: str = "", has_acls: bool) -> Live | None:
+    async def cached(self, query: Query[R], *, token: str = "", has_acls: bool) -> Live[R] | None:
         """The shared watch of `query` if a cached read may be answered from it, else None. Starts the watch.
 
         With `has_acls`, raises Denied for a token that has lost the permission. While the servers are unreachable, the

@@ -8,18 +8,22 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol
+from typing import Any, Generic, Literal, Protocol, TypeVar
 
+from rostra.server.state.protocols import Command, Query
+from rostra.server.state.rows import WireRow
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.outcome import Outcome
 
 Key = str | tuple[str, ...]
 Row = tuple[Any, ...]
 Mode = Literal["default", "consistent", "stale"]
+Result = TypeVar("Result")
+R = TypeVar("R", covariant=True)
 
 
 @dataclass(frozen=True, slots=True)
-class ReadAnswer:
+class ReadAnswer(Generic[R]):
     """One evaluation of a query. `rows` come in any order; `watch_keys` are the 64-bit hashes of its read set.
 
     `hides`: there are rows that the token may not see.
@@ -27,7 +31,7 @@ class ReadAnswer:
 
     index: int
     watch_keys: tuple[int, ...]
-    rows: list[tuple[Key, Row]]
+    rows: list[tuple[Key, WireRow[R]]]
     hides: bool = False
 
 
@@ -41,7 +45,7 @@ class Barrier:
 
 
 @dataclass(frozen=True, slots=True)
-class Delta:
+class Delta(Generic[R]):
     """A piece of a watch. `full`: a first answer begins here, drop what you had. `done` False: more of it follows.
 
     Rows come in any order. `hides`, with `full` and `done`: there are rows that the token may not see.
@@ -52,14 +56,14 @@ class Delta:
     full: bool
     done: bool
     watch_keys: tuple[int, ...]
-    rows: list[tuple[Key, Row]]
+    rows: list[tuple[Key, WireRow[R]]]
     removed: list[Key]
     hides: bool = False
     is_resumed: bool = False
 
 
 class Servers(Protocol):
-    async def write(self, command: Any, *, caller: Caller = ANONYMOUS, timeout_s: float = 10.0) -> Any:
+    async def write(self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = 10.0) -> Result:
         """The result of applying `command` once, whatever leader changes happen meanwhile. Raises RostraError."""
 
     def begin_write(self, kind: str, args: dict[str, Any], caller: Caller, outcome: Outcome) -> bool:
@@ -68,13 +72,13 @@ class Servers(Protocol):
         `kind` and `args` are the command as `encode_value` gives it.
         """
 
-    async def read(self, query: Any, *, min_index: int = 0, token: str = "") -> ReadAnswer:
+    async def read(self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
         """One evaluation of `query` by a server whose index is at least `min_index`. Raises RostraError."""
 
     def barrier(self, mode: Mode) -> Awaitable[Barrier]:
         """Shared by requests; a request only joins a barrier that starts after it arrived. Raises NoLeader."""
 
-    def watch(self, query: Any, *, token: str = "") -> AsyncIterator[Delta]:
+    def watch(self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
         """A first answer, then changes. Never ends by itself; after a lost session it starts again with full=True."""
 
     async def call(

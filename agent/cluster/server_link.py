@@ -18,10 +18,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from rostra.agent.cluster.interface import Barrier, Delta, Mode, ReadAnswer
+from rostra.agent.cluster.interface import Barrier, Delta, Mode, R, ReadAnswer, Result
 from rostra.runtime.log import RateLimited, get
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tls.contexts import explain
+from rostra.server.state.protocols import Command, Query
 from rostra.server.state.required_level import NEEDS
 from rostra.wire.address import host_port
 from rostra.wire.caller import ANONYMOUS, Caller
@@ -140,11 +141,14 @@ class ServerLink:
     def on_touched(self, callback: Callable[[int, frozenset[int] | None], None]) -> None:
         self._touched.append(callback)
 
-    async def write(self, command: Any, *, caller: Caller = ANONYMOUS, timeout_s: float = WRITE_S) -> Any:
+    async def write(
+        self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = WRITE_S
+    ) -> Result:
         kind, args = encode_value(command)
         self._sequence += 1
         if self.trace_write is None:
-            return await self._write(self._sequence, kind, args, caller, time.monotonic() + timeout_s)
+            result: Result = await self._write(self._sequence, kind, args, caller, time.monotonic() + timeout_s)
+            return result
         caller, end = self.trace_write(kind, caller)
         try:
             result = await self._write(self._sequence, kind, args, caller, time.monotonic() + timeout_s)
@@ -204,7 +208,7 @@ class ServerLink:
         finally:
             del self._outstanding[sequence]
 
-    async def read(self, query: Any, *, min_index: int = 0, token: str = "") -> ReadAnswer:
+    async def read(self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
         kind, args = encode_value(query)
         deadline = time.monotonic() + HOLD_S
         while True:
@@ -218,7 +222,7 @@ class ServerLink:
                 if time.monotonic() >= deadline:
                     raise
 
-    async def _read(self, client: RpcClient, kind: str, args: Any, min_index: int, caller: Caller) -> ReadAnswer:
+    async def _read(self, client: RpcClient, kind: str, args: Any, min_index: int, caller: Caller) -> ReadAnswer[Any]:
         stream = client.stream("read", kind, args, min_index, caller.packed())
         try:
             rows: list[Any] = []
@@ -233,7 +237,7 @@ class ServerLink:
     def barrier(self, mode: Mode) -> asyncio.Future[Barrier]:
         return self._barriers[mode].join()
 
-    async def watch(self, query: Any, *, token: str = "") -> AsyncIterator[Delta]:
+    async def watch(self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
         kind, args = encode_value(query)
         seen = 0  # the next server may be behind the last one: it answers when it has caught up
         present = 0  # the leader's index after a refusal: a server that is behind may not know the token yet

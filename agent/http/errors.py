@@ -7,10 +7,11 @@ Clients of Consul match texts and statuses that differ from our taxonomy: a hand
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
+from rostra.agent.cluster.interface import Result, Servers
 from rostra.agent.http.routing import Response, text_response
 from rostra.runtime.log import get
+from rostra.server.state.protocols import Command
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
 from rostra.wire.rpc import Lost
@@ -80,7 +81,7 @@ def blame_default_token(error: HttpError | Denied) -> HttpError | Denied:
     return HttpError(403, f"{error.message} (the request has no token, so this agent's acl.tokens.default decided)")
 
 
-async def write(servers: Any, command: Any, caller: Caller) -> Any:
+async def write(servers: Servers, command: Command[Result], caller: Caller) -> Result:
     """`servers.write`, with its errors as `as_write_error` gives them."""
     try:
         return await servers.write(command, caller=caller)

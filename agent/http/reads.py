@@ -52,7 +52,7 @@ class FastRead:
     That is a barrier of its mode, or for a watch "rights" (`Results.check_permissions`), or without ACLs nothing.
     """
 
-    source: Entry | Moment
+    source: Entry[object] | Moment
     mode: Mode | Literal["rights"] | None
 
 
@@ -137,7 +137,7 @@ async def answer(
     hit: bool | None = None
     age_s = 0.0
     fast_path: FastRead | None = None
-    source: RowSet
+    source: RowSet[object]
     if options.index:
         source, rendered, index, barrier = await _block(request, agent, query, view, options)
         hit = index > options.index if cached else None
@@ -228,7 +228,7 @@ def compile_filter(request: Request, fields: Fields) -> Test:
 
 async def _block(
     request: Request, agent: Agent, query: Any, view: Rendering, options: ReadOptions
-) -> tuple[RowSet, Rendered, int, Barrier]:
+) -> tuple[RowSet[object], Rendered, int, Barrier]:
     results, seen = agent.results, options.index
     loop = asyncio.get_running_loop()
     jitter_s = random.random() * options.wait_s / 16  # noqa: S311 - spreads clients, guards nothing
@@ -262,6 +262,6 @@ async def _block(
     return source, *await source.render(view), barrier
 
 
-def _shared(entry: Entry, live: Live | None) -> RowSet:
+def _shared(entry: Entry[object], live: Live[object] | None) -> RowSet[object]:
     """The watch if it has the same rows, because they are encoded already: same index, and same permissions."""
     return live if live is not None and live.is_ready and live.index == entry.index and live.confirm(entry) else entry

@@ -98,7 +98,7 @@ class Leaves:
     def __post_init__(self) -> None:
         self._held: dict[tuple[str, str], _Held] = {}
         self._tasks = Tasks("agent.leaf")
-        self._roots: Live | None = None
+        self._roots: Live[object] | None = None
         self._root_id = ""
         self._clocks = _log.RateLimited(log, 600.0)
 
@@ -256,7 +256,7 @@ class Leaves:
     def _now_ms(self) -> int:
         return int(self.wall.now() * 1000)
 
-    async def _sign(self, key: tuple[str, str], before: Leaf | None, roots: Live) -> Leaf:
+    async def _sign(self, key: tuple[str, str], before: Leaf | None, roots: Live[object]) -> Leaf:
         from rostra.runtime.tls.contexts import create_csr
 
         service, token = key
@@ -277,7 +277,7 @@ class Leaves:
             index=max(roots.index, before.index + 1 if before is not None else 1),
         )
 
-    def _uri(self, service: str, roots: Live) -> str:
+    def _uri(self, service: str, roots: Live[object]) -> str:
         trust = roots.rows.get("")
         if not trust or not trust[0]:
             raise NoLeader("the mesh has no certificate authority yet: the leader makes it after its election")
@@ -286,7 +286,7 @@ class Leaves:
         except BadIdentity as error:
             raise BadRequest(f"{service!r} cannot have a leaf certificate: {error}") from None
 
-    async def _watch_roots(self) -> Live:
+    async def _watch_roots(self) -> Live[object]:
         if self._roots is None:
             self._roots = self.results.live(Roots())
             self._roots.on_change(self._roots_changed)

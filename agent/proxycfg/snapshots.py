@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -117,7 +117,7 @@ class Resolved(NamedTuple):
 class _Answers(NamedTuple):
     """The query results that a proxy's snapshot is built from."""
 
-    roots: dict[Key, Row]
+    roots: Mapping[Key, Row]
     rules: tuple[Rule, ...]
     resolved: Resolved
 

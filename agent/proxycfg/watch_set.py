@@ -8,7 +8,7 @@ While any watch lacks a result there is no value, so no value mixes old results 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from rostra.agent.cluster.interface import Key, Row
@@ -66,15 +66,15 @@ class WatchSet:
         live = self._watch(query).live
         return live.is_ready and not live.rows
 
-    def rows(self, query: Any) -> dict[Key, Row]:
+    def rows(self, query: Any) -> Mapping[Key, Row]:
         """Return the rows of `query`, empty until they arrive. Call this within `gather`."""
         return self._watch(query).live.rows
 
-    def rows_if_any(self, query: Any) -> dict[Key, Row]:
+    def rows_if_any(self, query: Any) -> Mapping[Key, Row]:
         """Return `rows(query)`, or no rows if the servers are too old for the query or the token may not run it."""
         return self._watch(query, is_optional=True).live.rows
 
-    def rows_if_supported(self, query: Any) -> dict[Key, Row]:
+    def rows_if_supported(self, query: Any) -> Mapping[Key, Row]:
         """Return `rows(query)`, or no rows if the servers are too old for the query."""
         live = self._watch(query, is_optional=True).live
         if live.refusal is not None:
@@ -123,7 +123,7 @@ class _Watch:
 
     __slots__ = ("_of", "_version", "end", "live", "made")
 
-    def __init__(self, live: Live, end: Callable[[], None]) -> None:
+    def __init__(self, live: Live[object], end: Callable[[], None]) -> None:
         self.live = live
         self.end = end
         self._version = -1

@@ -15,7 +15,7 @@ from rostra.agent.checks.spec import CheckSpec
 from rostra.server.state.rows import CheckRow, read_row
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.cache import Live, Results
+    from rostra.agent.cluster.cache import Results
     from rostra.agent.cluster.interface import Key
 
 
@@ -45,8 +45,8 @@ def follow(spec: CheckSpec, results: Results, observe: Callable[[Result], None])
     from rostra.server.state.catalog import NodeServices
     from rostra.server.state.health import NodeChecks
 
-    services: Live = results.live(NodeServices(spec.alias_node), token=spec.token)
-    checks: Live = results.live(NodeChecks(spec.alias_node), token=spec.token)
+    services = results.live(NodeServices(spec.alias_node), token=spec.token)
+    checks = results.live(NodeChecks(spec.alias_node), token=spec.token)
 
     def is_mirrored(check_id: Key) -> bool:
         row = checks.rows.get(check_id)

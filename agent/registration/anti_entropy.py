@@ -258,7 +258,9 @@ def _same_check(ours: CheckRow, theirs: CheckRow | None, *, ignore_output: bool)
 class _Watches:
     """This node's rows in the catalog, as its two watches show them. `changed(service IDs, check IDs)` reports news."""
 
-    def __init__(self, services: Live, checks: Live, changed: Callable[[list[str], list[str]], None]) -> None:
+    def __init__(
+        self, services: Live[object], checks: Live[object], changed: Callable[[list[str], list[str]], None]
+    ) -> None:
         self._services, self._checks, self._changed = services, checks, changed
         self._service_ids: Index[str] = Index()  # by ID in lower case
         self._check_ids: Index[str] = Index()

@@ -156,7 +156,7 @@ class CatalogSource:
         return _Service(live, self._datacenter, lambda instances: self.prepare(name, instances))
 
 
-def _counts(live: Live) -> bool:
+def _counts(live: Live[object]) -> bool:
     """What was learnt with a token that is refused now is told to nobody: it would never change again."""
     return live.is_ready and live.refusal is None
 
@@ -168,7 +168,7 @@ def _nothing(*_: object) -> None:
 class _Spelling:
     """The keys of a watch by their lower-case form. Nearly all keys are lower case, so only the others are kept."""
 
-    def __init__(self, live: Live) -> None:
+    def __init__(self, live: Live[object]) -> None:
         self._live = live
         self._version = -1
         self._known: set[Any] = set()
@@ -198,7 +198,7 @@ def _is_other(key: Any) -> bool:
 class _Watched:
     """What all views have of the watch that they show."""
 
-    def __init__(self, live: Live) -> None:
+    def __init__(self, live: Live[object]) -> None:
         self._live = live
         self._version = -1  # of the watch, as it was looked at last
 
@@ -218,7 +218,7 @@ class _Watched:
 
 
 class _Nodes(_Watched):
-    def __init__(self, live: Live, datacenter: str) -> None:
+    def __init__(self, live: Live[object], datacenter: str) -> None:
         super().__init__(live)
         self._datacenter = datacenter
         self._spelling = _Spelling(live)
@@ -268,7 +268,7 @@ class _Nodes(_Watched):
 class _Addresses(_Watched):
     """Which service an address of its own belongs to: of several, the one whose name comes first."""
 
-    def __init__(self, live: Live) -> None:
+    def __init__(self, live: Live[object]) -> None:
         super().__init__(live)
         self._by_address: dict[bytes | str, str] = {}  # version 6 packed, version 4 as it is written
 
@@ -344,7 +344,9 @@ def _ttl_s(text: str) -> int | None:
 class _Service(_Watched):
     """The instances of one service."""
 
-    def __init__(self, live: Live, datacenter: str, prepare: Callable[[Sequence[Instance]], None] = _nothing) -> None:
+    def __init__(
+        self, live: Live[object], datacenter: str, prepare: Callable[[Sequence[Instance]], None] = _nothing
+    ) -> None:
         super().__init__(live)
         self._datacenter = datacenter
         self._prepare = prepare

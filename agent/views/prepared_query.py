@@ -66,10 +66,10 @@ class Definitions:
         return None
 
 
-_made: WeakKeyDictionary[RowSet, tuple[int, Definitions]] = WeakKeyDictionary()
+_made: WeakKeyDictionary[RowSet[object], tuple[int, Definitions]] = WeakKeyDictionary()
 
 
-def definitions_in(rows: RowSet) -> Definitions:
+def definitions_in(rows: RowSet[object]) -> Definitions:
     """Of an answer to `QueriesToRun` or `Queries`; made once per change."""
     version, definitions = _made.get(rows, (-1, None))
     if definitions is None or version != rows.version:

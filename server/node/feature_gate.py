@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Protocol
 from rostra import __version__
 from rostra.runtime.log import get
 from rostra.server.state.cluster import RaiseLevel
+from rostra.server.state.protocols import Command, Result_co
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store
 from rostra.wire.errors import Conflict
@@ -39,7 +40,7 @@ class Node(Protocol):
     @property
     def peer(self) -> Callable[[str], Any]: ...
 
-    async def own_write(self, command: Any, *, hold_s: float) -> Any: ...
+    async def own_write(self, command: Command[Result_co], *, hold_s: float) -> Result_co: ...
 
 
 class ClusterLevel:

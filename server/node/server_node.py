@@ -34,6 +34,7 @@ from rostra.server.state.catalog import Deregister
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.entry import UnknownEntry, pack_entry
+from rostra.server.state.protocols import Command, Query, Result_co
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.snapshot import Dump, Loader, dump
 from rostra.server.state.store import Store
@@ -275,7 +276,7 @@ class ServerNode:
         """What this task writes from now on, that caller has asked for: one that `can` was asked about just before."""
         _acting_for.set(self._accessor(caller) if caller is not None else "")
 
-    def check_query(self, query: Any, caller: Caller | None) -> Authorizer:
+    def check_query(self, query: Query[object], caller: Caller | None) -> Authorizer:
         """What the caller may see of the rows. Raises Denied where it may not ask at all."""
         can, tables = self.can(caller), self.store.tables
         if can is not EVERYTHING and not query.allowed(can, tables):
@@ -313,7 +314,7 @@ class ServerNode:
         finally:
             del write  # it holds its refusal, whose traceback holds this frame: a core collects no cycles
 
-    async def own_write(self, command: Any, *, hold_s: float = HOLD_S) -> Any:
+    async def own_write(self, command: Command[Result_co], *, hold_s: float = HOLD_S) -> Result_co:
         """A write of this server itself (leader duties, enrolment)."""
         self._sequence += 1
         sequence = self._sequence
@@ -322,9 +323,10 @@ class ServerNode:
         actor = f"{accessor} at {self.name}" if (accessor := _acting_for.get()) else "server"
         try:
             first = next(iter(self._outstanding))
-            return await self.write(
+            result: Result_co = await self.write(
                 (self._client_id, sequence, first), kind, args, actor=actor, source=self.name, hold_s=hold_s
             )
+            return result
         finally:
             del self._outstanding[sequence]
 

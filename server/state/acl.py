@@ -19,6 +19,7 @@ from sortedcontainers import SortedList
 from rostra.acl import templates
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.resource import Resource, Table, regroup
+from rostra.server.state.rows import WireRow, wire_row
 from rostra.server.state.transaction import Leader, OfServers, Tables, Tx, Undivided, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied
@@ -164,7 +165,7 @@ class BootstrapAcls:
         hashed, sealed = leader.hash_of(self.secret), leader.seal_secret(self.accessor, self.secret)
         return replace(self, secret="", hash=hashed, reset=leader.acl_reset(), sealed=sealed)
 
-    def apply(self, tx: Tx) -> tuple[Any, ...]:
+    def apply(self, tx: Tx) -> WireRow[TokenRow]:
         """The new token, without the hash."""
         tables = tx.tables
         state = begun(tables)
@@ -355,7 +356,7 @@ class SetToken:
             token["expires_ms"] = self.token.get("expires_ms") or leader.wall_ms() + self.ttl_ms
         return SetToken(self.accessor, token, self.exists, cas=self.cas, sealed=sealed)
 
-    def apply(self, tx: Tx) -> tuple[Any, ...]:
+    def apply(self, tx: Tx) -> WireRow[TokenRow]:
         """The token as it is now, without the hash."""
         _check_index(tx.tables.tokens.get(self.accessor), self.cas)
         tables = tx.tables
@@ -641,12 +642,12 @@ def _check_index(old: PolicyRow | RoleRow | TokenRow | None, cas: int | None) ->
         raise BadRequest(f"Somebody has changed it since index {cas}, so nothing was done: read it again")
 
 
-def _as_result(tables: Tables, row: TokenRow) -> tuple[Any, ...]:
+def _as_result(tables: Tables, row: TokenRow) -> WireRow[TokenRow]:
     """Return a token without its hash, and with the fields of the feature level in force only.
 
     Results are part of the state, so servers of every version must compute the same one.
     """
-    return row._replace(hash="")[: tables.tokens.width]
+    return wire_row(row._replace(hash=""), tables.tokens.width)
 
 
 def _row(tx: Tx, table: Table[str, Any], of: Any, row_id: str, given: dict[str, Any], exists: bool, what: str) -> Any:

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.cluster import ROLES
 from rostra.server.state.resource import Resource, Table
+from rostra.server.state.rows import WireRow, wire_row
 from rostra.server.state.transaction import OfServers, Tables, Tx, Undivided, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Denied
@@ -80,16 +81,16 @@ class UseJoinToken(OfServers):
     name: str
     key_hash: str
 
-    def apply(self, tx: Tx) -> JoinTokenRow:
+    def apply(self, tx: Tx) -> WireRow[JoinTokenRow]:
         row = in_use(tx.tables, self.id, self.key_hash, tx.at_ms)
         if problem := refusal(row, self.name, self.key_hash, tx.at_ms):
             raise Denied(problem)
         assert row is not None
         if (self.key_hash, self.name) in {used[:2] for used in row.keys}:
-            return row
+            return wire_row(row)
         row = row._replace(keys=(*row.keys, (self.key_hash, self.name, tx.at_ms)), modify_index=tx.index)
         _put(tx, row)
-        return row
+        return wire_row(row)
 
 
 def in_use(tables: Tables, token_id: str, key_hash: str, now_ms: int) -> JoinTokenRow | None:

@@ -9,11 +9,24 @@ exists (`wire/feature_level.py`): no command of a lower level may set it. Maps i
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
 from rostra.wire.feature_level import FIRST_LEVEL, Since
 
 R = TypeVar("R", bound=tuple[Any, ...])
+Row_co = TypeVar("Row_co", covariant=True)
+
+
+class WireRow(tuple[Any, ...], Generic[Row_co]):
+    """A row after msgpack: a plain tuple of its fields, without their names. For annotations only, never instantiated.
+
+    A peer of another version may send more or fewer fields. Use `read_row` to rebuild the named tuple.
+    """
+
+
+def wire_row(row: R, width: int | None = None) -> WireRow[R]:
+    """Return the first `width` fields of `row` (all by default) as a plain tuple, for a command's result."""
+    return row[:width]  # type: ignore[return-value]
 
 
 def read_row(kind: type[R], fields: Sequence[Any]) -> R:

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from itertools import islice
-from typing import Any
+from typing import Any, Generic, TypeVar
 from zlib import crc32
 
 import msgpack
@@ -23,6 +23,7 @@ from rostra.server.state.cluster import StateHash
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.dedup import Clients, Result
 from rostra.server.state.entry import UnknownEntry, read_entry
+from rostra.server.state.protocols import Query
 from rostra.server.state.session import seen_index
 from rostra.server.state.tables import Tables
 from rostra.server.state.transaction import Key, Tx, View
@@ -42,13 +43,15 @@ _RING_ENTRIES = 4096
 _RING_TOUCHES = 16384
 _INTERNAL_TEXTS = 100
 
+R = TypeVar("R")
+
 _pack = msgpack.Packer(use_bin_type=True).pack
 
 #: What one entry touched: (index of the state after it, ((granule, row key or None), ...), keys of the KV table).
 Invalidations = tuple[int, tuple[tuple[str, Key | None], ...], tuple[str, ...]]
 
 
-class Evaluation:
+class Evaluation(Generic[R]):
     """One query being answered: the keys at once, the rows in steps, so that a long answer does not hold the loop.
 
     The state may change between steps. A row that is gone by then is left out, one that changed comes as it is. The
@@ -57,11 +60,11 @@ class Evaluation:
 
     __slots__ = ("_at", "_can", "watch_keys", "hides", "index", "keys", "query", "view")
 
-    def __init__(self, query: Any, view: View, can: Authorizer) -> None:
+    def __init__(self, query: Query[R], view: View, can: Authorizer) -> None:
         self.query = query
         self._can = can
         self.view = view
-        self.keys: list[Key] = query.keys(view)
+        self.keys = query.keys(view)
         self.watch_keys: tuple[str, ...] = tuple(view.watch_keys)
         self.index = view.index
         self.hides = False  # rows were left out that `can` may not see
@@ -71,13 +74,13 @@ class Evaluation:
     def done(self) -> bool:
         return self._at >= len(self.keys)
 
-    def step(self, max_rows: int = 256) -> list[tuple[Key, Any]]:
+    def step(self, max_rows: int = 256) -> list[tuple[Key, R]]:
         """The next rows, in key order: of at most `max_rows` keys. Empty only when there are no more."""
         row_of, view = self.query.row, self.view
         while not self.done:
             keys = self.keys[self._at : self._at + max_rows]
             self._at += len(keys)
-            rows = [pair for key in keys if (pair := (key, row_of(view, key)))[1] is not None]
+            rows = [(key, row) for key in keys if (row := row_of(view, key)) is not None]
             if self._can is not EVERYTHING:
                 found, rows = rows, [(key, row) for key, row in rows if self.query.visible(self._can, key, row)]
                 self.hides |= len(rows) < len(found)
@@ -85,7 +88,7 @@ class Evaluation:
                 return rows
         return []
 
-    def rows(self) -> list[tuple[Key, Any]]:
+    def rows(self) -> list[tuple[Key, R]]:
         """All that remains, at once."""
         return self.step(len(self.keys))
 
@@ -306,7 +309,7 @@ class Store:
     def view(self) -> View:
         return View(self.tables)
 
-    def evaluate(self, query: Any, can: Authorizer = EVERYTHING) -> Evaluation:
+    def evaluate(self, query: Query[R], can: Authorizer = EVERYTHING) -> Evaluation[R]:
         """Begin to answer `query` with what `can` may see; its keys, granules and index are those of now."""
         return Evaluation(query, View(self.tables), can)
 
