@@ -12,15 +12,15 @@ import dataclasses
 import functools
 import types
 import typing
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from rostra.wire.errors import BadRequest
 
-R = TypeVar("R", bound=tuple[Any, ...])
+R = TypeVar("R", bound=tuple[object, ...])
 
 #: (exact types that are accepted or None for any, what checks and converts the inside or None)
-Shape = tuple[frozenset[type] | None, Callable[[Any], Any] | None]
+Shape = tuple[frozenset[type] | None, Callable[[Any], object] | None]
 
 _NAMES = {str: "a string", int: "an integer", bool: "true or false", bytes: "bytes", dict: "a map", float: "a number"}
 _NAMES |= {tuple: "a list", list: "a list", type(None): "nothing"}
@@ -37,7 +37,7 @@ class _WrongInside(Exception):
     """A value inside a list or map has a wrong type."""
 
 
-def encode_value(value: Any) -> tuple[str, dict[str, Any]]:
+def encode_value(value: object) -> tuple[str, dict[str, Any]]:
     """The stable name of a command or query and its fields, without those that hold their default."""
     cls: Any = type(value)
     required, optional = _encoding(cls)
@@ -55,12 +55,13 @@ class Vocabulary:
     def __init__(self, known: Iterable[type]) -> None:
         self._specs: dict[str, _Spec] = {}
         #: kind -> what makes the value of a map of its fields; raises as `decode`.
-        self.decoders: dict[str, Callable[[Any], Any]] = {}
+        self.decoders: dict[str, Callable[[object], Any]] = {}
         for cls in known:
             kind = cls.kind  # type: ignore[attr-defined]
             if kind in self._specs:
                 raise ValueError(f"two types are called {kind!r}")
-            self._specs[kind], self.decoders[kind] = _compiled(kind, cls)
+            self._specs[kind] = spec = _spec_of(kind, cls)
+            self.decoders[kind] = spec.decode
 
     def __contains__(self, kind: object) -> bool:
         return kind in self._specs
@@ -75,7 +76,7 @@ class Vocabulary:
             for accepted, inside in self._specs[kind].shapes.values()
         )
 
-    def decode(self, kind: str, fields: Any) -> Any:
+    def decode(self, kind: str, fields: object) -> Any:
         """The value that a peer sent. Raises BadRequest naming the kind or field that is wrong.
 
         What only a newer version can have sent raises the subclass Unknown.
@@ -87,7 +88,7 @@ class Vocabulary:
         return decode(fields)
 
 
-def decode_fields(row_type: type[tuple[Any, ...]], fields: Any, what: str) -> dict[str, Any]:
+def decode_fields(row_type: type[tuple[object, ...]], fields: object, what: str) -> dict[str, Any]:
     """The checked fields of a row, from a map that a peer sent. Raises BadRequest naming the one that is wrong."""
     if type(fields) is not dict:
         raise BadRequest(f"{what} must be a map, not {type(fields).__name__}")
@@ -95,10 +96,10 @@ def decode_fields(row_type: type[tuple[Any, ...]], fields: Any, what: str) -> di
 
 
 def _read_fields(
-    shapes: dict[str, Shape], fields: dict[Any, Any], what: str, unknown: Callable[[Any], BadRequest | None]
+    shapes: dict[str, Shape], fields: dict[Any, Any], what: str, unknown: Callable[[object], BadRequest | None]
 ) -> dict[str, Any]:
     """The checked values. `unknown(name)`: what to raise for a field that is not among `shapes`; None leaves it out."""
-    given = {}
+    values = {}
     for name, value in fields.items():
         try:
             accepted, inside = shapes[name]
@@ -113,19 +114,19 @@ def _read_fields(
                 value = inside(value)
             except _WrongInside as e:
                 raise BadRequest(f"{what}: field {name!r}: {e}") from None
-        given[name] = value
-    return given
+        values[name] = value
+    return values
 
 
-def decode_row(row_type: type[R], fields: Any, what: str, **fixed: Any) -> R:
+def decode_row(row_type: type[R], fields: object, what: str, **fixed: object) -> R:
     """A row from a map of its fields by name; `fixed` fields are not the sender's to choose. Raises BadRequest."""
-    given = decode_fields(row_type, fields, what)
-    given.update(fixed)
+    values = decode_fields(row_type, fields, what)
+    values.update(fixed)
     try:
-        return row_type(**given)
+        return row_type(**values)
     except TypeError:
         defaults = row_type._field_defaults  # type: ignore[attr-defined]
-        missing = [name for name in _row_shapes(row_type) if name not in given and name not in defaults]
+        missing = [name for name in _row_shapes(row_type) if name not in values and name not in defaults]
         raise BadRequest(f"{what}: missing field {', '.join(missing)}") from None
 
 
@@ -133,107 +134,37 @@ def decode_row(row_type: type[R], fields: Any, what: str, **fixed: Any) -> R:
 
 
 class _Spec:
-    __slots__ = ("cls", "is_strict", "required", "shapes")
+    __slots__ = ("cls", "is_strict", "kind", "required", "shapes")
 
-    def __init__(self, cls: type) -> None:
-        self.cls = cls
+    def __init__(self, kind: str, cls: type) -> None:
+        self.kind, self.cls = kind, cls
         self.is_strict = hasattr(cls, "apply")  # a command
         hints = typing.get_type_hints(cls)
         fields = dataclasses.fields(cls)
         self.shapes: dict[str, Shape] = {f.name: _shape(hints[f.name]) for f in fields}
         self.required = frozenset(f.name for f in fields if _default(f) is dataclasses.MISSING)
 
+    def decode(self, fields: object) -> Any:
+        """Build the value from a map of its fields. Raises BadRequest naming the invalid field, or Unknown."""
+        if type(fields) is not dict:
+            raise BadRequest(f"{self.kind}: the fields must be a map, not {type(fields).__name__}")
+        values = _read_fields(self.shapes, fields, self.kind, self._unknown)
+        if not self.required <= values.keys():
+            missing = ", ".join(sorted(self.required - values.keys()))
+            raise BadRequest(f"{self.kind}: missing field {missing}")
+        return self.cls(**values)
 
-@functools.cache  # most commands are in several vocabularies
-def _compiled(kind: str, cls: type) -> tuple[_Spec, Callable[[Any], Any]]:
-    spec = _Spec(cls)
-    return spec, _decoder(kind, spec)
-
-
-def _decoder(kind: str, spec: _Spec) -> Callable[[Any], Any]:
-    """Reads the fields as most senders write them; `_decode_slowly` reads the others, or says what is wrong.
-
-    Written as source, as dataclasses do it: each field is looked up once, by name, and checked where it was given.
-    """
-    names: dict[str, Any] = {"cls": spec.cls, "slowly": functools.partial(_decode_slowly, kind, spec)}
-    names["WrongInside"] = _WrongInside
-    head, optional, arguments = [], [], []
-    fields = dataclasses.fields(spec.cls)
-    for at, field in enumerate(fields):
-        accepted, inside = spec.shapes[field.name]
-        names[f"accepted{at}"], names[f"inside{at}"] = accepted, inside
-        check = []
-        if accepted is not None:
-            if len(accepted) == 1:
-                (names[f"accepted{at}"],) = accepted
-                check.append(f"if type(v{at}) is not accepted{at}: return slowly(fields)")
-            else:
-                check.append(f"if type(v{at}) not in accepted{at}: return slowly(fields)")
-        if inside is not None:
-            check.append(f"v{at} = inside{at}(v{at})")
-        if field.name in spec.required:
-            head += [f"v{at} = fields[{field.name!r}]", *check]
-        else:
-            names[f"default{at}"] = field.default
-            if field.default_factory is not dataclasses.MISSING:
-                names[f"default{at}"] = field.default_factory
-                head.append(f"v{at} = default{at}()")
-            else:
-                head.append(f"v{at} = default{at}")
-            optional += [f"if {field.name!r} in fields:", f"    v{at} = fields[{field.name!r}]"]
-            optional += [f"    {line}" for line in ("given += 1", *check)]
-        arguments.append(f"v{at}")
-    twin = _twin(spec.cls)
-    if twin is None:
-        make = [f"return cls({', '.join(arguments)})"]
-    else:
-        names["twin"] = twin
-        make = ["made = twin()", *(f"made.{field.name} = v{at}" for at, field in enumerate(fields))]
-        make += ["made.__class__ = cls", "return made"]
-    lines = [
-        "def decode(fields):",
-        "    if type(fields) is not dict: return slowly(fields)",
-        "    try:",
-        *(f"        {line}" for line in head or ["pass"]),
-        f"        given = {len(spec.required)}",
-        "        if len(fields) != given:",
-        *(f"            {line}" for line in optional),
-        "            if len(fields) != given: return slowly(fields)",
-        "    except (KeyError, WrongInside): return slowly(fields)",
-        *(f"    {line}" for line in make),
-    ]
-    exec("\n".join(lines), names)  # noqa: S102  nothing in it comes from outside
-    return names["decode"]  # type: ignore[no-any-return]
+    def _unknown(self, name: object) -> Unknown | None:
+        if not self.is_strict:
+            return None
+        return Unknown(f"{self.kind}: unknown field {name!r}: is the sender of a newer version?")
 
 
-def _twin(cls: Any) -> type | None:
-    """A class whose instances can be filled plainly and then become one of `cls`; None where that is not the same.
-
-    A frozen dataclass sets each of its fields by a call, which takes as long as all the rest of decoding.
-    """
-    slots = cls.__dict__.get("__slots__")
-    if slots is None or hasattr(cls, "__post_init__") or any(map(dataclasses.is_dataclass, cls.__bases__)):
-        return None
-    return type(cls.__name__, cls.__bases__, {"__slots__": tuple(slots)})
-
-
-def _decode_slowly(kind: str, spec: _Spec, fields: Any) -> Any:
-    """As a decoder does it, one field after the other. Raises BadRequest naming the field that is wrong, or Unknown."""
-    if type(fields) is not dict:
-        raise BadRequest(f"{kind}: the fields must be a map, not {type(fields).__name__}")
-
-    def unknown(name: Any) -> Unknown | None:
-        return Unknown(f"{kind}: unknown field {name!r}: is the sender of a newer version?") if spec.is_strict else None
-
-    given = _read_fields(spec.shapes, fields, kind, unknown)
-    if not spec.required <= given.keys():
-        missing = ", ".join(sorted(spec.required - given.keys()))
-        raise BadRequest(f"{kind}: missing field {missing}")
-    return spec.cls(**given)
+_spec_of = functools.cache(_Spec)  # most commands are in several vocabularies
 
 
 @functools.cache
-def _encoding(cls: type) -> tuple[tuple[str, ...], tuple[tuple[str, Any], ...]]:
+def _encoding(cls: type) -> tuple[tuple[str, ...], tuple[tuple[str, object], ...]]:
     fields = dataclasses.fields(cls)
     required = tuple(f.name for f in fields if _default(f) is dataclasses.MISSING)
     return required, tuple((f.name, _default(f)) for f in fields if f.name not in required)
@@ -245,14 +176,14 @@ def _row_shapes(row_type: type) -> dict[str, Shape]:
     return {name: _shape(hints[name]) for name in row_type._fields}  # type: ignore[attr-defined]
 
 
-def _default(field: dataclasses.Field[Any]) -> Any:
+def _default(field: dataclasses.Field[object]) -> object:
     if field.default_factory is not dataclasses.MISSING:
         return field.default_factory()
     return field.default
 
 
 def _shape(hint: Any) -> Shape:
-    if hint is Any:
+    if hint is Any or hint is object:
         return None, None
     origin = typing.get_origin(hint)
     arguments = typing.get_args(hint)
@@ -267,7 +198,7 @@ def _shape(hint: Any) -> Shape:
             return frozenset((tuple, list)), _list_of(_shape(arguments[0]))
         return frozenset((tuple, list)), _record_of([_shape(a) for a in arguments])
     if origin is dict or hint is dict or origin is Mapping:
-        if not arguments or arguments == (str, Any):
+        if not arguments or arguments in ((str, Any), (str, object)):
             return frozenset((dict,)), None
         return frozenset((dict,)), _map_of(_shape(arguments[0]), _shape(arguments[1]))
     if hint is None:
@@ -279,7 +210,7 @@ def _shape(hint: Any) -> Shape:
 
 def _union(shapes: list[Shape]) -> Shape:
     accepted: frozenset[type] = frozenset()
-    insides: dict[type, Callable[[Any], Any]] = {}
+    insides: dict[type, Callable[[Any], object]] = {}
     for types_, inside in shapes:
         if types_ is None:
             return None, None
@@ -291,19 +222,19 @@ def _union(shapes: list[Shape]) -> Shape:
     return accepted, lambda value: insides[type(value)](value) if type(value) in insides else value
 
 
-def _checked(shape: Shape, value: Any) -> Any:
+def _checked(shape: Shape, value: object) -> object:
     accepted, inside = shape
     if accepted is not None and type(value) not in accepted:
         raise _WrongInside(f"expected {_expected(accepted)}, not {type(value).__name__}")
     return inside(value) if inside is not None else value
 
 
-def _list_of(shape: Shape) -> Callable[[Any], Any]:
+def _list_of(shape: Shape) -> Callable[[Any], object]:
     accepted, inside = shape
     if accepted is None:
         return tuple
 
-    def check(values: Any) -> Any:
+    def check(values: Sequence[object]) -> object:
         if inside is not None:
             return tuple([_checked(shape, value) for value in values])
         for value in values:
@@ -314,8 +245,8 @@ def _list_of(shape: Shape) -> Callable[[Any], Any]:
     return check
 
 
-def _record_of(shapes: list[Shape]) -> Callable[[Any], Any]:
-    def check(values: Any) -> Any:
+def _record_of(shapes: list[Shape]) -> Callable[[Any], object]:
+    def check(values: Sequence[object]) -> object:
         if len(values) != len(shapes):
             raise _WrongInside(f"expected {len(shapes)} items, not {len(values)}")
         return tuple([_checked(shape, value) for shape, value in zip(shapes, values)])
@@ -323,11 +254,11 @@ def _record_of(shapes: list[Shape]) -> Callable[[Any], Any]:
     return check
 
 
-def _map_of(key: Shape, value: Shape) -> Callable[[Any], Any]:
-    def check(given: Any) -> Any:
-        if not given:
-            return given
-        return {_checked(key, k): _checked(value, v) for k, v in given.items()}
+def _map_of(key: Shape, value: Shape) -> Callable[[Any], object]:
+    def check(values: dict[object, object]) -> object:
+        if not values:
+            return values
+        return {_checked(key, k): _checked(value, v) for k, v in values.items()}
 
     return check
 
