@@ -1,9 +1,9 @@
-"""Values by stable name: a dataclass with `kind` becomes (kind, {field: value}) and back, with the types checked.
+"""Encode a command or query (a dataclass with a `kind`) as (kind, {field: value}), and decode it with type checks.
 
-Fields that hold their default are left out: a new field with a default does not trouble an older peer until it is used.
-So a default can never change. A receiver ignores an unknown field of a query: the answer is the same as before the
-field existed. It refuses one of a command: the effect would differ from what was asked for. Checks are compiled once
-per type: this runs for every request and for every log entry. It knows no command by name.
+Fields that hold their default are omitted, so an older peer accepts a new field until it is used. A default can
+therefore never change. A receiver ignores an unknown field of a query, and answers as before the field existed. It
+refuses an unknown field of a command, whose effect would differ from the request. The checks are built once per type
+from its annotations, because they run for every request and log entry.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from rostra.wire.errors import BadRequest
 
 R = TypeVar("R", bound=tuple[object, ...])
 
-#: (exact types that are accepted or None for any, what checks and converts the inside or None)
+#: (the accepted exact types, or None for any; a function that checks and converts the items, or None)
 Shape = tuple[frozenset[type] | None, Callable[[Any], object] | None]
 
 _NAMES = {str: "a string", int: "an integer", bool: "true or false", bytes: "bytes", dict: "a map", float: "a number"}
@@ -38,7 +38,7 @@ class _WrongInside(Exception):
 
 
 def encode_value(value: object) -> tuple[str, dict[str, Any]]:
-    """The stable name of a command or query and its fields, without those that hold their default."""
+    """Return the kind of a command or query, and its fields without those that hold their default."""
     cls: Any = type(value)
     required, optional = _encoding(cls)
     fields = {name: getattr(value, name) for name in required}
@@ -54,7 +54,7 @@ class Vocabulary:
 
     def __init__(self, known: Iterable[type]) -> None:
         self._specs: dict[str, _Spec] = {}
-        #: kind -> what makes the value of a map of its fields; raises as `decode`.
+        #: kind -> a function that builds the value from a map of its fields. It raises what `decode` raises.
         self.decoders: dict[str, Callable[[object], Any]] = {}
         for cls in known:
             kind = cls.kind  # type: ignore[attr-defined]
@@ -70,16 +70,16 @@ class Vocabulary:
         return iter(self._specs)
 
     def is_flat(self, kind: str) -> bool:
-        """Whether every field of this kind is a text, bytes, an integer, true or false, or nothing."""
+        """Return True if every field of this kind is a str, bytes, int, bool or None."""
         return all(
             accepted is not None and accepted <= _FLAT and inside is None
             for accepted, inside in self._specs[kind].shapes.values()
         )
 
     def decode(self, kind: str, fields: object) -> Any:
-        """The value that a peer sent. Raises BadRequest naming the kind or field that is wrong.
+        """Decode a value that a peer sent. Raises BadRequest naming the invalid kind or field.
 
-        What only a newer version can have sent raises the subclass Unknown.
+        Raises the subclass Unknown for what only a newer version can have sent.
         """
         try:
             decode = self.decoders[kind]
@@ -89,7 +89,7 @@ class Vocabulary:
 
 
 def decode_fields(row_type: type[tuple[object, ...]], fields: object, what: str) -> dict[str, Any]:
-    """The checked fields of a row, from a map that a peer sent. Raises BadRequest naming the one that is wrong."""
+    """Validate a map of row fields that a peer sent, and return them. Raises BadRequest naming the invalid one."""
     if type(fields) is not dict:
         raise BadRequest(f"{what} must be a map, not {type(fields).__name__}")
     return _read_fields(_row_shapes(row_type), fields, what, lambda name: BadRequest(f"{what}: unknown field {name!r}"))
@@ -98,7 +98,7 @@ def decode_fields(row_type: type[tuple[object, ...]], fields: object, what: str)
 def _read_fields(
     shapes: dict[str, Shape], fields: dict[Any, Any], what: str, unknown: Callable[[object], BadRequest | None]
 ) -> dict[str, Any]:
-    """The checked values. `unknown(name)`: what to raise for a field that is not among `shapes`; None leaves it out."""
+    """Return the validated fields. `unknown(name)` returns the error for an unknown field, or None to skip it."""
     values = {}
     for name, value in fields.items():
         try:
@@ -119,7 +119,7 @@ def _read_fields(
 
 
 def decode_row(row_type: type[R], fields: object, what: str, **fixed: object) -> R:
-    """A row from a map of its fields by name; `fixed` fields are not the sender's to choose. Raises BadRequest."""
+    """Build a row from a map of its fields. `fixed` fields override the sender's. Raises BadRequest."""
     values = decode_fields(row_type, fields, what)
     values.update(fixed)
     try:

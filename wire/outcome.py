@@ -1,4 +1,4 @@
-"""Whoever waits for what becomes of a request or of a proposal."""
+"""The receiver of the result of a request or a Raft proposal."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from typing import Any, Protocol
 
 
 class Outcome(Protocol):
-    """Told once, in the middle of other work: so it must be short. A Future is one."""
+    """A Future-like receiver of one result. It is called in the middle of other work, so it must return quickly."""
 
     def done(self) -> bool:
-        """Whether nobody waits any more."""
+        """Return True if the result is no longer awaited."""
 
     def set_result(self, result: Any, /) -> None: ...
     def set_exception(self, error: Exception, /) -> None: ...

@@ -1,10 +1,9 @@
-"""A reader's share of the loop: so much per turn, then reading is paused and the rest waits its turn.
+"""Fair scheduling of readers: each turn (iteration) of the event loop has a time budget, after which readers wait.
 
-One piece for everything that reads what others send: RPC and Raft frames, DNS, HTTP, check targets, proxies' snapshots.
-All readers of a loop share one `Scheduler`, so that eight hostile connections hold a loop no longer than one. The
-cluster's own traffic has a second one, and waits for none of them. A reader asks `begin` when bytes arrive and
-`has_budget` before each further unit. If the answer is no, it pauses its transport and keeps the rest. It gives `queue`
-the function that goes on. Knows no transport, and no loop but `call_soon`.
+It throttles all network input: RPC and Raft frames, DNS, HTTP, check targets and proxy snapshots. The readers of a loop
+share one `Scheduler`, so eight hostile connections block the loop no longer than one. Cluster traffic has a separate
+one. A reader calls `begin` when bytes arrive and `has_budget` before each further unit. If either returns False, it
+pauses its transport, keeps the unread bytes and passes a resume callback to `queue`.
 """
 
 from __future__ import annotations
@@ -16,24 +15,24 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary
 
-#: Of one turn: the share of all readers of a loop, the share of those among them that wait since an earlier turn, and
-#: the share of one reader while others wait.
+#: Budgets per turn: for all readers, for readers queued in an earlier turn, and for one reader while others wait.
 TURN_BUDGET_S = 0.0015
 BACKLOG_BUDGET_S = 0.0005
 SLICE_S = 0.00025
-#: Those that did not finish wait for so many turns. One read through an agent takes about ten turns of a loop, and
-#: would wait for the floods in each of them. Turns that nobody else uses take no time, so this delays them by little.
+#: Unfinished readers run only every so many turns. One read through an agent takes about ten turns, and would otherwise
+#: wait for the floods in each. Idle turns take no time, so this delays unfinished readers little.
 BACKLOG_EVERY_TURNS = 6
-#: After so many parts on end, what is left is no burst but a flood. Its parts are so far apart from then on: handled as
-#: fast as it comes, it takes the processors from everybody else on this host.
+#: A backlog that lasts more rounds than this is a flood, and its rounds are then FLOOD_PAUSE_S apart. At full speed it
+#: would take the CPUs from the other processes on this host.
 BURST_ROUNDS = 20
 FLOOD_PAUSE_S = 0.002
 
 
 class Scheduler:
-    """`call_soon(f)` calls `f` in the next turn of the loop; `clock()` is in seconds and only ever grows.
+    """A time budget that the readers of one event loop share.
 
-    With `pause_s` and the loop's `call_later`, the parts of a flood are so far apart.
+    `call_soon(f)` calls `f` in the next turn; `clock()` is monotonic, in seconds. With `call_later`, the rounds of a
+    flood are `pause_s` apart.
     """
 
     def __init__(
@@ -52,25 +51,24 @@ class Scheduler:
         self._call_later = call_later
         self._pause_s = pause_s if call_later else 0.0
         self._paused_until = 0.0
-        self._parts = 0  # since those that did not finish are never gone
-        self._wakes = False  # whether a timer will look after those that did not finish
+        self._parts = 0  # consecutive rounds with unfinished readers
+        self._wakes = False  # whether a timer is set to resume unfinished readers
         self._clock = clock
         self._turn_s = turn_s
         self._rest_s = backlog_s
         self._slice_s = slice_s
         self._turns_of_a_rest = self._turns_left = backlog_every_turns
-        self._late: deque[Callable[[], None]] = deque()  # who have had nothing yet
-        self._again: deque[Callable[[], None]] = deque()  # who have had a slice and did not finish
+        self._late: deque[Callable[[], None]] = deque()  # readers that have not run yet
+        self._again: deque[Callable[[], None]] = deque()  # readers that used a slice and did not finish
         self._had_some = False  # whether the reader that is being called has had a slice
         self._armed = False
         self._turn_ends = self._rest_ends = 0.0
-        self._slice_ends = self._ends = 0.0  # of the reader that began last: while others wait, and while nobody does
+        self._slice_ends = self._ends = 0.0  # the current reader's deadlines: if others wait, and if none do
 
     def begin(self) -> bool:
-        """Whether a reader with something new may handle it now. False: this turn is used up; queue.
+        """Return True if a reader may handle new input now. If False, this turn's budget is spent: call `queue`.
 
-        Those that wait have a smaller part of the turn, for themselves. They have more to do than others, and a reader
-        that comes with little does not wait behind them.
+        Queued readers have a smaller, separate budget, so that a reader with little input does not wait behind them.
         """
         now = self._clock()
         self._had_some = False
@@ -86,17 +84,18 @@ class Scheduler:
         return True
 
     def has_budget(self) -> bool:
-        """Whether the reader that began last may handle one more unit before it queues.
+        """Return True if the current reader may handle one more unit before it queues.
 
-        If nobody waits it may go on to the end of the turn: bytes that come at once are better handled at once.
+        If no reader waits, it may use the rest of the turn: input that arrives together is best handled together.
         """
         return self._clock() < (self._slice_ends if self._late or self._again else self._ends)
 
     def queue(self, go_on: Callable[[], None], *, of_many: bool = False) -> None:
-        """Call `go_on` when its turn has come, after those that wait. It may queue again.
+        """Call `go_on` after the readers already queued. It may use `has_budget` at once, and queue again.
 
-        A reader queues at once after `begin` or `has_budget` said no, and only once at a time: queues are as long as
-        there are readers. `of_many`: the rest is from others than those who have had something, as datagrams are.
+        Queue right after `begin` or `has_budget` returned False, and only once at a time, which limits the queues'
+        length. Set `of_many` if the remaining input is from other senders than the input handled so far, as with
+        datagrams.
         """
         (self._again if self._had_some and not of_many else self._late).append(go_on)
         if not self._armed:
@@ -105,14 +104,12 @@ class Scheduler:
             self._call_soon(self._next_turn)
 
     async def wait_turn(self) -> None:
-        """For tasks, before each piece of work of at most a slice: returns at once where there is room, else when the
-        turn has come.
-        """
+        """Wait until there is budget. A task calls this before each piece of work of at most one slice."""
         if not self.begin():
             await self._in_line()
 
     async def yield_to_waiting(self) -> None:
-        """For work that is new and dear: returns once every reader that has had nothing yet has had its turn."""
+        """Wait until every queued reader that has not run yet has run. Call this before starting expensive work."""
         if self._late:
             await self._in_line()
 
@@ -121,7 +118,7 @@ class Scheduler:
 
         def go_on() -> None:
             if not mine.done():
-                self._rest_ends -= self._slice_s  # it runs a little later, and what it takes then was taken of this
+                self._rest_ends -= self._slice_s  # the task runs a little later, so charge its slice now
                 mine.set_result(None)
 
         self.queue(go_on, of_many=True)
@@ -158,7 +155,7 @@ class Scheduler:
             now = self._clock()
 
     def _wake(self) -> None:
-        """The pause is over. Where turns go on anyway, they look after those that wait."""
+        """Resume unfinished readers after a flood pause, unless a turn is already scheduled."""
         self._wakes = False
         if not self._armed:
             self._armed = True
@@ -166,19 +163,18 @@ class Scheduler:
             self._next_turn()
 
 
-#: Whose share of a loop: everybody's, or the cluster's own (servers among themselves, an agent and the server of its
-#: session, as far as they trust each other). The cluster waits for nobody else: a leader goes on leading whatever
-#: others send. Its turn is longer, so that commands that many callers have sent at once go into one entry of the log.
+#: Scheduler budgets. Cluster traffic (between servers, and between an agent and its trusted server) has its own, so
+#: client floods cannot delay a leader. It is longer, so that concurrent commands are batched into one log entry.
 GENERAL, CLUSTER = "everybody", "cluster"
 CLUSTER_BUDGET_S = 0.004
-#: Handshakes of TLS that have begun wait only for each other: one of them may be a server's.
+#: TLS handshakes in progress have their own budget, because one of them may be a server's.
 HANDSHAKES = "handshakes"
 
 _of_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, Scheduler]] = WeakKeyDictionary()
 
 
 def get_scheduler(budget: str = GENERAL) -> Scheduler:
-    """The one `Scheduler` of the running loop for `budget` share."""
+    """Return the running loop's `Scheduler` for this budget, creating it on first use."""
     loop = asyncio.get_running_loop()
     shares = _of_loop.get(loop)
     if shares is None:

@@ -1,7 +1,6 @@
-"""Requests share one answer: each joins a round that begins after it came, so that the answer is new enough for it.
+"""Single-flight calls: concurrent requests share one call, which always starts after they arrived.
 
-At most one round is under way, and one waits for its end. An agent shares its barriers so, and a server the rounds of
-Raft for barriers.
+At most one call (a round) runs, and one waits. Agents share barriers this way, and servers share ReadIndex rounds.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ T = TypeVar("T")
 
 
 class SingleFlight(Generic[T]):
-    """`run(since)` is one round; `since`: when the first of those who wait for it came, by `clock`."""
+    """Shares calls of `run(since)`, where `since` is the `clock` time at which the round's first waiter arrived."""
 
     def __init__(
         self,
@@ -31,7 +30,9 @@ class SingleFlight(Generic[T]):
         self._task: asyncio.Task[Any] | None = None
 
     def join(self) -> asyncio.Future[T]:
-        """What the next round gives. Raises its RostraError, or NoLeader for what else ends it."""
+        """Return a future of the next round's result. It raises the round's RostraError, or NoLeader for other
+        failures.
+        """
         if not self._next:
             self._since = self._clock()
             if self._task is None or self._task.done():

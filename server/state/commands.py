@@ -1,6 +1,7 @@
-"""The vocabularies of the log and of reads: every command and every query that a resource declares.
+"""The decoders of every command and query that a resource declares.
 
-Commands `OfServers` are proposed by servers about the cluster itself. The others, `EDGE_COMMANDS`, come from agents.
+Only servers propose `OfServers` commands, which concern the cluster itself. Agents may send the others,
+`EDGE_COMMANDS`.
 """
 
 from __future__ import annotations

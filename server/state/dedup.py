@@ -1,8 +1,8 @@
-"""Exactly once: whose writes were applied with what result, kept until the client says that it has the answer.
+"""Write deduplication: each client's results are kept until it acknowledges them, so that retries are idempotent.
 
-A client numbers its writes and sends with each the lowest number whose result it may still ask for. Results are dropped
-by that, never by time; of the clients themselves, the one that wrote least recently is forgotten first. Part of the
-replicated state: the same on every server, and in snapshots. `Store.apply` calls this for every entry.
+A client numbers its writes, and sends with each the lowest number whose result it may still ask for. Results are
+dropped by that number, never by time. The client that wrote least recently is evicted first. This is replicated state,
+included in snapshots. `Store.apply_all` uses it for every entry.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from typing import Any
 
 #: Results that a client may leave unacknowledged; further writes are refused until it reports progress.
 OUTSTANDING_MAX = 8192
-#: Clients whose results are remembered from level 3 on, and before. All servers of a cluster have to forget alike.
+#: The number of clients remembered from feature level 3 on, and before. All servers must evict the same clients.
 CLIENTS_MAX, CLIENTS_AT_FIRST_MAX = 32_768, 16_384
 
 Result = tuple[Any, ...]
 
 
 def clients_max(level: int) -> int:
-    """While that level is in force."""
+    """Return how many clients are remembered at this feature level."""
     return CLIENTS_MAX if level >= 3 else CLIENTS_AT_FIRST_MAX
 
 
 class Client:
-    """One who writes. `results` holds those of `first` and later writes, in the order in which they were applied."""
+    """One client's write results, from sequence number `first` on, in the order in which they were applied."""
 
     __slots__ = ("first", "results", "used")
 
@@ -34,14 +34,16 @@ class Client:
 
 
 class Clients:
-    """All clients, the one that wrote last at the end."""
+    """The deduplication table: all clients, least recently used first."""
 
     def __init__(self) -> None:
         self.rows: dict[str, Client] = {}
         self._newest: Client | None = None
 
     def refusal(self, client: Client | None, sequence: int, first: int) -> Result | None:
-        """Why a write that has no result here must not be applied; None: it is new."""
+        """Return the error for a write that has no stored result but must not be applied, or None if the write
+        is new.
+        """
         known = client.first if client is not None else first
         if sequence < known:
             return ("err", "conflict", "a write was repeated after its result had been acknowledged")
@@ -56,7 +58,7 @@ class Clients:
     def remember(
         self, client_id: str, client: Client | None, sequence: int, first: int, result: Result, index: int
     ) -> None:
-        """Keep a result for as long as the client may ask for it, and drop those that it has."""
+        """Store a write's result, and drop the results that the client has acknowledged."""
         if client is None:
             client = self.rows[client_id] = self._newest = Client(first, index)
         else:
@@ -75,12 +77,12 @@ class Clients:
         client.results[sequence] = result
 
     def forget_beyond(self, level: int) -> None:
-        """After a new client has come."""
+        """Evict the least recently used client if there are too many. Call this after adding a client."""
         if len(self.rows) > clients_max(level):
             del self.rows[next(iter(self.rows))]
 
     def load(self, client_id: str, first: int, used: int, results: Any) -> None:
-        """While loading: a client with some of its results; those of a client may come in parts."""
+        """Load a client from a snapshot. One client's results may arrive in several calls."""
         client = self.rows.get(client_id)
         if client is None:
             client = self.rows[client_id] = self._newest = Client(first, used)

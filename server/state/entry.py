@@ -17,7 +17,7 @@ import msgpack
 
 FORMAT = 1
 
-#: The bytes of an entry, of its parts in their order.
+#: Encodes the tuple of an entry's parts.
 pack_entry: Callable[[tuple[Any, ...]], bytes] = msgpack.Packer(use_bin_type=True).pack
 _unpack = msgpack.unpackb
 
@@ -28,7 +28,7 @@ class UnknownEntry(Exception):
 
 class Entry(NamedTuple):
     cluster_id: str
-    client_id: str  # "": an entry that nobody repeats
+    client_id: str  # "": never retried, so not deduplicated
     sequence: int
     first_outstanding: int
     at_ms: int
@@ -39,7 +39,7 @@ class Entry(NamedTuple):
 
 
 def read_entry(data: bytes) -> tuple[str, tuple[str, int, int], int, str, str, dict[str, Any]]:
-    """(cluster_id, client, at_ms, actor, kind, args) of an entry: `decode_entry` for the one who reads all of them."""
+    """Return (cluster_id, client, at_ms, actor, kind, args): the fast path of `decode_entry`, for applying the log."""
     try:
         format_, cluster_id, client, at_ms, actor, _, kind, args = _unpack(data, use_list=False, strict_map_key=False)
         client_id, sequence, first = client
@@ -51,7 +51,7 @@ def read_entry(data: bytes) -> tuple[str, tuple[str, int, int], int, str, str, d
 
 
 def decode_entry(data: bytes) -> Entry:
-    """The entry in `data`. Raises UnknownEntry on anything but the known format."""
+    """Decode a log entry. Raises UnknownEntry for anything but the known format."""
     try:
         parts = _unpack(data, use_list=False, strict_map_key=False)
     except Exception as e:
@@ -69,7 +69,7 @@ def decode_entry(data: bytes) -> Entry:
 
 
 def _refused(data: bytes) -> UnknownEntry:
-    """What `decode_entry` says of an entry that it cannot read."""
+    """Return the error that `decode_entry` raises for an unreadable entry."""
     try:
         entry = decode_entry(data)
     except UnknownEntry as e:

@@ -1,6 +1,6 @@
-"""What of the commands older versions do not know.
+"""The minimum feature level of each command and field.
 
-It stands apart from `commands.py`, whose decoders an agent does not need.
+It is separate from `commands.py`, whose decoders an agent does not need.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What a resource declares of itself, and what all resources have in common: rows by key, and indexes of granules.
+"""The building blocks of a resource: tables of rows, and the indexes of watch keys.
 
-The file of each resource has a `Resource`: tables, granules, commands and queries. `Tables` is made of all of them.
-A table is a dict of immutable rows that only `Table.put` and `Table.remove` change; they keep right what is derived
-from the rows. Only rows are captured; the rest follows from them while loading. Nothing here knows a resource.
+Each resource's file has a `Resource` subclass that declares its tables, watch keys, commands and queries. `Tables`
+combines them all. A table is a dict of immutable rows, changed only by `Table.put` and `Table.remove`, which also
+update derived data. Snapshots hold only rows; derived data is rebuilt while loading.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PARTS = ("acl", "ca", "operator")
 
 
 def parts(text: str) -> tuple[str, ...]:
-    """Those that `text` names, with commas between. Raises BadRequest."""
+    """Parse a comma-separated list of PARTS. Raises BadRequest."""
     found = tuple(part for part in text.split(",") if part)
     if unknown := [part for part in found if part not in PARTS]:
         raise BadRequest(f"keep takes {', '.join(PARTS)}, and not {unknown[0][:64]!r}")
@@ -34,7 +34,7 @@ def parts(text: str) -> tuple[str, ...]:
 
 
 class Table(Generic[K, R]):
-    """Rows by key. `changed(key, old, new)` keeps what is derived; `order`, where kept, is the sorted keys."""
+    """Rows by key. `changed(key, old, new)` updates derived data; `order` holds the sorted keys of an ordered table."""
 
     __slots__ = ("changed", "get", "key", "load", "make", "name", "order", "part", "rows", "stays", "width")
 
@@ -50,8 +50,11 @@ class Table(Generic[K, R]):
         stays: bool | Callable[[K], bool] = False,
         part: str = "",
     ) -> None:
-        """`stays`: it belongs to the cluster itself, or the rows with such keys do. No dump of the state has them, and
-        they stay when one is put back. `part`: one of PARTS, or "" where it is always put back."""
+        """Declare a table.
+
+        `stays` marks the table, or the keys for which it returns True, as the cluster's own: backups omit those rows
+        and a restore keeps them. `part` is one of PARTS, or "" if the table is always restored.
+        """
         if (make is None) != (key is None):
             raise TypeError(
                 f"table {name!r}: a table whose rows are made from arrays (`make`) is captured without its keys, "
@@ -59,7 +62,7 @@ class Table(Generic[K, R]):
             )
         if part and part not in PARTS:
             raise TypeError(f"table {name!r}: its part {part!r} is none of {', '.join(PARTS)}")
-        self.name = name  # in snapshots for ever
+        self.name = name  # stored in snapshots: never rename
         self.make = make  # builds a row from its captured array; None: the value is captured as it is, with its key
         self.key = key
         self.load = load or self._load  # takes rows as they were captured
@@ -68,11 +71,11 @@ class Table(Generic[K, R]):
         self.rows: dict[K, R] = {}
         self.get = self.rows.get
         self.order: list[K] | None = [] if ordered else None
-        #: How many fields of a row the level in force knows, None: all. Snapshots have these, and the history.
+        #: The number of row fields at the current feature level (None: all). Snapshots and the history use only these.
         self.width = width_at(make, FIRST_LEVEL)
 
     def put(self, key: K, row: R) -> R | None:
-        """Set a row; the row that was there."""
+        """Set a row and return the previous one."""
         rows = self.rows
         old = rows.get(key)
         rows[key] = row
@@ -83,7 +86,7 @@ class Table(Generic[K, R]):
         return old
 
     def remove(self, key: K) -> R | None:
-        """Drop a row; the row that was there."""
+        """Remove a row and return it, or None if there was none."""
         old = self.rows.pop(key, None)
         if old is None:
             return None
@@ -94,14 +97,16 @@ class Table(Generic[K, R]):
         return old
 
     def of_users(self) -> dict[K, R]:
-        """The rows that a dump has."""
+        """Return the rows that a backup includes: all but the cluster's own."""
         stays = self.stays
         if callable(stays):
             return {key: row for key, row in self.rows.items() if not stays(key)}
         return {} if stays else self.rows
 
     def take_over(self, other: Table[K, R], *, wholly: bool) -> None:
-        """Have those rows of `other` that stay; or all of them, and none of its own. `other` is of no use then."""
+        """Take the cluster's own rows from `other`, or with `wholly` replace all rows. `other` is unusable
+        afterwards.
+        """
         stays = self.stays
         if wholly or stays is True:
             changed = self.changed or _nothing
@@ -132,20 +137,21 @@ def _nothing(key: Any, old: Any, new: Any) -> None:
 
 
 class Deletions(NamedTuple):
-    """What is gone and still has its index in `table`. `oldest()`: (that index, key in `table`), in this order."""
+    """The tombstones in `table`. `oldest()` yields (index of the deletion, key in `table`), oldest first."""
 
     table: Table[str, int]
     oldest: Callable[[], Iterator[tuple[int, str]]]
 
 
 class Resource:
-    """One resource of the state. `Tables` has what all of them declare.
+    """The base class of a resource of the state. `Tables` inherits from all resources.
 
-    A granule such as `session:<id>` has the index of the last change to what it names. The leader has those of things
-    that are gone forgotten after a while. Whatever has no granule has the index of its *floor*, which rises with that.
+    A watch key such as `session:<id>` has the index of the last change to what it names. The leader reaps the watch
+    keys of deleted things after a while. A thing without a watch key has the index of its *floor*, which reaping
+    raises.
     """
 
-    #: Its own, and those of the resources that it is made of.
+    #: The resource's own commands and queries, and those of its base classes.
     commands: ClassVar[tuple[type[Any], ...]] = ()
     queries: ClassVar[tuple[type[Any], ...]] = ()
 
@@ -155,13 +161,13 @@ class Resource:
         cls.queries = sum((part.queries for part in parts), queries)
 
     def __init__(self) -> None:
-        #: Family of granules -> the index of a thing of that name which has no row among `watch_keys`.
+        #: Watch key prefix -> a function that returns the index of a name without a row in `watch_keys`.
         self.index_of: dict[str, Callable[[str], int]] = {}
         self.deletions: dict[str, Deletions] = {}  # by floor
-        #: Family -> how its granules are spelled, where older versions did not keep to that.
+        #: Prefix -> a function that normalizes watch keys which older versions spelled differently.
         self.spelling: dict[str, Callable[[str], str]] = {}
-        #: Family -> the names of the things that exist, and (index, granule) of those that are gone. An entry of a
-        #: thing that came back is out of date: its granule has another index.
+        #: Prefix -> the names that exist, and (index, watch key) of the deleted ones. An entry is stale if the name was
+        #: created again: its watch key then has another index.
         self._things: dict[str, tuple[Container[str], SortedList]] = {}
         self.watch_keys: Table[str, int] = Table("granules", load=self._load_watch_keys)
         self.floors: Table[str, int] = Table("floors", load=self._load_floors)
@@ -178,10 +184,10 @@ class Resource:
             raise TypeError(f"two tables have the same name, and a snapshot would mix them: {', '.join(names)}")
 
     def declare(self) -> None:
-        """Make the tables of this resource, in the order of loading, and what is derived from them."""
+        """Create this resource's tables, in loading order, and its derived data."""
 
     def has_watch_keys(self, floor: str, **families: Container[str]) -> None:
-        """Each thing has a granule of its own. `families`: the names of those that exist, as granules spell them."""
+        """Give each thing its own watch key. `families` maps each watch key prefix to the names that exist."""
         gone: SortedList = SortedList()
         rows = self.watch_keys.rows
 
@@ -200,7 +206,7 @@ class Resource:
             self.index_of[family] = lambda _: self.floors.rows[floor]
 
     def touched(self, watch_key: str, index: int) -> None:
-        """What `watch_key` names was changed at `index`, or has come or gone."""
+        """Record that the thing named by `watch_key` was created, changed or deleted at `index`."""
         rows = self.watch_keys.rows
         if rows.get(watch_key) == index:
             return
@@ -220,7 +226,7 @@ class Resource:
                 self.touched(spelled, index)
 
     def _load_floors(self, rows: Any) -> None:
-        """A floor that no resource has any more is left out."""
+        """Load the floors, skipping those that no resource declares any more."""
         for floor, index in rows:
             if floor in self.deletions:
                 self.floors.put(floor, index)
@@ -246,7 +252,7 @@ def take(groups: dict[Any, list[Any]], name: Any, item: Any) -> None:
 
 
 def move(groups: dict[Any, list[Any]], item: Any, before: Any, after: Any) -> None:
-    """`item` leaves the group `before` for `after`; "" and None are no group."""
+    """Move `item` from the group `before` to `after`. "" and None mean no group."""
     if before != after:
         if before:
             take(groups, before, item)

@@ -1,8 +1,8 @@
-"""The rows of the state's tables, as immutable named tuples: the public types of every RPC answer.
+"""The rows of the state's tables, as immutable named tuples. Queries return these.
 
-On the wire and in snapshots a row is a msgpack array in this field order, which agents read with `read_row`. So a field
-is never renamed, moved or removed; a new one goes to the end with a default, and says `Since` which level it
-exists (`wire/feature_level.py`): no command of a lower level may set it. Maps in a row are never changed in place.
+On the wire and in snapshots a row is a msgpack array in field order, which agents read with `read_row`. So never
+rename, move or remove a field. Add a new one at the end, with a default and its feature level in `Since`
+(`wire/feature_level.py`): no command of a lower level may set it. Maps in a row are never changed in place.
 `create_index` and `modify_index` are indexes of the state (X-Consul-Index), not of Raft.
 """
 
@@ -30,9 +30,9 @@ def wire_row(row: R, width: int | None = None) -> WireRow[R]:
 
 
 def read_row(kind: type[R], fields: Sequence[Any]) -> R:
-    """A row that a server of any version sent: fields that this one does not know are left out, others have defaults.
+    """Rebuild a row that a server of any version sent. Unknown fields are dropped; missing ones get defaults.
 
-    Raises TypeError where a field is missing that every version has.
+    Raises TypeError if a field is missing that every version has.
     """
     try:
         return kind(*fields)
@@ -101,13 +101,13 @@ PROXY_PROBLEM = "_envoy:"
 
 
 def flap_score(definition: dict[str, Any]) -> float | None:
-    """The score of a check that is held. An agent can write anything there, so readers take numbers only."""
+    """Return the flap score of a flapping check, or None. An agent can store anything there, so only floats count."""
     score = definition.get(FLAP_SCORE)
     return score if type(score) is float else None
 
 
 def guarded_status(definition: dict[str, Any]) -> str | None:
-    """As `flap_score`, of the other mark."""
+    """Return the true status of a check that the health guard shows as passing, or None."""
     status = definition.get(GUARDED)
     return status if status in ("warning", "critical") else None
 
@@ -138,26 +138,26 @@ class SessionRow(NamedTuple):
     create_index: int = 0
     modify_index: int = 0
 
-    # A tail that only those rows have of which it says more: older versions read all the others.
+    # Optional trailing fields. A row has them only if it needs them, so that older versions can read the other rows.
 
     @property
     def checks(self) -> tuple[str, ...]:
-        """More checks to rely on, under the name that they had before Consul 1.7."""
+        """Return the session's further checks, from the field `Checks` of Consul before 1.7."""
         return self[10] if len(self) > 10 else ()  # type: ignore[misc]
 
     @property
     def ttl(self) -> str:
-        """As it was given, where `ttl_ms` would be shown otherwise."""
+        """Return the TTL as the client wrote it, or "" if `ttl_ms` is displayed the same way."""
         return self[11] if len(self) > 10 else ""  # type: ignore[misc]
 
     @property
     def lock_delay_ns(self) -> int:
-        """As it was given, where `lock_delay_ms` is rounded or bounded."""
+        """Return the requested lock delay if `lock_delay_ms` is rounded or capped, else -1."""
         return self[12] if len(self) > 10 else -1  # type: ignore[misc]
 
 
 def session_row(*fields: Any) -> SessionRow:
-    """The row that came as an array, with its tail where it has one; what this version does not know is left out."""
+    """Build a SessionRow from an array, with its optional trailing fields. Unknown fields are dropped."""
     return tuple.__new__(SessionRow, fields[:13]) if len(fields) > 12 else SessionRow(*fields[:10])
 
 
@@ -173,10 +173,10 @@ class IntentionRow(NamedTuple):
     updated_at_ms: int = 0
     create_index: int = 0
     modify_index: int = 0
-    #: With one of these two `action` is "deny", so that whoever does not know them lets nobody in: acl/permission.py.
+    #: If either of these is set, `action` is "deny", so that older readers deny everything (acl/permission.py).
     permissions: Annotated[tuple[dict[str, Any], ...], Since(3)] = ()
     jwt: Annotated[dict[str, Any], Since(3)] = {}
-    drain_ms: Annotated[int, Since(3)] = 0  # for which connections that it denies go on; or acl.intention.KEEP
+    drain_ms: Annotated[int, Since(3)] = 0  # how long denied connections stay open; or acl.intention.KEEP
 
 
 class ConfigEntryRow(NamedTuple):
@@ -205,7 +205,7 @@ class RootRow(NamedTuple):
 
 
 class MemberRow(NamedTuple):
-    """A node that enrolled: its name is bound to the first key that it showed."""
+    """An enrolled node. Its name is bound to the first key that it presented."""
 
     name: str
     node_id: str
@@ -224,7 +224,7 @@ class MemberRow(NamedTuple):
 
 
 class ClusterRow(NamedTuple):
-    """What was decided once, at bootstrap. The cluster CA's private key lies among the secrets."""
+    """The cluster's identity, set at bootstrap. The cluster CA's private key is in the secrets table."""
 
     cluster_id: str
     datacenter: str
@@ -236,7 +236,7 @@ class ClusterRow(NamedTuple):
 
 
 class CaRow(NamedTuple):
-    """The mesh CA as a whole."""
+    """The mesh CA's trust domain, active root and configuration."""
 
     trust_domain: str = ""
     active_root_id: str = ""
@@ -247,7 +247,7 @@ class CaRow(NamedTuple):
 
 
 class AutopilotRow(NamedTuple):
-    """How the leader cares for the servers; names and defaults as Consul's, the last one is ours."""
+    """The autopilot configuration. Names and defaults are Consul's, except for `auto_admit_servers`."""
 
     cleanup_dead_servers: bool = True
     last_contact_threshold_ms: int = 200

@@ -1,9 +1,8 @@
-"""The state machine: entries of the log go in, answers come out, and equal logs give equal stores.
+"""The deterministic state machine: it applies log entries and evaluates queries. Equal logs give equal stores.
 
-`apply_all` is called by one server's loop, in log order, with the bytes of entries. It returns what the
-world has to know, and raises only when this process must not go on. A refused command is a result like any other.
-`evaluate` runs a query on the present state. There is no clock, no chance and no I/O in here; `snapshot.py` carries a
-store between processes.
+The server's event loop calls `apply_all` with encoded entries in log order. It raises only if the process must stop: a
+refused command is an ordinary result. `evaluate` runs a query on the current state. Nothing here uses a clock,
+randomness or I/O; `snapshot.py` serializes a store.
 """
 
 from __future__ import annotations
@@ -31,14 +30,14 @@ from rostra.server.state.watch_keys import parent_directories, watch_key_hash
 from rostra.wire.codec import Unknown, Vocabulary
 from rostra.wire.errors import RostraError
 
-#: A server notes its history at multiples of this; the leader logs its own of the same index for comparison.
+#: Each server records its history checksum at multiples of this index. The leader logs its own for comparison.
 CHECKPOINT_ENTRIES = 10_000
 #: So much is packed at a time for the history (an array of fewer than 16 or 65,536 items has a head of 1 or 3 bytes).
 _FOLD_ITEMS = 192
-#: Entries of which this server, as the leader, keeps the command that it has decoded already: small ones, so many.
+#: The leader caches the decoded commands that it proposes, up to this entry size and this number of entries.
 _EXPECTED_BYTES_MAX, _EXPECTED_MAX = 4096, 8192
 
-#: How far back a barrier can be told what was touched, in entries and in touches.
+#: The size of the ring of recent invalidations that barriers report, in entries and in invalidations.
 _RING_ENTRIES = 4096
 _RING_TOUCHES = 16384
 _INTERNAL_TEXTS = 100
@@ -47,15 +46,15 @@ R = TypeVar("R")
 
 _pack = msgpack.Packer(use_bin_type=True).pack
 
-#: What one entry touched: (index of the state after it, ((granule, row key or None), ...), keys of the KV table).
+#: One entry's invalidations: (state index after it, ((watch key, row key or None), ...), changed KV keys).
 Invalidations = tuple[int, tuple[tuple[str, Key | None], ...], tuple[str, ...]]
 
 
 class Evaluation(Generic[R]):
-    """One query being answered: the keys at once, the rows in steps, so that a long answer does not hold the loop.
+    """A query in progress: the keys are computed at once and the rows in steps, so as not to block the event loop.
 
-    The state may change between steps. A row that is gone by then is left out, one that changed comes as it is. The
-    owner sees the touches of its granules and evaluates those keys again with `query.row(view, key)`.
+    The state may change between steps. A deleted row is skipped, and a changed row is returned as it is now. The owner
+    follows the invalidations of `watch_keys` and evaluates those keys again with `query.row(view, key)`.
     """
 
     __slots__ = ("_at", "_can", "watch_keys", "hides", "index", "keys", "query", "view")
@@ -75,7 +74,7 @@ class Evaluation(Generic[R]):
         return self._at >= len(self.keys)
 
     def step(self, max_rows: int = 256) -> list[tuple[Key, R]]:
-        """The next rows, in key order: of at most `max_rows` keys. Empty only when there are no more."""
+        """Return the next rows in key order, at most `max_rows`. The list is empty only if there are no more."""
         row_of, view = self.query.row, self.view
         while not self.done:
             keys = self.keys[self._at : self._at + max_rows]
@@ -89,7 +88,7 @@ class Evaluation(Generic[R]):
         return []
 
     def rows(self) -> list[tuple[Key, R]]:
-        """All that remains, at once."""
+        """Return all remaining rows."""
         return self.step(len(self.keys))
 
 
@@ -104,29 +103,29 @@ class Store:
         self._decoders = commands.decoders
         self._tx = Tx(self.tables)
         self.cluster_id = ""  # as the bootstrap has named it
-        #: Of the entries that are being applied: what they touched, and what each server's own clock has to know.
+        #: The invalidations of the entries being applied, and their effects on this server's timers.
         self._touches: list[Invalidations] = []
         self._effects: list[tuple[Any, ...]] = []
         self._ring: deque[Invalidations] = deque()
         self._ring_touches = 0
-        self._ring_after = 1  # the ring knows every touch of later indexes
+        self._ring_after = 1  # the ring has every invalidation after this index
         self.recent: deque[recent.Change] = deque(maxlen=recent.KEPT_MAX)
         self._checkpoints: dict[int, int] = {}
         #: A checksum over every change and result from the beginning: servers that differ in it have applied the log
         #: differently. Carried by snapshots, since it does not follow from rows.
         self.history = 0
-        self._done: list[Any] = []  # what is not in it yet
+        self._done: list[Any] = []  # changes and results not yet in `history`
         #: Commands that this server has decoded already, when it proposed them; see `expect`.
         self._expected: dict[bytes, tuple[Any, ...]] = {}
 
     # -- writing --------------------------------------------------------------------------------------------------
 
     def apply_all(self, entries: Sequence[bytes]) -> tuple[list[Result], list[Invalidations], list[tuple[Any, ...]]]:
-        """Apply entries of the log in order: their results, what each of them touched, and the effects of all.
+        """Apply log entries in order. Return their results, their invalidations and their effects.
 
-        There are fewer results where the next entry is half done: whoever calls hands it over again, and lets the loop
-        run between. Until then `is_partly`, and nobody may be shown the state. Raises only what must stop the process
-        (UnknownEntry, MemoryError, ...).
+        Fewer results than entries mean that the next entry is partly applied: let the event loop run, then pass it
+        again. Until then `is_partly` is True, and the state must not be read. Raises only errors that must stop the
+        process (UnknownEntry, MemoryError, ...).
         """
         apply = self._apply
         results: list[Result] = []
@@ -150,13 +149,13 @@ class Store:
 
     @property
     def is_partly(self) -> bool:
-        """Whether a command is half done."""
+        """Return True while a command is partly applied."""
         return self._tx.left is not None
 
     def expect(self, data: bytes, *known: Any) -> None:
-        """This server proposes `data`, and knows what is in it if it should be applied.
+        """Cache the decoded form of an entry that this server proposes, so that applying it needs no decoding.
 
-        `known`: cluster id, client, at_ms, actor, kind and the command itself.
+        `known` is the cluster id, client, at_ms, actor, kind and the command itself.
         """
         if len(data) <= _EXPECTED_BYTES_MAX:
             if len(self._expected) >= _EXPECTED_MAX:
@@ -164,11 +163,11 @@ class Store:
             self._expected[data] = known
 
     def expect_nothing(self) -> None:
-        """The commands that were proposed here may never be applied."""
+        """Clear the cache of proposed entries, which may now never be applied."""
         self._expected.clear()
 
     def _apply(self, data: bytes) -> Result | None:
-        """None: it is half done."""
+        """Apply one entry and return its result, or None if it is only partly applied."""
         expected = self._expected.pop(data, None) if self._expected else None
         if expected is not None:
             cluster_id, client_key, at_ms, actor, kind, command = expected
@@ -238,14 +237,14 @@ class Store:
         return self._counted(result)
 
     def _become(self, tables: Tables, index: int) -> None:
-        """Other tables take the place of the present ones, and the command that brought them is that of `index`."""
+        """Replace all tables after a restore. The restoring command gets `index`."""
         self._effects.append(("replaced", self.tables))
         self.tables = self._tx.tables = tables
         self.index = index - 1
         self._forget_touches(index)
 
     def _forget_touches(self, index: int) -> None:
-        """Nobody can be told what was touched before `index`."""
+        """Drop all recorded invalidations before `index`."""
         self._touches.clear()
         self._ring.clear()
         self._ring_touches = 0
@@ -263,14 +262,14 @@ class Store:
         changes.clear()
 
     def _counted(self, result: Result) -> Result:
-        """One more command counts."""
+        """Advance the state's index by one command, and return `result`."""
         self.index = index = self.index + 1
         if not index % CHECKPOINT_ENTRIES:
             self._note_checkpoint()
         return result
 
     def _touch(self, tx: Tx) -> None:
-        """Move the indexes of what was touched, and note it."""
+        """Raise the indexes of the watch keys that the command invalidated, and record the invalidations."""
         index, tables, keys = tx.index, self.tables, tx.keys
         touched: tuple[tuple[str, Key | None], ...] = ()
         if tx.touched:
@@ -288,7 +287,7 @@ class Store:
         tx.keys.clear()
 
     def _real_effects(self, effects: list[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
-        """The effects of a command; a logged hash becomes one only where this store's own differs."""
+        """Yield a command's effects. A logged history checksum is yielded only if this store's own differs."""
         for effect in effects:
             if effect[0] == "state-hash":
                 _, index, theirs = effect
@@ -310,11 +309,11 @@ class Store:
         return View(self.tables)
 
     def evaluate(self, query: Query[R], can: Authorizer = EVERYTHING) -> Evaluation[R]:
-        """Begin to answer `query` with what `can` may see; its keys, granules and index are those of now."""
+        """Start evaluating `query`, filtered by `can`. Its keys, watch keys and index are fixed now."""
         return Evaluation(query, View(self.tables), can)
 
     def invalidated_since(self, index: int) -> frozenset[int] | None:
-        """Hashes of the granules touched by entries after `index`; None when that is not known: forget everything."""
+        """Return the hashes of the watch keys invalidated after `index`, or None if unknown (invalidate everything)."""
         if index > self.index or index < self._ring_after:
             return None
         watch_keys: set[str] = set()
@@ -330,17 +329,17 @@ class Store:
         return frozenset(map(watch_key_hash, watch_keys))
 
     def secret(self, name: str) -> str | None:
-        """A private key, for the server itself: "cluster-ca" or "root:<root id>"."""
+        """Return a private key, for the server's own use. `name` is "cluster-ca" or "root:<root id>"."""
         return self.tables.secrets.get(name)
 
     def session_seen(self, session_id: str) -> int | None:
-        """What `ExpireSession.seen_index` has to be for the present state; None when there is no such session."""
+        """Return the current value for `ExpireSession.seen_index`, or None if there is no such session."""
         return seen_index(self.tables, session_id)
 
     def reapable(self, floor: str, below: int, at_most: int) -> int:
-        """The `below` of a `ReapTombstones` that forgets the oldest deletions; 0: none is older than `below`.
+        """Return the `below` for a `ReapTombstones` of the oldest tombstones, or 0 if none is older than `below`.
 
-        About `at_most` of them: those of one index, such as of a whole tree, go together.
+        It covers about `at_most` tombstones: those of one index, such as a deleted tree, are reaped together.
         """
         deletions = self.tables.deletions[floor].oldest()
         first = next(deletions, None)
@@ -352,7 +351,9 @@ class Store:
     # -- comparing ------------------------------------------------------------------------------------------------
 
     def hash(self) -> int:
-        """64 bits that are equal where the states are equal, whatever way led to them. Reads everything: for tests."""
+        """Return a 64-bit hash of the state, independent of its history. It reads every row, so use it only in
+        tests.
+        """
         digest = blake2b(_pack((self.index,)), digest_size=8)
         for table in self.tables.all:
             for key, row in sorted(table.rows.items()):
@@ -362,9 +363,9 @@ class Store:
         return int.from_bytes(digest.digest(), "big")
 
     def checkpoint(self) -> StateHash | None:
-        """What the leader logs from time to time: its history at the last index at which every server notes its own.
+        """Return the command that logs this server's history checksum at the latest checkpoint, if there is one.
 
-        The upper 16 bits say of what fields it is made: servers of versions that differ in that do not compare.
+        The upper 16 bits identify the row layout: versions with different layouts do not compare checksums.
         """
         if not self._checkpoints:
             return None
@@ -372,11 +373,11 @@ class Store:
         return StateHash(index, self._checkpoints[index])
 
     def _fold(self) -> None:
-        """Bring what was done since the last time into `history`."""
+        """Add the pending changes and results to the `history` checksum."""
         done = self._done
         for at in range(0, len(done), _FOLD_ITEMS):
             part = done[at : at + _FOLD_ITEMS]
-            # Without the number of items before them: how entries were handed over must not show.
+            # Skip the array header, so that the checksum does not depend on how entries were batched.
             self.history = crc32(memoryview(_pack(part))[1 if len(part) < 16 else 3 :], self.history)
         done.clear()
 
@@ -389,11 +390,11 @@ class Store:
     # -- snapshots ------------------------------------------------------------------------------------------------
 
     def capture(self) -> Iterator[bytes | None]:
-        """The state as it is at the first step, in chunks; see `snapshot.py`."""
+        """Yield a snapshot of the state as of the first step, in chunks; see `snapshot.py`."""
         return snapshot.capture(self)
 
     def adopt(self, loaded: snapshot.Loader) -> None:
-        """Become what was loaded. What was handed out before (views, evaluations) shows the former state."""
+        """Replace the state with a loaded snapshot. Existing views and evaluations keep showing the previous state."""
         self.tables, self.clients = loaded.tables, loaded.clients
         self.index, self.history = loaded.index, loaded.history
         self._tx = Tx(self.tables)

@@ -1,4 +1,4 @@
-"""The resources of the state: one line for each. Tables, snapshots, floors and vocabularies are made of this list."""
+"""The list of all resources. Tables, snapshots, floors, commands and queries are derived from it."""
 
 from __future__ import annotations
 
@@ -54,4 +54,4 @@ class Tables(
     GuardResource,
     RecoveryKeyResource,
 ):
-    """All that is replicated, and what follows from it."""
+    """All replicated tables and their derived data."""

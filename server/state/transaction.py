@@ -1,8 +1,8 @@
-"""How commands write and queries read: `Tx` with undo, and `View`, which notes what an answer depends on.
+"""`Tx`, through which commands write with undo, and `View`, which records the watch keys that a query reads.
 
-A command changes rows only through `Tx.put` and `Tx.delete`, and says with `Tx.invalidate` whose answers that changes.
-Nothing outside sees a change before the command has ended; when it raises, everything is put back. Indexes move at
-commit only.
+A command changes rows only through `Tx.put` and `Tx.delete`, and names the affected watch keys with `Tx.invalidate`. No
+change is visible before the command has finished; if it raises, all changes are rolled back. Indexes move only at
+commit.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ PART_ROWS = 256
 
 
 class Leader(Protocol):
-    """What the leader knows that is not in the state, for commands with a `before_log(leader)`.
+    """The leader's knowledge outside the state, passed to a command's `before_log(leader)`.
 
-    That gives the command that goes into the log: itself, or another of its kind where something must be decided
-    before. A command that is made of commands asks each of them. What a later version may know more of, such as the
-    types of auth methods, is judged here too: `apply` has to do the same in every version.
+    `before_log` returns the command to log: itself, or one of the same kind with the leader's decisions filled in. A
+    transaction calls it on each part. Validation that may change between versions, such as of auth method types,
+    belongs there too, because `apply` must behave the same in every version.
     """
 
     @property
@@ -42,13 +42,13 @@ class Leader(Protocol):
     def is_lock_delayed(self, key: str) -> bool: ...
 
     def hash_of(self, secret: str) -> str:
-        """What the state knows a token's secret by."""
+        """Return the keyed hash under which the state stores a token's secret."""
 
     def seal_secret(self, accessor: str, secret: str) -> str:
-        """The encrypted secret of that token, or "" if the cluster keeps only hashes. Raises NoLeader."""
+        """Return the token's encrypted secret, or "" if the cluster keeps only hashes. Raises NoLeader."""
 
     def acl_reset(self) -> int:
-        """The index that an operator has written into `acl-bootstrap-reset` on this host, or 0."""
+        """Return the index that an operator has written into `acl-bootstrap-reset` on this host, or 0."""
 
     def wall_ms(self) -> int: ...
 
@@ -64,7 +64,7 @@ class OfServers:
 
 
 class OpenToAll:
-    """A query that everybody may ask; `visible` says who sees a row."""
+    """A query that needs no permission to run; `visible` filters its rows."""
 
     __slots__ = ()
 
@@ -73,7 +73,7 @@ class OpenToAll:
 
 
 class Undivided:
-    """A query that shows all of its rows to everybody who is `allowed` to ask."""
+    """A query whose rows are not filtered: a caller who is `allowed` sees them all."""
 
     __slots__ = ()
 
@@ -82,7 +82,7 @@ class Undivided:
 
 
 class Tx:
-    """One command on its way into the state."""
+    """The transaction in which one command changes the state."""
 
     __slots__ = (
         "actor",
@@ -102,18 +102,17 @@ class Tx:
         self.tables = tables
         self.begin(0, "", 0, "")
         self.touched: list[tuple[str, Key | None]] = []
-        #: Touched as well: keys of the KV table, each with the directories around it.
+        #: Changed KV keys. Each invalidates its own watch key and those of its parent directories.
         self.keys: list[str] = []
         self.effects: list[tuple[Any, ...]] = []
         self.replacement: tuple[Tables, int] | None = None
-        #: Set by a command that has done a part of its work, and is to be applied again at the same index for the next:
-        #: what it needs to go on. Its value is the same each time. None: it is done.
+        #: The resume state of a partly applied command, which is then applied again at the same index. None: finished.
         self.left: Any = None
         #: (table, key, the row before, the row after) of every change, in order; None: there is none.
         self.changes: list[tuple[Table[Any, Any], Any, Any, Any]] = []
 
     def begin(self, index: int, cluster_id: str, at_ms: int, actor: str) -> None:
-        """The next command. The effects of the one before were taken or put back."""
+        """Start the next command. The previous command's changes must have been committed or rolled back."""
         self.index = index  # what a row that is written now has as its modify_index
         self.cluster_id = cluster_id
         self.at_ms = at_ms  # for display only: nothing may be decided by it
@@ -123,7 +122,7 @@ class Tx:
         self.changes.append((table, key, table.put(key, row), row))
 
     def put_key(self, row: KVRow, old: KVRow | None) -> None:
-        """As `put`, for the table with by far the most changes; `old` is the row that is there."""
+        """Set a KV row: the fast path of `put` for the busiest table. `old` is the current row."""
         kv = self.tables.kv
         key = row.key
         kv.rows[key] = row
@@ -132,26 +131,26 @@ class Tx:
         self.changes.append((kv, key, old, row))
 
     def delete(self, table: Table[K, R], key: K) -> R | None:
-        """Drop a row; the row that was there."""
+        """Delete a row and return it, or None if there was none."""
         old = table.remove(key)
         if old is not None:
             self.changes.append((table, key, old, None))
         return old
 
     def invalidate(self, watch_key: str, key: Key | None = None) -> None:
-        """Answers that read `watch_key` may differ from now on; only in row `key`, unless it is None."""
+        """Invalidate the results that depend on `watch_key`: only their row `key`, or all rows if it is None."""
         self.touched.append((watch_key, key))
 
     def effect(self, *effect: Any) -> None:
-        """Something that each server's own clock has to know; no part of the state."""
+        """Record a side effect for each server's timers. Effects are not part of the state."""
         self.effects.append(effect)
 
     def become(self, tables: Tables, index: int) -> None:
-        """These tables take the place of the present ones, at `index`. The last act of a command."""
+        """Replace all tables with `tables`, at `index`. This must be a command's last step."""
         self.replacement = tables, index
 
     def rollback(self) -> None:
-        """Put back every row, in reverse order, so that what is derived goes back the way it came."""
+        """Undo all changes in reverse order, which also restores the derived data."""
         for table, key, old, _ in reversed(self.changes):
             if old is None:
                 table.remove(key)
@@ -175,14 +174,14 @@ class View:
         self.index = tables.replaced.rows.get("", 1)
 
     def reads(self, watch_key: str) -> None:
-        """The answer depends on `watch_key`."""
+        """Record that the result depends on `watch_key`."""
         self.watch_keys.append(watch_key)
         index = watch_key_index(self.tables, watch_key)
         if index > self.index:
             self.index = index
 
     def reads_keys_under(self, prefix: str) -> list[str]:
-        """The keys under `prefix`; the answer depends on them and on those that may come."""
+        """Return the KV keys under `prefix`, and record that the result depends on all current and future ones."""
         self.watch_keys.append("kvdir:" + directory_of(prefix))
         keys = self.tables.keys_under(prefix)
         index = self.tables.prefix_index(prefix, keys)
@@ -192,7 +191,7 @@ class View:
 
 
 def watch_key_index(tables: Tables, watch_key: str) -> int:
-    """The index of the last change to what `watch_key` names; its floor when nothing is known of it."""
+    """Return the index of the last change to `watch_key`, or its floor if none is recorded."""
     index = tables.watch_keys.rows.get(watch_key)
     if index is not None:
         return index

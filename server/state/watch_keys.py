@@ -1,10 +1,10 @@
-"""Granules: the names of what an answer depends on, and of what a command touched.
+"""Watch keys: the names of what a query's result depends on, and of what a command invalidates.
 
     kv:<key>  kvdir:<directory>  service:<name>  connect:<destination>  node:<name>  session:<id>
     intention:<destination>  config:<name of entries>
     table:<what a list shows>, such as table:nodes, table:service-names, table:ca
 
-Names of nodes and services do not differ by case, so their granules are in lower case. Agents see only the 64-bit hash.
+Node and service names are case-insensitive, so their watch keys are in lower case. Agents see only 64-bit hashes.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 from hashlib import blake2b
 
-#: Directories of a key that are told apart, the root included. A deeper prefix shares the granule of its 16th level.
+#: The directory levels with their own watch key, the root included. A deeper prefix shares that of its 16th level.
 LEVELS_MAX = 16
 
 
@@ -20,9 +20,9 @@ _secret = b""
 
 
 def hide_watch_keys(secret: bytes) -> None:
-    """Make hashes that nobody can guess who does not know `secret`: once in a process, before the first is made.
+    """Salt the watch key hashes with `secret`. Call this once per process, before the first hash is computed.
 
-    An agent compares those of one session with each other. Else it could try out which keys are written.
+    An agent only compares hashes from one connection. Without the salt it could guess which keys are written.
     """
     global _secret
     _secret = secret
@@ -30,13 +30,13 @@ def hide_watch_keys(secret: bytes) -> None:
 
 @functools.lru_cache(maxsize=65536)
 def watch_key_hash(watch_key: str) -> int:
-    """The 64 bits by which a server names a granule to agents. Those of tables are the same everywhere."""
+    """Return the 64-bit hash by which agents know a watch key. Hashes of `table:` keys are not salted."""
     key = b"" if watch_key.startswith("table:") else _secret
     return int.from_bytes(blake2b(watch_key.encode(), digest_size=8, key=key).digest(), "big")
 
 
 def directories(key: str) -> list[str]:
-    """The directories that contain `key`: "a/b/c" lies in "", "a/" and "a/b/"."""
+    """Return the directories that contain `key`: "a/b/c" lies in "", "a/" and "a/b/"."""
     found = [""]
     at = key.find("/") + 1
     while at and len(found) < LEVELS_MAX:
@@ -46,7 +46,7 @@ def directories(key: str) -> list[str]:
 
 
 def parent_directories(key: str) -> tuple[str, ...]:
-    """As `directories`, remembered by the directory in which the key lies."""
+    """Return `directories(key)`, cached by the key's parent directory."""
     parent = key[: key.rfind("/") + 1]
     found = _remembered.get(parent)
     if found is None:
@@ -63,7 +63,7 @@ _remembered: dict[str, tuple[str, ...]] = {}
 
 
 def directory_of(prefix: str) -> str:
-    """The smallest directory that contains every key under `prefix` and has a granule of its own."""
+    """Return the deepest directory that contains every key under `prefix` and has its own watch key."""
     directory = prefix[: prefix.rfind("/") + 1]
     if directory.count("/") < LEVELS_MAX:
         return directory
@@ -71,6 +71,6 @@ def directory_of(prefix: str) -> str:
 
 
 def after_prefix(prefix: str) -> str | None:
-    """The first string after all that begin with `prefix`; None when there is no such string."""
+    """Return the first string that sorts after all strings with this prefix, or None if there is none."""
     stem = prefix.rstrip("\U0010ffff")
     return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None
