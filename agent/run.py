@@ -25,7 +25,6 @@ from rostra.agent.config import Config, ConfigErrors, load
 from rostra.runtime import core_dumps, systemd
 from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
-from rostra.runtime.imports import put_off, skip_init
 from rostra.runtime.log_outputs import open_outputs
 from rostra.runtime.tasks import describe_os_error, exit_on_thread_crash, take_turns_with_threads
 from rostra.runtime.tls.identity import has_certificate, is_of_newer_ca
@@ -206,13 +205,6 @@ def _raise_fd_limit() -> None:
         )
 
 
-def import_parts() -> None:
-    """With the server of aiohttp alone. Its client comes with the telemetry, where an entry asks for some."""
-    skip_init("aiohttp", __version__="")  # for the headers Server and User-Agent, which Rostra writes itself
-    with put_off("urllib.request", "html"):  # for HTTP proxies, and for its own error pages
-        import rostra.agent.wiring  # noqa: F401
-
-
 async def _serve(config: Config, server_process: ServerProcess | None, read: Callable[[Config], Config]) -> int:
     stop, hang_up = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -225,7 +217,6 @@ async def _serve(config: Config, server_process: ServerProcess | None, read: Cal
     for number in (signal.SIGINT, signal.SIGTERM, RESTART_SIGNAL):
         loop.add_signal_handler(number, stop_by, number)
     loop.add_signal_handler(signal.SIGHUP, hang_up.set)
-    import_parts()
     from rostra.agent.wiring import RunningAgent
 
     running = RunningAgent(config, server_process, stop.set, read=read, hang_up=hang_up)

@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from typing import Any, TextIO
 
 from rostra.runtime.escape import escape_block, escape_json
-from rostra.runtime.imports import skip_init
 
 LEVELS: dict[str, int] = {"trace": 5, "debug": 10, "info": 20, "warn": 30, "err": 40}
 #: What Consul's `-log-level` also takes.
@@ -235,9 +234,7 @@ def _is_secret(name: str) -> bool:
 
 
 def _structlog() -> Any:
-    skip_init("structlog")
-    from structlog._base import BoundLoggerBase
-    from structlog.exceptions import DropEvent
+    from structlog import BoundLoggerBase, DropEvent
     from structlog.processors import TimeStamper, format_exc_info
 
     class Bound(BoundLoggerBase):

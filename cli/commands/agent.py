@@ -8,10 +8,7 @@ _ABOUT = "Run the agent of this host until it is interrupted. With -server or -d
 
 
 def _run(argv: list[str]) -> int:
-    from rostra.runtime.imports import put_off
-
-    with put_off("bz2", "lzma"):  # shutil only looks whether they are there
-        from rostra.agent import run
+    from rostra.agent import run
 
     return run.main(argv)
 

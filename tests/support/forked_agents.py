@@ -45,7 +45,7 @@ def start(directory, flags):
 
 
 def main():
-    run.import_parts()
+    import rostra.agent.wiring  # noqa: F401 (once, before the forks)
 
     waiting, started, failed = json.loads(Path(sys.argv[1]).read_text()), {}, 0
     while waiting or started:
