@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import gc
 import os
 import resource
 import signal
@@ -22,11 +21,11 @@ from typing import TYPE_CHECKING, Any
 from rostra.agent.cluster.node_settings import data_dir, log_outputs, server_settings
 from rostra.agent.cluster.server_process import ServerProcess
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.runtime import core_dumps, systemd
+from rostra.runtime import core_dumps, systemd, tuning
 from rostra.runtime import log as logging
 from rostra.runtime.escape import escape
 from rostra.runtime.log_outputs import open_outputs
-from rostra.runtime.tasks import describe_os_error, exit_on_thread_crash, take_turns_with_threads
+from rostra.runtime.tasks import describe_os_error, exit_on_thread_crash
 from rostra.runtime.tls.identity import has_certificate, is_of_newer_ca
 from rostra.wire.errors import BadRequest, RostraError
 
@@ -45,10 +44,7 @@ FDS_LEAST = 64  # with fewer the loop itself cannot be made, and the process is 
 def main(argv: Sequence[str]) -> int:
     """`rostra agent`. The exit status: 0 after a signal to stop, 1 where it could not start."""
     core_dumps.disable()
-    # A collection walks all young objects in one step of the loop: 300 parked watchers have 40,000 (8 ms).
-    # Reference counts free all that requests and rows leave behind, so only growth reaches this bound
-    # (tests/attack/test_cycles.py).
-    gc.set_threshold(100_000, 20, 1000)
+    tuning.collect_rarely()
     try:
         config = load(argv)
     except ConfigErrors as e:
@@ -138,7 +134,7 @@ def _run(config: Config, read: Callable[[Config], Config]) -> int:
     _raise_fd_limit()
     _join(config)
     exit_on_thread_crash()
-    take_turns_with_threads()
+    tuning.shorten_thread_switch_interval()
     server_process: ServerProcess | None = None
     if config.server or config.dev:
         server_process = ServerProcess(server_settings(config))

@@ -11,9 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import gc
 import os
-import resource
 import signal
 import ssl
 import time
@@ -72,7 +70,7 @@ from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.dns.serve import DnsServer
 from rostra.runtime import log as logging
-from rostra.runtime import systemd
+from rostra.runtime import systemd, tuning
 from rostra.runtime.consul_version import node_meta
 from rostra.runtime.loop_lag import LoopSteps
 from rostra.runtime.metrics import Metrics
@@ -173,8 +171,7 @@ class RunningAgent:
         self._tasks.supervise("reload when files change", reload.when_files_change)
         self._tasks.supervise("push to statsd", partial(push_to_statsd, agent))
         self._tasks.supervise("tell systemd", systemd.run_watchdog)
-        gc.collect()
-        gc.freeze()
+        tuning.freeze_startup_objects()
         log.info("agent is running", node=config.node_name, http=http_url, dns=dns_port, server=is_server)
 
     # -- the parts ------------------------------------------------------------------------------------------------
@@ -690,7 +687,7 @@ class RunningAgent:
                 "core.up", lambda: int(session.connected if server_process.attached else server_process.is_up)
             )
         for name in ("runtime.rss_bytes", "runtime.alloc_bytes", "runtime.sys_bytes"):  # the last two are Consul's
-            metrics.gauge(name, _rss_bytes)
+            metrics.gauge(name, tuning.resident_bytes)
         metrics.gauge("agent.tls.cert.expiry", self._certificate_ends_in_s)
         metrics.gauge("version", 1, {"version": __version__})
 
@@ -708,8 +705,3 @@ def _in_the_way(error: OSError, port_flag: str, address_flag: str) -> str:
     """Why an address cannot be listened on, and what changes that."""
     reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
     return f"{reason}; change it with {address_flag if error.errno == errno.EADDRNOTAVAIL else port_flag}"
-
-
-def _rss_bytes() -> float:
-    with open("/proc/self/statm", encoding="ascii") as file:
-        return int(file.read().split()[1]) * resource.getpagesize()

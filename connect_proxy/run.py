@@ -7,7 +7,6 @@ HTTP address. Exit status: 0 after SIGTERM or SIGINT, 1 when it cannot begin, wi
 from __future__ import annotations
 
 import errno
-import gc
 import os
 import resource
 import signal
@@ -24,7 +23,7 @@ from rostra.connect_proxy.log import LEVELS, Log
 from rostra.connect_proxy.serve import Limits, Proxy
 from rostra.connect_proxy.shared import SharedProxies
 from rostra.connect_proxy.source import AgentClient, AgentError, AgentSource, FileSource, Source
-from rostra.runtime import core_dumps, systemd
+from rostra.runtime import core_dumps, systemd, tuning
 from rostra.runtime.client_settings import address_from, choose_token
 from rostra.runtime.escape import escape
 from rostra.runtime.flags import BOOLEANS, take_flags
@@ -207,7 +206,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(escape(f"rostra connect proxy: -admin-addr={options.admin_addr}: {error}"), file=sys.stderr)
             return 1
     threading.excepthook = partial(_thread_died, log)
-    gc.freeze()  # what exists now stays: not worth looking at again
+    tuning.freeze_startup_objects(collect_first=False)
     if options.succeeds:
         tell(options.succeeds, signal.SIGUSR1)
     if source is not None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random as _random
-import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Self
@@ -27,8 +26,6 @@ STEADY_S = 30.0
 SAY_AGAIN_S = 600.0
 #: A thread died, or a promise cannot be kept: the supervisor of this process starts it again.
 EXIT_FAIL_STOP = 70
-#: How long one thread may run Python while another waits. It is shorter than any turn of a loop (wire/scheduler.py).
-THREAD_TURN_S = 0.0001
 
 
 class TaskExited(Exception):
@@ -152,16 +149,6 @@ def exit_on_thread_crash() -> None:
             os._exit(EXIT_FAIL_STOP)
 
     threading.excepthook = died
-
-
-def take_turns_with_threads() -> None:
-    """From now on threads of this process do not wait for each other's Python for longer than THREAD_TURN_S.
-
-    Python's own turn is 5 ms. While floods kept the loop busy, the disk's thread waited that long, and often again:
-    each write of the log took 20 to 100 ms. A thread that packs a snapshot, on the other hand, held the loop for 5 ms
-    at a time.
-    """
-    sys.setswitchinterval(THREAD_TURN_S)
 
 
 def describe_os_error(error: OSError) -> str:

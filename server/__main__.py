@@ -1,9 +1,9 @@
 """`python -P -m rostra.server -lifeline-fd N`: the core as a child of the agent."""
 
-import gc
+from rostra.runtime import tuning
 
 if __name__ == "__main__":
-    gc.set_threshold(100_000)  # imports make little garbage, and many objects
+    tuning.collect_rarely()  # before the imports
     from rostra.server.run import main_child
 
     main_child()

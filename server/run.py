@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import os
 import resource
 import shutil
@@ -26,12 +25,12 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.runtime import core_dumps, systemd
+from rostra.runtime import core_dumps, systemd, tuning
 from rostra.runtime import log as logging
 from rostra.runtime.data_directory import DataDirectory, UnusableData
 from rostra.runtime.log_outputs import LogOutputs, open_outputs
 from rostra.runtime.loop_lag import LoopSteps
-from rostra.runtime.tasks import EXIT_FAIL_STOP, Tasks, describe_os_error, exit_on_thread_crash, take_turns_with_threads
+from rostra.runtime.tasks import EXIT_FAIL_STOP, Tasks, describe_os_error, exit_on_thread_crash
 from rostra.runtime.tls.identity import NodeIdentity, read_node_id
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.ca.cluster_ca_rotation import ClusterCa
@@ -451,10 +450,7 @@ class Server:
             # It was let in later. While the log is read, older lists are in force, of servers that may be gone. So
             # those that let it in are heard as well, until `rediscovery.py` finds that the list in force needs no help.
             raft.introduce(members)
-        # Before the rows are loaded: they stay, and a cyclic collection over them would only hold the loop.
-        gc.collect()
-        gc.freeze()
-        gc.disable()
+        tuning.disable_automatic_collection()
         try:
             await raft.start()
         except RostraError as e:
@@ -472,6 +468,7 @@ class Server:
         self._tasks.supervise("audit trail", self._audit.keep)
         self._tasks.supervise("leader duties", self._leader.run)
         self._tasks.supervise("autopilot", self._autopilot.run)
+        self._tasks.supervise("garbage collection", tuning.collect_when_memory_doubles)
         standing = self._standing = Standing(
             self.node,
             raft,
@@ -678,7 +675,7 @@ def run(settings: ServerSettings, ready: Callable[[dict[str, Any]], None], watch
     logging.configure(settings.log_level, as_json=settings.log_json)
     open_outputs(LogOutputs(**settings.log_outputs or {}))
     exit_on_thread_crash()
-    take_turns_with_threads()
+    tuning.shorten_thread_switch_interval()
     core_dumps.disable()
     hide_watch_keys(os.urandom(16))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

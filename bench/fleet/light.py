@@ -29,6 +29,7 @@ from rostra.agent.context import Agent
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.trust_report import report_trust_bundles
 from rostra.dns.serve import DnsServer
+from rostra.runtime import tuning
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.rows import CheckRow, read_row
 from rostra.wire import resume, rpc
@@ -175,7 +176,7 @@ def lighten(dials_at_once: int = 0) -> None:
         _Link.dials = asyncio.Semaphore(dials_at_once)
     wiring.ServerLink = _Link
     wiring.LoopSteps = lambda *_: SimpleNamespace(start=lambda: None)
-    wiring.gc = SimpleNamespace(collect=lambda: None, freeze=lambda: None)
+    tuning.freeze_startup_objects = lambda: None
     wiring.data_dir = lambda config: ""
     # Housekeeping that no server notices: once a second, for 2,000 agents, it takes a third of a core.
     DnsServer._tick = lambda self: None
