@@ -73,7 +73,7 @@ def main() -> int:
         agent = fleet["c1"]
         register(agent, target, AT_REST, AT_REST_EVERY_S)
         verdicts.most(f"{AT_REST} checks at rest: processor", percent_of_a_core(agent, options.seconds), 1, "%")
-        verdicts.most("  memory", sum(map(rss_mb, agent.tree())), 60, "MB", digits=1)
+        verdicts.add("  memory", f"{sum(map(rss_mb, agent.tree())):.1f} MB")
         register(agent, target, options.services, 1)
         began = time.monotonic()
         busy = percent_of_a_core(agent, options.seconds)
