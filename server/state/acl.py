@@ -1,9 +1,9 @@
-"""Who may do what: policies, roles and tokens. What they allow, `acl/` decides; each server asks it for its callers.
+"""ACL policies, roles and tokens in the state. The package `acl/` decides what they allow.
 
-Of a token's secret there is a keyed hash. The leader makes it before the log, so that the secret is in none. If the
-cluster seals secrets (`server/methods/token_secrets.py`), the leader adds an encrypted copy, which no query reads. A
-policy keeps its text; `PolicyAuthorizer` of it are made when somebody is asked for, and are no part of the state. All
-that changes what a token may do touches RIGHTS: what was answered with it is not valid any more.
+The state stores a keyed hash of each token's secret. The leader computes it before logging, so no Raft log has the
+secret. If the cluster seals secrets (`server/methods/token_secrets.py`), the leader adds an encrypted copy, which no
+query reads. A policy is stored as text; authorizers are built on demand, outside the state. Any change of a token's
+permissions invalidates PERMISSIONS_KEY, and with it the results cached for tokens.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ NO_ACLS = "this cluster has no ACLs yet: servers need acl.enabled = true"
 #: Built in, with Consul's ids.
 MANAGEMENT, READ_ONLY = "00000000-0000-0000-0000-000000000001", "00000000-0000-0000-0000-000000000002"
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"
-#: What the anonymous token's secret is called where one has to be.
+#: The secret of the anonymous token, if one must be named.
 ANONYMOUS_SECRET = "anonymous"  # noqa: S105
-#: What stands for a secret that is not shown.
+#: The placeholder for a redacted secret.
 HIDDEN = "<hidden>"
 #: A token key is sealed under this name, followed by its ID.
 TOKEN_KEY = "token-key:"  # noqa: S105
@@ -40,7 +40,7 @@ TOKEN_KEY = "token-key:"  # noqa: S105
 SECRETS_AT_ONCE_MAX = 1000
 RULES_CHARS_MAX, TEXT_CHARS_MAX, LINKS_MAX = 65_536, 1024, 256
 _NAME = re.compile(r"[A-Za-z0-9_/-]{1,128}")
-#: Not those of `acl/rules.py`: what an entry of the log makes is the same in every version.
+#: Not shared with `acl/rules.py`: a log entry must have the same effect in every version.
 _NAMED = ("agent", "event", "key", "node", "query", "service", "session")
 
 #: (template, the name that it is for, datacenters or none for all); see `acl/templates.py`.
@@ -53,7 +53,7 @@ class PolicyRow(NamedTuple):
     name: str
     description: str = ""
     rules: str = ""
-    datacenters: tuple[str, ...] = ()  # where it counts; none: everywhere
+    datacenters: tuple[str, ...] = ()  # in which it applies; empty: all
     create_index: int = 0
     modify_index: int = 0
 
@@ -100,7 +100,7 @@ class TokenSecretRow(NamedTuple):
 
 
 class AclRow(NamedTuple):
-    """`key` is that of the hashes, in hexadecimal. `bootstrapped`: the index of the last bootstrap, 0 before."""
+    """The ACL system's state: the hex `key` for hashing secrets, and the index of the last bootstrap (0: never)."""
 
     key: str
     bootstrapped: int = 0
@@ -108,7 +108,7 @@ class AclRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BeginAcls(OfServers):
-    """What there is from the beginning. The leader proposes it once."""
+    """Initialize ACLs with the hash key, the built-in policies and the anonymous token. The leader proposes it once."""
 
     kind: ClassVar[str] = "acl.begin"
     since: ClassVar[int] = 3
@@ -145,9 +145,9 @@ def _everything(level: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class BootstrapAcls:
-    """Make the first token that may do everything. It needs no right, and is done once.
+    """Create the first management token. This needs no permission, and works only once.
 
-    `reset`: the index of the last time, which an operator has written into a file on the leader's host.
+    To repeat it, an operator writes the last bootstrap's index into a file on the leader; `reset` is that index.
     """
 
     kind: ClassVar[str] = "acl.bootstrap"
@@ -166,7 +166,7 @@ class BootstrapAcls:
         return replace(self, secret="", hash=hashed, reset=leader.acl_reset(), sealed=sealed)
 
     def apply(self, tx: Tx) -> WireRow[TokenRow]:
-        """The new token, without the hash."""
+        """Return the new token, without the hash of its secret."""
         tables = tx.tables
         state = begun(tables)
         if state.bootstrapped and state.bootstrapped != self.reset:
@@ -231,7 +231,7 @@ class SetPolicy:
 
 @dataclass(frozen=True, slots=True)
 class DeletePolicy:
-    """Remove a policy. Tokens and roles that have it go on without it."""
+    """Delete a policy. Tokens and roles that link to it remain, without it."""
 
     kind: ClassVar[str] = "acl.delete-policy"
     since: ClassVar[int] = 3
@@ -242,7 +242,7 @@ class DeletePolicy:
         return can.acl_write()
 
     def apply(self, tx: Tx) -> bool:
-        """Whether there was one."""
+        """Return True if the policy existed."""
         _check_index(tx.tables.policies.get(self.id), self.cas)
         old = tx.tables.policies.get(self.id)
         if self.id in (MANAGEMENT, READ_ONLY):
@@ -255,7 +255,7 @@ class DeletePolicy:
 
 @dataclass(frozen=True, slots=True)
 class SetRole:
-    """As SetPolicy, of a role."""
+    """Create or replace a role. The fields correspond to those of SetPolicy."""
 
     kind: ClassVar[str] = "acl.set-role"
     since: ClassVar[int] = 3
@@ -289,7 +289,7 @@ class SetRole:
 
 @dataclass(frozen=True, slots=True)
 class DeleteRole:
-    """Remove a role. Tokens that have it go on without it."""
+    """Delete a role. Tokens that link to it remain, without it."""
 
     kind: ClassVar[str] = "acl.delete-role"
     since: ClassVar[int] = 3
@@ -300,7 +300,7 @@ class DeleteRole:
         return can.acl_write()
 
     def apply(self, tx: Tx) -> bool:
-        """Whether there was one."""
+        """Return True if the role existed."""
         _check_index(tx.tables.roles.get(self.id), self.cas)
         was_there = tx.delete(tx.tables.roles, self.id) is not None
         permissions_changed(tx, rights=was_there)
@@ -309,10 +309,10 @@ class DeleteRole:
 
 @dataclass(frozen=True, slots=True)
 class SetToken:
-    """As SetPolicy, of a token. `secret` is that of a new one; `ttl_ms`: 0 for one that does not expire.
+    """Create or replace a token. `secret` is a new token's secret; `ttl_ms` is 0 if it never expires.
 
-    With `ttl_ms`, `token` may also give the exact `expires_ms`, which leaders of earlier versions ignore.
-    An update may repeat the token's `secret`: that seals a secret that was only hashed. The leader sets `sealed`.
+    With `ttl_ms`, `token` may also give the exact `expires_ms`, which leaders of earlier versions ignore. An update may
+    repeat the token's `secret`: that seals a secret that was only hashed. The leader sets `sealed`.
     """
 
     kind: ClassVar[str] = "acl.set-token"
@@ -357,7 +357,7 @@ class SetToken:
         return SetToken(self.accessor, token, self.exists, cas=self.cas, sealed=sealed)
 
     def apply(self, tx: Tx) -> WireRow[TokenRow]:
-        """The token as it is now, without the hash."""
+        """Return the stored token, without the hash of its secret."""
         _check_index(tx.tables.tokens.get(self.accessor), self.cas)
         tables = tx.tables
         row, old = _row(tx, tables.tokens, TokenRow, self.accessor, self.token, self.exists, "token")
@@ -380,7 +380,7 @@ class SetToken:
 
 @dataclass(frozen=True, slots=True)
 class DeleteToken:
-    """Remove a token: from now on nobody knows its secret."""
+    """Delete a token, which revokes its secret."""
 
     kind: ClassVar[str] = "acl.delete-token"
     since: ClassVar[int] = 3
@@ -391,7 +391,7 @@ class DeleteToken:
         return can.acl_write()
 
     def apply(self, tx: Tx) -> bool:
-        """Whether there was one."""
+        """Return True if the token existed."""
         _check_index(tx.tables.tokens.get(self.accessor), self.cas)
         if self.accessor == ANONYMOUS:
             raise BadRequest("Delete operation not permitted on the anonymous token")
@@ -402,7 +402,7 @@ class DeleteToken:
 
 @dataclass(frozen=True, slots=True)
 class DeleteTokens(OfServers):
-    """Remove tokens whose time is over, or whose owners have logged out: together, for each time agents ask anew."""
+    """Delete expired or logged-out tokens in one batch, because each deletion invalidates the agents' caches."""
 
     kind: ClassVar[str] = "acl.delete-tokens"
     since: ClassVar[int] = 3
@@ -454,7 +454,7 @@ class AclQuery(Undivided):
 
 
 def keys_among(table: Table[str, Any], only: Iterable[str] | None, ids: Mapping[str, str] | None = None) -> list[str]:
-    """The sorted keys of a table: all, or those that `only` has. With `ids` (name -> key), `only` may have names."""
+    """Return a table's sorted keys: all, or those in `only`. With `ids` (name -> key), `only` may hold names."""
     if only is None:
         return list(table.order or ())
     return sorted({key for one in only for key in (one, (ids or {}).get(one)) if key and key in table.rows})
@@ -466,7 +466,7 @@ def _first(group: Iterable[str], limit: int) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Policies(AclQuery):
-    """{id: PolicyRow} of all policies, or `only` of those with these IDs or names."""
+    """Query {id: PolicyRow} of all policies, or `only` of those with these IDs or names."""
 
     kind: ClassVar[str] = "acl.policies"
     only: tuple[str, ...] | None = None
@@ -481,7 +481,7 @@ class Policies(AclQuery):
 
 @dataclass(frozen=True, slots=True)
 class Roles(AclQuery):
-    """{id: RoleRow} of all roles, or `only` of those with these IDs or names.
+    """Query {id: RoleRow} of all roles, or `only` of those with these IDs or names.
 
     With `linked_to`, of those that have the policy with this ID: at most `limit` of them, unless that is 0.
     """
@@ -541,13 +541,13 @@ class AclResource(
     ),
     queries=(Policies, Roles, Tokens),
 ):
-    """Policies and roles by name, tokens by the hash of their secret and by their expiry, and who links to what."""
+    """The ACL tables, indexed by name, by secret hash, by expiry and by links."""
 
     def declare(self) -> None:
         self.policy_ids: dict[str, str] = {}
         self.role_ids: dict[str, str] = {}
         self.accessors: dict[str, str] = {}
-        self.ends: SortedList = SortedList()  # (when in milliseconds, accessor) of tokens that have one
+        self.ends: SortedList = SortedList()  # (expiry in milliseconds, accessor) of tokens that expire
         self.roles_linked_to: dict[str, dict[str, None]] = {}  # by the ID of a policy
         self.tokens_linked_to: dict[str, dict[str, None]] = {}  # by the ID of a policy or a role
         self.tokens_of_method: dict[str, dict[str, None]] = {}  # in the order of the table's rows
@@ -604,7 +604,9 @@ class AclResource(
 
 
 def permissions_changed(tx: Tx, *, rights: bool = True) -> None:
-    """`rights`: what a token that exists may do is perhaps something else now."""
+    """Invalidate the ACL queries, and the cached results of all tokens if an existing token's permissions may
+    differ.
+    """
     tx.invalidate("table:acl")
     if rights:
         tx.invalidate(PERMISSIONS_KEY)
@@ -624,7 +626,7 @@ def _keep_secret(tx: Tx, accessor: str, sealed: str) -> None:
 
 
 def last_expiry_ms(tables: Tables, now_ms: int) -> int:
-    """When the most recently expired token that is still stored expired; 0 if there is none."""
+    """Return the expiry time of the most recently expired token that is still stored, or 0."""
     expired = tables.ends.bisect_left((now_ms + 1, ""))
     return int(tables.ends[expired - 1][0]) if expired else 0
 
@@ -637,7 +639,7 @@ def begun(tables: Tables) -> AclRow:
 
 
 def _check_index(old: PolicyRow | RoleRow | TokenRow | None, cas: int | None) -> None:
-    """Raises BadRequest unless the row still has that ModifyIndex."""
+    """Raise BadRequest unless the row still has the expected ModifyIndex."""
     if cas is not None and cas != (old.modify_index if old is not None else 0):
         raise BadRequest(f"Somebody has changed it since index {cas}, so nothing was done: read it again")
 
@@ -651,7 +653,7 @@ def _as_result(tables: Tables, row: TokenRow) -> WireRow[TokenRow]:
 
 
 def _row(tx: Tx, table: Table[str, Any], of: Any, row_id: str, given: dict[str, Any], exists: bool, what: str) -> Any:
-    """The row that a command describes, and the one that is there. Raises BadRequest."""
+    """Return the row that a command describes, and the existing row. Raises BadRequest."""
     begun(tx.tables)
     old = table.get(row_id)
     if exists and old is None:
@@ -666,7 +668,7 @@ def _row(tx: Tx, table: Table[str, Any], of: Any, row_id: str, given: dict[str, 
 
 
 def _check_identities(given: dict[str, Any]) -> None:
-    """Before the log, for later versions may know more templates. Raises BadRequest."""
+    """Validate a token's or role's identities before logging: later versions may know more. Raises BadRequest."""
     identities = decode_row(RoleRow, {"identities": given.get("identities", ())}, "role", id="", name="").identities
     for template, name, _ in identities:
         if problem := templates.problem(template, name):
@@ -674,7 +676,7 @@ def _check_identities(given: dict[str, Any]) -> None:
 
 
 def _check_links(tables: Tables, row: RoleRow | TokenRow) -> None:
-    """Raises BadRequest."""
+    """Raise BadRequest if the row has an invalid link, such as to a missing policy or role."""
     roles = row.roles if isinstance(row, TokenRow) else ()
     if len(row.policies) + len(roles) + len(row.identities) > LINKS_MAX or len(row.description) > TEXT_CHARS_MAX:
         raise BadRequest(f"at most {LINKS_MAX} policies, roles and identities, and {TEXT_CHARS_MAX} characters of text")

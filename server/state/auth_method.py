@@ -1,4 +1,4 @@
-"""Auth methods and their binding rules. `acl/auth_method.py` says what they mean; a login makes a token in `acl.py`."""
+"""Auth methods and their binding rules in the state. `acl/auth_method.py` interprets them; a login creates a token."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class MethodRow(NamedTuple):
     type: str
     description: str = ""
     display_name: str = ""
-    max_ttl_ms: int = 0  # of the tokens of its logins; 0: they have no end
+    max_ttl_ms: int = 0  # of its logins' tokens; 0: they never expire
     locality: str = ""  # of these tokens: "global", or this datacenter's
     config: dict[str, Any] | None = None  # by Consul's names
     create_index: int = 0
@@ -68,7 +68,7 @@ class SetMethod:
         return can.acl_write()
 
     def before_log(self, leader: Leader) -> SetMethod:
-        """Only the settings: whatever follows from the state is `apply`'s to say, since this may be a repetition."""
+        """Validate only the settings. This may be a retry, so checks against the state are left to `apply`."""
         try:
             row = self._row(leader.tables, 0)
         except (BadRequest, Conflict):
@@ -83,7 +83,7 @@ class SetMethod:
         tx.invalidate("table:acl")
 
     def _row(self, tables: Tables, index: int) -> MethodRow:
-        """As it will be. Raises BadRequest."""
+        """Return the row that this command would store. Raises BadRequest."""
         begun(tables)
         old = tables.methods.get(self.name)
         created = index if old is None else old.create_index
@@ -102,7 +102,7 @@ class SetMethod:
 
 
 def problem_of(row: MethodRow) -> str:
-    """Why it cannot be, or ""."""
+    """Return why the auth method is invalid, or ""."""
     if not row.name:
         return "Invalid Auth Method: no Name is set"
     if not row.name.replace("-", "").replace("_", "").isalnum() or not row.name.isascii() or len(row.name) > 128:
@@ -150,7 +150,7 @@ class DeleteMethod:
         return can.acl_write()
 
     def apply(self, tx: Tx) -> bool:
-        """Whether there was one."""
+        """Return True if the auth method existed."""
         tables = tx.tables
         if tx.delete(tables.methods, self.name) is None:
             return False
@@ -199,7 +199,7 @@ class SetBinding:
         tx.invalidate("table:acl")
 
     def _row(self, tables: Tables, index: int) -> tuple[BindingRow, MethodRow]:
-        """As it will be, and its auth method. Raises BadRequest."""
+        """Return the row that this command would store, and its auth method. Raises BadRequest."""
         begun(tables)
         old = tables.bindings.get(self.id)
         if self.exists != (old is not None) or not self.id:
@@ -220,7 +220,7 @@ class SetBinding:
 
 @dataclass(frozen=True, slots=True)
 class DeleteBinding:
-    """Remove a binding rule. Tokens that a login has made by it stay."""
+    """Delete a binding rule. Tokens that logins created through it remain."""
 
     kind: ClassVar[str] = "acl.delete-binding"
     since: ClassVar[int] = 3
@@ -230,14 +230,14 @@ class DeleteBinding:
         return can.acl_write()
 
     def apply(self, tx: Tx) -> bool:
-        """Whether there was one."""
+        """Return True if the binding rule existed."""
         tx.invalidate("table:acl")
         return tx.delete(tx.tables.bindings, self.id) is not None
 
 
 @dataclass(frozen=True, slots=True)
 class Methods(AclQuery):
-    """{name: MethodRow} of all auth methods, or `only` of those with these names."""
+    """Query {name: MethodRow} of all auth methods, or `only` of those with these names."""
 
     kind: ClassVar[str] = "acl.methods"
     only: tuple[str, ...] | None = None
@@ -247,7 +247,7 @@ class Methods(AclQuery):
         return keys_among(view.tables.methods, self.only)
 
     def row(self, view: View, key: str) -> MethodRow | None:
-        """Without its secrets: whoever lists methods need not know them."""
+        """Return the auth method with its secrets redacted."""
         row = view.tables.methods.get(key)
         hidden = {name: HIDDEN for name in (row.config or {}) if name.lower() in SECRETS} if row is not None else None
         return row._replace(config={**(row.config or {}), **hidden}) if row is not None and hidden else row
@@ -255,7 +255,7 @@ class Methods(AclQuery):
 
 @dataclass(frozen=True, slots=True)
 class Bindings(AclQuery):
-    """{id: BindingRow} of all binding rules, or `only` of those with these IDs."""
+    """Query {id: BindingRow} of all binding rules, or `only` of those with these IDs."""
 
     kind: ClassVar[str] = "acl.bindings"
     only: tuple[str, ...] | None = None

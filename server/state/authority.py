@@ -1,6 +1,6 @@
-"""The mesh CA as one value, the command that replaces it, and what nodes say that they trust.
+"""The mesh CA as one value, the command that replaces it, and the nodes' reports of the roots that they trust.
 
-`server/ca/rotation.py` works out the next value. The state only sees to it that nobody came between.
+`server/ca/rotation.py` computes the next value. The state only guards the replacement with a compare-and-set.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from rostra.wire.errors import BadRequest, Conflict
 
 #: Names of secrets, beside ROOT_KEY. The id of a root follows.
 INTERMEDIATE_KEY, PROVIDER_TOKEN = "intermediate:", "provider:"
-#: The key of an intermediate that somebody outside is asked to sign.
+#: The key of an intermediate that an external CA is asked to sign.
 REQUEST_KEY = "request:"
 SECRETS = (ROOT_KEY, INTERMEDIATE_KEY, PROVIDER_TOKEN, REQUEST_KEY)
 #: In the report of one node.
@@ -26,10 +26,10 @@ HOLDERS_MAX = 64
 
 
 class RotationRow(NamedTuple):
-    """`next_id`: a root that is handed out, and signs nothing yet. The next three fields are about that one."""
+    """The state of a root rotation. `next_id` is distributed but not signing yet; the next three fields describe it."""
 
     next_id: str = ""
-    config: dict[str, Any] = {}  # comes into force with it
+    config: dict[str, Any] = {}  # takes effect with that root
     cross_pem: str = ""  # its certificate as the active root has signed it, where that one could
     is_paused: bool = False
     forced: tuple[str, ...] = ()  # nodes for which the latest rotation does not wait
@@ -37,7 +37,7 @@ class RotationRow(NamedTuple):
 
 
 class FormerRow(NamedTuple):
-    """A root that signs no more, and is trusted while leaves of it live."""
+    """A previous root: it no longer signs, but is trusted until its leaf certificates expire."""
 
     id: str
     config: dict[str, Any]
@@ -47,16 +47,16 @@ class FormerRow(NamedTuple):
 
 
 class Holder(NamedTuple):
-    """An agent, a proxy or a native service, and its bundle."""
+    """The trust bundle and leaf of one agent, proxy or native service."""
 
     name: str  # the id of a service; "" is the agent
     trusts: tuple[str, ...] = ()  # ids of roots
     shows: str = ""  # id of the root of its leaf
-    can_say: bool = True  # False: another's program, which says nothing
+    can_say: bool = True  # False: a third-party program, which does not report
 
 
 class BundlesRow(NamedTuple):
-    """What a node has said last. `edition` tells which roots it knew then, see `edition_of`."""
+    """A node's latest report of its trust bundles. `edition` identifies the roots it knew then: see `edition_of`."""
 
     node: str
     edition: int
@@ -65,7 +65,7 @@ class BundlesRow(NamedTuple):
 
 @dataclass(frozen=True)
 class Authority:
-    """The whole CA. Roots and former ones are by id, secrets by name and as the log has them."""
+    """The whole mesh CA. Current and previous roots are keyed by id; secrets by name, in the form that is logged."""
 
     roots: dict[str, RootRow] = field(default_factory=dict)
     config: dict[str, Any] = field(default_factory=dict)
@@ -97,18 +97,18 @@ def authority_of(tables: Tables) -> Authority:
 
 
 def edition_of(roots: dict[str, RootRow]) -> int:
-    """Changes where a root comes, or another one signs. What a node has said before that counts no more."""
+    """Return an identifier that changes when a root is added or activated, which makes earlier reports stale."""
     return max((root.modify_index for root in roots.values()), default=0)
 
 
 def signing_key_name(root: RootRow) -> str:
-    """A root of version 0.1 has no intermediate."""
+    """Return the name of the secret that signs leaves under a root. A root of version 0.1 has no intermediate."""
     return (INTERMEDIATE_KEY if root.intermediates_pem else ROOT_KEY) + root.id
 
 
 @dataclass(frozen=True, slots=True)
 class SetAuthority(OfServers):
-    """Replace the CA, which was read at index `cas`. Raises Conflict where it has changed since."""
+    """Replace the mesh CA, which was read at index `cas`. Raises Conflict if it has changed since."""
 
     kind: ClassVar[str] = "ca.set"
     since: ClassVar[int] = 3
@@ -152,7 +152,7 @@ class SetAuthority(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class ReportBundles(OfServers):
-    """What a node says of its holders, each with the fields of `Holder`."""
+    """Store a node's report of its trust bundles, each with the fields of `Holder`."""
 
     kind: ClassVar[str] = "ca.bundles"
     since: ClassVar[int] = 3
@@ -162,7 +162,7 @@ class ReportBundles(OfServers):
     holders: tuple[dict[str, Any], ...]
 
     def row(self) -> BundlesRow:
-        """Raises BadRequest."""
+        """Return the validated report as a row. Raises BadRequest."""
         holders = tuple(tuple(decode_row(Holder, fields, "holder")) for fields in self.holders)
         return BundlesRow(self.node, self.edition, holders)
 
@@ -171,7 +171,7 @@ class ReportBundles(OfServers):
 
 
 def _replace(tx: Tx, table: Table[str, Any], old: dict[str, Any], new: dict[str, Any]) -> list[str]:
-    """The keys that have changed."""
+    """Replace a table's rows, and return the keys that changed."""
     changed = sorted(key for key in old | new if old.get(key) != new.get(key))
     for key in changed:
         if key in new:

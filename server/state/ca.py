@@ -1,7 +1,7 @@
-"""The mesh CA in the state: root certificates, which of them signs, its configuration, serial numbers given out.
+"""The mesh CA in the state: root certificates, the active root, the configuration and serial numbers.
 
-Private keys lie in the table of secrets, which no query reads; a server takes them from its own store to sign. The
-commands here are those of version 0.1, which old logs have. Since then the one of authority.py changes the CA.
+Private keys are in the secrets table, which no query reads; a server signs with the keys in its own store. The commands
+here are those of version 0.1, kept for old logs. Newer versions use the command in authority.py.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 
 SERIAL = "ca.serial"
-#: The name of a root's private key among the secrets begins so, and goes on with the root's id.
+#: The prefix of a root's private key among the secrets. The root's id follows.
 ROOT_KEY = "root:"
 
 
@@ -73,7 +73,7 @@ class SetRoot(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class DropRoot(OfServers):
-    """Forget a root that is not active, and its key. True as well when there is none."""
+    """Delete an inactive root and its key. The result is True even if there is no such root."""
 
     kind: ClassVar[str] = "ca.drop-root"
     id: str
@@ -111,7 +111,7 @@ class SetCaConfig(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class NextSerial(OfServers):
-    """Take `count` serial numbers; the first of them. No certificate shares one, whichever server signs."""
+    """Reserve `count` certificate serial numbers and return the first. They are unique across all servers."""
 
     kind: ClassVar[str] = "ca.next-serial"
     count: int = 1
@@ -144,7 +144,7 @@ class Roots(OpenToAll, Undivided):
 
 @dataclass(frozen=True, slots=True)
 class CaConfig(Undivided):
-    """{"config": (config, its index)}, empty before it was ever set."""
+    """Query {"config": (config, its index)}, empty before it was ever set."""
 
     kind: ClassVar[str] = "ca.config"
 
@@ -163,7 +163,7 @@ class CaConfig(Undivided):
 
 
 class CaResource(Resource, commands=(SetRoot, DropRoot, SetCaConfig, NextSerial), queries=(Roots, CaConfig)):
-    """Roots, what is known of the CA as a whole, and numbers that are given out once."""
+    """The tables of the mesh CA: roots, configuration and serial numbers."""
 
     def declare(self) -> None:
         self.roots: Table[str, RootRow] = Table("roots", RootRow, key=lambda row: row.id, ordered=True, part="ca")

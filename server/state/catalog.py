@@ -1,9 +1,8 @@
-"""The catalog: nodes, the services on them and their checks.
+"""The catalog: nodes, their services and their checks, changed by `Register` and `Deregister`.
 
-Everything enters by `Register` and leaves by `Deregister`. Registering what is there already changes nothing and
-moves no index. A change to a node or to a check of a node touches every service on it, because health answers join
-the three. Names of nodes and services, and ids of services and checks, do not differ by case. A node keeps the spelling
-under which it came first, an id has that of its last registration.
+Registration is idempotent: an unchanged one moves no index. A change to a node or a node check invalidates every
+service on that node, because health results join all three. Node and service names, and service and check IDs, are
+case-insensitive. A node keeps its first spelling; an ID takes that of its last registration.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
 
 SERF_HEALTH = "serfHealth"
-#: The first words of a refusal: another node has the name.
+#: The start of the error message for a node name that another node has.
 NAME_RESERVED = "Node name"
 
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
@@ -58,9 +57,11 @@ class Register:
     locality: Annotated[dict[str, str], Since(4)] = field(default_factory=dict)  # of the node
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        """A change of a node needs the right to write it, and the one whose ID it takes. A change of a service or its
-        checks needs the right to write all it is or was. A reserved check ID needs permission to write the node,
-        unless it is reserved for the check's own service."""
+        """Require node:write to change a node, also on the node whose ID it takes.
+
+        Changing a service or its checks needs service:write on its old and new names. A reserved check ID needs
+        node:write, unless it is reserved for the check's own service.
+        """
         node = tables.node_name(self.node)
         if (self._changes_node(tables.nodes.get(node)) or self._names_node_checks()) and not can.node_write(node):
             return False
@@ -74,7 +75,7 @@ class Register:
             ids.add(str(self.service.get("id") or self.service.get("name") or ""))
             proxy = self.service.get("proxy")
             if self.service.get("kind") == "connect-proxy" and isinstance(proxy, dict):
-                names.add(str(proxy.get("destination_service_name") or ""))  # as which it is found
+                names.add(str(proxy.get("destination_service_name") or ""))  # the service that it proxies
         names |= {tables.services.rows[key].name for each in ids for key in tables.services_like(node, each)}
         # The services come first, because a refusal names the first permission that was missing.
         if not all(can.service_write(name) for name in names if name):
@@ -110,17 +111,17 @@ class Register:
 
     @property
     def ids(self) -> tuple[str | None, str | None]:
-        """(of a service, of a check): what it describes is its first check, else its service, else the node."""
+        """Return the (service ID, check ID) of the registration's subject: its first check, else service, else node."""
         described = self.checks[0] if self.checks else self.service or {}
         given_id = described.get("id") or described.get("name")
         return (None, given_id) if self.checks else (given_id, None)
 
     def registered(self, tables: Tables) -> NodeRow | ServiceRow | CheckRow | None:
-        """The row of that, if there is one."""
+        """Return the existing row of the registration's subject, if any."""
         return find(tables, self.node, *self.ids)
 
     def apply(self, tx: Tx) -> bool:
-        """True when registered; False when the version does not permit it."""
+        """Return True if registered, or False if the compare-and-set fails."""
         if not self.node:
             raise BadRequest("Must provide node")
         if self.cas is not None and self.cas != getattr(self.registered(tx.tables), "modify_index", 0):
@@ -133,7 +134,7 @@ class Register:
         return True
 
     def _put_node(self, tx: Tx) -> str:
-        """The name of the node, which exists afterwards."""
+        """Create or update the node, and return its name."""
         tables = tx.tables
         name = tables.node_name(self.node)
         old = tables.nodes.get(name)
@@ -176,9 +177,9 @@ class Register:
 
 @dataclass(frozen=True, slots=True)
 class Deregister:
-    """Remove a check, a service with its checks, or a whole node. True as well when there is none.
+    """Deregister a check, a service with its checks, or a whole node. The result is True even if it does not exist.
 
-    `cas`: only if it is there and has this modify_index.
+    With `cas`, it must exist and have this modify_index.
     """
 
     kind: ClassVar[str] = "catalog.deregister"
@@ -188,7 +189,7 @@ class Deregister:
     cas: Annotated[int | None, Since(3)] = None
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        """The right to write the node is enough, or to write the service that goes or whose check goes."""
+        """Require node:write, or service:write on the service that is removed or whose check is removed."""
         node = tables.node_name(self.node)
         if can.node_write(node):
             return True
@@ -222,7 +223,7 @@ class Deregister:
 
 @dataclass(frozen=True, slots=True)
 class Nodes(OpenToAll):
-    """{name: NodeRow} of all nodes."""
+    """Query {name: NodeRow} of all nodes."""
 
     kind: ClassVar[str] = "catalog.nodes"
 
@@ -262,7 +263,7 @@ BARE_SERVICE_NAMES = ServiceNames(with_tags=False)
 
 @dataclass(frozen=True, slots=True)
 class ServiceAddresses(OpenToAll):
-    """{(node, service id): (address, service name)} of the instances that have an address of their own."""
+    """Query {(node, service id): (address, service name)} of the instances that have an address of their own."""
 
     kind: ClassVar[str] = "catalog.addresses"
 
@@ -280,7 +281,7 @@ class ServiceAddresses(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class NodeServices(OpenToAll):
-    """{("",): NodeRow, ("s", service id): ServiceRow}, empty when there is no such node."""
+    """Query {("",): NodeRow, ("s", service id): ServiceRow}, empty when there is no such node."""
 
     kind: ClassVar[str] = "catalog.node"
     name: str
@@ -299,7 +300,7 @@ class NodeServices(OpenToAll):
             return view.tables.nodes.get(node)
         if len(key) == 2 and key[0] == "s" and type(key) is tuple:
             return view.tables.services.get((node, key[1]))
-        return None  # the key of a check: the granule of a node is shared with NodeChecks
+        return None  # a check's key: NodeChecks shares the node's watch key
 
     def visible(self, can: Authorizer, key: tuple[str, ...], row: NodeRow | ServiceRow) -> bool:
         return can.node_read(row.name if isinstance(row, NodeRow) else row.node) and (
@@ -307,13 +308,13 @@ class NodeServices(OpenToAll):
         )
 
 
-#: Since this level a change is filed under `table:services`. All servers of a cluster have to file alike.
+#: From this feature level on, a change invalidates `table:services`. All servers must do the same.
 SERVICES_SINCE = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Services(OpenToAll):
-    """{(node, service id): ServiceRow} of all services."""
+    """Query {(node, service id): ServiceRow} of all services."""
 
     kind: ClassVar[str] = "catalog.instances"
 
@@ -343,7 +344,7 @@ class ServiceName:
 
     @property
     def row(self) -> tuple[tuple[str, ...]]:
-        """What `ServiceNames` shows. Made when somebody asks: it would cost each change of an instance all tags."""
+        """Return the row for `ServiceNames`. It is built on demand, so that a write need not read all tags."""
         if self._row is None:
             self._row = (tuple(sorted(self.tags)),)
         return self._row
@@ -355,7 +356,7 @@ class ServiceName:
 class CatalogResource(
     Resource, commands=(Register, Deregister), queries=(Nodes, ServiceNames, NodeServices, ServiceAddresses, Services)
 ):
-    """Nodes and services. Case does not tell them apart, so names are looked up folded (in lower case)."""
+    """The node and service tables. Names are case-insensitive, so they are looked up folded (in lower case)."""
 
     def declare(self) -> None:
         self.node_by_fold: dict[str, str] = {}
@@ -384,19 +385,19 @@ class CatalogResource(
         check_changed(tx, old, row)
 
     def node_name(self, name: str) -> str:
-        """The name under which that node is registered; `name` itself when there is none."""
+        """Return the spelling under which the node is registered, or `name` if it is not registered."""
         return name if name in self.nodes.rows else self.node_by_fold.get(name.lower(), name)
 
     def services_like(self, node: str, service_id: str) -> list[Pair]:
-        """The keys of services on `node` whose ids differ from this one by case only; the one spelled so first.
+        """Return the keys of the services on `node` with this ID in any case, the exact spelling first.
 
-        More than one only where an older version, to which they were different, has written them.
+        There are several only if an older, case-sensitive version wrote them.
         """
         key = (node, service_id)
         return [*([key] if key in self.services.rows else ()), *self.other_services(key)]
 
     def other_services(self, key: Pair) -> Sequence[Pair]:
-        """The keys of the service `key` in other spellings: none, as good as always."""
+        """Return the keys of the service `key` in other letter cases. There are almost never any."""
         return other_spellings(self.services.rows, self.odd_services, key)
 
     def _node_changed(self, name: str, old: NodeRow | None, new: NodeRow | None) -> None:
@@ -465,26 +466,26 @@ class CatalogResource(
 
 
 def is_reserved(check_id: str) -> bool:
-    """Whether the agent or the leader gives this check ID a meaning. Case is ignored, as for all IDs in the catalog."""
+    """Return True if the agent or the leader gives this check ID a meaning. Case is ignored."""
     folded = check_id.lower()
     return folded == SERF_HEALTH.lower() or is_maintenance(folded) or folded.startswith(PROXY_PROBLEM)
 
 
 def _is_reserved_for(check_id: str, service_id: str) -> bool:
-    """Whether an agent writes this reserved check with the token of that service."""
+    """Return True if an agent writes this reserved check with that service's token."""
     own = (SERVICE_MAINTENANCE + service_id, PROXY_PROBLEM + service_id, f"{PROXY_PROBLEM}{service_id}-sidecar-proxy")
     return check_id.lower() in map(str.lower, own)
 
 
 def mesh_destination(row: ServiceRow) -> str:
-    """The service for which an instance accepts connections of the mesh: "" when it does not."""
+    """Return the service for which an instance accepts mesh connections, or ""."""
     if row.kind == "connect-proxy":
         return str((row.proxy or {}).get("destination_service_name", ""))
     return row.name if row.native else ""
 
 
 def other_spellings(rows: dict[Pair, Any], odd: dict[Pair, list[Pair]], key: Pair) -> Sequence[Pair]:
-    """The keys of `rows` that differ from (node, id) in the case of the id. `odd`: see `note_odd`."""
+    """Return the keys of `rows` that differ from (node, id) only in the ID's case. For `odd`, see `note_odd`."""
     name = key[1]
     folded = name.lower()
     if folded == name:
@@ -494,7 +495,7 @@ def other_spellings(rows: dict[Pair, Any], odd: dict[Pair, list[Pair]], key: Pai
 
 
 def note_odd(odd: dict[Pair, list[Pair]], key: Pair, change: Callable[[Any, Any, Any], None]) -> None:
-    """An id with capital letters came (`add`) or went (`take`): it is found by (node, folded id)."""
+    """Add an ID with capital letters to the index by (node, folded id), or remove it."""
     folded = key[1].lower()
     if folded != key[1]:
         change(odd, (key[0], folded), key)
@@ -503,7 +504,7 @@ def note_odd(odd: dict[Pair, list[Pair]], key: Pair, change: Callable[[Any, Any,
 def find(
     tables: Tables, node: str, service_id: str | None = None, check_id: str | None = None
 ) -> NodeRow | ServiceRow | CheckRow | None:
-    """The row of that service or check on `node`, or of the node itself; None where it is not there."""
+    """Return the row of the service or check on `node`, or of the node itself. None if it does not exist."""
     node = tables.node_name(node)
     if service_id:
         services = tables.services_like(node, service_id)
@@ -583,7 +584,7 @@ def put_check(tx: Tx, fields: dict[str, Any]) -> None:
 
 
 def _row(row_type: type[R], tx: Tx, fields: dict[str, Any], old: R | None) -> R | None:
-    """The row to write, with its indexes; None when it is there already."""
+    """Return the row to write, with its indexes, or None if it is unchanged."""
     if old is None:
         fields["create_index"] = fields["modify_index"] = tx.index
         return row_type(**fields)
@@ -645,7 +646,7 @@ def invalidate_instance(tx: Tx, row: ServiceRow) -> None:
 
 
 def invalidate_service(tx: Tx, row: ServiceRow) -> None:
-    """The service itself differs, not only what it is shown with."""
+    """Invalidate the watch keys for a change of the service itself, not only of its node or checks."""
     tx.invalidate("node:" + row.node.lower(), ("s", row.id))
     if tx.tables.level >= SERVICES_SINCE:
         tx.invalidate("table:services", (row.node, row.id))
@@ -676,14 +677,16 @@ def invalidate_instances_on(tx: Tx, node: str) -> None:
 
 
 def _tags_under(tables: Tables, name: str, tags: Iterable[str]) -> set[str] | None:
-    """Those of `tags` that some instance of the service has; None where there is none. What `ServiceNames` shows has
-    changed where this has, if `tags` are those of all instances that come, change or go."""
+    """Return those of `tags` that some instance of the service has, or None if it has no instance.
+
+    Given the tags of all added, changed and removed instances, the result changes exactly if `ServiceNames` does.
+    """
     found = tables.service_names.get(name)
     return None if found is None else found.tags.keys() & tags
 
 
 def _is_up(tables: Tables, node: str) -> bool:
-    """Whether the name is taken by a node that answers; one that nobody probes cannot defend its name."""
+    """Return True if a healthy node has the name. A node that is not probed cannot defend its name."""
     checks = [tables.checks.rows[key] for key in tables.checks_like(node, SERF_HEALTH)]
     member = tables.members.get(node)
     return any(check.status != "critical" for check in checks) and (member is None or member.status == "alive")

@@ -1,6 +1,6 @@
-"""The cluster about itself: its identity, its members and which key each name is bound to, and the care of this state.
+"""The cluster's own state: its identity, its members and their keys, its feature level, and tombstone reaping.
 
-All of it is proposed by servers only. A node's name belongs to the first key that enrolled under it, until the node has
+Only servers propose these commands. A node name belongs to the first key that enrolled under it, until the node has
 failed, left or been forgotten. A voting server keeps its name until it is removed from the replicated member list.
 """
 
@@ -20,7 +20,7 @@ from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
 
-#: Secrets: the key of the cluster CA, and while it is changed those of the next and of the former one.
+#: Secrets: the key of the cluster CA, and during a rotation those of the next and the previous CA.
 CLUSTER_CA_KEY, NEXT_CA_KEY, FORMER_CA_KEY = "cluster-ca", "cluster-ca:next", "cluster-ca:former"
 STATUSES = ("alive", "failed", "left")
 ROLES = ("server", "client")
@@ -28,7 +28,7 @@ ROLES = ("server", "client")
 
 @dataclass(frozen=True, slots=True)
 class Bootstrap(OfServers):
-    """The first command of a cluster, and its only one of this kind. `members`: (node id, name, address, key hash)."""
+    """Create the cluster: the first command of every log. Each of `members` is (node id, name, address, key hash)."""
 
     kind: ClassVar[str] = "cluster.bootstrap"
     cluster_id: str
@@ -39,7 +39,7 @@ class Bootstrap(OfServers):
     at_ms: int = 0
 
     def apply(self, tx: Tx) -> bool:
-        """True when this founded the cluster; False when the same cluster was founded before."""
+        """Return True if this bootstrapped the cluster, or False if the same cluster was bootstrapped before."""
         tables = tx.tables
         present = tables.cluster.get("")
         if present is not None:
@@ -60,7 +60,7 @@ class Bootstrap(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class BindNode(OfServers):
-    """Bind a node's name to its key, or renew what is known of a node that shows the same key again."""
+    """Bind a node's name to its key, or update a member that presents the same key again."""
 
     kind: ClassVar[str] = "cluster.join-node"
     name: str
@@ -73,14 +73,14 @@ class BindNode(OfServers):
     rpc_port: int = 8300
 
     def apply(self, tx: Tx) -> bool:
-        """True; raises Conflict when the name belongs to another key."""
+        """Return True. Raises Conflict if the name belongs to another key."""
         if not self.name or not self.key_hash:
             raise BadRequest("a member needs a name and a key")
         if self.role not in ROLES:
             raise BadRequest(f"role {self.role!r} is none of {', '.join(ROLES)}")
         old = tx.tables.members.get(self.name)
         if old is None or old.key_hash != self.key_hash:
-            # A node that has the name under another key speaks for it no longer, see `server/rpc/agent_sessions.py`.
+            # A node with this name and another key loses the name: see `server/rpc/agent_sessions.py`.
             tx.effect("name-bound", self.name, self.key_hash, old.key_hash if old is not None else "", tx.at_ms)
         if old is not None and old.key_hash != self.key_hash:
             if old.voter:
@@ -113,7 +113,7 @@ class BindNode(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class SetMemberStatus(OfServers):
-    """A member is alive, has failed or has left. `key_hash`: only if the name still belongs to this key."""
+    """Mark a member as alive, failed or left. With `key_hash`, only if the name still belongs to that key."""
 
     kind: ClassVar[str] = "cluster.member-status"
     name: str
@@ -135,7 +135,7 @@ class SetMemberStatus(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class SetVoter(OfServers):
-    """A server is, or is no longer, in Raft's member list."""
+    """Record whether a server is a Raft voter."""
 
     kind: ClassVar[str] = "cluster.set-voter"
     name: str
@@ -170,9 +170,9 @@ class ForgetNode(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class NodeReports(OfServers):
-    """What members say of themselves: (name, version, hashes of the trust anchors that they hold).
+    """Store the members' reports of themselves: (name, version, hashes of their trust anchors).
 
-    `issuers`: for each, the hash of the CA that vouches for it now.
+    `issuers` has, for each report, the hash of the CA that issued the node's current certificate.
     """
 
     kind: ClassVar[str] = "cluster.node-reports"
@@ -189,7 +189,7 @@ class NodeReports(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class StateHash(OfServers):
-    """What the leader's history was at `index`, see `Store.checkpoint`. Each store reports where its own differs."""
+    """Log the leader's history checksum at `index` (see `Store.checkpoint`). Each store reports if its own differs."""
 
     kind: ClassVar[str] = "cluster.state-hash"
     index: int
@@ -202,14 +202,14 @@ class StateHash(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class ReapTombstones(OfServers):
-    """Forget deletions below an index. Absent things have at least that index from then on, so no index falls."""
+    """Drop the tombstones below an index. It becomes the floor for absent things, so that no index decreases."""
 
     kind: ClassVar[str] = "cluster.reap-tombstones"
     table: str
     below: int
 
     def apply(self, tx: Tx) -> int:
-        """How many were reaped."""
+        """Return the number of reaped tombstones."""
         tables = tx.tables
         deletions = tables.deletions.get(self.table)
         if deletions is None:
@@ -232,10 +232,9 @@ class ReapTombstones(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class RaiseLevel(OfServers):
-    """All servers know this level: from now on the log may hold what needs it. It never falls.
+    """Raise the cluster's feature level, so that the log may hold commands that need it. The level never decreases.
 
-    The only command that the leader proposes above the level in force, and only when every server announces that it
-    knows it.
+    This is the only command proposed above the current level, and only once every server announces support for it.
     """
 
     kind: ClassVar[str] = "cluster.raise-level"
@@ -243,7 +242,7 @@ class RaiseLevel(OfServers):
     level: int
 
     def apply(self, tx: Tx) -> int:
-        """The level in force."""
+        """Return the cluster's feature level."""
         if self.level > LEVEL:
             raise Unknown(f"the cluster is at level {self.level}, this version knows {LEVEL}")
         row = tx.tables.cluster.rows[""]
@@ -256,7 +255,7 @@ class RaiseLevel(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class Members(OpenToAll):
-    """{name: MemberRow} of all nodes that ever enrolled and were not forgotten."""
+    """Query {name: MemberRow} of all nodes that ever enrolled and were not forgotten."""
 
     kind: ClassVar[str] = "cluster.members"
 
@@ -286,7 +285,7 @@ class ClusterResource(
     ),
     queries=(Members,),
 ):
-    """Members, what was decided at the bootstrap, and private keys."""
+    """The tables of members, the cluster's identity and private keys."""
 
     def declare(self) -> None:
         self.cluster: Table[str, ClusterRow] = Table(
@@ -297,17 +296,17 @@ class ClusterResource(
         )
         #: Names of members by their name in lower case, the hash of their key, and their id.
         self._marked: dict[str, tuple[str, ...]] = {}
-        #: Private keys, which no query reads. Those of the mesh's roots go where the roots go.
+        #: Private keys, which no query reads. A restore treats those of the mesh CA's roots like the roots.
         self.secrets: Table[str, str] = Table("secrets", stays=lambda name: name.startswith(CLUSTER_CA_KEY), part="ca")
 
     @property
     def level(self) -> int:
-        """In force, see `wire/feature_level.py`."""
+        """Return the cluster's current feature level: see `wire/feature_level.py`."""
         row = self.cluster.rows.get("")
         return row.level if row is not None else FIRST_LEVEL
 
     def members_like(self, name: str, key_hash: str, node_id: str) -> list[MemberRow]:
-        """All that have this name in any case, this key or this id. One whose name is this id, say, is among them."""
+        """Return the members with this name in any case, this key or this id. A match across fields counts too."""
         names = {one for mark in (name.lower(), key_hash, node_id) for one in self._marked.get(mark, ())}
         return [row for row in map(self.members.get, sorted(names)) if row is not None]
 

@@ -1,9 +1,9 @@
-"""Whom the nodes trust: the cluster CA, and how another one takes its place.
+"""The cluster CA, which issues node certificates, and the steps of its rotation.
 
-The new CA is made known first. Once every node trusts it, it issues the certificates, and each node gets one of them.
-When all show one, the former CA is trusted no more. Who was away all the time has to join again.
-`server/ca/cluster_ca_rotation.py` takes the steps. Beside the cluster CA, that of `encrypt` is trusted until an
-operator drops it.
+First the new CA is distributed. Once every node trusts it, it issues each node a new certificate. Once all nodes
+present one, the previous CA is no longer trusted; a node that was offline throughout must join again.
+`server/ca/cluster_ca_rotation.py` drives the steps. The CA derived from `encrypt` is trusted too, until an operator
+drops it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ WATCH_KEY = "table:cluster-ca"
 
 
 class ClusterCaRow(NamedTuple):
-    """`next_pem`: trusted, and not used yet. `former_pem`: trusted still, and used no more. Never both."""
+    """The state of a rotation: `next_pem` is trusted but not yet used, `former_pem` no longer used. Never both."""
 
     next_pem: str = ""
     former_pem: str = ""
@@ -33,7 +33,7 @@ class ClusterCaRow(NamedTuple):
 
 
 class TrustRow(NamedTuple):
-    """`ca_pem` issues the certificates, and those of all `anchors` count."""
+    """The CAs of the cluster: `ca_pem` issues node certificates, and all `anchors` are trusted."""
 
     ca_pem: str
     anchors: tuple[str, ...]
@@ -48,13 +48,13 @@ def trust_of(tables: Tables) -> TrustRow:
 
 
 def is_trusted(tables: Tables, ca_key: bytes) -> bool:
-    """Whether that is the public key (DER) of a CA whose certificates count; of any, where the cluster has none yet."""
+    """Return True if this is the public key (DER) of a trusted CA, or if the cluster has no CA yet."""
     anchors = trust_of(tables).anchors
     return not anchors or any(ca_key in _der(pem) for pem in anchors)
 
 
 def hash_of(ca_pem: str) -> str:
-    """What nodes call it in their reports: the SHA-256 of the certificate, in hexadecimal."""
+    """Return a certificate's hex SHA-256, by which nodes name it in their reports."""
     return hashlib.sha256(_der(ca_pem)).hexdigest()
 
 
@@ -63,7 +63,7 @@ def _der(pem: str) -> bytes:
 
 
 def awaited(tables: Tables, among: Iterable[MemberRow]) -> list[MemberRow]:
-    """Those of these nodes for which the next step of a change waits."""
+    """Return the nodes for which the next step of the rotation still waits."""
     row = tables.cluster_ca.get("") or ClusterCaRow()
     members = [member for member in among if member.status != "left"]
     if row.next_pem:
@@ -77,7 +77,7 @@ def awaited(tables: Tables, among: Iterable[MemberRow]) -> list[MemberRow]:
 
 @dataclass(frozen=True, slots=True)
 class BeginClusterCa(OfServers):
-    """Make another CA known."""
+    """Start a rotation of the cluster CA by distributing the new CA."""
 
     kind: ClassVar[str] = "cluster-ca.begin"
     since: ClassVar[int] = 3
@@ -95,8 +95,7 @@ class BeginClusterCa(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class GoOnWithClusterCa(OfServers):
-    """The next step, unless another server was faster. `used`: the new CA issues the certificates already, and the
-    former one ends."""
+    """Take the rotation's next step, unless another server did. `used`: the new CA issues already; drop the old one."""
 
     kind: ClassVar[str] = "cluster-ca.go-on"
     since: ClassVar[int] = 3
@@ -123,7 +122,7 @@ class GoOnWithClusterCa(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class TrustSecret(OfServers):
-    """Whether `encrypt` lets nodes in. It can be switched off once no node needs it."""
+    """Set whether nodes may join with `encrypt`. It can be switched off once no node needs it."""
 
     kind: ClassVar[str] = "cluster-ca.trust-secret"
     since: ClassVar[int] = 3
@@ -147,17 +146,17 @@ def _put(tx: Tx, row: ClusterCaRow) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Trust(OpenToAll, Undivided):
-    """{"": TrustRow}: whom a node of this cluster has to trust. Each handshake shows as much."""
+    """Query {"": TrustRow}: the CAs that nodes must trust. It is public, since every TLS handshake shows as much."""
 
     kind: ClassVar[str] = "cluster-ca.trust"
 
     def keys(self, view: View) -> list[str]:
         view.reads(WATCH_KEY)
-        view.reads("table:cluster")  # the founding
+        view.reads("table:cluster")  # the bootstrap
         return [""]
 
     def row(self, view: View, key: str) -> TrustRow | None:
-        return trust_of(view.tables) if key == "" else None  # the names of members are keys of that granule, too
+        return trust_of(view.tables) if key == "" else None  # member names are row keys of that watch key, too
 
 
 class ClusterCaResource(Resource, commands=(BeginClusterCa, GoOnWithClusterCa, TrustSecret), queries=(Trust,)):

@@ -1,7 +1,7 @@
-"""Configuration entries: how operators describe the mesh. `mesh/` says what they are; here they are kept.
+"""Storage of config entries, with which operators describe the mesh. The package `mesh/` defines their contents.
 
-One command writes and deletes any number of them, and is refused as a whole where they would not fit together. A
-service-intentions entry is another view of the rows of intention.py: its own row has only what belongs to no source.
+One command writes and deletes any number of entries, and is refused as a whole if they would be inconsistent. A
+service-intentions entry is a view of the rows of intention.py: its own row has only the fields outside `Sources`.
 """
 
 from __future__ import annotations
@@ -28,16 +28,17 @@ from rostra.server.state.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undivided, View, watch_key_index
 from rostra.wire.errors import BadRequest, Conflict
 
-#: The granule of all that gateways are made of. It is touched without a key: one entry binds or unbinds others.
+#: The watch key of all gateway entries. It is invalidated without a row key: one entry can bind or unbind others.
 OF_ALL_GATEWAYS = "table:gateways"
 _WITH_STATUS = (API, *ROUTES)
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeEntries:
-    """Write and delete entries, all or none. False where an index of `cas` is not the present one.
+    """Write and delete config entries atomically. The result is False if a compare-and-set fails.
 
-    `deletes` are `kind/name`. `cas` has, by `kind/name`, the ModifyIndex that an entry must have; 0: there is none.
+    `deletes` are `kind/name`. `cas` maps `kind/name` to the ModifyIndex that the entry must have, or 0 if it must not
+    exist.
     """
 
     kind: ClassVar[str] = "config.change"
@@ -47,7 +48,7 @@ class ChangeEntries:
     cas: dict[str, int] | None = None
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        """Names are asked first, so that a stranger makes the leader decode nothing."""
+        """Check the entries' names first, so that an unauthorized caller cannot make the leader decode them."""
         named = [(str(entry.get("Kind")), str(entry.get("Name"))) for entry in self.writes]
         named += map(_named, (*self.deletes, *(self.cas or ())))
         if not named:
@@ -92,7 +93,7 @@ class ChangeEntries:
 
 @dataclass(frozen=True, slots=True)
 class ConfigEntries:
-    """{(kind, name in lower case): ConfigEntryRow} of the entries of a kind, or of the one with that `name`."""
+    """Query {(kind, name in lower case): ConfigEntryRow} of the entries of a kind, or of the one with that `name`."""
 
     kind: ClassVar[str] = "config.list"
     of_kind: str
@@ -128,7 +129,7 @@ class ConfigEntries:
 
 @dataclass(frozen=True, slots=True)
 class ChainEntries(OpenToAll):
-    """{(kind, name in lower case): ConfigEntryRow} of what the discovery chain of a service is compiled from.
+    """Query {(kind, name in lower case): ConfigEntryRow} of what the discovery chain of a service is compiled from.
 
     A row has only what chains read, and no indexes. So other changes reach no proxy, and stay unseen.
     `with_meta` adds the `Meta` of the service's own service-defaults. Older servers ignore that field.
@@ -157,10 +158,11 @@ class ChainEntries(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class ProxyEntries(Undivided):
-    """{(kind, name in lower case): ConfigEntryRow} of what the proxy of a service or a gateway obeys, beside chains.
+    """Query {(kind, lower-case name): ConfigEntryRow} of the entries, besides chains, that configure a proxy or
+    gateway.
 
-    `providers`: the jwt-providers that its intentions name. A gateway gets its routes and its certificates with their
-    keys, so only who may be that service is answered.
+    `providers` are the jwt-providers that its intentions name. A gateway gets its routes and its certificates with
+    their private keys, so the caller must be allowed to act as that service.
     """
 
     kind: ClassVar[str] = "config.proxy"
@@ -177,7 +179,7 @@ class ProxyEntries(Undivided):
         for watch_key in sorted({f"config:{named}" for _, named in keys}):
             view.reads(watch_key)
         gateway = gateway_named(tables, name)
-        if gateway is not None and gateway["Name"] == self.service:  # rights tell spellings apart
+        if gateway is not None and gateway["Name"] == self.service:  # permissions are case-sensitive here
             view.reads(OF_ALL_GATEWAYS)
             for entry in (gateway, *(route for route in entries_of(tables, *ROUTES) if parents(route, name))):
                 keys |= {key_of(entry), *references(entry)}
@@ -188,7 +190,7 @@ class ProxyEntries(Undivided):
 
 
 class ConfigEntryResource(Resource, commands=(ChangeEntries,), queries=(ConfigEntries, ChainEntries, ProxyEntries)):
-    """Entries, and which of them a change can break."""
+    """The table of config entries, and an index of the entries that a change can break."""
 
     def declare(self) -> None:
         self.entries_named: dict[str, list[EntryKey]] = {}
@@ -209,7 +211,7 @@ class ConfigEntryResource(Resource, commands=(ChangeEntries,), queries=(ConfigEn
 
 
 def checked(given: Json) -> Json:
-    """The entry in its decoded form. Raises BadRequest with all its faults."""
+    """Validate an entry and return its decoded form. Raises BadRequest with all its errors."""
     entry, faults = decode(given)
     if faults:
         raise BadRequest(lines(faults))
@@ -217,7 +219,7 @@ def checked(given: Json) -> Json:
 
 
 def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
-    """An entry as users see it."""
+    """Return an entry's row as users see it."""
     row = tables.entries.get(key)
     if key[0] != INTENTIONS:
         return row
@@ -233,29 +235,29 @@ def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:
 
 
 def find_entry(tables: Tables, key: EntryKey) -> Json | None:
-    """As it is kept: service-intentions lack their sources."""
+    """Return an entry as it is stored: service-intentions lack their sources."""
     row = tables.entries.get(key)
     return row.entry if row else None
 
 
 def entries_of(tables: Tables, *kinds: str) -> Iterable[Json]:
-    """Kind by kind, in the order of their names."""
+    """List the entries of these kinds, by kind and then by name."""
     return (tables.entries.rows[key].entry for kind in kinds for key in tables.entries_of_kind.get(kind, ()))
 
 
 def gateway_named(tables: Tables, name: str) -> Json | None:
-    """Gateways of all kinds share their names."""
+    """Return the gateway entry with this name. Gateways of all kinds share one namespace."""
     return next(filter(None, (find_entry(tables, (kind, name.lower())) for kind in GATEWAYS)), None)
 
 
 def all_entries(tables: Tables) -> dict[EntryKey, Json]:
-    """As users see them."""
+    """Return all entries as users see them."""
     keys = [*tables.entries.rows, *((INTENTIONS, destination) for destination in tables.intentions_for)]
     return {key: row.entry for key in keys if (row := entry_row(tables, key))}
 
 
 def source_of(row: IntentionRow) -> Json:
-    """An intention as one of the `Sources` of its entry."""
+    """Return an intention as an item of its entry's `Sources`."""
     source = {
         "Name": row.source,
         "Action": written_action(row.action, row.permissions, row.jwt),

@@ -1,7 +1,7 @@
-"""Network coordinates: where each node lies in a space in which distances are round-trip times (`wire/coordinate.py`).
+"""Storage of the nodes' network coordinates, whose distances estimate round-trip times (`wire/coordinate.py`).
 
-Agents report theirs every minute. The leader gathers what is new and logs it now and then, many at once. A node has one
-coordinate, which goes with it.
+Agents report theirs every minute, and the leader logs the changed ones in batches. A node's coordinate is deleted with
+the node.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from rostra.server.state.transaction import OfServers, OpenToAll, Tx, View
 
 
 class CoordinateRow(NamedTuple):
-    """All numbers are seconds, but for `error`, which has no unit."""
+    """A node's network coordinate. All numbers are seconds, except `error`, which has no unit."""
 
     node: str
     vec: tuple[float, ...]
@@ -26,7 +26,7 @@ class CoordinateRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class UpdateCoordinates(OfServers):
-    """`coordinates` have the fields of CoordinateRow. Those of nodes that are not there are left out."""
+    """Store a batch of coordinates, each with the fields of CoordinateRow. Those of unknown nodes are skipped."""
 
     kind: ClassVar[str] = "coordinate.update"
     since: ClassVar[int] = 3
@@ -44,7 +44,7 @@ class UpdateCoordinates(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class Coordinates(OpenToAll):
-    """{node in lower case: CoordinateRow}."""
+    """Query {node in lower case: CoordinateRow}."""
 
     kind: ClassVar[str] = "coordinate.list"
 
@@ -67,7 +67,7 @@ class CoordinateResource(Resource, commands=(UpdateCoordinates,), queries=(Coord
 
 
 def forget_coordinate(tx: Tx, node: str) -> None:
-    """The node is gone."""
+    """Delete the coordinate of a removed node."""
     if tx.delete(tx.tables.coordinates, node.lower()) is not None:
         tx.invalidate("table:coordinates", node.lower())
 

@@ -1,6 +1,6 @@
-"""User events: a name and a small payload for whoever watches the list. The newest 256 are kept.
+"""User events: a name and a small payload, delivered to watchers of the event list. The newest 256 are kept.
 
-An event may be meant for some nodes only. Servers keep the filters as they were given; the agents apply them.
+An event may target only some nodes. Servers store its filters unchanged, and agents apply them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class EventRow(NamedTuple):
     id: str
     name: str
     payload: bytes = b""
-    node_filter: str = ""  # regular expressions: who is meant by it
+    node_filter: str = ""  # regular expressions that select the recipients
     service_filter: str = ""
     tag_filter: str = ""
     create_index: int = 0
@@ -30,7 +30,7 @@ class EventRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FireEvent:
-    """`id` is chosen before the log."""
+    """Fire a user event. `id` is chosen before logging."""
 
     kind: ClassVar[str] = "event.fire"
     since: ClassVar[int] = 3
@@ -65,7 +65,7 @@ def add_event(tx: Tx, row: EventRow) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Events(OpenToAll):
-    """{order: EventRow} of those that are kept, the oldest first."""
+    """Query {order: EventRow} of those that are kept, the oldest first."""
 
     kind: ClassVar[str] = "event.list"
 
@@ -92,5 +92,5 @@ def _order(row: EventRow) -> str:
 
 
 def order_of(index: int) -> str:
-    """The key of the event that was fired at this index."""
+    """Return the row key of the event that was fired at this index."""
     return f"{index:020}"

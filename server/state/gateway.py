@@ -1,6 +1,6 @@
-"""Gateways in the catalog: which services lie behind one, and which of them lead to a service.
+"""Queries about gateways: the services behind a gateway, and the gateways that lead to a service.
 
-There are no rows of their own. The answers join configuration entries with instances.
+They have no tables of their own: the results join config entries with instances.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from rostra.server.state.transaction import OpenToAll, Tables, View
 
 @dataclass(frozen=True, slots=True)
 class GatewayInstances(OpenToAll):
-    """{(node, service id): Instance} of the terminating gateways of a service, or of those that let callers in."""
+    """Query {(node, service id): Instance} of a service's terminating gateways, or of its ingress gateways."""
 
     kind: ClassVar[str] = "gateway.instances"
     service: str
@@ -83,7 +83,7 @@ class GatewayServices:
         )
 
     def visible(self, can: Authorizer, key: Pair, row: tuple[Json, ...]) -> bool:
-        """Who may read a gateway may read its entry, but not its routes."""
+        """Show the gateway's own entry to a caller who may read the gateway. Its routes need their own permission."""
         return key[0] in GATEWAYS or all(can.service_read(one["Service"]["Name"]) for one in row)
 
 
@@ -92,7 +92,7 @@ _SHOWN = ("Hosts", "CAFile", "CertFile", "KeyFile", "SNI")
 
 
 class GatewayResource(Resource, queries=(GatewayInstances, GatewayServices)):
-    """Only questions."""
+    """The gateway queries. This resource has no tables."""
 
     def declare(self) -> None:
         pass

@@ -23,7 +23,7 @@ Instance = tuple[NodeRow, ServiceRow, tuple[CheckRow, ...]]
 
 @dataclass(frozen=True, slots=True)
 class ServiceInstances(OpenToAll):
-    """{(node, service id): Instance} of the services called `name`."""
+    """Query {(node, service id): Instance} of the services called `name`."""
 
     kind: ClassVar[str] = "health.service"
     name: str
@@ -46,7 +46,7 @@ class ServiceInstances(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class ConnectInstances(OpenToAll):
-    """{(node, service id): Instance} of what accepts connections of the mesh for the service `name`."""
+    """Query {(node, service id): Instance} of the instances that accept mesh connections for the service `name`."""
 
     kind: ClassVar[str] = "health.connect"
     name: str
@@ -80,7 +80,7 @@ class NodeChecks(OpenToAll):
         return [check_id for _, check_id in view.tables.checks_on.get(node, ())]
 
     def row(self, view: View, key: str) -> CheckRow | None:
-        # A tuple is a key of NodeServices, with which the granule is shared.
+        # A tuple is a key of NodeServices, which shares this watch key.
         return view.tables.checks.get((view.tables.node_name(self.node), key)) if type(key) is str else None
 
     def visible(self, can: Authorizer, key: str, row: CheckRow) -> bool:
@@ -89,7 +89,7 @@ class NodeChecks(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class Checks(OpenToAll):
-    """{(node, check id): CheckRow} of all checks."""
+    """Query {(node, check id): CheckRow} of all checks."""
 
     kind: ClassVar[str] = "health.state"
 
@@ -107,7 +107,7 @@ class Checks(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class AilingChecks(OpenToAll):
-    """{(node, check id): CheckRow} of the checks that do not pass."""
+    """Query {(node, check id): CheckRow} of the checks that do not pass."""
 
     kind: ClassVar[str] = "health.ailing"
 
@@ -124,13 +124,13 @@ class AilingChecks(OpenToAll):
 
 
 class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, NodeChecks, Checks, AilingChecks)):
-    """Checks, and to what each belongs."""
+    """The table of checks, indexed by node, service and status."""
 
     def declare(self) -> None:
         self.checks_on: dict[str, list[Pair]] = {}  # node -> (node, check id)
         self.ailing: set[Pair] = set()  # of the checks that do not pass
         self.check_ids: dict[Pair, list[str]] = {}  # (node, service id or "") -> sorted
-        self._checks_for: dict[Pair, tuple[CheckRow, ...]] = {}  # of those that somebody has asked for
+        self._checks_for: dict[Pair, tuple[CheckRow, ...]] = {}  # a cache, filled on demand
         self.odd_checks: dict[Pair, list[Pair]] = {}  # (node, folded id) -> keys of ids that have capital letters
         self.session_checks: dict[Pair, list[str]] = {}  # (node, session name) -> ids of the checks that follow it
         self.checks: Table[Pair, CheckRow] = Table(
@@ -138,12 +138,12 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
         )
 
     def checks_like(self, node: str, check_id: str) -> list[Pair]:
-        """As `services_like`, of checks."""
+        """Return the keys of the checks on `node` with this ID in any case, the exact spelling first."""
         key = (node, check_id)
         return [*([key] if key in self.checks.rows else ()), *self.other_checks(key)]
 
     def other_checks(self, key: Pair) -> Sequence[Pair]:
-        """As `other_services`, of checks."""
+        """Return the keys of the check `key` in other letter cases."""
         return other_spellings(self.checks.rows, self.odd_checks, key)
 
     def _check_changed(self, key: Pair, old: CheckRow | None, new: CheckRow | None) -> None:
@@ -167,7 +167,7 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
                 self._checks_for.pop(owner, None)
 
     def checks_for(self, owner: Pair) -> tuple[CheckRow, ...]:
-        """The checks of a service, or with the id "" those of the node alone, by id."""
+        """Return a service's checks, sorted by ID. The service ID "" selects the node's own checks."""
         found = self._checks_for.get(owner)
         if found is None:
             rows, node = self.checks.rows, owner[0]
@@ -178,7 +178,7 @@ class HealthResource(Resource, queries=(ServiceInstances, ConnectInstances, Node
 
 
 def _session_followed(check: CheckRow | None) -> Pair | None:
-    """The node and name of the session that a check of the type `session` follows."""
+    """Return the node and name of the session that a check of type `session` follows."""
     if check is None or check.type != "session":
         return None
     name = check.definition.get("SessionName")

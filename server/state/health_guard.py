@@ -1,8 +1,9 @@
-"""The blast-radius guard: its settings, the losses of the last window, and the two ways in which a hold ends.
+"""The health guard's settings and tables, and the commands that end its holds.
 
-`health_guard_decision.py` decides who is held. The leader ends what is older than the window
-(`server/leader/health_guard.py`), and an operator ends a hold before that. What is derived here lets a decision cost
-the same for 5 instances and for 5,000.
+A *loss* is an instance that failed within the current window. The guard *holds* an instance by showing it as passing;
+`health_guard_decision.py` decides which. The leader expires losses older than the window
+(`server/leader/health_guard.py`), and an operator can release holds earlier. Derived counters make a decision cost the
+same for 5 instances as for 5,000.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from rostra.wire.errors import BadRequest
 
 WINDOW_MS_MIN, WINDOW_MS_MAX = 1000, 3_600_000
 AT_LEAST_MAX = 1_000_000
-#: So many losses end in one part of a command: about a millisecond.
+#: The number of losses that one part of a command expires: about a millisecond of work.
 PART_LOSSES = 96
 SETTINGS_KEY = ("",)
 
 
 @dataclass(frozen=True, slots=True)
 class SetGuard:
-    """Change the settings that are given. Holds go on, until the new window is over."""
+    """Change the given health guard settings. Existing holds last until the new window is over."""
 
     kind: ClassVar[str] = "guard.set"
     since: ClassVar[int] = GUARD_SINCE
@@ -44,7 +45,7 @@ class SetGuard:
         return can.operator_write()
 
     def problems(self) -> list[str]:
-        """Why it is refused, whatever is set now."""
+        """Return the errors in these settings that do not depend on the current ones."""
         found = []
         if self.at_least is not None and self.at_least < 1:
             found.append(
@@ -73,9 +74,9 @@ class SetGuard:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseGuard:
-    """The operator believes the checks: held instances go out, and the window begins anew.
+    """Release held instances, so that their failing checks take effect, and restart the window.
 
-    `service`: those of this one and of its sidecars, which the mesh finds in its place. "": of all services.
+    `service` limits this to one service and its sidecars; "" means all services.
     """
 
     kind: ClassVar[str] = "guard.release"
@@ -86,7 +87,7 @@ class ReleaseGuard:
         return can.operator_write()
 
     def apply(self, tx: Tx) -> int:
-        """How many were held."""
+        """Return the number of released instances."""
         tables, name = tx.tables, self.service.lower()
         if tx.left is None:
             meant = {*tables.instances_of.get(name, ()), *tables.meshed_for.get(name, ())}
@@ -105,7 +106,7 @@ class ReleaseGuard:
 
 @dataclass(frozen=True, slots=True)
 class AgeLosses(OfServers):
-    """The window of the losses up to this index is over: held instances go out, and the others count no more."""
+    """Expire the losses up to this index: held instances are released, and the other losses no longer count."""
 
     kind: ClassVar[str] = "guard.age"
     since: ClassVar[int] = GUARD_SINCE
@@ -132,7 +133,7 @@ def _show_truth(tx: Tx, key: Pair) -> None:
 
 @dataclass(frozen=True, slots=True)
 class GuardState:
-    """{("",): GuardRow, (node, service id): LossRow of each instance that is held}."""
+    """Query {("",): GuardRow, (node, service id): LossRow of each instance that is held}."""
 
     kind: ClassVar[str] = "guard.state"
 
@@ -154,7 +155,7 @@ class GuardState:
 
 
 class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), queries=(GuardState,)):
-    """It follows the tables of the catalog and of health, so it is declared after them."""
+    """The health guard's tables. They follow the catalog and health tables, so they are declared after those."""
 
     checks: Table[Pair, CheckRow]
     services: Table[Pair, ServiceRow]
@@ -175,13 +176,13 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
         _follow(self.services, self._file_instance)
 
     def checked_by(self, check: CheckRow) -> list[Pair]:
-        """The instances whose health has this check."""
+        """Return the instances whose health includes this check."""
         if check.service_id:
             return [key] if (key := (check.node, check.service_id)) in self.services.rows else []
         return [(check.node, service_id) for service_id in self.services_on.get(check.node, ())]
 
     def ailments_of(self, key: Pair) -> int:
-        """How many checks of an instance and of its node do not pass."""
+        """Return the number of non-passing checks of an instance and its node."""
         return self._ailments.get(key, 0) + self._ailments.get((key[0], ""), 0)
 
     def _count_ailments(self, key: Pair, old: CheckRow | None, new: CheckRow | None) -> None:
@@ -228,7 +229,7 @@ def _count(counts: Counter[Any], name: Any, step: int) -> int:
 
 
 def _follow(table: Table[Any, Any], changed: Callable[[Any, Any, Any], None]) -> None:
-    """`changed` hears of each change, after the table's own resource."""
+    """Call `changed` on each change of the table, after the table's own callback."""
     first = table.changed
     assert first is not None
 

@@ -1,9 +1,8 @@
-"""The guard's decision: an instance has just failed a check; does it leave the answers, or is it held in them?
+"""The health guard's decision: whether an instance that just failed a check is removed from results, or held.
 
-`catalog.py` calls this at each change of a check or an instance, `health.py` asks what to show, and `health_guard.py`
-has the tables and ends losses. A loss is a row for one window. It knows its index and no time: the leader says which
-are old. Checks keep their true status, and sessions end by it. Only the rows of instances show a held one as it last
-passed.
+`catalog.py` calls this on each change of a check or an instance, `health.py` asks what to show, and `health_guard.py`
+has the tables. A loss is a row that lasts one window. It has an index but no time: the leader decides when it expires.
+Checks keep their true status, which still ends sessions. Only instance rows show a held instance as passing.
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ from rostra.server.state.resource import Pair
 from rostra.server.state.rows import GUARDED, CheckRow, is_maintenance
 from rostra.server.state.transaction import Tx
 
-#: Below this level no loss is noted: a server of the first release would come to another state.
+#: No loss is recorded below this feature level: a server of the first release would reach a different state.
 GUARD_SINCE = 3
 EVENT_NAME = "rostra:guard"
-#: So many of the events that are kept are the guard's at most: a large outage must not push the users' out.
+#: The guard's maximum share of the stored events, so that a large outage does not evict the users' events.
 EVENTS_MAX = 16
 
 
 class GuardRow(NamedTuple):
-    """In `window_ms` a service loses `percent` of its instances by health, and `at_least` where that is more."""
+    """The health guard's settings: per `window_ms`, a service may lose `percent` of its instances, or `at_least`."""
 
     percent: int = 50
     at_least: int = 3
@@ -37,7 +36,7 @@ class GuardRow(NamedTuple):
 
 
 class LossRow(NamedTuple):
-    """An instance that passed until `modify_index`. One that was held counts as lost from the end of its hold on."""
+    """An instance that passed until `modify_index`. A held one counts as lost from the end of its hold."""
 
     node: str
     service_id: str
@@ -50,7 +49,7 @@ DEFAULTS = GuardRow()
 
 
 def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
-    """The table has `new` in the place of `old`, and the caller touches their instances."""
+    """Update the losses after a check changed from `old` to `new`. The caller invalidates the affected instances."""
     tables = tx.tables
     if old is not None and new is not None and _has_failed(old, new):
         if tables.level >= GUARD_SINCE:
@@ -65,14 +64,14 @@ def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
 
 
 def forget_loss(tx: Tx, key: Pair) -> None:
-    """The instance passes again, or somebody has taken it out on purpose."""
+    """Drop the loss of an instance that passes again or was removed on purpose."""
     loss = tx.delete(tx.tables.losses, key)
     if loss is not None and loss.is_held:
         tx.invalidate("table:guard", key)
 
 
 def as_last_good(checks: tuple[CheckRow, ...]) -> tuple[CheckRow, ...]:
-    """The checks of a held instance. Many clients judge by `Status` themselves, so that has to say "passing"."""
+    """Return a held instance's checks, shown as passing, because many clients evaluate `Status` themselves."""
     return tuple(
         check
         if check.status == "passing"
@@ -82,7 +81,7 @@ def as_last_good(checks: tuple[CheckRow, ...]) -> tuple[CheckRow, ...]:
 
 
 def _has_failed(old: CheckRow, new: CheckRow) -> bool:
-    """A check that is registered as failing has not failed: that is no matter of health alone."""
+    """Return True if the check has just failed. A check that is registered as failing does not count."""
     return old.status == "passing" != new.status and old.service_id == new.service_id and not is_maintenance(new.id)
 
 
@@ -99,7 +98,7 @@ def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
         if settings.allows(registered) >= registered:
             continue  # it may lose all, so the leader need not end any loss
         out, held = tables.lost[name, False], tables.lost[name, True]
-        # The share is of those that served within the window: instances that are long dead make no room.
+        # The percentage is of the instances that served within the window: long-dead ones do not raise the limit.
         passing = registered - len(tables.down.get(name, ()))
         allowed = settings.allows(passing + out + held + len(failed))
         for number, key in enumerate(failed, out + 1):
@@ -113,7 +112,7 @@ def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
 
 
 def _announce(tx: Tx, names: list[str]) -> None:
-    """One command has one event, with a line for each service that fits into it."""
+    """Fire one event per command about new holds, with a line for each service that fits."""
     tables = tx.tables
     tx.put(tables.guard_trips, "", tables.guard_trips.get("", 0) + len(names))
     ours = sorted(key for key, row in tables.events.rows.items() if row.name == EVENT_NAME)

@@ -1,8 +1,8 @@
-"""Intentions: which service may connect to which. One per (source, destination), either may be "*".
+"""Storage of intentions, which say which service may connect to which. There is one per (source, destination).
 
-Names that differ by case only are the same source and destination here: a second intention for them is refused or takes
-the place of the first. They are kept as they were spelled, since case still tells who connects. `acl.intention` decides
-which wins, for the proxies and the API alike.
+Either name may be "*". Names are unique regardless of case: a second intention that differs only by case is refused or
+replaces the first. The spelling is kept, because sources match case-sensitively. `acl.intention` decides which
+intention wins, for the proxies and the API alike.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rostra.server.state.transaction import Leader, OpenToAll, Tables, Tx, Undiv
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
 
-#: The first words of a refusal: there is such an intention already.
+#: The start of the error message for a duplicate intention.
 DUPLICATE = "duplicate intention found:"
 #: The names of a source's fields, and its action.
 _SOURCE_CHARS = 32
@@ -53,10 +53,10 @@ def _source_chars(intention: IntentionRow | SetIntention) -> int:
 
 @dataclass(frozen=True, slots=True)
 class SetIntention:
-    """Create or change the intention of that source and destination; its id.
+    """Create or update the intention of a source and destination, and return its id.
 
-    With an `id` that exists, that intention becomes this one, also where it was another pair's. With a new one, or
-    another one than that pair has, the pair must be free. Without, the intention of that pair is replaced.
+    An existing `id` updates that intention, even if it was another pair's. With any other `id`, the pair must be free.
+    Without an `id`, the pair's intention is replaced.
     """
 
     kind: ClassVar[str] = "intention.set"
@@ -71,12 +71,12 @@ class SetIntention:
     drain_ms: Annotated[int, Since(3)] = 0
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
-        """Also that of the one which has this ID now: it goes."""
+        """Require write permission on the destination, and on that of the intention with this ID, which is replaced."""
         former = (destination for _, destination in tables.intentions_by_id.get(self.id, ()))
         return all(can.intention_write(destination) for destination in (self.destination, *former))
 
     def problems(self) -> list[str]:
-        """Why it is refused, whatever else there is."""
+        """Return the errors in this intention that do not depend on the state."""
         found = []
         for label, name in (("SourceName", self.source), ("DestinationName", self.destination)):
             if not name:
@@ -89,7 +89,7 @@ class SetIntention:
 
     @property
     def entry(self) -> dict[str, Any]:
-        """A service-intentions entry with this source alone."""
+        """Return a service-intentions entry with only this source."""
         source = {"Name": self.source, "Action": self.action, "Permissions": self.permissions}
         source["OpenConnections"] = open_connections(self.drain_ms)
         return {"Kind": INTENTIONS, "Name": self.destination, "Sources": (source,)}
@@ -104,8 +104,11 @@ class SetIntention:
         return replace(self, permissions=entry["Sources"][0].get("Permissions", ()))
 
     def _refuse_too_many(self, tables: Tables) -> None:
-        """All of a destination are one entry, and each of its proxies gets them. Version 0.1 has logged any number,
-        so `apply` cannot refuse them, and a change that adds nothing always passes."""
+        """Enforce the size limits of a destination's intentions, which form one entry that each of its proxies
+        receives.
+
+        Version 0.1 logged any number, so `apply` cannot refuse them. A change that adds nothing always passes.
+        """
         rows, pairs = tables.intentions.rows, tables.intentions_for.get(self.destination.lower(), ())
         replaced = {*tables.intentions_like(self.source, self.destination), *tables.intentions_by_id.get(self.id, ())}
         own = [pair for pair in replaced if pair[1].lower() == self.destination.lower()]
@@ -128,7 +131,7 @@ class SetIntention:
         return made
 
     def put(self, tx: Tx) -> str:
-        """As `apply`, for one that was judged as part of its entry."""
+        """Store the intention like `apply`, after it was validated as part of its config entry."""
         head = tx.tables.entries.get((INTENTIONS, self.destination.lower()))
         jwt = head.entry.get("JWT", {}) if head is not None and self.action != "deny" else {}
         key, table = (self.source, self.destination), tx.tables.intentions
@@ -191,7 +194,7 @@ class DeleteIntention:
 
 @dataclass(frozen=True, slots=True)
 class Intentions(OpenToAll):
-    """{(source, destination): IntentionRow} of all intentions.
+    """Query {(source, destination): IntentionRow} of all intentions.
 
     One of the fields may narrow the answer. Older servers ignore them, so the caller filters the rows, too.
     """
@@ -231,7 +234,7 @@ class Intentions(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class IntentionsFor(Undivided):
-    """{(source, destination): IntentionRow} of those that can decide about connections to `destination`.
+    """Query {(source, destination): IntentionRow} of those that can decide about connections to `destination`.
 
     With `source`, only those that can decide about connections from it. Older servers ignore that field, so the caller
     filters the rows, too.
@@ -262,12 +265,12 @@ class IntentionsFor(Undivided):
 
 
 def _or_any(name: str) -> set[str]:
-    """The names in lower case by which an intention can apply to a service."""
+    """Return the lower-case names by which an intention can apply to a service: its own, and "*"."""
     return {name.lower(), ANY}
 
 
 class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), queries=(Intentions, IntentionsFor)):
-    """Intentions, and how to find them whatever their case."""
+    """The table of intentions, with case-insensitive indexes."""
 
     def declare(self) -> None:
         self.intentions_for: dict[str, list[Pair]] = {}  # folded destination -> (source, destination)
@@ -286,7 +289,7 @@ class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), quer
         self.spelling["intention"] = str.lower
 
     def intentions_like(self, source: str, destination: str) -> list[Pair]:
-        """The intentions of a source and a destination that differ from these by case only; the exact one first."""
+        """Return the intentions of this source and destination in any case, the exact spelling first."""
         key = (source, destination)
         return sorted(self.intentions_by_fold.get((source.lower(), destination.lower()), ()), key=lambda k: k != key)
 
@@ -311,7 +314,7 @@ class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), quer
 
 
 def duplicate(row: IntentionRow) -> str:
-    """Says that this one is there already, in the words that clients know."""
+    """Return the error for a duplicate intention, in the words that clients match."""
     return (
         f"{DUPLICATE} {row.action.upper()} default/{row.source} => default/{row.destination} "
         f"(ID: {row.id}, Precedence: {row.precedence})"
@@ -319,7 +322,7 @@ def duplicate(row: IntentionRow) -> str:
 
 
 def invalidate_entry(tx: Tx, destination: str) -> None:
-    """The service-intentions entry of a destination in lower case is another one, or goes with its last source."""
+    """Record that a (lower-case) destination's service-intentions entry changed, or lost its last source."""
     key = (INTENTIONS, destination)
     tx.invalidate("intention:" + destination, key)
     tx.invalidate("table:intentions", key)
@@ -334,7 +337,7 @@ def _touch(tx: Tx, key: Pair) -> None:
 
 
 def _id_of(tx: Tx, command: SetIntention) -> str:
-    """An id for a caller who chose none: in the form of a UUID, the same on every server."""
+    """Derive an intention's id, in the form of a UUID and the same on every server."""
     seed = f"{tx.cluster_id}\0{tx.index}\0{command.source}\0{command.destination}"
     digits = blake2b(seed.encode(), digest_size=16).hexdigest()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

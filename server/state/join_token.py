@@ -1,7 +1,7 @@
-"""Join tokens: each lets new nodes in, for a while, as many as it says.
+"""Join tokens: each admits a limited number of new nodes until it expires.
 
-Of a token there is the certificate of its own CA, under which a new node's certificate has to stand; its secret is
-nowhere here. It is used by a node key, not by an address or a request: the same key may ask again.
+The state stores only the certificate of a token's own CA, which must sign a new node's certificate, and never its
+secret. A use is counted per node key, not per address or request, so the same key may retry.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from rostra.wire.errors import BadRequest, Denied
 
 TOKENS_MAX, USES_MAX = 256, 1024
 TTL_MAX_MS = 30 * 86_400_000
-#: One that has ended is remembered for so long, to say so.
+#: How long an expired token is kept, so that errors can say that it expired.
 REMEMBERED_MS = 86_400_000
-#: How long a node that uses one may take to get its name. Another name under the same key is another use until then.
+#: How long a joining node may take to bind its name. Until then, another name with the same key is another use.
 GETTING_MS = 60_000
 
 
 def of_agent(name: str, token_id: str = "") -> str:
-    """How the ACL token is described that a node's agent gets when it joins; without an id, how that begins."""
+    """Return the description of the ACL token that a joining agent receives; without an id, its prefix."""
     return f"agent of {name}, by join token {token_id}"
 
 
@@ -35,16 +35,16 @@ class JoinTokenRow(NamedTuple):
     ca_pem: str
     expires_ms: int
     role: str = "client"
-    node: str = ""  # the only name that it lets in; "": any
+    node: str = ""  # the only name that it admits; "": any
     uses: int = 1
-    keys: tuple[tuple[str, str, int], ...] = ()  # (key hash, node name, when in ms) of those that it has let in
+    keys: tuple[tuple[str, str, int], ...] = ()  # (key hash, node name, time in ms) of admitted nodes
     create_index: int = 0
     modify_index: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class SetJoinToken(OfServers):
-    """Make one. `token` has the fields of JoinTokenRow by name, without id and indexes."""
+    """Create a join token. `token` has the fields of JoinTokenRow by name, without id and indexes."""
 
     kind: ClassVar[str] = "join-token.set"
     since: ClassVar[int] = 3
@@ -73,7 +73,7 @@ class SetJoinToken(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class UseJoinToken(OfServers):
-    """A node with this key and name joins by it. The same key may do so again while the token lives."""
+    """Record that a node with this key and name joins by the token. The same key may repeat this until it expires."""
 
     kind: ClassVar[str] = "join-token.use"
     since: ClassVar[int] = 3
@@ -94,7 +94,7 @@ class UseJoinToken(OfServers):
 
 
 def in_use(tables: Tables, token_id: str, key_hash: str, now_ms: int) -> JoinTokenRow | None:
-    """The token, without a name that this key asked for and has not got within GETTING_MS."""
+    """Return the token without the uses in which this key failed to bind a name within GETTING_MS."""
     row: JoinTokenRow | None = tables.join_tokens.get(token_id)
     if row is None:
         return None
@@ -109,7 +109,7 @@ def in_use(tables: Tables, token_id: str, key_hash: str, now_ms: int) -> JoinTok
 
 
 def refusal(row: JoinTokenRow | None, name: str, key_hash: str, now_ms: int) -> str:
-    """Why it does not let in the node of that name and key, or ""."""
+    """Return why the token does not admit the node with this name and key, or ""."""
     if row is None:
         return "the join token was revoked, or is of another cluster: make another one"
     if row.expires_ms <= now_ms:
@@ -127,7 +127,7 @@ def refusal(row: JoinTokenRow | None, name: str, key_hash: str, now_ms: int) -> 
 
 @dataclass(frozen=True, slots=True)
 class RevokeJoinToken:
-    """Forget one. Nodes that it has let in stay."""
+    """Revoke a join token. Nodes that it has admitted remain."""
 
     kind: ClassVar[str] = "join-token.revoke"
     since: ClassVar[int] = 3
@@ -137,7 +137,7 @@ class RevokeJoinToken:
         return can.operator_write()
 
     def apply(self, tx: Tx) -> bool:
-        """Whether there was one."""
+        """Return True if the token existed."""
         was_there = tx.delete(tx.tables.join_tokens, self.id) is not None
         _told(tx)
         return was_there
@@ -145,7 +145,7 @@ class RevokeJoinToken:
 
 @dataclass(frozen=True, slots=True)
 class JoinTokens(Undivided):
-    """{id: JoinTokenRow} of all join tokens."""
+    """Query {id: JoinTokenRow} of all join tokens."""
 
     kind: ClassVar[str] = "join-token.list"
 
@@ -167,7 +167,7 @@ class JoinTokenResource(Resource, commands=(SetJoinToken, UseJoinToken, RevokeJo
         )
 
     def invited_servers(self) -> set[str]:
-        """The keys of nodes that a join token has let in as servers."""
+        """Return the keys of the nodes that a join token has admitted as servers."""
         return {key for row in self.join_tokens.rows.values() if row.role == "server" for key, _, _ in row.keys}
 
 

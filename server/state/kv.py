@@ -44,11 +44,11 @@ class SetKey:
         return can.key_write(self.key)
 
     def before_log(self, leader: Leader) -> SetKey:
-        """Refused through the log: an earlier attempt of the same origin may be under way, and one answer holds."""
+        """Turn an acquire during a lock delay into a no-op. It is still logged, so that retries get the same result."""
         return delayed(self.key) if self.acquire and leader.is_lock_delayed(self.key) else self
 
     def apply(self, tx: Tx) -> bool:
-        """True when written; False when the version or the lock does not permit it."""
+        """Return True if written, or False if the compare-and-set or the lock operation fails."""
         if not self.key:
             raise BadRequest("Missing key name")
         if not 0 <= self.flags <= FLAGS_MAX:
@@ -65,7 +65,7 @@ class SetKey:
             if session and session != self.acquire:
                 return False
             if not session:
-                # A fencing token: higher than any that this key had before another state took the place of its own.
+                # A fencing token: higher than any that this key had before a restore.
                 session, lock_index = self.acquire, max(lock_index, tx.tables.replaced.get("", 0)) + 1
         elif self.release is not None:
             if not self.release:
@@ -93,13 +93,13 @@ class SetKey:
 
 
 def delayed(key: str) -> SetKey:
-    """What stands for a lock that nobody may take yet: it does nothing."""
+    """Return the no-op command that replaces an acquire during a lock delay."""
     return SetKey(key, b"", cas=NEVER)
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteKey:
-    """Delete a key, whoever holds its lock. True as well when there is none."""
+    """Delete a key, even if it is locked. The result is True even if it does not exist."""
 
     kind: ClassVar[str] = "kv.delete"
     key: str
@@ -140,7 +140,7 @@ class DeleteTree:
 
 @dataclass(frozen=True, slots=True)
 class GetKey(Undivided):
-    """{key: KVRow}, empty when there is no such key."""
+    """Query {key: KVRow}, empty when there is no such key."""
 
     kind: ClassVar[str] = "kv.get"
     key: str
@@ -158,7 +158,7 @@ class GetKey(Undivided):
 
 @dataclass(frozen=True, slots=True)
 class ListKeys:
-    """{key: KVRow} of all keys that begin with `prefix`."""
+    """Query {key: KVRow} of all keys that begin with `prefix`."""
 
     kind: ClassVar[str] = "kv.list"
     prefix: str
@@ -178,7 +178,7 @@ class ListKeys:
 
 @dataclass(frozen=True, slots=True)
 class KeyNames:
-    """{key: (key,)} of all keys that begin with `prefix`."""
+    """Query {key: (key,)} of all keys that begin with `prefix`."""
 
     kind: ClassVar[str] = "kv.names"
     prefix: str
@@ -197,7 +197,7 @@ class KeyNames:
 
 
 class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(GetKey, ListKeys, KeyNames)):
-    """Keys, and the index of each deletion until it is forgotten."""
+    """The KV table, and the tombstones that keep the index of each deletion until they are reaped."""
 
     def declare(self) -> None:
         self.kv_names: SortedList = SortedList()  # keys of rows and of tombstones
@@ -211,22 +211,22 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         self.deletions["kv"] = Deletions(
             self.tombstones, lambda: zip(self.tombstones.rows.values(), self.tombstones.rows, strict=True)
         )
-        # The granules of keys and directories have no rows of their own: their indexes follow from these tables.
+        # Watch keys of KV keys and directories have no rows: their indexes are derived from these tables.
         self.index_of["kv"] = self._key_index
         self.index_of["kvdir"] = self._directory_index
 
     def keys_under(self, prefix: str) -> list[str]:
-        """The keys that begin with `prefix`, sorted."""
+        """Return the keys that begin with `prefix`, sorted."""
         names = self.names_under(prefix)
         rows = self.kv.rows
         return [key for key in names if key in rows] if self.tombstones.rows else list(names)
 
     def rows_under(self, prefix: str) -> Iterator[KVRow]:
-        """The rows of these keys, one by one."""
+        """Iterate lazily over the rows whose keys begin with `prefix`."""
         return (row for key in self.names_under(prefix) if (row := self.kv.rows.get(key)) is not None)
 
     def names_under(self, prefix: str, after: str | None = None) -> Iterator[str]:
-        """As `keys_under`, after that key, with the keys that are gone and not forgotten."""
+        """Iterate over the keys and tombstones that begin with `prefix`, starting after the given key."""
         if not prefix and after is None:
             return iter(self.kv_names)
         end = after_prefix(prefix) if prefix else None
@@ -234,10 +234,10 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
         return self.kv_names.irange(first, end, (inclusive, False))  # type: ignore[no-any-return]
 
     def prefix_index(self, prefix: str, keys: list[str]) -> int:
-        """The index of what lies under `prefix`, of which `keys` are the rows; never falls.
+        """Return the index of everything under `prefix`, whose existing keys are `keys`. It never decreases.
 
-        A directory keeps its index. Any other prefix has the highest index of its rows and tombstones, or where these
-        are many that of its directory. This is never below the exact one, and only a newer change leads back to that.
+        A directory has a stored index. Any other prefix has the highest index of its rows and tombstones or, if there
+        are many, that of its directory. That is never below the exact index, which only a newer change brings back.
         """
         directory = directory_of(prefix)
         if directory == prefix or len(keys) > EXACT_PREFIX_KEYS_MAX:
@@ -285,14 +285,14 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
             self.kv_names.add(key)
         elif new is None:
             self.kv_names.remove(key)
-            # Forgotten. A directory in which nothing has changed since has the index of the floor from now on.
+            # The tombstone was reaped. A directory that is unchanged since then has the floor's index from now on.
             highest = self.kv_directories
             for directory in parent_directories(key):
                 if highest.get(directory) == old:
                     del highest[directory]
 
     def _load_keys(self, rows: Any) -> None:
-        """As `put` does, but names are added together: one by one they take most of the time. Raises ValueError."""
+        """Load KV rows like `put`, but sort their keys in one batch, which is much faster. Raises ValueError."""
         filled = self.kv.rows
         count = len(filled) + len(rows)
         self.kv_names.update([row[0] for row in rows])
@@ -314,7 +314,7 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
             self._raise_directories(key, index)
 
     def _raise_directories(self, key: str, index: int) -> None:
-        """While loading: `key` was changed or deleted at `index`, in whatever order keys come."""
+        """Raise the indexes of `key`'s directories to `index` while loading. Keys may come in any order."""
         highest = self.kv_directories
         for directory in parent_directories(key):
             if highest.get(directory, 0) < index:
@@ -322,7 +322,7 @@ class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(Ge
 
 
 def write_row(tx: Tx, row: KVRow, old: KVRow | None) -> None:
-    """Put a row that has changed; `old` is the one that is there."""
+    """Store a changed row. `old` is the current one."""
     tx.put_key(row, old)
     if old is None:
         tx.delete(tx.tables.tombstones, row.key)
@@ -330,7 +330,7 @@ def write_row(tx: Tx, row: KVRow, old: KVRow | None) -> None:
 
 
 def remove_row(tx: Tx, key: str, ending: Ending = DELETED) -> None:
-    """Delete a row that exists, leaving the index of its deletion. `ending`: of the hold, if it is locked."""
+    """Delete an existing row and leave a tombstone. If it is locked, `ending` says why the hold ends."""
     tables = tx.tables
     tx.put(tables.tombstones, key, tx.index)
     old = tx.delete(tables.kv, key)

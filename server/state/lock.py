@@ -1,8 +1,8 @@
-"""Who holds the lock on a key since when, and what ended the hold before. For people: no command decides by it.
+"""Lock history for operators: who has held a key's lock since when, and why the previous hold ended.
 
-The lock itself is a session's name in the row of its key, see `kv.py`. Here is what that row cannot say. The newest
-1,024 endings are kept, also of keys that are gone. Servers of the first release know none of it, so nothing is noted
-before all of them know more.
+No command depends on it: the lock itself is the session in the key's row (`kv.py`). The newest 1,024 ended holds are
+kept, also of deleted keys. Servers of the first release lack these tables, so nothing is recorded until all are
+upgraded.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PAST_HOLDS_KEPT = 1024
 
 
 class HoldRow(NamedTuple):
-    """A hold that goes on: when it began."""
+    """The start of a lock's current hold."""
 
     key: str
     since_index: int
@@ -28,8 +28,11 @@ class HoldRow(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """Why a hold ended. `why`: released | deleted (the key) | destroyed | expired (the session) | check-critical |
-    check-gone | node-gone. `about`: the id of that check. `lock_delay_ms`: for how long nobody can take the lock."""
+    """The reason why a session's hold on a lock ended.
+
+    `why` is released, deleted (the key), destroyed, expired (the session), check-critical, check-gone or node-gone.
+    `about` is that check's id. `lock_delay_ms` is how long the lock cannot be acquired.
+    """
 
     why: str
     about: str = ""
@@ -40,7 +43,7 @@ DELETED = Ending("deleted")
 
 
 class PastHoldRow(NamedTuple):
-    """The last hold that ended. `since_index` is 0 where nobody noted its beginning."""
+    """A lock's previous hold. `since_index` is 0 if its start was not recorded."""
 
     key: str
     session: str
@@ -56,7 +59,7 @@ class PastHoldRow(NamedTuple):
 
 
 class LockResource(Resource):
-    """Holds, by the key that is locked."""
+    """The current and previous holds of locks, by key."""
 
     def declare(self) -> None:
         self.past_holds_by_age: SortedList = SortedList()  # (index of the end, key)
@@ -79,7 +82,7 @@ def begin_hold(tx: Tx, key: str) -> None:
 
 
 def end_hold(tx: Tx, key: str, session_id: str, ending: Ending) -> None:
-    """Note that this session holds the lock on `key` no longer; it is still there, but for odd states put back."""
+    """Record that a session has lost the lock on `key`. The session still exists, except in some restored states."""
     tables = tx.tables
     if tables.level < SINCE_LEVEL:
         return
@@ -104,8 +107,7 @@ def end_hold(tx: Tx, key: str, session_id: str, ending: Ending) -> None:
 
 
 def about_lock(tables: Tables, key: str) -> dict[str, Any]:
-    """All rows that say something of the lock on `key`, None where there are none. `checks`: (id, status) of those that
-    its holder relies on."""
+    """Return all rows about the lock on `key`, or None. `checks` has (id, status) of its session's checks."""
     row = tables.kv.get(key)
     session = tables.sessions.get(row.session) if row is not None else None
     checks: list[tuple[str, str]] = []

@@ -1,4 +1,4 @@
-"""Rows as a registration gives them: checked, and in one form, so that equal states are equal bytes."""
+"""Validate and normalize the rows of a registration, so that equal states serialize to equal bytes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from rostra.wire.errors import BadRequest
 STATUSES = ("passing", "warning", "critical")
 
 _EMPTY: dict[str, Any] = {}
-#: So many texts, of at most so many characters, are remembered for the next row that has the same.
+#: The limits of the cache of shared strings: their number, and their length.
 _SHARED_MAX, _SHARED_CHARS_MAX = 4096, 64
 
 
 def service_fields(node: str, given: dict[str, Any]) -> dict[str, Any]:
-    """The checked fields of the ServiceRow that `given` describes, all but its indexes. Raises BadRequest."""
+    """Validate a service's fields and return those of its ServiceRow, without the indexes. Raises BadRequest."""
     name, service_id = given.get("name"), given.get("id")
     if not name:
         raise BadRequest("Must provide service name with ID" if service_id else "Must provide service name")
@@ -43,10 +43,9 @@ def service_fields(node: str, given: dict[str, Any]) -> dict[str, Any]:
 
 
 def check_fields(tables: Tables, node: str, given: dict[str, Any]) -> dict[str, Any]:
-    """The checked fields of the CheckRow that `given` describes, all but its indexes.
+    """Validate a check's fields and return those of its CheckRow, without the indexes. Raises BadRequest.
 
-    Its service's name and tags come from there; a status that is not given is that of the check there. Raises
-    BadRequest.
+    The service's name and tags come from the catalog, as does the status if none is given.
     """
     fields = decode_fields(CheckRow, given, "check")
     check_id = fields.get("id") or fields.get("name")
@@ -79,8 +78,10 @@ def check_fields(tables: Tables, node: str, given: dict[str, Any]) -> dict[str, 
 
 
 def shared_fields(fields: dict[str, Any]) -> dict[str, Any]:
-    """Equal fields, whose texts are those that recent rows have already. Rows repeat names, statuses and tags, and each
-    entry of the log brings copies of its own. It looks one level deep."""
+    """Return equal fields that share their strings with recent rows, one level deep, to save memory.
+
+    Rows repeat names, statuses and tags, but each log entry is decoded into its own copies.
+    """
     for name, value in fields.items():
         kind = type(value)
         if kind is str:
@@ -98,12 +99,12 @@ def _shared(value: Any) -> Any:
 
 @lru_cache(_SHARED_MAX)
 def _first_of(text: str) -> str:
-    """Not `sys.intern`: Python 3.12 never frees what that has seen."""
+    """Return the cached copy of a string. `sys.intern` is not used because Python 3.12 never frees its strings."""
     return text
 
 
 def canonical(value: Any) -> Any:
-    """`value` with its maps in order of their keys, so that equal states are equal bytes."""
+    """Return `value` with its maps sorted by key, so that equal states serialize to equal bytes."""
     kind = type(value)
     if kind is dict:
         if not value:

@@ -1,6 +1,6 @@
-"""What operators set about the servers themselves: how the leader cares for them (autopilot).
+"""The autopilot configuration, which controls how the leader manages the servers.
 
-Names and defaults are Consul's. Times are whole milliseconds. A setting that is not given has its default.
+Names and defaults are Consul's. Times are whole milliseconds. An omitted setting has its default.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from rostra.server.state.rows import AutopilotRow
 from rostra.server.state.transaction import Tables, Tx, Undivided, View
 from rostra.wire.errors import BadRequest
 
-#: What a time or a number here may be at most: a day, and more servers or entries than there will be.
+#: The upper limit of times and counts: a day, or more servers or entries than there will be.
 MILLISECONDS_MAX, COUNT_MAX = 86_400_000, 1 << 31
 
 
@@ -38,7 +38,7 @@ class SetAutopilot:
         return can.operator_write()
 
     def problems(self) -> list[str]:
-        """Why it is refused, whatever is set now."""
+        """Return the errors in these settings that do not depend on the current ones."""
         bounds = {
             "last_contact_threshold_ms": MILLISECONDS_MAX,
             "max_trailing_logs": COUNT_MAX,
@@ -80,7 +80,7 @@ class SetAutopilot:
 
 @dataclass(frozen=True, slots=True)
 class Autopilot(Undivided):
-    """{"": AutopilotRow}: the defaults, with index 0, while nothing was set."""
+    """Query {"": AutopilotRow}: the defaults, with index 0, while nothing was set."""
 
     kind: ClassVar[str] = "operator.autopilot"
 
@@ -96,7 +96,7 @@ class Autopilot(Undivided):
 
 
 class OperatorResource(Resource, commands=(SetAutopilot,), queries=(Autopilot,)):
-    """One row, once an operator has set it."""
+    """The autopilot table: one row, once an operator has set it."""
 
     def declare(self) -> None:
         self.autopilot: Table[str, AutopilotRow] = Table("autopilot", AutopilotRow, key=lambda _: "", part="operator")

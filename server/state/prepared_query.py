@@ -1,8 +1,8 @@
-"""Prepared queries: which instances of a service to answer with, under a name of their own.
+"""Storage of prepared queries: named definitions that select the instances of a service.
 
-Servers keep definitions as they were given, and see to it that names are unique and sessions exist. Agents check the
-rest, find a query by name, fill in templates and choose the instances (`agent/views/prepared_query.py`). A query of a
-session goes with it.
+Servers store definitions unchanged, and check only that names are unique and sessions exist. Agents validate the rest,
+look up queries, fill in templates and select the instances (`agent/views/prepared_query.py`). A query that is tied to a
+session is deleted with it.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class DeleteQuery:
 
 @dataclass(frozen=True, slots=True)
 class Queries(OpenToAll):
-    """{id: QueryRow} of all prepared queries."""
+    """Query {id: QueryRow} of all prepared queries."""
 
     kind: ClassVar[str] = "query.list"
 
@@ -120,7 +120,7 @@ class Queries(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class QueriesToRun(OpenToAll):
-    """{id: QueryRow} for agents, which run them for everybody: without tokens. What is found needs its own right."""
+    """Query {id: QueryRow} without tokens, for agents to execute. The instances found need their own permission."""
 
     kind: ClassVar[str] = "query.run"
 
@@ -160,7 +160,7 @@ class QueryResource(Resource, commands=(SetQuery, DeleteQuery), queries=(Queries
 
 
 def end_queries_of(tx: Tx, session_id: str) -> None:
-    """The session is gone, and with it its queries."""
+    """Delete the prepared queries of a session that has ended."""
     for query_id in list(tx.tables.queries_of.get(session_id, ())):
         _remove(tx, query_id)
 
@@ -178,7 +178,7 @@ def _existing(tables: Tables, query_id: str) -> QueryRow:
 
 
 def _check(tables: Tables, row: QueryRow) -> None:
-    """Refuse what is too large, or another's. Raises BadRequest with the texts that clients know."""
+    """Raise BadRequest, in the words that clients match, if a query is too large or conflicts with another."""
     if _size(row) > QUERY_SIZE_MAX:
         raise BadRequest(f"Invalid prepared query: its texts have more than {QUERY_SIZE_MAX} characters")
     if _is_named(row) and tables.query_by_name.get(row.name.lower(), row.id) != row.id:
@@ -194,12 +194,12 @@ def _is_named(row: QueryRow) -> bool:
 
 
 def _in_order(meta: dict[str, str] | None) -> dict[str, str] | None:
-    """Equal states are equal bytes."""
+    """Normalize the order of a query's maps, so that equal states serialize to equal bytes."""
     return meta and dict(sorted(meta.items()))
 
 
 def _size(row: QueryRow) -> int:
-    """Each item of a list or map counts for a little itself."""
+    """Return a value's size in characters, plus a little for each item of a list or map."""
     size = 0
     for value in row:
         if isinstance(value, str):

@@ -1,7 +1,6 @@
-"""The last changes that an operator looks for first: of nodes, instances, health, intentions and entries.
+"""Recent changes of nodes, instances, health, intentions and config entries, for operators.
 
-They are no part of the state. Each server notes them as it applies the log, so one that has started from a snapshot
-knows those after it.
+They are not replicated. Each server records them while it applies the log, so it knows only those after its snapshot.
 """
 
 from __future__ import annotations
@@ -16,7 +15,9 @@ TABLES = frozenset(("nodes", "services", "checks", "intentions", "config-entries
 
 
 class Change(NamedTuple):
-    """`kind`: node, instance, check, or that of an entry. `what`: added, changed, removed, or a status."""
+    """One recent change. `kind` is node, instance, check or an entry's kind; `what` added, changed, removed or a
+    status.
+    """
 
     at_ms: int
     what: str
@@ -32,7 +33,7 @@ class Change(NamedTuple):
 
 
 def change_of(at_ms: int, table: str, old: Any, new: Any) -> Change | None:
-    """None where it is not worth a line."""
+    """Describe a row's change, or return None if it is not worth listing."""
     row, what = new or old, "added" if old is None else "removed" if new is None else "changed"
     if table == "checks":
         if what != "changed" or old.status == new.status:

@@ -1,9 +1,9 @@
-"""Another state in the place of this one: its chunks go into the log one by one, and one entry makes them count.
+"""Snapshot restore through the Raft log: chunks are staged one by one, and a final entry replaces the state.
 
-So no server can lack a part of it: chunks are rows of the state like all others, in snapshots and for whoever replays
-the log. Each server builds the tables while chunks are applied, so that the last entry has only to swap them. What
-belongs to the cluster itself stays: who its servers and nodes are, their keys, its writers. So do the parts of which
-nothing comes. The index goes on above those of both states: no answer has a lower one afterwards.
+Staged chunks are ordinary rows, included in snapshots and log replay, so no server can lack one. Each server builds the
+new tables while it applies the chunks, so the final entry only swaps them in. The cluster's own rows stay: its servers,
+nodes, their keys and the deduplication table. So does each of PARTS that the snapshot lacks. The index continues above
+those of both states, so no result's index decreases.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _OTHER = "another state was sent meanwhile, or this one too slowly: nothing was 
 
 @dataclass(frozen=True, slots=True)
 class StageState(OfServers):
-    """Chunk `number` of a state that is to come, see `snapshot.py`. Number 0 takes the place of what was staged."""
+    """Stage chunk `number` of a snapshot to restore (see `snapshot.py`). Chunk 0 discards what was staged before."""
 
     kind: ClassVar[str] = "state.stage"
     since: ClassVar[int] = 3
@@ -32,7 +32,7 @@ class StageState(OfServers):
     chunk: bytes
 
     def apply(self, tx: Tx) -> bool:
-        """False when the chunk cannot be read: nothing is staged any more. Raises Conflict, BadRequest."""
+        """Return False, and discard all staged chunks, if the chunk is unreadable. Raises Conflict or BadRequest."""
         tables = tx.tables
         if self.number == 0:
             _drop_staged(tx)
@@ -52,10 +52,7 @@ class StageState(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class ReplaceState(OfServers):
-    """Put what was staged in the place of this state: all chunks are there, says the server that sent them.
-
-    `index`: at least this one is that of the state afterwards.
-    """
+    """Replace the state with the staged snapshot, once all chunks are sent. The new index is at least `index`."""
 
     kind: ClassVar[str] = "state.replace"
     since: ClassVar[int] = 3
@@ -64,7 +61,7 @@ class ReplaceState(OfServers):
     index: int = 0
 
     def apply(self, tx: Tx) -> int:
-        """The state's index from now on. Raises Conflict."""
+        """Return the state's new index. Raises Conflict."""
         tables = tx.tables
         if len(tables.staged.rows) != self.chunks or (self.upload, self.chunks - 1) not in tables.staged.rows:
             raise Conflict(_OTHER)
@@ -79,14 +76,14 @@ class ReplaceState(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class DropStagedState(OfServers):
-    """Forget what was staged under this name: nobody will send the rest."""
+    """Discard the staged chunks of an abandoned restore."""
 
     kind: ClassVar[str] = "state.unstage"
     since: ClassVar[int] = 3
     upload: str
 
     def apply(self, tx: Tx) -> bool:
-        """True when something was forgotten."""
+        """Return True if anything was discarded."""
         if (self.upload, 0) not in tx.tables.staged.rows:
             return False
         _drop_staged(tx)
@@ -94,10 +91,10 @@ class DropStagedState(OfServers):
 
 
 def take_over(new: Tables, old: Tables) -> None:
-    """Bring into `new` what stays of `old`, which is of no use then.
+    """Move the rows that survive a restore from `old` into `new`. `old` is unusable afterwards.
 
-    That is what belongs to the cluster itself, and each part of which `new` has nothing: it was left out, or the state
-    is from before there was such a thing. A node that is in both keeps its id, which its agent registers it under.
+    These are the cluster's own rows, and each of PARTS that `new` lacks because it was left out or is newer than the
+    snapshot. A node that is in both keeps its current id, under which its agent registers it.
     """
     there = {table.part for table in new.all if table.rows}
     for old_table, new_table in zip(old.all, new.all):
@@ -118,7 +115,7 @@ def _drop_staged(tx: Tx) -> None:
 
 
 class ReplacementResource(Resource, commands=(StageState, ReplaceState, DropStagedState)):
-    """What is staged, and where the state was replaced: the floor of all answers."""
+    """The staged chunks of a restore, and the index of the last restore, which is the floor of all results."""
 
     def declare(self) -> None:
         self.staged: Table[tuple[str, int], bytes] = Table("staged", load=self._load_staged, stays=True)

@@ -1,4 +1,4 @@
-"""Node keys that open no door any more, whatever vouches for them."""
+"""Revoked node keys, which are refused even with a valid certificate."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class RevokedRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RevokeKey(OfServers):
-    """Never again let the node in that has this key. A voting server has to be removed first."""
+    """Revoke a node's key. A voting server must be removed first."""
 
     kind: ClassVar[str] = "node.revoke"
     since: ClassVar[int] = 3
@@ -44,7 +44,7 @@ class RevokeKey(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class RestoreKey:
-    """Let the node in again that has this key."""
+    """Undo the revocation of a node's key."""
 
     kind: ClassVar[str] = "node.restore"
     since: ClassVar[int] = 3
@@ -54,7 +54,7 @@ class RestoreKey:
         return can.operator_write()
 
     def apply(self, tx: Tx) -> bool:
-        """Whether it was revoked."""
+        """Return True if the key was revoked."""
         tx.invalidate("table:revoked")
         return tx.delete(tx.tables.revoked, self.key_hash) is not None
 

@@ -1,12 +1,10 @@
-"""Sessions: what locks are held by. A session lives on a node and ends with it, with its checks, or when told to.
+"""Sessions, which hold locks. A session belongs to a node, and ends with the node, with its checks or on request.
 
-When it ends, its prepared queries go. Its keys are released or deleted and stay closed to others for `lock_delay_ms`
-(the leader's clock decides that, before the log; the effects tell it when). TTLs are the leader's business too: it
-proposes `ExpireSession` with the index up to which it saw the session renewed, and a later renewal makes that entry do
-nothing.
-
-A check of the type `session` follows the sessions on its node that have its `SessionName`: it passes when one is
-created, and is critical when one ends.
+When a session ends, its prepared queries are deleted. Its keys are released or deleted, and cannot be acquired for
+`lock_delay_ms`; the leader enforces that by its own clock, before logging. The leader also tracks TTLs: it proposes
+`ExpireSession` with the index of the last renewal it saw, and a later renewal makes that a no-op. A check of type
+`session` follows the sessions on its node that have its `SessionName`: it passes when one is created, and becomes
+critical when one ends.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ SESSION_CHECKS_SINCE = 4
 
 @dataclass(frozen=True, slots=True)
 class CreateSession:
-    """`id` is chosen before the log. The node must exist, and the checks exist there and not be critical."""
+    """Create a session. `id` is chosen before logging. The node and the checks must exist, and no check be critical."""
 
     kind: ClassVar[str] = "session.create"
     id: str
@@ -92,7 +90,7 @@ class CreateSession:
 
 @dataclass(frozen=True, slots=True)
 class DestroySession:
-    """End a session. True as well when there is none."""
+    """Destroy a session. The result is True even if it does not exist."""
 
     kind: ClassVar[str] = "session.destroy"
     id: str
@@ -125,7 +123,7 @@ class ExpireSession(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class RenewSessions(OfServers):
-    """Restart the clocks of these sessions on every server. Nothing that a query shows changes."""
+    """Restart the TTL timers of these sessions on every server. No query result changes."""
 
     kind: ClassVar[str] = "session.renewed"
     ids: tuple[str, ...]
@@ -139,7 +137,7 @@ class RenewSessions(OfServers):
 
 @dataclass(frozen=True, slots=True)
 class SessionInfo(OpenToAll):
-    """{id: SessionRow}, empty when there is no such session."""
+    """Query {id: SessionRow}, empty when there is no such session."""
 
     kind: ClassVar[str] = "session.info"
     id: str
@@ -157,7 +155,7 @@ class SessionInfo(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class Sessions(OpenToAll):
-    """{id: SessionRow} of all sessions."""
+    """Query {id: SessionRow} of all sessions."""
 
     kind: ClassVar[str] = "session.list"
 
@@ -174,7 +172,7 @@ class Sessions(OpenToAll):
 
 @dataclass(frozen=True, slots=True)
 class NodeSessions(OpenToAll):
-    """{id: SessionRow} of the sessions that live on a node."""
+    """Query {id: SessionRow} of the sessions that live on a node."""
 
     kind: ClassVar[str] = "session.node"
     node: str
@@ -196,7 +194,7 @@ class SessionResource(
     commands=(CreateSession, DestroySession, ExpireSession, RenewSessions),
     queries=(SessionInfo, Sessions, NodeSessions),
 ):
-    """Sessions, and where each is needed."""
+    """The table of sessions, indexed by node and by check."""
 
     def declare(self) -> None:
         self.sessions_on: dict[str, list[str]] = {}
@@ -219,18 +217,18 @@ class SessionResource(
 
 
 def _needed_checks(row: SessionRow) -> set[str]:
-    """The folded ids of the checks that a session relies on."""
+    """Return the lower-case IDs of the checks that a session depends on."""
     return {check.lower() for check in (*row.node_checks, *row.service_checks, *row.checks)}
 
 
 def seen_index(tables: Tables, session_id: str) -> int | None:
-    """Up to which index a session is known to be wanted: its creation or last logged renewal. None when it is gone."""
+    """Return the index of a session's creation or last logged renewal, or None if it does not exist."""
     row = tables.sessions.get(session_id)
     return None if row is None else tables.renewals.get(session_id, row.create_index)
 
 
 def _checks_following(tables: Tables, node: str, name: str) -> list[str]:
-    """The ids of the checks on `node` that follow sessions of this name."""
+    """Return the IDs of the checks on `node` that follow sessions of this name."""
     return list(tables.session_checks.get((node, name), ())) if tables.level >= SESSION_CHECKS_SINCE else []
 
 
@@ -270,7 +268,7 @@ def _remove(tx: Tx, session_id: str, ending: Ending) -> None:
 
 
 def end_sessions_of_check(tx: Tx, node: str, check_id: str, why: str) -> None:
-    """The check is critical or gone: so are the sessions that rely on it."""
+    """End the sessions that depend on a check which became critical or was removed."""
     for session_id in list(tx.tables.sessions_by_check.get((node, check_id.lower()), ())):
         end_session(tx, session_id, Ending(why, check_id))
 

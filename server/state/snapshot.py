@@ -1,11 +1,10 @@
-"""A store as bytes and back: what snapshots carry.
+"""Serialize a store into snapshot chunks, and load it back.
 
-`capture` copies the tables first: rows never change, so copying references is enough. None stands for a step of that,
-and nothing may be applied until the first chunk comes. Then it packs them, a bounded piece of work for each chunk.
-Later changes do not show. Rows have the fields of the level in force, so that all servers of the cluster read them.
-`dump` does the same for what users have in the state, which `restore.py` can put into another one. `Loader` takes
-one chunk at a time and builds a store beside the one in use. Derived tables are not carried, they follow from rows. A
-chunk is a msgpack array:
+`capture` first copies the tables; rows are immutable, so copying references suffices. It yields None for each step of
+that, and no entry may be applied before the first chunk. Then it packs the copy, a limited amount of work per chunk.
+Rows have the fields of the current feature level, so all servers can read them. `dump` does the same for the users'
+data only, which `restore.py` can restore elsewhere. `Loader` builds a new store from the chunks, and rebuilds derived
+data. A chunk is a msgpack array:
 
     ["state", format, index, history]  [table, rows]…  ["clients", [[id, first, used, [sequence, result…]]…]]…  ["end"]
 """
@@ -39,7 +38,7 @@ CHUNK_BYTES = 256 << 10
 
 
 class State(Protocol):
-    """What is captured: a `Store`."""
+    """The attributes of a `Store` that a snapshot captures."""
 
     index: int
     history: int
@@ -48,7 +47,7 @@ class State(Protocol):
 
 
 def capture(store: State) -> Iterator[bytes | None]:
-    """The store as it is at the first step."""
+    """Yield the chunks of a snapshot of the store as of the first step, with None for each copying step."""
     index, history = store.index, store.history
     copies = yield from _copied(store, lambda table: table.rows)
     clients: list[tuple[str, int, int, list[Any]]] = []
@@ -72,7 +71,7 @@ def capture(store: State) -> Iterator[bytes | None]:
 
 @dataclass(frozen=True, slots=True)
 class Dump:
-    """What users have in the state at `index`. Rows never change, so the chunks are the same each time."""
+    """A backup of the users' data at `index`. Rows are immutable, so it yields the same chunks each time."""
 
     index: int
     history: int
@@ -88,7 +87,7 @@ class Dump:
 
 
 def dump(store: State) -> Iterator[Dump | None]:
-    """As `capture`, without what belongs to the cluster itself."""
+    """Copy the state in steps like `capture`, but without the cluster's own rows."""
     index, history = store.index, store.history
     rows = dict((yield from _copied(store, lambda table: table.of_users())))
     own = (yield from _copied(store, _own_rows)) if store.tables.recovery_key.rows else []
@@ -105,7 +104,7 @@ def _own_rows(table: Table[Any, Any]) -> dict[Any, Any]:
 def _copied(
     store: State, rows_of: Callable[[Table[Any, Any]], dict[Any, Any]]
 ) -> Generator[None, None, list[tuple[str, list[Any]]]]:
-    """(name of a table, its rows as they are captured), in steps."""
+    """Copy each table's rows in steps, as (table name, rows in snapshot form)."""
     index, tables = store.index, store.tables
     copies: list[tuple[str, list[Any]]] = []
     for table in tables.all:
@@ -122,14 +121,14 @@ def _copied(
 
 
 def _used_up(rows: list[Any]) -> Iterator[Any]:
-    """Each leaves the list as it is given: to let go of 200,000 at once takes 5 ms."""
+    """Yield the items while removing them from the list: freeing 200,000 at once takes 5 ms."""
     rows.reverse()
     while rows:
         yield rows.pop()
 
 
 def _parts(clients: Iterator[tuple[str, int, int, list[Any]]]) -> Iterator[tuple[str, int, int, list[Any]]]:
-    """Clients with at most CHUNK_ROWS results; more of them under the same id."""
+    """Split clients into parts of at most CHUNK_ROWS results, each with the client's id."""
     for client_id, first, used, results in clients:
         for at in range(0, max(1, len(results)), 2 * CHUNK_ROWS):
             yield client_id, first, used, results[at : at + 2 * CHUNK_ROWS]
@@ -151,10 +150,10 @@ def _chunks(name: str, rows: Any) -> Iterator[bytes]:
 
 
 class Loader:
-    """Builds what was captured into `tables`, `clients`, `index` and `history`; see `Store.adopt`."""
+    """Builds `tables`, `clients`, `index` and `history` from snapshot chunks; see `Store.adopt`."""
 
     def __init__(self, tables: Tables) -> None:
-        """`tables`: empty ones, to be filled."""
+        """Start loading into `tables`, which must be empty."""
         self.tables = tables
         self.clients = Clients()
         self.index = self.history = 0
@@ -162,7 +161,7 @@ class Loader:
         self._has_ended = False
 
     def feed(self, chunk: bytes) -> None:
-        """Take one chunk. Raises ValueError."""
+        """Load one chunk. Raises ValueError."""
         try:
             name, *rest = msgpack.unpackb(chunk, use_list=False, strict_map_key=False)
         except Exception as e:  # the library raises a dozen types for bad input
@@ -183,7 +182,7 @@ class Loader:
             table.load(_known(table, rest[0]))
 
     def finish(self) -> None:
-        """Everything is there. Raises ValueError where the end is missing, or the state needs a newer version."""
+        """Finish loading. Raises ValueError if the last chunk is missing, or the state needs a newer version."""
         if not self._has_ended:
             raise ValueError("a snapshot of the state without an end")
         if self.tables.level > LEVEL:
@@ -191,6 +190,6 @@ class Loader:
 
 
 def _known(table: Table[Any, Any], rows: Any) -> Any:
-    """Without the fields that a newer version adds. As this one knows the level in force, they have their defaults."""
+    """Drop the row fields of newer versions. This version supports the cluster's level, so they hold defaults."""
     known = len(getattr(table.make, "_fields", ()))
     return [row[:known] for row in rows] if known and rows and len(rows[0]) > known else rows

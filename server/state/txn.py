@@ -1,9 +1,9 @@
-"""Transactions: several parts as one command of the log, all of them or none.
+"""Transactions: several operations (parts) applied atomically as one command.
 
-A part is a command, whose own rules decide (`kv.py`, `catalog.py`), or a look at something, which may have to be as its
-sender has seen it. Each part meets what those before it have done. Where one fails, the others are tried still: so all
-errors are told at once, and then all is undone. Looks alone need no log: the act `txn.read` answers them.
-A transaction that writes needs the permission for every part. One that only reads omits what the caller may not read.
+A part is a command (`kv.py`, `catalog.py`) or a *look*: a read, optionally with a condition. Each part sees the changes
+of the earlier ones. If one fails, the rest still run, so that all errors are reported; then everything is rolled back.
+A transaction of only looks bypasses the log, through the RPC method `txn.read`. One that writes needs the permission
+for every part. One that only reads omits what the caller may not read.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from rostra.wire.feature_level import Since, width_at
 PARTS_MAX = 128
 #: The limit at feature level 3, and so of every command without `is_large`.
 SMALL_PARTS_MAX = 64
-#: What a transaction shows. Every server remembers the result of a command until its sender has it.
+#: The limits of a transaction's results. Every server stores a result until its client acknowledges it.
 SHOWN_ROWS_MAX, SHOWN_BYTES_MAX = 2048, 1 << 20
 #: Keys that one read-only transaction may skip because the caller may not read them. It runs without yielding.
 SKIPPED_ROWS_MAX = 16_384
@@ -49,8 +49,10 @@ _pack = msgpack.Packer(use_bin_type=True).pack
 
 @dataclass(frozen=True, slots=True)
 class LookAtKey:
-    """The row of a key. `index`: only if its modify_index is this; `session`: only if that one holds it, "" = nobody.
-    `is_absent`: only if there is no such key. `or_empty`: a missing key is shown as one without a value."""
+    """Read a key's row, optionally requiring its modify_index (`index`) or lock holder (`session`, "" for none).
+
+    `is_absent` requires that the key does not exist. With `or_empty`, a missing key is returned without a value.
+    """
 
     kind: ClassVar[str] = "look.key"
     key: str
@@ -84,7 +86,7 @@ class LookAtKey:
 
 @dataclass(frozen=True, slots=True)
 class LookAtTree:
-    """The rows of all keys that begin with `prefix`."""
+    """Read the rows of all keys that begin with `prefix`."""
 
     kind: ClassVar[str] = "look.tree"
     prefix: str
@@ -98,7 +100,7 @@ class LookAtTree:
 
 @dataclass(frozen=True, slots=True)
 class LookAtCatalog:
-    """The row of a service or check on a node, or of the node itself; that is found by its id as well."""
+    """Read the row of a service or check on a node, or of the node itself, which is also found by its ID."""
 
     kind: ClassVar[str] = "look.catalog"
     node: str = ""
@@ -121,7 +123,7 @@ class LookAtCatalog:
         return tables.node_by_id.get(self.node_id.lower(), "") if self.node_id else tables.node_name(self.node)
 
     def _row(self, tables: Tables) -> Row | None:
-        if "" in (self.service_id, self.check_id):  # no name is no question about the node
+        if "" in (self.service_id, self.check_id):  # an empty ID must not select the node
             return None
         return find(tables, self._node(tables), self.service_id, self.check_id)
 
@@ -151,7 +153,7 @@ class Transact:
         return all(part.allowed(can, tables) for part in self._decoded())
 
     def before_log(self, leader: Leader) -> Transact:
-        """What the leader decides about its parts. Raises BadRequest for what no server could apply."""
+        """Run `before_log` of each part. Raises BadRequest for parts that no server could apply."""
         parts = self._decoded()
         logged = [part.before_log(leader) if hasattr(part, "before_log") else part for part in parts]
         return self if logged == parts else transact(logged, is_aborted=self.is_aborted)
@@ -169,7 +171,7 @@ class Transact:
 
 
 def transact(parts: Iterable[Any], *, is_aborted: bool = False) -> Transact:
-    """The command that is made of these."""
+    """Return the transaction command made of these parts."""
     encoded = tuple(map(encode_value, parts))
     return Transact(encoded, is_aborted, is_large=len(encoded) > SMALL_PARTS_MAX)
 
@@ -187,7 +189,7 @@ def _denied(parts: Iterable[tuple[int, Any]], can: Authorizer, who: str, tables:
 
 
 class Looks:
-    """Parts that are looks only, as a peer sent them. Raises BadRequest."""
+    """A read-only transaction, decoded from the parts that a peer sent. Raises BadRequest."""
 
     def __init__(self, parts: Any) -> None:
         self._parts = _read(_LOOKS, parts)
@@ -227,7 +229,7 @@ def _is_check(part: Any) -> bool:
 
 
 class TransactionResource(Resource, commands=(Transact,)):
-    """It has nothing of its own."""
+    """The transaction command. This resource has no tables."""
 
 
 def _read(known: Vocabulary, parts: Any, limit: int = PARTS_MAX) -> list[Any]:
@@ -237,14 +239,14 @@ def _read(known: Vocabulary, parts: Any, limit: int = PARTS_MAX) -> list[Any]:
 
 
 def _run(parts: Iterable[Any], tx: Tx, do: Callable[[Any, Tx], Iterable[Row]]) -> Outcome:
-    """Each part in its turn, as far as that is possible."""
+    """Run all parts in order, continuing after errors, and return their errors or their rows."""
     errors: list[tuple[int, str]] = []
     shown: list[tuple[int, Row]] = []
     size = 0
     for at, part in enumerate(parts):
         try:
             for row in do(part, tx):
-                # Once it is too much it stays so: a prefix may have gigabytes, and each part looks at another one.
+                # Once over the limit, stop collecting: each part may read a different prefix with gigabytes of values.
                 size += len(_pack(row)) if size <= SHOWN_BYTES_MAX else 0
                 if size > SHOWN_BYTES_MAX or len(shown) >= SHOWN_ROWS_MAX:
                     raise TooLarge(_TOO_MUCH)
@@ -257,7 +259,7 @@ def _run(parts: Iterable[Any], tx: Tx, do: Callable[[Any, Tx], Iterable[Row]]) -
 
 
 def _do(part: Any, tx: Tx) -> Iterable[Row]:
-    """The rows that it shows, some of them read only when they are taken. Raises RostraError where it is not done."""
+    """Apply one part and return its rows, some of them read lazily. Raises RostraError if it fails."""
     tables = tx.tables
     if isinstance(part, SetKey) and part.acquire and tx.effects and _is_released(tx, part.key):
         part = delayed(part.key)
@@ -279,18 +281,18 @@ def _do(part: Any, tx: Tx) -> Iterable[Row]:
 
 
 def _at_level(row: Any, tables: Tables) -> Any:
-    """The row without fields above the feature level in force: all servers must compute the same result."""
+    """Return the row without fields above the current feature level: all servers must compute the same result."""
     width = width_at(type(row), tables.level)
     return row if width is None else row[:width]
 
 
 def _is_released(tx: Tx, key: str) -> bool:
-    """Whether an earlier part ended the session that held `key`: its lock-delay begins with this transaction."""
+    """Return True if an earlier part ended the session that held `key`, which starts its lock delay."""
     return any(what == "lock-released" and rest[0] == key and rest[1] for what, *rest in tx.effects)
 
 
 def _refusal(part: Any) -> str:
-    """Why a command was not done that says no more than that."""
+    """Return the error for a command whose result is only False."""
     match part:
         case SetKey(cas=at) if at == NEVER:
             return f'failed to lock key "{part.key}" due to lock delay'
