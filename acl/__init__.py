@@ -1,12 +1,13 @@
-"""Who is it, and what may it do. Pure: values in, decisions out.
+"""Authentication and authorization decisions, as pure functions.
 
-authorizer.py   the questions that commands and queries ask, and the answer while ACLs are off
-rules.py        the rules of a policy → what they grant
-policy_authorizer.py       what the rules of a token allow
-refusal.py      why something was refused, and what would grant it
-templates.py    the rules that follow from the name of a service or node
-identity.py     SPIFFE identities of services and agents: parse, format
-intention.py    which intention decides whether a service may connect to another, and why
-permission.py   the same for one HTTP request: paths, methods, headers, claims
-headers.py      header tests, and what they mean for a repeated header
+authorizer.py         the permission checks that commands and queries make
+policy_authorizer.py  answers those checks from a token's rules
+rules.py              parses the rules of a policy into grants
+refusal.py            explains a denial: the missing permission, and the rule that would grant it
+templates.py          the rules of service identities, node identities and templated policies
+auth_method.py        validates JWT and OIDC claims for logins
+identity.py           parses and formats SPIFFE identities
+intention.py          decides by intentions whether a service may connect to another
+permission.py         the same for one HTTP request: paths, methods, headers, claims
+headers.py            header matchers, including repeated headers
 """

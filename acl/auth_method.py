@@ -1,7 +1,7 @@
-"""Auth methods: whom a login is believed by what another system signed, and which rights follow from what it says.
+"""Validate JWT and OIDC claims and map them to ACL bindings.
 
 The settings are Consul's (https://developer.hashicorp.com/consul/docs/secure/acl/auth-method/jwt, and `oidc`).
-What is signed, `server/methods/login.py` finds out; this says what the claims mean.
+`server/methods/login.py` verifies the signature; this module interprets the claims.
 """
 
 # ruff: noqa: RUF009  (_named() returns a dataclass field)
@@ -20,9 +20,9 @@ ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "PS256", "PS384", "PS512", "EdDSA",
 )  # fmt: skip
 BIND_TYPES: Final = ("service", "node", "role", "policy", "templated-policy")
-#: Entries of a list or map, and characters of a text: a certificate fits.
+#: The maximum items of a list or map, and characters of a string. A certificate fits.
 ENTRIES_MAX, CHARS_MAX = 64, 16_384
-#: How long a token is good that names only its beginning, and before it where it names only its end.
+#: The assumed lifetime of a JWT that states only its start or only its expiry.
 _LEEWAY_S: Final = 150.0
 _SKEW_S: Final = 60.0
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,256}")
@@ -30,15 +30,15 @@ _VARIABLE = re.compile(r"\$\$\{|\$\{([^}]*)\}?")
 
 
 class BadMethod(ValueError):
-    """What is wrong with settings, or a name, in Consul's words."""
+    """Invalid auth method settings or an invalid name. The message is Consul's."""
 
 
 class NotBelieved(Exception):
-    """Why what was shown at a login does not count."""
+    """The credentials of a login were rejected. The message says why."""
 
 
 def _named(key: str, default: Any = "") -> Any:
-    """A setting, by Consul's name for it."""
+    """Declare a settings field with its name in Consul."""
     made = {"default_factory": type(default)} if isinstance(default, dict) else {"default": default}
     return field(**made, metadata={"key": key})
 
@@ -71,12 +71,12 @@ class Settings:
 
 _SETTINGS: Final = {f.metadata["key"].lower(): f for f in fields(Settings)}
 _FOR_OIDC: Final = {"client_id", "client_secret", "redirects", "scopes", "acr_values", "uses_pkce", "is_verbose"}
-#: What whoever may read ACLs is not shown, in lower case.
+#: The settings (in lower case) that are redacted even for callers with acl:read.
 SECRETS: Final = ("oidcclientsecret",)
 
 
 def read_settings(type_: str, config: Mapping[str, Any]) -> Settings:
-    """Raises BadMethod."""
+    """Parse and validate an auth method's `Config`. Raises BadMethod."""
     values: dict[str, Any] = {}
     unknown = []
     for key, value in config.items():
@@ -132,7 +132,7 @@ def _are_texts(values: Iterable[Any]) -> bool:
 
 
 def check_claims(settings: Settings, claims: Mapping[str, Any], now_s: float) -> None:
-    """Raises NotBelieved for a token of another time, issuer or audience, in Consul's words."""
+    """Raise NotBelieved, with Consul's message, if a JWT's validity period, issuer or audience does not match."""
     issued, begins, ends = (_time(claims, name) for name in ("iat", "nbf", "exp"))
     if not (issued or begins or ends):
         raise NotBelieved("no issue time, notbefore, or expiration time encoded in token")
@@ -160,7 +160,7 @@ def check_claims(settings: Settings, claims: Mapping[str, Any], now_s: float) ->
 
 
 def _leeway(given_s: float, default_s: float) -> float:
-    """Negative is none."""
+    """Return the clock leeway in seconds. A negative setting means none."""
     return default_s if given_s == 0 else max(0.0, given_s)
 
 
@@ -194,7 +194,7 @@ def attributes(settings: Settings, claims: Mapping[str, Any]) -> dict[str, dict[
 
 
 def _claim(claims: Any, name: str) -> Any:
-    """By its name, or by a JSON pointer (RFC 6901)."""
+    """Look up a claim by its name or by a JSON pointer (RFC 6901)."""
     if not name.startswith("/"):
         return claims.get(name)
     for part in name[1:].split("/"):
@@ -227,7 +227,7 @@ def bind_variables(settings: Settings, values: Mapping[str, str]) -> dict[str, s
 
 
 def bound_name(text: str, values: Mapping[str, str]) -> str:
-    """`text` with what `${value.NAME}` stands for. Raises BadMethod, with the column of what is wrong."""
+    """Return `text` with each `${value.NAME}` replaced. Raises BadMethod with the column of the error."""
 
     def found(match: re.Match[str]) -> str:
         inner, column = match[1], match.start() + 3
@@ -246,7 +246,7 @@ def bound_name(text: str, values: Mapping[str, str]) -> str:
 
 
 def is_name(bind_type: str, name: str) -> bool:
-    """Whether something of that type can have such a name."""
+    """Return True if the name is valid for this bind type."""
     if bind_type in ("service", "node"):
         return templates.NAME.fullmatch(name) is not None
     if bind_type == "templated-policy":
@@ -255,7 +255,7 @@ def is_name(bind_type: str, name: str) -> bool:
 
 
 def check_binding(settings: Settings, bind_type: str, name: str, variables: Mapping[str, str]) -> None:
-    """Raises BadMethod where no login of this method could ever get such a name."""
+    """Raise BadMethod if no login through this method could produce a valid bind name."""
     if not bind_type:
         raise BadMethod("no BindType is set")
     if bind_type not in BIND_TYPES:

@@ -1,15 +1,15 @@
-"""Who may do what: the questions that commands, queries, acts and routes ask before they run.
+"""The `Authorizer` protocol: the permission checks that commands, queries, RPC methods and routes make.
 
-A command or query asks in `allowed(can, tables)`, and for each row in `visible(can, key, row)`. Implementations are
-pure: they hold the rules of one token, resolved beforehand. Two with equal rules are equal, so that those who watch the
-same with them share what is sent. `EVERYTHING` is the answer while ACLs are off.
+A command or query checks in `allowed(can, tables)`, and a query checks each row in `visible(can, key, row)`.
+Implementations are pure: they hold the resolved rules of one token. Authorizers with equal rules compare equal, so that
+their watches share encoded results. `EVERYTHING` is used while ACLs are off.
 """
 
 from __future__ import annotations
 
 from typing import Protocol
 
-#: The first words of each refusal for want of a right, as clients know them.
+#: The start of every permission error. Clients match it.
 DENIED = "Permission denied"
 
 
@@ -17,11 +17,11 @@ class Authorizer(Protocol):
     def key_read(self, key: str, /) -> bool: ...
     def key_list(self, prefix: str, /) -> bool: ...
     def key_read_all(self, prefix: str, /) -> bool:
-        """May read every key under `prefix`."""
+        """Return True if every key under `prefix` may be read."""
 
     def key_write(self, key: str, /) -> bool: ...
     def key_write_all(self, prefix: str, /) -> bool:
-        """May write every key under `prefix`."""
+        """Return True if every key under `prefix` may be written."""
 
     def node_read(self, node: str, /) -> bool: ...
     def node_read_all(self, prefix: str, /) -> bool: ...
@@ -53,7 +53,7 @@ def _yes(_self: object, _of: str = "", /) -> bool:
 
 
 class Everything:
-    """May do everything."""
+    """The authorizer that allows everything."""
 
     key_read = key_list = key_read_all = key_write = key_write_all = service_read_all = intention_read_all = _yes
     node_read = node_read_all = node_write = service_read = service_write = session_read = session_write = _yes

@@ -35,38 +35,38 @@ _MERGED_NAMES = frozenset(_MERGED.split())
 
 
 def canonical_name(name: str) -> str:
-    """The name in lower case. HTTP/2's `:authority` is `host`."""
+    """Return a header's name in lower case, with HTTP/2's `:authority` as `host`."""
     return "host" if name.lower() == ":authority" else name.lower()
 
 
 def is_merged(name: str) -> bool:
-    """Whether Envoy joins this header's lines while it parses a request, so that no filter sees them apart."""
+    """Return True if Envoy joins this header's lines while parsing, so that no filter sees them separately."""
     return name in _MERGED_NAMES or name.startswith("x-envoy-")
 
 
 def separator(name: str) -> str:
-    """What joins the lines of this header (RFC 9110, 5.3; RFC 9113, 8.2.3)."""
+    """Return the separator that joins this header's lines (RFC 9110, 5.3; RFC 9113, 8.2.3)."""
     return "; " if name == "cookie" else ","
 
 
 def compares_values(test: Mapping[str, Any]) -> bool:
-    """Whether repeating the header can change this test's result. Pseudo-headers such as `:method` have one value."""
+    """Return True if repeating the header can change this test's result. Pseudo-headers have only one value."""
     return "Present" not in test and not canonical_name(test["Name"]).startswith(":")
 
 
 def compared_names(permissions: Iterable[Mapping[str, Any]]) -> list[str]:
-    """The headers whose values these permissions compare."""
+    """Return the names of the headers whose values these permissions compare."""
     tests = (test for permission in permissions for test in permission["HTTP"].get("Header", ()))
     return sorted({canonical_name(test["Name"]) for test in tests if compares_values(test)})
 
 
 def needs_every_value(test: Mapping[str, Any], is_deny: bool) -> bool:
-    """Whether the comparison, before `Invert` negates it, must hold for every value rather than for one."""
+    """Return True if the comparison, before `Invert` negates it, must hold for every value rather than for one."""
     return is_deny == ("Invert" in test)
 
 
 def values_of(name: str, lines: Sequence[str]) -> tuple[str, set[str]]:
-    """The joined value of a header, and its distinct single values."""
+    """Return a header's joined value and its distinct single values."""
     if not is_merged(name):
         return separator(name).join(lines), set(lines)
     # Any comma may be where two lines were joined, unless white space follows: no value starts with that.
@@ -75,7 +75,7 @@ def values_of(name: str, lines: Sequence[str]) -> tuple[str, set[str]]:
 
 
 def header_matches(test: Mapping[str, Any], lines: Sequence[str], is_deny: bool) -> bool:
-    """Whether a test of a deny or an allow matches a header with these lines. Raises BadRequest for a slow Regex."""
+    """Return True if a deny's or an allow's test matches these header lines. Raises BadRequest for a slow Regex."""
     if not lines or "Present" in test:
         return bool(lines) != ("Invert" in test)
     joined, values = values_of(canonical_name(test["Name"]), lines)

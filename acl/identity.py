@@ -24,7 +24,7 @@ _UNESCAPED = "$&+=:@~"
 
 
 class BadIdentity(ValueError):
-    """Not an identity of the mesh; the message says why."""
+    """A URI is not a valid SPIFFE identity of the mesh. The message says why."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ Identity = ServiceIdentity | AgentIdentity | AuthorityIdentity
 
 
 def parse(uri: str) -> Identity:
-    """The identity that `uri` names. Raises BadIdentity."""
+    """Parse a SPIFFE URI into an identity. Raises BadIdentity."""
     if len(uri) > URI_BYTES_MAX:
         raise BadIdentity(f"longer than {URI_BYTES_MAX} bytes")
     if not uri.isascii() or not uri.startswith(_SCHEME):

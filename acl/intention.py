@@ -1,10 +1,8 @@
-"""Intentions: which one decides whether a source service may connect to a destination, and why.
+"""Decide by intentions whether a source service may connect to a destination. Proxies and the API share this code.
 
-Destinations do not differ by case, as services of the catalog do not: a deny for `DB` protects `db`. A source is who
-its certificate says, letter for letter. (Measured: Consul 1.8.7's check and authorize do the same.)
-
-The more exact one wins, the destination before the source: 9 exact→exact, 8 *→exact, 6 exact→*, 5 *→*. A deny wins a
-tie. The proxy enforces and the API checks with this one function.
+Destinations are case-insensitive, like the catalog's services: a deny for `DB` protects `db`. A source must match its
+certificate exactly. (Measured: Consul 1.8.7's check and authorize do the same.) The more specific intention wins, by
+destination before source: 9 exact→exact, 8 *→exact, 6 exact→*, 5 *→*. A deny wins a tie.
 """
 
 from __future__ import annotations
@@ -13,12 +11,12 @@ from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
 ANY = "*"
-#: In place of a time for which connections may drain after a deny: they stay.
+#: A special drain time: connections stay open after a deny.
 KEEP = -1
 
 
 class Intention(Protocol):
-    """What `decide` needs to know of an intention; the rows of the state and the snapshot of a proxy both have it."""
+    """The fields of an intention that `decide` needs. State rows and proxy snapshots both have them."""
 
     @property
     def source(self) -> str: ...
@@ -34,14 +32,14 @@ class Decision(NamedTuple):
 
 
 def precedence(source: str, destination: str) -> int:
-    """How exact an intention is; the highest one that matches decides."""
+    """Return an intention's precedence: the highest one that matches decides."""
     if destination != ANY:
         return 9 if source != ANY else 8
     return 6 if source != ANY else 5
 
 
 def spelled(winner: Intention | None) -> str:
-    """What has decided, as flows name it."""
+    """Describe the deciding intention for the flow log."""
     return f"{winner.source} => {winner.destination}" if winner else "default"
 
 
@@ -53,7 +51,7 @@ def matches(intention: Intention, source: str, destination: str) -> bool:
 
 
 def decide(source: str, destination: str, intentions: Iterable[Intention], default_allow: bool) -> Decision:
-    """Whether `source` may connect to `destination`."""
+    """Decide whether `source` may connect to `destination`."""
     winner: Intention | None = None
     highest = (0, False)
     for intention in intentions:

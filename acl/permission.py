@@ -1,10 +1,9 @@
-"""Intentions for single HTTP requests: paths, methods, headers and the claims of tokens.
+"""L7 intentions: authorize one HTTP request by its path, method, headers and JWT claims.
 
-intention.py finds the intention that decides. Its permissions are tried in order and the first that fits counts. Where
-none fits, the default decides and not the next intention. Permissions are maps as in a service-intentions entry.
-
-Applications differ in what they make of `//`, `..`, `%2F` or `;`. So a request is allowed only where every reading of
-its path is allowed. headers.py does the same for repeated headers.
+intention.py finds the deciding intention. Its permissions, which are maps as in a service-intentions entry, are tried
+in order, and the first match applies. If none matches, the default policy decides, not the next intention. Applications
+interpret `//`, `..`, `%2F` and `;` differently, so a request is allowed only if every reading of its path is.
+headers.py does the same for repeated headers.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _FORMS_MAX, _PATH_CHARS_MAX = 64, 8192
 
 
 class HttpIntention(NamedTuple):
-    """`action` is for whole connections, see `connection_action`. `jwt`: what every request needs."""
+    """An intention with L7 rules. `action` applies to connections (see `connection_action`), `jwt` to every request."""
 
     source: str
     destination: str
@@ -36,7 +35,9 @@ class HttpIntention(NamedTuple):
 
 
 class HttpRequest(NamedTuple):
-    """`headers`: the values of each name in lower case. `tokens`: verified payloads, by provider in lower case."""
+    """A request to authorize. `headers` and `tokens` (verified JWT payloads) are keyed by lower-case name and
+    provider.
+    """
 
     method: str = "GET"
     path: str = "/"
@@ -45,8 +46,11 @@ class HttpRequest(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """`winner` None: the default decided. `path`: the reading that decided. `passed`: why each earlier permission did
-    not fit; the next one, where there is any, decided. `refusal`: why it was denied before any permission."""
+    """The decision about a request. `winner` is None if the default policy decided; `path` is the deciding reading.
+
+    `passed` says why each earlier permission did not match; the next one, if any, decided. `refusal` says why the
+    request was denied before any permission was tried.
+    """
 
     allowed: bool
     winner: HttpIntention | None
@@ -56,19 +60,19 @@ class Verdict(NamedTuple):
 
 
 def connection_action(action: str, jwt: Json) -> str:
-    """What a proxy does that cannot look into requests, or is too old to know that it should: it denies."""
+    """Return the action for whole connections. With L7 rules it is deny, for proxies that cannot inspect requests."""
     return "allow" if action == "allow" and not jwt else "deny"
 
 
 def written_action(action: str, permissions: Sequence[Json], jwt: Json) -> str:
-    """The reverse of `connection_action`: "" for an intention with permissions. A plain deny never has `jwt`."""
+    """Return the action as the user wrote it: "" for an intention with permissions. A plain deny never has `jwt`."""
     return "" if permissions else "allow" if jwt else action
 
 
 def decide_request(
     source: str, destination: str, request: HttpRequest, intentions: Iterable[HttpIntention], default_allow: bool
 ) -> Verdict:
-    """Whether `source` may send this request to `destination`."""
+    """Decide whether `source` may send this request to `destination`."""
     allowed, winner = decide(source, destination, intentions, default_allow)
     if not isinstance(winner, HttpIntention):
         return Verdict(allowed, None)
@@ -96,13 +100,13 @@ def _of_path(winner: HttpIntention, request: HttpRequest, default_allow: bool) -
 
 
 def _misfit(permission: Json, request: HttpRequest) -> str:
-    """Why it does not fit; "" where it does."""
+    """Return why a permission does not match the request, or "" if it does."""
     match, path = permission["HTTP"], request.path
     if "PathExact" in match and path != plain_path(match["PathExact"]):
         return f"the path is not {match['PathExact']}"
     if "PathPrefix" in match and not path.startswith(plain_path(match["PathPrefix"])):
         return f"the path does not begin with {match['PathPrefix']}"
-    # A pattern may be written for escapes, and its `.` fits no line break.
+    # A regular expression may expect escapes, and its `.` matches no line break.
     if "PathRegex" in match and not any(map(whole_pattern(match["PathRegex"]), (path, quote(path, "/:@!$&'()*+,;=")))):
         return f"the path does not match {match['PathRegex']}"
     if "Methods" in match and request.method.upper() not in match["Methods"]:
@@ -115,14 +119,14 @@ def _misfit(permission: Json, request: HttpRequest) -> str:
 
 
 def _lines(request: HttpRequest, name: str) -> Sequence[str]:
-    """The lines of a header, by its canonical name."""
+    """Return a header's lines, by its canonical name."""
     if name == ":method":
         return (request.method.upper(),)
     return request.headers.get(name) or request.headers.get(":authority" if name == "host" else name, ())
 
 
 def _token_lacks(jwt: Json, request: HttpRequest) -> str:
-    """What the request's tokens lack; "" where that of one provider has all."""
+    """Return what the request's JWTs lack, or "" if one provider's token has all required claims."""
     lacks = []
     for provider in jwt["Providers"]:
         payload = request.tokens.get(provider["Name"].lower())
@@ -145,12 +149,15 @@ def _holds(claim: Json, found: Any) -> bool:
 
 
 def plain_path(path: str) -> str:
-    """Without escapes, and with one slash for each run of slashes, backslashes and `.` between them."""
+    """Normalize a path: decode escapes, and collapse each run of slashes, backslashes and `.` segments to one slash."""
     return re.sub(r"[/\\](?:\.?[/\\])*", "/", unquote(path))
 
 
 def readings(target: str) -> list[str]:
-    """Each plain path that some application makes of a request's target, the usual one first. Raises BadRequest."""
+    """Return each normalized path that an application might read from a target, the usual one first.
+
+    Raises BadRequest.
+    """
     path = target.partition("?")[0]
     if not path.startswith("/") or len(path) > _PATH_CHARS_MAX:
         raise BadRequest(f"the path does not begin with /, or has more than {_PATH_CHARS_MAX} characters")
@@ -164,7 +171,7 @@ def readings(target: str) -> list[str]:
 
 
 def _without_dots(path: str) -> str:
-    """RFC 3986, 5.2.4."""
+    """Remove the dot segments of a path (RFC 3986, 5.2.4)."""
     kept: list[str] = []
     segments = path.split("/")[1:]
     for segment in segments:
@@ -175,7 +182,7 @@ def _without_dots(path: str) -> str:
     return "/" + "/".join([*kept, ""] if segments[-1] in (".", "..") else kept)
 
 
-#: What servers and frameworks do to a path: some of it, in any order, and perhaps twice.
+#: The transformations that servers and frameworks apply to a path: any of them, in any order, perhaps twice.
 _STEPS: tuple[Callable[[str], str], ...] = (
     unquote,
     _without_dots,

@@ -1,8 +1,8 @@
-"""What the rules of a token allow: `PolicyAuthorizer` answers the questions of authorizer.py.
+"""`PolicyAuthorizer`: the `Authorizer` that evaluates the ACL rules of a token.
 
-The rule of exactly that name decides; without one, that of the longest prefix; without any, the default. Of two rules
-for the same the stronger counts, so no order matters: deny, write, list, read. Names that the registry does not tell
-apart by case are not told apart here either: a deny for `DB` protects `db`.
+An exact-name rule decides; otherwise the longest prefix rule; otherwise the default policy. Of two rules for the same
+name the stronger wins (deny, write, list, read), so order does not matter. Names that are case-insensitive in the
+registry are so here too: a deny for `DB` protects `db`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from rostra.acl.rules import LEVELS, Grant
 
-#: What a level allows.
+#: The verbs that each policy level allows.
 _ALLOWS = {
     "read": ("read",),
     "list": ("read", "list"),
@@ -20,7 +20,7 @@ _ALLOWS = {
     "deny": (),
 }
 _FOLDED = {"agent", "intention", "node", "query", "service", "session"}
-#: Those of which a rule for operators speaks, where none speaks of them.
+#: The resources that fall back to the `operator` rule if they have no rule of their own.
 _OF_OPERATORS = {"mesh", "peering"}
 ANY = "*"
 
@@ -45,7 +45,7 @@ class _Names:
         return self.exact.get(name) or self.covers(name)
 
     def covers(self, name: str) -> Grant | None:
-        """That of the longest prefix of `name`."""
+        """Return the rule of the longest prefix of `name`."""
         size = len(name)
         for length in self.lengths:
             if length <= size and (found := self.prefixes.get(name[:length])) is not None:
@@ -77,9 +77,10 @@ def _may_all(verb: str, resource: str) -> Callable[..., bool]:
 
 @dataclass(frozen=True, slots=True)
 class PolicyAuthorizer:
-    """`default_allow`: what holds where no rule speaks; never of ACLs themselves. Equal ones allow the same.
+    """The permissions of a set of ACL rules. Equal authorizers allow the same.
 
-    `lists_keys`: to list keys takes the level `list`. Else it takes no right, and shows the keys that can be read.
+    `default_allow` applies if no rule matches, but never to the `acl` resource. With `lists_keys`, listing keys needs
+    the level `list`; otherwise it needs no permission and shows the readable keys.
     """
 
     grants: frozenset[Grant]
@@ -95,27 +96,27 @@ class PolicyAuthorizer:
             names.lengths = tuple(sorted({len(prefix) for prefix in names.prefixes}, reverse=True))
 
     def decides(self, resource: str, name: str = "") -> Grant | None:
-        """The rule that decides; None: the default does."""
+        """Return the rule that decides about a name, or None if the default policy does."""
         names = self._of.get(resource)
         found = None if names is None else names.decides(name.lower() if resource in _FOLDED else name)
         return self.decides("operator") if found is None and resource in _OF_OPERATORS else found
 
     @staticmethod
     def matches(grant: Grant, resource: str, name: str) -> bool:
-        """Whether it speaks of that name, be it that another rule decides."""
+        """Return True if the rule matches this name, even if another rule takes precedence."""
         if resource in _FOLDED:
             grant, name = grant._replace(name=grant.name.lower()), name.lower()
         return grant.resource == resource and (name.startswith(grant.name) if grant.is_prefix else name == grant.name)
 
     def may(self, verb: str, resource: str, name: str = "") -> bool:
-        """`verb`: read, list or write."""
+        """Return True if `verb` (read, list or write) is allowed on the named resource."""
         grant = self.decides(resource, name)
         if grant is None:
             return self.default_allow and resource != "acl"
         return verb in _ALLOWS[grant.level]
 
     def may_all(self, verb: str, resource: str, prefix: str) -> bool:
-        """Whether it may do so with everything whose name begins with `prefix`."""
+        """Return True if `verb` is allowed on every name that begins with `prefix`."""
         names = self._of.get(resource)
         if names is None:
             return self.default_allow
@@ -143,7 +144,7 @@ class PolicyAuthorizer:
     def intention_read(self, destination: str, /) -> bool:
         if destination != ANY:
             return self.may("read", "intention", destination)
-        # Of what holds for all may know who may read some of them.
+        # A wildcard intention is readable with read permission on any destination.
         names = self._of.get("intention", _NONE)
         is_default = self.default_allow and "" not in names.prefixes
         return is_default or any("read" in _ALLOWS[grant.level] for grant in names.below(""))

@@ -1,4 +1,4 @@
-"""Why something was refused: the right that is missing, in the words of Consul, and the rule that would grant it."""
+"""Explain a denial: the missing permission in Consul's words, and the rule that would grant it."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from rostra.acl.rules import SINGLE, Grant
 
 
 class _Listening:
-    """An authorizer that notes the first question to which the answer is no."""
+    """An authorizer wrapper that records the first denied check."""
 
     def __init__(self, can: Authorizer) -> None:
         self._can = can
-        self.refused: tuple[str, str] | None = None  # the question, and the name that it was asked about
+        self.refused: tuple[str, str] | None = None  # the check's method, and the name it was called with
 
     def __getattr__(self, question: str) -> Any:
         ask = getattr(self._can, question)
@@ -29,9 +29,10 @@ class _Listening:
 
 
 def refusal(who: str, can: Authorizer, allowed: Callable[[Authorizer], bool], asked: str) -> str:
-    """`who`: "anonymous token". `allowed` is what `can` did not pass. `asked`: the request in its own words.
+    """Return the "Permission denied" message for the check `allowed`, which `can` failed.
 
-    A name that is not among them is not told: the refused may not know it.
+    `who` names the caller, such as "anonymous token". A resource's name is revealed only if it occurs in `asked`, the
+    text of the request, because the caller may not be allowed to know it.
     """
     listening = _Listening(can)
     if allowed(listening) or listening.refused is None:  # nobody may, or it has just been granted

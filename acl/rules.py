@@ -15,12 +15,12 @@ import difflib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-#: Resources with names, each of which has a twin for all names that begin with its own: `key_prefix`.
+#: Resources with names. Each also has a prefix form, such as `key_prefix`.
 NAMED = ("agent", "event", "identity", "key", "node", "query", "service", "session")
-#: Resources of which there is one.
+#: Resources without names.
 SINGLE = ("acl", "keyring", "mesh", "operator", "peering")
 RESOURCES = (*SINGLE, "intention", *NAMED)
-#: The stronger comes later. A rule of one name that is given twice has the strongest.
+#: Policy levels, weakest first. Of duplicate rules, the strongest wins.
 LEVELS = ("read", "list", "write", "deny")
 PREFIX = "_prefix"
 _KEYWORDS = (*SINGLE, *NAMED, *(name + PREFIX for name in NAMED))
@@ -29,7 +29,7 @@ Block = Mapping[str, Any] | tuple[Mapping[str, Any], ...]
 
 
 class Grant(NamedTuple):
-    """`name` is "" for a resource without names. The intentions for a service are a resource of their own."""
+    """One ACL rule. `name` is "" for a resource without names. A service's intentions are a separate resource."""
 
     resource: str
     name: str
@@ -38,7 +38,7 @@ class Grant(NamedTuple):
 
     @property
     def rule(self) -> str:
-        """As it is written in a policy."""
+        """Return the rule in policy syntax."""
         if self.resource in SINGLE:
             return f'{self.resource} = "{self.level}"'
         resource = "service" if self.resource == "intention" else self.resource
@@ -47,7 +47,7 @@ class Grant(NamedTuple):
 
 
 class Remark(NamedTuple):
-    """What means nothing. `container` and `key`: where it stands, as `wire/hcl.py` can say."""
+    """A part of a policy that has no effect. `container` and `key` locate it for `Document.where` (`wire/hcl.py`)."""
 
     container: Any
     key: str
@@ -62,7 +62,7 @@ class Rules(NamedTuple):
 
 
 class BadRule(ValueError):
-    """A rule that says no level, or one that there is not."""
+    """A rule has a missing or unknown policy level."""
 
     def __init__(self, container: Any, key: str, text: str) -> None:
         super().__init__(text)

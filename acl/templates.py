@@ -1,7 +1,7 @@
-"""What an identity may do: rules that follow from a name, so that nobody writes the same policy for each service.
+"""ACL rules derived from a name: service identities, node identities and templated policies.
 
 `service` and `node` are the identities of Consul's tokens and roles. The others are its templated policies
-(https://developer.hashicorp.com/consul/docs/secure/acl/policy), of which some take no name.
+(https://developer.hashicorp.com/consul/docs/secure/acl/policy), some of which take no name.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ _NOMAD_SERVER = {
     "service_prefix": {"": {"policy": "write"}},
 }
 NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?")
-#: Those without a name.
+#: The templates that take no name.
 NAMELESS: dict[str, dict[str, Any]] = {"builtin/dns": _DNS, "builtin/nomad-server": _NOMAD_SERVER}
 WITH_NAME = ("builtin/service", "builtin/node", "builtin/api-gateway", "builtin/nomad-client")
-#: Identities by their own names, and the templates that say what they may.
+#: The template that defines each type of identity.
 IDENTITIES = {"service": "builtin/service", "node": "builtin/node"}
 TEMPLATES = (*WITH_NAME, *NAMELESS)
 DESCRIPTIONS = {
@@ -37,7 +37,7 @@ DESCRIPTIONS = {
 
 
 def rules_of(template: str, name: str = "") -> dict[str, Any]:
-    """As a policy would have them."""
+    """Return the rules of an identity or templated policy, in the form of a parsed policy."""
     template = IDENTITIES.get(template, template)
     write = {"policy": "write"}
     if template in NAMELESS:
@@ -58,7 +58,7 @@ def grants_of(template: str, name: str = "") -> tuple[Grant, ...]:
 
 
 def problem(template: str, name: str) -> str:
-    """Why there is no such identity, or ""."""
+    """Return why the template or its name is invalid, or ""."""
     if template in NAMELESS:
         return f"{template} takes no name" if name else ""
     if template not in WITH_NAME and template not in IDENTITIES:

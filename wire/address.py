@@ -1,4 +1,4 @@
-"""Where something listens, as a text: `host:port`, with the brackets that an address of IPv6 needs."""
+"""Parse and format network addresses: `host:port`, with brackets around IPv6 addresses."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def host_port(host: str, port: int) -> str:
 
 
 def parse_recursor(text: str) -> tuple[str, int]:
-    """`8.8.8.8`, `8.8.8.8:5353`, `fd00::1`, `[fd00::1]:53` → (host, port). Raises ValueError."""
+    """Parse `8.8.8.8`, `8.8.8.8:5353`, `fd00::1` or `[fd00::1]:53` into (host, port). Raises ValueError."""
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         return host, int(rest[1:]) if rest else 53
@@ -25,7 +25,7 @@ def parse_recursor(text: str) -> tuple[str, int]:
 
 
 def pack_address(host: str) -> bytes:
-    """4 or 16 bytes of an IP address; none where `host` is a name."""
+    """Return the 4 or 16 bytes of an IP address, or no bytes if `host` is a name."""
     try:
         return socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
     except (OSError, ValueError):
@@ -33,7 +33,7 @@ def pack_address(host: str) -> bytes:
 
 
 def is_dns_name(name: str) -> bool:
-    """Whether a certificate can have this DNS name. The first label may be a wildcard."""
+    """Return True if a certificate can have this DNS name. The first label may be a wildcard."""
     return len(name) <= 253 and bool(re.fullmatch(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*", name, re.ASCII))
 
 

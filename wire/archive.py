@@ -1,8 +1,8 @@
-"""A saved snapshot as a file: a gzipped tar of `meta.json`, `state.bin` and `SHA256SUMS`, as Consul's, and a seal.
+"""The snapshot archive format: like Consul's, a gzipped tar of `meta.json`, `state.bin` and `SHA256SUMS`.
 
-The state's bytes are ours, see `server/state/snapshot.py`. gzip and tar do not look at every byte that they have. So a
-last, empty member of the gzip file has the SHA-256 of all before it as its comment. `tar xzf` and Consul's own
-`snapshot inspect` read such a file like any other. Who may have it, and what its rows mean, is decided elsewhere.
+The state's encoding is Rostra's own (`server/state/snapshot.py`). gzip and tar do not verify every byte, so the file
+ends with a *seal*: an empty gzip member whose comment is the SHA-256 of everything before it. `tar xzf` and Consul's
+`snapshot inspect` read such a file normally.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rostra.wire.feature_level import LEVEL
 
 #: Consul's archives have format 1, and its servers refuse a higher one. Each later format of ours has the same seal.
 FORMAT = 101
-#: Of the state in an archive, and of an archive.
+#: The maximum size of the state in an archive, and of the archive.
 STATE_BYTES_MAX = 1 << 30
 
 PIECE_BYTES = 256 << 10
@@ -35,25 +35,25 @@ _SEAL_BYTES = len(_SEAL_HEAD) + 64 + len(_SEAL_END)
 
 
 class Origin(NamedTuple):
-    """What an archive says of the state in it."""
+    """An archive's metadata about the state in it."""
 
     at_index: int  # that of the state, as X-Consul-Index
     term: int
     size: int  # of the state, in bytes
     saved_at_ms: int
-    level: int  # in force where it was saved, see `feature_level.py`
+    level: int  # the cluster's feature level when it was saved
     version: str
     datacenter: str
     cluster_id: str
 
     @property
     def id(self) -> str:
-        """As Consul's."""
+        """Return the snapshot's ID in Consul's format."""
         return f"{self.term}-{self.at_index}-{self.saved_at_ms}"
 
 
 class ArchiveWriter:
-    """Makes an archive of a state that comes in pieces: `begin`, `add` for each, `end`. All give its next bytes."""
+    """Writes an archive incrementally: call `begin`, `add` for each piece, then `end`. Each returns the next bytes."""
 
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
@@ -73,7 +73,7 @@ class ArchiveWriter:
         return self._packed(data)
 
     def end(self) -> bytes:
-        """Raises Internal where the state has another size than was said."""
+        """Return the archive's last bytes. Raises Internal if the state's size differs from the announced one."""
         if self._left:
             raise Internal("the server sent a different number of bytes than it announced")
         sums = f"{hashlib.sha256(self._meta).hexdigest()}  {_META}\n{self._state.hexdigest()}  {_STATE}\n".encode()
@@ -99,7 +99,7 @@ class ArchiveWriter:
 
 
 class Archive:
-    """The archive in a file: every byte of it is as it was written, or this raises BadRequest. TooLarge: its state."""
+    """A verified archive file. Raises BadRequest if any byte is damaged, and TooLarge if its state is too large."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -122,7 +122,7 @@ class Archive:
             raise TooLarge(f"the state has {self.origin.size} bytes; the limit is {STATE_BYTES_MAX}")
 
     def state(self) -> Iterator[bytes]:
-        """The state, in pieces. Raises BadRequest."""
+        """Yield the state in pieces. Raises BadRequest."""
         unpacked, left = self._unpacked(), self.origin.size
         with _refusing():
             _about(unpacked)
@@ -142,7 +142,7 @@ class Archive:
 
 @contextmanager
 def _refusing() -> Iterator[None]:
-    """What gzip, tar and JSON raise of bytes that somebody made up, or that are no snapshot."""
+    """Convert the errors that gzip, tar and JSON raise for invalid input into BadRequest."""
     import tarfile
 
     try:
@@ -152,7 +152,7 @@ def _refusing() -> Iterator[None]:
 
 
 def _about(unpacked: gzip.GzipFile) -> dict[str, Any]:
-    """What `meta.json` says, which comes first."""
+    """Parse `meta.json`, the archive's first file."""
     size = _size_of(unpacked, _META)
     about = json.loads(unpacked.read(min(size, _META_BYTES_MAX)))
     unpacked.read(len(_padding(size)))
@@ -160,7 +160,7 @@ def _about(unpacked: gzip.GzipFile) -> dict[str, Any]:
 
 
 def _size_of(unpacked: gzip.GzipFile, name: str) -> int:
-    """The size of the file that comes next, and has to be called so."""
+    """Return the size of the archive's next file, which must have this name."""
     import tarfile
 
     head = tarfile.TarInfo.frombuf(unpacked.read(_BLOCK), "ascii", "strict")
@@ -170,7 +170,7 @@ def _size_of(unpacked: gzip.GzipFile, name: str) -> int:
 
 
 def _is_sealed(file: IO[bytes]) -> bool:
-    """Whether the last bytes are the seal of those before them."""
+    """Return True if the file ends with a valid seal of all preceding bytes."""
     left, found = file.seek(0, os.SEEK_END) - _SEAL_BYTES, hashlib.sha256()
     file.seek(0)
     while left > 0 and (piece := file.read(min(left, PIECE_BYTES))):

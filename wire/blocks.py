@@ -1,6 +1,6 @@
-"""Many small rows as compressed blocks, for files and frames. One block is little enough work for one step of a loop.
+"""Pack many small rows into compressed blocks, for files and frames.
 
-zlib's checksum finds damage.
+One block is small enough for one step of the event loop. zlib's checksum detects damage.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def blocks_of(rows: Iterable[Any]) -> Iterator[bytes]:
 
 
 def rows_in(block: bytes) -> tuple[Any, ...]:
-    """Raises ValueError."""
+    """Decompress and decode the rows of a block. Raises ValueError."""
     inflater = zlib.decompressobj()
     try:
         packed = inflater.decompress(block, _BYTES_MAX)

@@ -1,7 +1,7 @@
-"""What servers take from agents, known at both ends: a server checks it, an agent refuses what would not be taken.
+"""Size limits on what agents send to servers. Servers enforce them, and agents refuse excess input early.
 
-The log is for ever, and every server has to live with what is in it. Called by `server/rpc/endpoint.py` for what comes
-in, and by `agent/registration/bounds.py` and `agent/config/rules.py` for what is accepted from users.
+Every server must be able to apply whatever is in the Raft log, indefinitely. `server/rpc/endpoint.py` checks incoming
+requests; `agent/registration/bounds.py` and `agent/config/rules.py` check user input.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import Any
 from rostra.wire.errors import BadRequest, TooLarge
 from rostra.wire.frames import ANSWER_FRAME_BYTES_MAX
 
-#: What a command or query of an agent may be.
+#: The limits of an agent's command or query.
 NAME_CHARS_MAX, TEXT_CHARS_MAX, ITEMS_MAX, DEPTH_MAX = 16 << 10, 128 << 10, 16 << 10, 32
 #: A service with all its checks is one row of an answer, and a row is never cut; so are the checks of a node.
 INSTANCE_BYTES_MAX = ANSWER_FRAME_BYTES_MAX // 4
-#: What a host answers about its connections: of all its proxies, and the rows.
+#: The limits of a host's report of its proxies' connections.
 CONNECTIONS_BYTES_MAX = 2 << 10, 128 << 10
 DATACENTER_CHARS_MAX = 64
 NODE_NAME_RULE = "1 to 64 letters, digits, '-', '_' or '.'"
@@ -27,14 +27,14 @@ _PLAIN = frozenset((type(None), bool, int, float))
 
 
 def is_node_name(name: str) -> bool:
-    """Whether a node may be called so: the name stands in certificates, in DNS and in paths."""
+    """Return True if this is a valid node name. The name appears in certificates, DNS and paths."""
     return _NODE_NAME.fullmatch(name) is not None
 
 
 def check_arguments(args: Any, items_max: int = ITEMS_MAX) -> None:
-    """Bounds for what agents put into the log and ask for. Raises BadRequest or TooLarge.
+    """Check the size and nesting of a command's or query's fields. Raises BadRequest or TooLarge.
 
-    Nesting is what matters most: a map that recursion cannot follow would stop every server that applies it, for ever.
+    Nesting matters most: a logged map that exceeds the recursion limit would stop every server, on every restart.
     """
     if type(args) is not dict:
         raise BadRequest("the fields must be a map")

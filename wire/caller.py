@@ -1,7 +1,7 @@
-"""Who asks: the map that every verb carries, from the edge at which a request came in to the server that decides.
+"""The caller of a request: its token, trace context and address, passed from the agent to the deciding server.
 
-On the wire it is a map that may grow: each side takes what it knows and ignores the rest. Before 0.1.0 a token stood in
-its place, as a text, which is still read.
+On the wire it is an extensible map, whose unknown keys are ignored. A plain token string, as sent before 0.1.0, is
+still accepted.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ TOKEN_CHARS_MAX, TRACE_CHARS_MAX, ADDRESS_CHARS_MAX, FIELDS_MAX = 255, 128, 64, 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """`token`: its secret, "" for the anonymous one. `trace`: a W3C `traceparent`, "" where nothing is traced.
+    """The origin of a request. `token` is its secret ("": anonymous), and `trace` a W3C `traceparent` or "".
 
-    `address`: from where it asks its agent, as that one says; "" for a client on the agent's host.
+    `address` is the client's address as its agent reports it, or "" for a client on the agent's host.
     """
 
     token: str = ""
     trace: str = ""
     address: str = ""
 
-    def __repr__(self) -> str:  # a secret is in no log
+    def __repr__(self) -> str:  # keeps the secret out of logs
         return f"Caller(token={'…' if self.token else ''!r}, trace={self.trace!r}, address={self.address!r})"
 
     def packed(self) -> dict[str, str]:
-        """As it is sent."""
+        """Return the caller in its wire form."""
         packed = {"token": self.token} if self.token else {}
         if self.trace:
             packed["trace"] = self.trace
@@ -42,7 +42,7 @@ ANONYMOUS = Caller()
 
 
 def read_caller(value: Any) -> Caller:
-    """The caller that a peer names. Raises BadRequest."""
+    """Decode the caller that a peer sent. Raises BadRequest."""
     if not value:
         return ANONYMOUS
     if type(value) is str:

@@ -1,9 +1,8 @@
-"""A connection that carries frames: the asyncio side of `frames.py`, for RPC and Raft alike.
+"""An asyncio connection that carries frames (`frames.py`), for both RPC and Raft.
 
-Sends are joined and written once per turn of the loop, so that the answers of a batch cost one system call. The owner
-sets `on_frame(payload)` and `on_lost(reason)`; both run on the loop and must not block. `on_lost` runs exactly once,
-after the last frame. A peer's frames get their share of each turn (`scheduler.py`). While the rest waits, in its order,
-nothing more is read. So no more waits than the transport gave at once.
+Sends are batched and written once per turn of the event loop, so a batch costs one system call. The owner sets
+`on_frame(payload)` and `on_lost(reason)`, which must not block. `on_lost` runs exactly once, after the last frame.
+Incoming frames are throttled by `scheduler.py`. Reading pauses while frames wait, which limits the buffer to one read.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from typing import Any
 from rostra.wire.frames import HEADER_BYTES, RPC_FRAME_BYTES_MAX, FrameDecoder, FrameTooLarge
 from rostra.wire.scheduler import CLUSTER, get_scheduler
 
-#: A peer that takes nothing while this much waits for it is dropped: memory is bounded, and it will reconnect.
+#: A peer that leaves this much unread is dropped, to limit memory. It will reconnect.
 BACKLOG_BYTES_MAX = 64 << 20
 
 
@@ -44,13 +43,13 @@ class FrameConnection(asyncio.Protocol):
         self._end_reason = ""  # why there will be no more bytes, while what came before is not handled yet
         #: How often bytes have come. Frames that came at once were sent before any of them was answered.
         self.arrivals = 0
-        #: When the peer last said something, in the loop's time.
+        #: When the peer last sent something, in the loop's time.
         self.heard_at = self._loop.time()
 
     # -- what the owner calls -----------------------------------------------------------------------------------
 
     async def dial(self, host: str, port: int, context: ssl.SSLContext) -> ssl.SSLObject:
-        """Open it. Raises OSError, and for what is no address ValueError or OverflowError."""
+        """Open the connection. Raises OSError, or ValueError or OverflowError for an invalid address."""
         await self._loop.create_connection(lambda: self, host, port, ssl=context, server_hostname="")
         raw = self.info("socket")
         if raw is not None:
@@ -60,7 +59,7 @@ class FrameConnection(asyncio.Protocol):
         return self.ssl_object
 
     def first_frame(self) -> asyncio.Future[bytes]:
-        """The first frame that will come, or ConnectionError. It takes the place of `on_frame` and `on_lost`."""
+        """Await the first frame, or ConnectionError. This replaces `on_frame` and `on_lost`."""
         first: asyncio.Future[bytes] = self._loop.create_future()
         first.add_done_callback(lambda f: f.cancelled() or f.exception())  # nobody may be left to look
         self.on_frame = lambda payload: None if first.done() else first.set_result(payload)
@@ -114,14 +113,14 @@ class FrameConnection(asyncio.Protocol):
         return self.info("ssl_object")  # type: ignore[no-any-return]
 
     def info(self, name: str) -> Any:
-        """The transport's `get_extra_info`: "peername", "socket", "ssl_object"."""
+        """Return the transport's `get_extra_info`: "peername", "socket" or "ssl_object"."""
         return self._transport.get_extra_info(name) if self._transport is not None else None
 
     def raise_bound(self, frame_bytes_max: int) -> None:
         self._decoder.raise_bound(frame_bytes_max)
 
     def is_of_the_cluster(self) -> None:
-        """The peer is one of our own cluster, and no agent of another host: its frames wait for nobody else's."""
+        """Move this connection to the cluster's scheduler budget, so that other traffic cannot delay its frames."""
         self.turns = get_scheduler(CLUSTER)
 
     # -- what asyncio calls -------------------------------------------------------------------------------------
@@ -142,7 +141,7 @@ class FrameConnection(asyncio.Protocol):
             self.turns.queue(self._go_on)
 
     def _handle(self) -> bool:
-        """Handle what has come, as far as there is room in this turn. Whether that was all."""
+        """Handle the buffered frames within this turn's budget. Return True if none remain."""
         decoder, room = self._decoder, self.turns.has_budget
         try:
             while (payload := decoder.take()) is not None:
@@ -157,10 +156,10 @@ class FrameConnection(asyncio.Protocol):
         return True
 
     def _go_on(self) -> None:
-        """Our turn has come."""
+        """Resume handling frames when the scheduler calls back."""
         if self._lost:
             return
-        self.heard_at = self._loop.time()  # it was we who did not listen
+        self.heard_at = self._loop.time()  # the silence was our own pause
         try:
             if not self._handle():
                 self.turns.queue(self._go_on)
@@ -175,7 +174,7 @@ class FrameConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # It holds us as its protocol: a cycle, with all of TLS in it, and a core runs without the cyclic collector.
+        # The transport references us as its protocol. Break the cycle: the server process rarely collects garbage.
         self._transport = None
         reason = str(exc) if exc else "closed by the peer"
         if self._waits:

@@ -1,8 +1,7 @@
-"""Network coordinates: a node is a point in a space in which distances are round-trip times, in seconds.
+"""Network coordinates in Consul's format: points whose distances estimate round-trip times, in seconds.
 
-A point has a height above that space, for the way from the node into the network, and an adjustment, which is what
-measurements add to its distances or take off. This is the form that tools of Consul compute with. Agents make their own
-(`agent/cluster/coordinate.py`), and anybody may report those of other nodes.
+A point has a height, for the node's link into the network, and an adjustment, a measured correction of its distances.
+Agents compute their own (`agent/cluster/coordinate.py`); those of other nodes can be reported through the API.
 """
 
 from __future__ import annotations
@@ -11,13 +10,13 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-#: Of the space: all coordinates must lie in the same one.
+#: All coordinates must have this number of dimensions.
 DIMENSIONS = 8
 HEIGHT_MIN_S = 1e-5
 
 
 class Coordinate(NamedTuple):
-    """`error` has no unit: how far off its distances may be, as a share."""
+    """A network coordinate. `error` is the relative uncertainty of its distances."""
 
     vec: Sequence[float]
     error: float = 0.0
@@ -26,7 +25,7 @@ class Coordinate(NamedTuple):
 
 
 def round_trip_s(one: Coordinate, other: Coordinate) -> float:
-    """Estimated seconds there and back."""
+    """Return the estimated round-trip time between two coordinates, in seconds."""
     plain = math.dist(one.vec, other.vec) + one.height + other.height
     adjusted = plain + one.adjustment + other.adjustment
     return adjusted if adjusted > 0 else plain

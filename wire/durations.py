@@ -1,4 +1,4 @@
-"""Go's durations, which the API, definitions and configuration files speak: `10s`, `1.5h`, `1h2m3s`; nanoseconds here.
+"""Parse and format Go's durations (`10s`, `1.5h`, `1h2m3s`) as nanoseconds, for the API and configuration files.
 
 `format_duration` writes the canonical form that Go prints (`90s` becomes `1m30s`).
 """
@@ -15,7 +15,7 @@ _PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)([^\d.]*)")
 
 
 def parse_duration(text: str) -> int:
-    """Nanoseconds. Raises ValueError with the message that Go gives."""
+    """Parse a Go duration into nanoseconds. Raises ValueError with Go's message."""
     rest = text[1:] if text[:1] in ("+", "-") else text
     if rest == "0":
         return 0

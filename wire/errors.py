@@ -1,9 +1,8 @@
-"""The error taxonomy: everything that can go wrong, in eight codes that know neither HTTP nor DNS.
+"""Rostra's error types: eight codes, independent of HTTP and DNS, that cross the wire as (code, message).
 
-The domain raises these (or returns a refusal as a value), and they cross the wire as (code, message). HTTP maps
-`code` to a status in one table, `agent/http/errors.py`. DNS never meets them: `agent/views/dns_source.py` goes on with
-what it last knew. A program that cannot start prints the message, and the CLI prints what HTTP answered. `message` is
-written for the operator: what, where, what to do.
+`agent/http/errors.py` maps each code to an HTTP status. DNS never sees them: `agent/views/dns_source.py` keeps serving
+its last results. A program that cannot start prints the message, and the CLI prints the HTTP response. `message` is
+written for the operator: what failed, where, and what to do.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import ClassVar
 
 
 class RostraError(Exception):
-    """Base of all errors that an edge may show. `str(e)` is the message for the operator."""
+    """The base of all errors that may be shown to users. `str(e)` is the message for the operator."""
 
     code: ClassVar[str] = "internal"
 
@@ -32,7 +31,7 @@ class BadRequest(RostraError):
 
 
 class Denied(RostraError):
-    """The token, certificate or enrolment does not permit it."""
+    """The token, certificate or enrolment does not permit the request."""
 
     code = "denied"
 
@@ -42,7 +41,7 @@ class NotFound(RostraError):
 
 
 class Conflict(RostraError):
-    """It contradicts what is there: a name bound to another key, a directory in use."""
+    """The request conflicts with the current state: a name bound to another key, a directory in use."""
 
     code = "conflict"
 
@@ -52,7 +51,7 @@ class TooLarge(RostraError):
 
 
 class NoLeader(RostraError):
-    """Definitely not done: there is no leader to do it now. Safe to try again."""
+    """There is no leader, so the request was definitely not carried out. It is safe to retry."""
 
     code = "no_leader"
 
@@ -61,13 +60,13 @@ class NoLeader(RostraError):
 
 
 class Timeout(RostraError):
-    """It may or may not have been done. A write is safe to repeat only under the same (client id, sequence)."""
+    """The request may or may not have been carried out. Retry a write only with the same (client id, sequence)."""
 
     code = "timeout"
 
 
 class Internal(RostraError):
-    """A defect of ours, already logged where it happened."""
+    """A bug in Rostra, already logged where it happened."""
 
     code = "internal"
 
@@ -78,5 +77,5 @@ _BY_CODE: dict[str, type[RostraError]] = {
 
 
 def from_wire(code: str, message: str) -> RostraError:
-    """The error that a peer sent as (code, message); an unknown code of a newer peer becomes Internal."""
+    """Rebuild the error that a peer sent as (code, message). An unknown code becomes Internal."""
     return _BY_CODE.get(code, Internal)(message)

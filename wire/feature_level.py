@@ -1,8 +1,8 @@
-"""The level: one number for what a version of Rostra knows. Every program announces its own in each hello.
+"""Feature levels: one number for the features that a version supports, announced in every hello.
 
-A server has to apply every entry of the log, and one that meets an unknown command has to stop. So whatever is new in
-commands and rows says since which level it exists. A cluster has a level in force (`ClusterRow.level`) that all its
-servers know, and its leader refuses what needs more. Who adds something raises LEVEL once a release.
+A server must apply every log entry, and stops at an unknown command. So each new command and field declares its minimum
+level. A cluster has a current level (`ClusterRow.level`) that all its servers support, and the leader refuses commands
+that need more. Raise LEVEL once per release that adds something.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Any
 #:    Checks that follow a session. A prepared query's `Failover.Targets`. `Defaults` and `TLS` of an api-gateway, and
 #:    `Limits` and `TLS` of a tcp-route's service. The recovery key, and recovery data in saved snapshots.
 LEVEL = 4
-#: What says nothing exists since release 0.1.0, at whose level every cluster begins.
+#: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
 
 VERSION_CHARS_MAX = 64
@@ -33,14 +33,14 @@ VERSION_CHARS_MAX = 64
 
 @dataclass(frozen=True, slots=True)
 class Since:
-    """`port: Annotated[int, Since(4)] = 0`: a field of a command or a row, with a default, and its level."""
+    """Marks the feature level that added a command's or row's field: `port: Annotated[int, Since(4)] = 0`."""
 
     level: int
 
 
 @functools.cache
 def newer_fields(cls: type) -> Mapping[str, int]:
-    """The fields of a command or a row that older versions do not have, each with its level."""
+    """Return the fields of a command or row that older versions lack, each with its feature level."""
     hints = typing.get_type_hints(cls, include_extras=True)
     return {
         name: mark.level
@@ -51,9 +51,9 @@ def newer_fields(cls: type) -> Mapping[str, int]:
 
 
 def width_at(row: Any, level: int) -> int | None:
-    """How many fields a row of this type has for those who know that level and no more; None: all that it has.
+    """Return how many leading fields of a row type exist at this feature level, or None if all do.
 
-    They are the first ones, since a new field goes to the end. `row` may be no type, as not all tables have one.
+    New fields go at the end. `row` need not be a type, since not all tables have one.
     """
     newer = newer_fields(row) if isinstance(row, type) else {}
     unknown = sum(since > level for since in newer.values())
@@ -61,15 +61,15 @@ def width_at(row: Any, level: int) -> int | None:
 
 
 class Needs:
-    """What of these commands needs more than the first level. `kind in needs`: something does.
+    """The minimum feature levels of commands and their fields. `kind in needs` if any exceeds the first level.
 
-    A command says `since`, a field of it `Since`. `maps` names the fields whose value is the map of a row's fields, or
-    a list of such maps, and the type of that row. `made_of` names the field with the commands that it is made of, each
-    as (kind, its fields).
+    A command declares `since`, and a field `Since`. A command's `maps` names the fields that hold a row's fields as a
+    map (or a list of maps), with the row's type. `made_of` names the field that holds nested commands, as (kind,
+    fields).
     """
 
     def __init__(self, commands: Iterable[Any]) -> None:
-        #: kind -> what of it ("" is the command itself, "service.port" a field of a row) -> level
+        #: kind -> feature ("" is the command itself, "service.port" a row's field) -> level
         self.newer: dict[str, dict[str, int]] = {}
         self._made_of: dict[str, str] = {}
         for command in commands:
@@ -87,7 +87,7 @@ class Needs:
         return kind in self.newer
 
     def level(self, kind: str, args: Mapping[str, Any]) -> int:
-        """The level that this command needs. `args`: its fields as they are sent, without those that have a default."""
+        """Return the feature level that a command needs. `args` are its encoded fields, without defaults."""
         newer = self.newer.get(kind)
         if newer is None:
             return FIRST_LEVEL
@@ -101,7 +101,7 @@ class Needs:
 
 
 def _is_used(what: str, args: Mapping[str, Any]) -> bool:
-    """`what`: as in `Needs.newer`."""
+    """Return True if the command uses the feature `what`, a key as in `Needs.newer`."""
     name, _, field = what.partition(".")
     if not field:
         return not name or name in args
@@ -111,13 +111,13 @@ def _is_used(what: str, args: Mapping[str, Any]) -> bool:
 
 
 def level_in(hello: Mapping[str, Any]) -> int:
-    """The level that a peer announces."""
+    """Return the feature level in a peer's hello."""
     level = hello.get("level", 1)
     return level if type(level) is int else 1
 
 
 def version_in(hello: Mapping[str, Any]) -> str:
-    """The version that a peer announces, "" where that is no text to be shown."""
+    """Return the version in a peer's hello, or "" if it is not a displayable string."""
     version = hello.get("version", "")
     is_shown = type(version) is str and len(version) <= VERSION_CHARS_MAX and version.isprintable()
     return version if is_shown else ""

@@ -15,7 +15,7 @@ import msgpack
 
 HEADER_BYTES = 4
 _length = struct.Struct(">I").unpack_from
-#: Arrays and maps in one request, and what is in them; below so many bytes nobody counts.
+#: The limits on the containers and items of one request. Requests below the byte size are not counted.
 CONTAINERS_MAX, ITEMS_MAX, _COUNTED_BYTES = 20_000, 20_000, 16 << 10
 #: Requests of the RPC.
 RPC_FRAME_BYTES_MAX = 1 << 20
@@ -28,11 +28,13 @@ RAFT_FRAME_BYTES_MAX = 16 << 20
 
 
 class FrameTooLarge(Exception):
-    """The peer announced a frame above the reader's bound."""
+    """The peer announced a frame above the reader's size limit."""
 
 
 class FrameDecoder:
-    """Feed it bytes as they come and take whole payloads out, one by one. Those that wait cost their bytes only."""
+    """Splits a byte stream into payloads: `feed` bytes, then `take` payloads one by one. Waiting ones stay
+    undecoded.
+    """
 
     __slots__ = ("_at", "_bytes_max", "_data", "_unfinished")
 
@@ -54,7 +56,7 @@ class FrameDecoder:
         self._data, self._at = data, 0
 
     def take(self) -> bytes | None:
-        """The next payload, or None until more bytes come. Raises FrameTooLarge."""
+        """Return the next payload, or None if it is incomplete. Raises FrameTooLarge."""
         data, at = self._data, self._at
         if len(data) - at >= HEADER_BYTES:
             (length,) = _length(data, at)
@@ -70,7 +72,7 @@ class FrameDecoder:
         return None
 
     def _lacks(self, unfinished: bytearray) -> int:
-        """How many bytes the frame needs that begins there; 0 or less: none. Raises FrameTooLarge."""
+        """Return how many bytes the frame at this offset still lacks (0 or less: none). Raises FrameTooLarge."""
         if len(unfinished) < HEADER_BYTES:
             return HEADER_BYTES - len(unfinished)
         (length,) = _length(unfinished)
@@ -79,27 +81,27 @@ class FrameDecoder:
         return HEADER_BYTES + int(length) - len(unfinished)
 
     def payloads(self, data: bytes) -> list[bytes]:
-        """Feed, and all that is complete then: for those who trust their peer. Raises FrameTooLarge."""
+        """Feed bytes and return all complete payloads. Use this only for trusted peers. Raises FrameTooLarge."""
         self.feed(data)
         return list(iter(self.take, None))
 
     @property
     def buffered(self) -> int:
-        """The bytes that were not taken yet."""
+        """Return the number of buffered bytes that were not taken yet."""
         return len(self._data) - self._at + len(self._unfinished)
 
     def clear(self) -> None:
-        """Forget what has come and was not taken."""
+        """Discard the buffered bytes."""
         self._data, self._at = b"", 0
         self._unfinished.clear()
 
     def raise_bound(self, bytes_max: int) -> None:
-        """After the hello a connection may turn into one with larger frames (Raft)."""
+        """Raise the frame size limit, as a Raft connection does after the hello."""
         self._bytes_max = bytes_max
 
 
 def frame(payload: bytes) -> bytes:
-    """`payload` with its length before it."""
+    """Return `payload` prefixed with its length."""
     return len(payload).to_bytes(HEADER_BYTES, "big") + payload
 
 
@@ -112,7 +114,7 @@ _pack, _KEPT_BYTES = _new_pack(), 1 << 20
 
 
 def pack(message: Any) -> bytes:
-    """A message as msgpack; str and bytes stay apart, tuples become arrays."""
+    """Encode a message as msgpack. str and bytes stay distinct, and tuples become arrays."""
     global _pack
     packed: bytes = _pack(message)
     if len(packed) > _KEPT_BYTES:  # a packer keeps its buffer as large as it ever was
@@ -121,11 +123,11 @@ def pack(message: Any) -> bytes:
 
 
 def unpack_request(payload: bytes) -> Any:
-    """The message in `payload` of a peer who may mean harm. Raises whatever the library raises, and ValueError.
+    """Decode an untrusted peer's message, within limits. Raises ValueError, or any error of the msgpack library.
 
-    1 MiB of empty maps would take 80 MB and hold the loop for 170 ms, 1 MiB of short texts for 150 ms. An honest large
-    request has one large value. The names in a map are texts or bytes, for the hashes of arrays and numbers can be made
-    equal. A map of 4,500 such names takes two seconds, here and wherever the log is read.
+    1 MiB of empty maps would take 80 MB and block the loop for 170 ms, and 1 MiB of short strings 150 ms; a legitimate
+    large request has one large value. Map keys must be strings or bytes, because the hashes of arrays and numbers can
+    be made to collide. A map of 4,500 such keys takes two seconds, here and wherever the log is read.
     """
     if len(payload) <= _COUNTED_BYTES:
         return msgpack.unpackb(payload, use_list=False, strict_map_key=True)
@@ -151,7 +153,7 @@ def unpack_request(payload: bytes) -> Any:
 
 
 def unpack_first(payload: bytes) -> Any:
-    """As `unpack`, of a peer who may mean harm."""
+    """Decode a message like `unpack`, with the limits for an untrusted peer."""
     try:
         return unpack_request(payload)
     except Exception as e:
@@ -159,7 +161,7 @@ def unpack_first(payload: bytes) -> Any:
 
 
 def unpack(payload: bytes) -> Any:
-    """The message in `payload`, arrays as tuples. Raises ValueError on anything that is not exactly one message."""
+    """Decode a msgpack message, with arrays as tuples. Raises ValueError unless `payload` is exactly one message."""
     try:
         return msgpack.unpackb(payload, use_list=False, strict_map_key=False)
     except Exception as e:  # the library raises a dozen types for bad input

@@ -1,9 +1,9 @@
-"""HCL1 and JSON text → plain dicts and lists that remember where each key stood.
+"""Parse HCL1 and JSON into plain dicts and lists, with the source position of each key.
 
-One scanner serves both: `parse_hcl` and `parse_json` give a `Document`, whose `where(container, key)` is the
-`file:line:column` that an error message needs. It knows no key of a configuration and no rule. HCL1 as Consul reads it.
-A block that occurs once is a dict, one that is repeated is a list of dicts.
-A label is one more level: `service "web" { … }` is {"service": {"web": {…}}}. `${…}` is kept as written.
+`parse_hcl` and `parse_json` return a `Document`, whose `where(container, key)` gives `file:line:column` for error
+messages. HCL1 is read as Consul reads it. A block that occurs once is a dict, and a repeated one a list of dicts. A
+label adds a level: `service "web" { … }` is {"service": {"web": {…}}}. `${…}` is kept as written.
+
 `parse_entries` is for ACL rules, of which none may be lost: it merges nothing and keeps every repeated key.
 """
 
@@ -68,7 +68,7 @@ class Document:
         self._offsets: dict[tuple[int, str | int], int] = {}  # (id of the container, key); `value` keeps them alive
 
     def where(self, container: Any = None, key: str | int = "") -> str:
-        """`file:line:column` of that key (or list index) of that dict (or list) within `value`."""
+        """Return `file:line:column` of a key (or index) in a dict (or list) within `value`."""
         offset = self._offsets.get((id(container), key))
         if offset is None:
             return self.file
@@ -80,7 +80,7 @@ class Document:
 
 
 def parse_hcl(text: str, file: str = "", *, is_stored: bool = False) -> Document:
-    """The document written in `text`; text that starts with `{` is JSON, as in Consul. Raises SyntaxProblem.
+    """Parse HCL text. Text that starts with `{` is JSON, as in Consul. Raises SyntaxProblem.
 
     `is_stored`: the text was accepted earlier, perhaps by a version that allowed huge numbers and lone surrogates.
     """
@@ -92,7 +92,7 @@ def parse_hcl(text: str, file: str = "", *, is_stored: bool = False) -> Document
 
 
 def parse_json(text: str, file: str = "", *, is_stored: bool = False) -> Document:
-    """The JSON object written in `text`. Raises SyntaxProblem."""
+    """Parse a JSON object. Raises SyntaxProblem."""
     scanner = _Json(file, text, is_stored)
     scanner.document.value = scanner.top_level()
     return scanner.document
@@ -120,7 +120,7 @@ def number_problem(word: str) -> str:
 
 
 class _Scanner:
-    """Tokens are (kind, text, offset); kind "" is the end of the file."""
+    """The tokenizer for HCL and JSON. Tokens are (kind, text, offset); kind "" is the end of the file."""
 
     token_pattern: re.Pattern[str]
     space_pattern: re.Pattern[str]
@@ -143,7 +143,7 @@ class _Scanner:
         return found.lastgroup or "", found.group(), at
 
     def unusual(self, at: int) -> tuple[str, str, int]:
-        """Called where no token matches: the end, or an error worth a word of its own."""
+        """Handle a position at which no token matches: the end of the file, or an error with a specific message."""
         rest = self.text[at : at + 2]
         if not rest:
             return "", _END, at
@@ -290,7 +290,7 @@ class _Hcl(_Scanner):
         return super().unusual(at)
 
     def interpolated(self, start: int) -> str:
-        """A string token with `${…}` in it, in which quotes and newlines do not end the string."""
+        """Scan a string token that contains `${…}`, inside which quotes and newlines do not end the string."""
         depth, at = 0, start + 1
         while at < len(self.text):
             c = self.text[at]
@@ -309,7 +309,7 @@ class _Hcl(_Scanner):
         raise self.fail(start, "string not closed: '\"' is missing at the end of the line")
 
     def items(self, closing: str, depth: int, opened_at: int = 0) -> dict[str, Any]:
-        """The entries of a block up to its `}`, or of the file up to its end."""
+        """Parse the entries of a block up to its `}`, or of the file up to its end."""
         found: dict[str, Any] = {}
         while True:
             kind, word, at = self.next()
@@ -346,7 +346,7 @@ class _Hcl(_Scanner):
         self.put(found, name, value, at)
 
     def put(self, found: dict[str, Any], name: str, value: Any, at: int) -> None:
-        """Repeated blocks (and lists of blocks) collect; of repeated scalars the last one counts."""
+        """Store an entry. Repeated blocks are collected in a list; of repeated scalars, the last one wins."""
         old = found.get(name)
         if name in found and _is_blocks(old) and _is_blocks(value):
             blocks: list[Any] = old if isinstance(old, list) else [old]
@@ -403,7 +403,7 @@ class _Hcl(_Scanner):
                 raise self.fail(at, f"expected ',' or ']' in the list {name!r}, found {_show(kind, word)}")
 
     def heredoc(self, word: str, at: int) -> str:
-        """The lines up to the one that holds the marker alone; `<<-` takes the marker's indentation off each line."""
+        """Parse a heredoc up to the line with only its marker. `<<-` strips the marker's indentation from each line."""
         indented = word.startswith("<<-")
         marker = word.lstrip("<-").strip()
         end = re.compile(rf"^([ \t]*){re.escape(marker)}[ \t]*\r?$", re.MULTILINE).search(self.text, self.position)

@@ -1,7 +1,7 @@
-"""Where frames of HTTP/2 end (RFC 9113 §4.1), so that a reader can give the library h2 one at a time.
+"""Find HTTP/2 frame boundaries (RFC 9113 §4.1), so that a reader can feed the h2 library one frame at a time.
 
-h2 handles all that it is given at once, and a block of headers in one step: a second for a megabyte. The checks and
-xDS call this before it. It reads only the head of each frame, and leaves every other fault to h2.
+h2 handles all its input at once, and takes a second for a megabyte of headers. Health checks and xDS therefore split
+the input here first. Only frame headers are read; h2 detects all other errors.
 """
 
 from __future__ import annotations
@@ -11,14 +11,16 @@ _HEADERS, _SETTINGS, _PUSH_PROMISE, _CONTINUATION = 1, 4, 5, 9
 
 
 class Frames:
-    """Of one connection. A byte of headers or settings costs up to a microsecond: one block has `block_bytes_max`."""
+    """The frame splitter of one connection. Headers and settings cost up to 1 µs a byte, hence `block_bytes_max`."""
 
     def __init__(self, block_bytes_max: int, preface_bytes: int = 0) -> None:
         self._block_bytes_max, self._block_bytes = block_bytes_max, 0
         self._head, self._left = b"", preface_bytes
 
     def cut(self, data: memoryview) -> tuple[bytes, memoryview]:
-        """The first piece, which ends at most one frame, and the rest. Raises ValueError for too long a block."""
+        """Split off a piece that ends at most one frame; return it and the rest. Raises ValueError for too long a
+        block.
+        """
         end = 0
         if not self._left:
             end = _HEAD_BYTES - len(self._head)

@@ -1,4 +1,4 @@
-"""Regular expressions of strangers: in RE2's language, which is Go's and so Consul's, and in linear time."""
+"""Regular expressions from untrusted clients, matched in linear time by RE2, whose syntax Go and Consul use."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from rostra.wire.errors import BadRequest
 PATTERN_CHARS_MAX = 4096
 #: `\pL` and its like take 0.1 ms each to read, and 1,200 steps.
 _CLASSES_MAX = 16
-#: What RE2 may take for one pattern. With its own bound of 8 MiB it compiles some for 100 ms.
+#: RE2's memory limit for one expression. With its default of 8 MiB, some take 100 ms to compile.
 _MEMORY_BYTES_MAX = 256 << 10
-#: Steps of a pattern times characters of a text: a search takes 6 ms at most, whatever both are.
+#: The limit on program size times text length, so that a search takes at most 6 ms.
 WORK_MAX = 500_000
 #: Of what RE2 makes of a pattern, where its groups are wanted: they cost ten times as much as whether it fits.
 #: `^web-(.*?)-([^-]+)$` has 24 steps and 2 groups. With these bounds a text of 255 characters takes 2 ms at most.
@@ -21,13 +21,16 @@ _STEPS_MAX, _GROUPS_MAX = 400, 16
 
 
 def pattern(text: str) -> Callable[[str], bool]:
-    """Whether it fits somewhere in a text. Raises BadRequest with the reason, as does the test for what would take too
-    long in that text. An ordinary pattern has some 30 steps, and may meet any output of a check."""
+    """Compile a regular expression into a function that tests whether it matches anywhere in a text.
+
+    Raises BadRequest with the reason; so does the function if a text would take too long. An ordinary expression has
+    about 30 steps, and can be used on any check output.
+    """
     return _bounded(text, _compiled(text).search)
 
 
 def whole_pattern(text: str) -> Callable[[str], bool]:
-    """As `pattern`, but it has to fit the whole of a text."""
+    """Compile a regular expression like `pattern`, but it must match the whole text."""
     return _bounded(text, _compiled(text).fullmatch)
 
 
@@ -46,9 +49,9 @@ def _bounded(text: str, search: Callable[[str], Any]) -> Callable[[str], bool]:
 
 
 def groups(text: str) -> Callable[[str], tuple[str, ...]]:
-    """What fits first in a text, then each group of it, "" for one without part in it; () where nothing fits.
+    """Compile a regular expression for extracting the first match and its groups ("" if unused), or () if none.
 
-    Raises as `pattern`, and for what would take too long.
+    Raises BadRequest like `pattern`, also if matching would take too long.
     """
     compiled = _compiled(text)
     if compiled.programsize > _STEPS_MAX or compiled.groups > _GROUPS_MAX:

@@ -1,9 +1,9 @@
-"""An answer of an HTTP server, taken apart as its bytes come: for HTTP checks, and for proxies that ask their agent.
+"""An incremental, sans-IO parser of HTTP/1 responses, for HTTP checks and for proxies that query their agent.
 
-Sans-IO: bytes go in by `feed`, and each `step` does one small piece of work. So its driver can stop between two of
-them, also where the other side sends endless heads, bodies or chunks of one byte. Heads are bounded, of a body the last
-bytes are kept and no more than a bound is read. Lenient where Go's client is, and with its words: line feeds alone, no
-reason, any HTTP version number. A body that is cut short, late or damaged ends, but is not `is_whole`.
+`feed` takes bytes, and each `step` does a small piece of work, so the caller can yield even if the peer sends endless
+headers, bodies or one-byte chunks. The head and body are limited in size, and only the body's last bytes are kept. The
+parser is as lenient as Go's client and uses its messages: bare line feeds, no reason phrase, any HTTP version. A
+truncated, late or damaged body ends the response without `is_whole`.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import re
 import zlib
 from collections.abc import Callable, Collection
 
-#: Of a head, interim answers included; and of a body as it comes over the wire and as it was before compression.
+#: The size limits of the head (interim responses included), and of the body, both compressed and decompressed.
 HEAD_BYTES_MAX = 256 << 10
 BODY_BYTES_MAX = 1 << 20
 _INTERIM_MAX = 5
-#: Of a body taken in one step, and what one step unpacks at most.
+#: The body bytes that one step reads, and the most that it decompresses.
 _STEP_BYTES = 16 << 10
 _VERSION = re.compile(rb"HTTP/(\d{1,7})\.(\d{1,7})")
 _BROKEN = "net/http: HTTP/1.x transport connection broken: "
@@ -27,9 +27,9 @@ class Malformed(Exception):
 
 
 class Response:
-    """`has_body`: whether the request allows one. `unpacks`: a compressed body is unpacked, for we asked for it.
+    """The parser of one HTTP response.
 
-    `also`: names of fields that are wanted besides the usual ones.
+    `has_body`: the request allows a response body. `unpacks`: decompress the body. `also`: further headers to keep.
     """
 
     def __init__(
@@ -63,11 +63,11 @@ class Response:
         self._data += data
 
     def step(self) -> bool:
-        """One piece of work. False: more bytes are needed, or none any more. Raises Malformed while not `decided`."""
+        """Do one piece of parsing. Return False if more bytes are needed, or none. Raises Malformed until `decided`."""
         return not self.ended and self._next()
 
     def end_of_stream(self) -> None:
-        """No more bytes come, and `step` has taken what there was."""
+        """Signal the end of the stream, after `step` has consumed all bytes."""
         if not self.decided:
             raise Malformed(_BROKEN + "unexpected EOF" if self.status or self._data else "EOF")
         if not self.ended:
@@ -76,14 +76,14 @@ class Response:
 
     @property
     def leaves_open(self) -> bool:
-        """Whether the connection can carry another request."""
+        """Return True if the connection can carry another request."""
         is_last = self._is_1_0 or self._ends_by_close or "close" in self.fields.get("connection", "").lower()
         return self.is_whole and not is_last and not self._data
 
     # -- the head -------------------------------------------------------------------------------------------------
 
     def _line(self) -> bytes | None:
-        """The next line without its end; None while it is not complete."""
+        """Return the next line without its line ending, or None while it is incomplete."""
         at = self._data.find(b"\n", self._searched)
         if (len(self._data) if at < 0 else at + 1) > self._head_left:
             raise Malformed(f"net/http: server response headers exceeded {HEAD_BYTES_MAX} bytes; aborted")
@@ -192,7 +192,7 @@ class Response:
         return True
 
     def _piece(self) -> bool:
-        """Some bytes of `_left`."""
+        """Consume up to `_left` bytes of the body."""
         piece = bytes(self._data[: min(_STEP_BYTES, self._left)])
         if not piece:
             return False
@@ -225,7 +225,7 @@ class Response:
         self.ended = self.ended or self._body_left <= 0
 
     def _chunk_line(self) -> bytes | None:
-        """As `_line`; a line that is too long for one of a chunk ends the body."""
+        """Return the next line of a chunked body, like `_line`. A line that is too long ends the body."""
         at = self._data.find(b"\n", 0, 4096)
         if at < 0:
             self.ended = len(self._data) >= 4096
@@ -264,5 +264,5 @@ class Response:
         return line is not None
 
 
-#: The fields that are always read of a head.
+#: The headers that are always kept.
 _READ = frozenset(("connection", "content-length", "transfer-encoding", "content-encoding", "location"))

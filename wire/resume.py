@@ -1,9 +1,9 @@
-"""How a watch goes on at another server without a full answer: the agent says which rows it has.
+"""Resume a watch on another server without resending the rows that the agent already has.
 
-Its *offer* is a mark for each row, a hash of key and content. The server makes the first answer as always, but leaves
-out the rows whose marks were offered. It ends with the places of the offered marks that it has not met. So the result
-is the full answer of that server, whatever became of rights and of the state meanwhile. No server has to remember a
-past, and none names a key that the caller may not see. An older server ignores the offer and sends everything.
+The agent sends an *offer*: a *mark* (a hash of key and content) for each row. The server computes the first result as
+usual but omits the offered rows, and ends with the positions of the offered marks that it did not find. The agent thus
+gets that server's full result, however the state and permissions changed meanwhile. No server keeps history, and none
+reveals a key that the caller may not see. An older server ignores the offer and sends everything.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ _SLICE_ROWS, _SORTED_ROWS = 50, 1000
 
 
 def mark_of(packed_row: bytes) -> bytes:
-    """Of `pack((key, row))`."""
+    """Return the mark (hash) of a row that is encoded as `pack((key, row))`."""
     return blake2b(packed_row, digest_size=MARK_BYTES).digest()
 
 
 def mark_of_row(pair: tuple[Any, Any]) -> bytes:
-    """Of (key, row)."""
+    """Return the mark (hash) of a (key, row) pair."""
     return mark_of(pack(pair))
 
 
 class Held:
-    """The rows that one watch has got so far. Those of half an answer count, too: each is judged by itself."""
+    """The rows that one watch has received so far, including those of an incomplete result."""
 
     __slots__ = ("_came", "_offer", "_rows", "is_resumed")
 
@@ -46,10 +46,10 @@ class Held:
         self.is_resumed = False  # of the last first answer
 
     async def offer(self) -> bytes | None:
-        """For the next stream; None where no server has answered yet."""
+        """Return the marks of the held rows for the next stream, or None if no server has responded yet."""
         if self._rows is None or self._offer is not None:
             return self._offer
-        # In the order of the keys: all who have the same rows make the same offer, and a server compares it once.
+        # Sorted by key, so that agents with the same rows make the same offer, which a server compares only once.
         keys, runs = list(self._rows), []
         for at in range(0, len(keys), _SORTED_ROWS):
             if at:
@@ -65,7 +65,7 @@ class Held:
         return self._offer
 
     def take(self, chunk: Chunk) -> Chunk | None:
-        """The chunk as a server would have sent it without an offer. A resumed answer is one chunk, at its end."""
+        """Return the chunk as it would have been without an offer. A resumed result comes as one chunk, at its end."""
         self._offer = None
         if chunk.flags & FULL or self._rows is None:
             self.is_resumed = bool(chunk.flags & RESUMED)

@@ -10,7 +10,7 @@ From the server, each carrying the id of its request:
 
     [id, "ok", value]                                                 the answer
     [id, "err", code, message]                                        refused; codes are those of `errors.py`
-    [id, "rows", flags, index, granules, rows, removed]               a chunk of a stream: at most 64 KiB of rows
+    [id, "rows", flags, index, watch_keys, rows, removed]             a chunk of a stream: at most 64 KiB of rows
     [id, "bytes", data]                                               a chunk of a stream of bytes, which "ok" ends
     [id, "credit", n]                                                 n more chunks of the caller will be taken
 
@@ -38,7 +38,7 @@ T = TypeVar("T")
 PROTOCOL_VERSION = 1
 CHUNK_BYTES = 64 << 10
 CREDIT_CHUNKS = 8
-#: A stream of bytes in which nothing moves for so long, although something should, is given up.
+#: A byte stream that stalls for this long is aborted.
 STALL_S = 60.0
 FULL, DONE, END, HIDES, RESUMED = 1, 2, 4, 8, 16
 
@@ -50,12 +50,12 @@ QUESTIONS_AT_ONCE_MAX = 64
 
 
 def hello(protocol: str, **about: Any) -> bytes:
-    """The first frame of a connection. `protocol`: "rpc", "raft" or "bootstrap"."""
+    """Build the hello, the first frame of a connection. `protocol` is "rpc", "raft" or "bootstrap"."""
     return pack({"rostra": PROTOCOL_VERSION, "level": LEVEL, "protocol": protocol, **about})
 
 
 def check_hello(payload: bytes) -> dict[str, Any]:
-    """The peer's hello. Raises BadRequest where it is not one of ours or speaks a version that we do not know."""
+    """Validate and return the peer's hello. Raises BadRequest if it is not Rostra's, or has an unknown version."""
     try:
         message = unpack_first(payload)
     except ValueError as e:
@@ -73,7 +73,7 @@ def check_hello(payload: bytes) -> dict[str, Any]:
 
 
 def hello_error(error: RostraError) -> bytes:
-    """A hello that refuses: the caller raises it as its own error."""
+    """Build a hello that refuses the connection. The peer raises the error in it."""
     return pack({"rostra": PROTOCOL_VERSION, "error": [error.code, error.message]})
 
 
@@ -90,7 +90,7 @@ class Chunk:
 
 
 class _End:
-    """One end of a stream, which waits for the other one."""
+    """The base of a stream's two ends, each of which can wait for the other."""
 
     __slots__ = ("_waiter",)
 
@@ -107,7 +107,7 @@ class _End:
 
 
 class Sending(_End):
-    """The end that sends: a chunk for each `credit`, else it waits until the other end has taken some."""
+    """The sending end of a stream. Each chunk costs one `credit`; without credit it waits for the receiver."""
 
     __slots__ = ("cancelled", "credit")
 
@@ -117,19 +117,19 @@ class Sending(_End):
         self.cancelled = False
 
     async def more(self) -> bool:
-        """Wait for credit. False: cancelled or lost."""
+        """Wait for credit. Return False if the stream was cancelled or the connection lost."""
         while self.credit <= 0 and not self.cancelled:
             await self._wait()
         return not self.cancelled
 
     def give(self, n: int) -> None:
-        """The other end has taken so many."""
+        """Add the credit that the receiver has granted."""
         self.credit = min(self.credit + n, CREDIT_CHUNKS)
         self._wake()
 
 
 class Taking(_End):
-    """The end that takes: chunks in order until the last, an error or a lost connection."""
+    """The receiving end of a stream: it yields chunks in order until the last one, an error or a lost connection."""
 
     __slots__ = ("_chunks", "error", "is_over")
 
@@ -140,7 +140,9 @@ class Taking(_End):
         self.error: RostraError | None = None
 
     async def next(self) -> Any:
-        """The next chunk; None after the last. Raises what ended the stream before that, NoLeader for a lost one."""
+        """Return the next chunk, or None after the last. Raises the stream's error, or NoLeader if the connection is
+        lost.
+        """
         while not self._chunks:
             if self.error is not None:
                 raise self.error
@@ -153,7 +155,7 @@ class Taking(_End):
         return chunk
 
     def _took(self) -> None:
-        """One chunk has been taken: give credit for another one."""
+        """Grant credit for another chunk after one was consumed."""
         raise NotImplementedError
 
     def _feed(self, chunk: Any) -> None:
@@ -186,7 +188,7 @@ class Stream(Taking):
             self._end()
 
     def _took(self) -> None:
-        # Several at once: else a server reads a frame for each change that it sends, which costs as much again.
+        # Grant credit in batches: otherwise the server reads a frame for each change it sends, which doubles its cost.
         self._taken += 1
         if self._taken >= CREDIT_CHUNKS // 2:
             self._client.notify(self.id, "credit", self._taken)
@@ -204,8 +206,10 @@ class ByteStream(Stream):
         self.value: Any = None
 
     async def send(self, data: bytes) -> bool:
-        """Send at most CHUNK_BYTES when the server has room for them; b"" says that it was all. False: it wants no
-        more, and `result` tells why."""
+        """Send at most CHUNK_BYTES once there is credit; b"" ends the upload.
+
+        Return False if the server accepts no more; `result` then tells why.
+        """
         if not await self._sending.more():
             return False
         self._sending.credit -= 1
@@ -213,7 +217,7 @@ class ByteStream(Stream):
         return True
 
     async def result(self) -> Any:
-        """The value at the end. Raises as `next`."""
+        """Return the value with which the server ended the stream. Raises the same errors as `next`."""
         while await self.next() is not None:
             pass
         return self.value
@@ -234,7 +238,7 @@ S = TypeVar("S", bound=Stream)
 
 
 class RpcClient:
-    """The asking side of a connection. The owner has exchanged hellos already and passes frames to `on_frame`."""
+    """The client side of an RPC connection. The owner has exchanged hellos, and passes frames to `on_frame`."""
 
     def __init__(
         self,
@@ -243,7 +247,7 @@ class RpcClient:
         *,
         request_bytes_max: int = RPC_FRAME_BYTES_MAX,
     ) -> None:
-        """`hello`: the peer's; None where it is of this version, as in a test."""
+        """Wrap a connection. `hello` is the peer's, or None to assume this version, as tests do."""
         self._connection = connection
         self.level, self.version = (LEVEL, "") if hello is None else (level_in(hello), version_in(hello))
         self._request_bytes_max = request_bytes_max
@@ -257,13 +261,13 @@ class RpcClient:
         return self._connection.open
 
     def call(self, verb: str, *arguments: Any) -> asyncio.Future[Any]:
-        """Resolves to the answer. Raises the server's error; a lost connection is Lost."""
+        """Send a request and return a future of its response, which raises the server's error, or Lost."""
         future: asyncio.Future[Any] = self._loop.create_future()
         self.call_for(future, verb, *arguments)
         return future
 
     def call_for(self, outcome: Outcome, verb: str, *arguments: Any) -> None:
-        """As `call`, for someone who is told at once."""
+        """Send a request like `call`, but deliver the response directly to an `Outcome`."""
         if not self._connection.open:
             outcome.set_exception(Lost(was_sent=False))
             return
@@ -349,10 +353,10 @@ class RpcClient:
 
 
 class Lost(NoLeader):
-    """The connection went away.
+    """The connection was lost.
 
-    `was_sent`: whether the request was carried out is unknown, repeat it under the same ids only. Else it was too late
-    to send it, and it was certainly not.
+    If `was_sent`, the request may have been carried out: retry it only with the same ids. Otherwise it certainly was
+    not.
     """
 
     def __init__(self, reason: str = "connection lost", *, was_sent: bool = True) -> None:
@@ -375,7 +379,7 @@ class ServedStream(Sending):
         return self._served
 
     def send(self, packed_rest: bytes, *, end: bool = False) -> None:
-        """`packed_rest`: what `pack_rows` made; shared by all streams that get the same chunk."""
+        """Send a chunk encoded by `pack_rows`. Streams that get the same chunk share those bytes."""
         if self.cancelled:
             return
         if len(packed_rest) > ANSWER_FRAME_BYTES_MAX - 16:
@@ -402,7 +406,7 @@ class ServedStream(Sending):
         self._served.streams.pop(self.id, None)
         self.cancelled = True
         self._wake()
-        self.on_cancel = None  # it holds who holds this: a cycle, and a core runs without the cyclic collector
+        self.on_cancel = None  # break the reference cycle: the server process rarely collects garbage
 
     def _cancel(self) -> None:
         if not self.cancelled:
@@ -422,7 +426,7 @@ class ServedBytes(ServedStream):
         self.taken = _Taken(served, request_id)
 
     async def send_bytes(self, data: bytes) -> None:
-        """Send them as the caller has room. Raises Timeout where it takes nothing for STALL_S."""
+        """Send bytes as the caller grants credit. Raises Timeout if it grants none for STALL_S."""
         for at in range(0, len(data), CHUNK_BYTES):
             if self.credit <= 0:
                 await _soon(self.more(), "the bytes of a stream were not taken")
@@ -431,11 +435,11 @@ class ServedBytes(ServedStream):
             self._send(pack((self.id, "bytes", data[at : at + CHUNK_BYTES])))
 
     async def take_bytes(self) -> bytes | None:
-        """The next ones of the caller; None after the last. Raises Timeout where none come for STALL_S."""
+        """Return the caller's next bytes, or None after the last. Raises Timeout if none arrive for STALL_S."""
         return await _soon(self.taken.next(), "the bytes of a stream did not come")
 
     def end(self, value: Any) -> None:
-        """It is all done."""
+        """End the stream with its result."""
         if not self.cancelled:
             self._over()
             self._served.connection.send(pack((self.id, "ok", value)))
@@ -456,7 +460,7 @@ async def _soon(moved: Awaitable[T], why_not: str) -> T:
 
 
 class _Taken(Taking):
-    """What the caller sends. There is room for nothing until somebody takes it."""
+    """The queue of the caller's uploaded chunks. No credit is granted until the server reads from it."""
 
     __slots__ = ("_id", "_served", "room")
 
@@ -478,7 +482,7 @@ class _Taken(Taking):
         self._served.connection.send(pack((self._id, "credit", n)))
 
     def came(self, data: bytes) -> bool:
-        """The next bytes. False: there was no room for them."""
+        """Queue the next chunk. Return False if the caller had no credit for it."""
         self.room -= 1
         if self.room < 0:
             return False
@@ -491,18 +495,18 @@ class _Taken(Taking):
 
 
 def pack_rows(flags: int, index: int, watch_keys: Any, rows: Any, removed: Any) -> bytes:
-    """The elements of a `rows` frame behind its id."""
+    """Encode the elements of a `rows` frame after its id."""
     return b"".join((pack("rows"), pack(flags), pack(index), pack(watch_keys), pack(rows), pack(removed)))
 
 
 def join_rows(flags: int, index: int, watch_keys: Any, rows: Sequence[bytes], removed: Any) -> bytes:
-    """As `pack_rows`, of fewer than 65,536 rows that are packed already."""
+    """Encode a `rows` frame like `pack_rows`, from fewer than 65,536 rows that are already encoded."""
     head = b"\xdc" + len(rows).to_bytes(2, "big")
     return b"".join((pack("rows"), pack(flags), pack(index), pack(watch_keys), head, *rows, pack(removed)))
 
 
 class Served:
-    """The answering side of a connection: counts, bounds and routes; `handle(served, id, verb, arguments)` decides."""
+    """The server side of an RPC connection. It enforces limits, and calls `handle(served, id, verb, arguments)`."""
 
     def __init__(
         self,
@@ -513,9 +517,10 @@ class Served:
         unforeseen: Callable[[str, Exception], RostraError] | None = None,
         unknown: Callable[[Any, Unknown], None] = lambda peer, error: None,
     ) -> None:
-        """`unforeseen(verb, error)` is told of what `handle` should not raise, and what the peer is told instead.
+        """Serve requests on a connection.
 
-        `unknown(peer, error)` is told where the peer asks for what this version does not have.
+        `unforeseen(verb, error)` is called for an unexpected exception from `handle`, and returns the error to send
+        instead. `unknown(peer, error)` is called if the peer requests something that this version lacks.
         """
         self.connection = connection
         self.peer = peer
@@ -525,7 +530,7 @@ class Served:
         self._open = 0
         self.request_bytes = 0  # of the request that is being handled
         self.streams: dict[int, ServedStream] = {}
-        # What the peer may still send that gets no answer: it pays with what it has asked for and taken.
+        # The peer's allowance of frames that get no response. Its requests and consumed chunks add to it.
         self.chunks_untaken = self._cancels_left = 0
         self.byte_streams = 0
         self.strays_left = 0  # chunks for streams that have ended meanwhile
@@ -584,7 +589,7 @@ class Served:
             self.fail(request_id, self._unforeseen(verb, e))
 
     def _take_bytes(self, request_id: int, arguments: Sequence[Any]) -> None:
-        """They are for an open stream, or for one that has ended while they were on their way."""
+        """Accept an uploaded chunk for an open stream, or for one that ended while the chunk was in flight."""
         (data,) = arguments if len(arguments) == 1 else (None,)
         if type(data) is bytes and len(data) <= CHUNK_BYTES:
             stream = self.streams.get(request_id)
@@ -597,7 +602,7 @@ class Served:
         self.connection.abort("malformed bytes: more than there was room for")
 
     def count_question(self) -> None:
-        """A ping or barrier has come: its answer costs nothing, and the peer is one that waits for it."""
+        """Count a ping or barrier against its limit. Its response is cheap, and a well-behaved peer waits for it."""
         arrivals = self.connection.arrivals
         if self._asked_in != arrivals:
             self._asked_in, self._asked_at_once = arrivals, 0

@@ -1,8 +1,8 @@
-"""Where checks and proxies may connect to.
+"""The addresses to which checks and proxies may connect: a guard against server-side request forgery (SSRF).
 
-Whoever may register a service makes this host connect. A cloud's metadata service gives a host's credentials to whoever
-asks from that host. So its addresses are out, unless `check_targets` has a network of theirs. What counts is the
-address to which a name resolves, never the name.
+Anyone who may register a service can make this host connect somewhere, and a cloud's metadata service hands out the
+host's credentials. Metadata addresses are therefore refused, unless `check_targets` includes them. The resolved address
+is checked, never the name.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ METADATA: Final = tuple(
 
 
 class Targets:
-    """`networks` (CIDR) are all there is to connect to; without any it is everything but cloud metadata.
+    """The allowed `networks` (CIDR). With none, everything but cloud metadata is allowed.
 
-    Raises ValueError for what is no network.
+    Raises ValueError for an invalid network.
     """
 
     def __init__(self, networks: Iterable[str] = ()) -> None:
@@ -44,7 +44,7 @@ class Targets:
         self._all = parsed
 
     def refusal(self, address: str) -> str:
-        """Why `address` is none to connect to; "" where it is one."""
+        """Return why connecting to `address` is not allowed, or "" if it is."""
         try:
             ip = ip_address(address)
         except ValueError:
@@ -64,5 +64,5 @@ def _is_within(network: object, other: object) -> bool:
     return network.version == other.version and network.subnet_of(other)  # type: ignore[attr-defined, no-any-return]
 
 
-#: What holds where nothing is configured.
+#: The default if nothing is configured.
 ANYWHERE: Final = Targets()
