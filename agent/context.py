@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from rostra.agent.flows.collector import FlowCollector
     from rostra.agent.proxycfg.leaf import Leaves
     from rostra.agent.proxycfg.snapshots import ProxyConfigs
-    from rostra.agent.registration.anti_entropy import Sync
+    from rostra.agent.registration.anti_entropy import AntiEntropy
     from rostra.agent.registration.local import LocalAgent
 
 #: What every agent has, and a test leaves out that asks for none of it.
@@ -73,7 +73,7 @@ class Agent:
     envoys: Envoys = _LEFT_OUT
     flows: FlowCollector = _LEFT_OUT
     telemetry: RecordQueue = field(default_factory=RecordQueue)
-    sync: Sync | None = None
+    sync: AntiEntropy | None = None
     server_process: ServerProcess | None = None
     tokens: Tokens = field(default_factory=Tokens)
     token_watches: TokenWatches = field(default_factory=TokenWatches)

@@ -57,8 +57,8 @@ from rostra.agent.proxies.supervisor import find_processes
 from rostra.agent.proxies.trust_report import report_trust_bundles
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.anti_entropy import NodeIdentity as AboutNode
-from rostra.agent.registration.anti_entropy import Sync
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.refusals import report_refusals
 from rostra.agent.reload import Reload
@@ -114,7 +114,7 @@ class RunningAgent:
         """`give_up` ends this agent. `read`: see `Reload`, which is asked whenever `hang_up` is set."""
         self.config, self._server_process = config, server_process
         self._give_up, self._read, self._hang_up = give_up, read, hang_up
-        self._sync: Sync | None = None
+        self._sync: AntiEntropy | None = None
         self._joined: tuple[str, ...] = ()  # addresses that somebody named since the start
         self.status = 0  # the process's exit status, once it stops
         self._joining_since: float | None = None
@@ -227,7 +227,7 @@ class RunningAgent:
         )
         tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)
         tokens.follow(config)
-        sync = Sync(local, session, results, about, is_server=self._server_process is not None, tokens=tokens)
+        sync = AntiEntropy(local, session, results, about, is_server=self._server_process is not None, tokens=tokens)
         session.on_connected.append(sync.trigger)
         token_watches = TokenWatches(session if config.acl_enabled else None)
         leaves = Leaves(session, results, datacenter=config.datacenter, wall=self._wall, watches=token_watches)
@@ -558,7 +558,7 @@ class RunningAgent:
         if address not in self._joined:
             self._joined = (*self._joined, address)[-JOINED_MAX:]
 
-    async def _leave(self, sync: Sync) -> None:
+    async def _leave(self, sync: AntiEntropy) -> None:
         """Take this node out of the cluster, and end the agent. Raises what stands against it; then all goes on."""
         await sync.writing.acquire()  # else it would register the node again
         try:

@@ -11,7 +11,7 @@ from rostra.cli.command import Call, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import joined, note
 from rostra.mesh.entries import EntryKey, decode, key_of, title
-from rostra.mesh.fields import FAULTS_MAX, Findings, Json, Path, Place, dotted, folded
+from rostra.mesh.fields import ERRORS_MAX, Cursor, Decoder, Json, Path, dotted, folded
 from rostra.mesh.kinds.intentions import SOURCE
 from rostra.runtime.inputs import InputError, read_text
 from rostra.wire.hcl import Document, SyntaxProblem, parse_hcl
@@ -81,7 +81,7 @@ def read_files(names: Sequence[str]) -> Files:
         ignored: list[Path] = []
         entry, faults = read_entry(document.value, ignored)
         one = Written(entry, document)
-        for field in ignored[:FAULTS_MAX]:
+        for field in ignored[:ERRORS_MAX]:
             note(f'Warning: {one.where(field)}: unknown field "{dotted(field)}" is empty and was ignored')
         problems = [(one.where(fault.path), str(fault)) for fault in faults]
         problems += [(document.where(block, key), f"{key} is given twice") for block, key in document.repeated]
@@ -104,7 +104,7 @@ def decoded(shown: Json) -> Json:
         if fault.is_decoding:
             raise Failed(f"{title(shown)} of the cluster cannot be read by this version: {fault}")
     if faults and "Sources" in shown:  # the older API takes more sources than an entry does
-        entry["Sources"] = tuple(SOURCE.read(source, Place(Findings())) for source in shown["Sources"])
+        entry["Sources"] = tuple(SOURCE.read(source, Cursor(Decoder())) for source in shown["Sources"])
     return entry
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.mesh.fields import Fault, Findings, Json, Place, nearest
+from rostra.mesh.fields import Cursor, Decoder, FieldError, Json, did_you_mean
 from rostra.mesh.kinds import defaults, gateways, intentions, routing, telemetry, traffic
 from rostra.mesh.kinds.kind import OF_SERVICE, Kind
 from rostra.wire.errors import BadRequest
@@ -54,27 +54,27 @@ class Decoded(NamedTuple):
     """With faults, `entry` is only what could be made out."""
 
     entry: Json
-    faults: list[Fault]
+    errors: list[FieldError]
 
 
 def kind_named(name: str) -> Kind:
     """Raises BadRequest."""
     if name not in KINDS:
-        raise BadRequest(f"invalid config entry kind: {name[:64]}{nearest(name, KINDS)}")
+        raise BadRequest(f"invalid config entry kind: {name[:64]}{did_you_mean(name, KINDS)}")
     return KINDS[name]
 
 
-def decode(given: Any, findings: Findings | None = None) -> Decoded:
-    """The entry that parsed JSON or HCL describes, and its faults. Never raises. `findings` gets its patterns."""
-    findings = findings or Findings()
+def decode(given: Any, decoder: Decoder | None = None) -> Decoded:
+    """The entry that parsed JSON or HCL describes, and its faults. Never raises. `decoder` gets its patterns."""
+    decoder = decoder or Decoder()
     try:
         kind = _kind_in(given)
     except BadRequest as error:
-        findings.faults.append(Fault(error.message, is_decoding=True))
-        return Decoded({}, findings.faults)
-    entry = kind.table.read(given, Place(findings)) or {}
-    findings.faults += map(Fault, too_large(entry))
-    return Decoded({"Kind": kind.name, "Name": kind.only_name} | entry, findings.faults)
+        decoder.errors.append(FieldError(error.message, is_decoding=True))
+        return Decoded({}, decoder.errors)
+    entry = kind.table.read(given, Cursor(decoder)) or {}
+    decoder.errors += map(FieldError, too_large(entry))
+    return Decoded({"Kind": kind.name, "Name": kind.only_name} | entry, decoder.errors)
 
 
 def too_large(decoded: Any) -> list[str]:
@@ -135,9 +135,9 @@ def may_write(can: Authorizer, entry: Json) -> bool:
     return kind.may_write(can, entry["Name"]) and all(map(can.service_read, others))
 
 
-def lines(faults: Iterable[object]) -> str:
+def lines(errors: Iterable[object]) -> str:
     """One for each. The first begins the text, since clients look for Consul's words there."""
-    return "\n".join(dict.fromkeys(map(str, faults)))
+    return "\n".join(dict.fromkeys(map(str, errors)))
 
 
 def _kind_in(given: Any) -> Kind:

@@ -1,8 +1,12 @@
-"""Tables of fields: one description decodes an entry, finds all its faults, shows it, and gives its JSON Schema.
+"""The schema system: tables of fields that decode input, report its errors, render it, and generate JSON Schema.
 
-Names may be in CamelCase or snake_case, and types are weak, as in Consul: "3" is a number, and one block is a list of
-one. The decoded value has one form: the table's names, tuples for lists, nanoseconds for durations, and no empty
-field. Decoding that form again changes nothing.
+A `Table` has `Field`s, and each field has a `Type`. `Type.read` walks the input with a `Cursor`. The cursor's `Decoder`
+decides what differs between inputs: spellings, unknown fields, error reporting and the decoded form. Its subclasses
+read request bodies (`agent/definitions/fields.py`) and configuration files (`agent/config/loading.py`).
+
+The base `Decoder` reads configuration entries. Names may be in CamelCase or snake_case, and types are weak, as in
+Consul: "3" is a number, and one block is a list of one. The decoded form is canonical, and decoding it again changes
+nothing: the table's names, tuples for lists, nanoseconds for durations, and no empty fields.
 """
 
 from __future__ import annotations
@@ -12,26 +16,27 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from rostra.wire.durations import format_duration, parse_duration
 from rostra.wire.errors import BadRequest
 from rostra.wire.pattern import whole_pattern
 
+T = TypeVar("T")
 Json = dict[str, Any]
 Path = tuple[str | int, ...]
 #: Gives a sentence for each thing that is wrong with a decoded value.
 Rule = Callable[[Any], Iterable[str]]
 
 #: Nobody reads more, and the nearest name of each takes time.
-FAULTS_MAX = 50
+ERRORS_MAX = 50
 _COMPARED_MAX = 1000
 #: In one entry.
 PATTERNS_MAX = 256
 _OPAQUE_DEPTH_MAX = 8
 
 
-class Fault(NamedTuple):
+class FieldError(NamedTuple):
     """`is_decoding`: a name or a type is wrong. Else the value was understood, and breaks a rule."""
 
     message: str
@@ -43,17 +48,88 @@ class Fault(NamedTuple):
         return self.message if where in self.message else f"{self.message} (at {where})"
 
 
-class Findings:
-    """What one decoding has met so far.
+class Decoder:
+    """The state of one decoding, and the rules for configuration entries. `errors` collects all errors.
 
     `ignored` receives the paths of unknown fields with an empty value. Without it, these are errors like other unknown
-    fields: servers decode so, because entries in the Raft log are already in their decoded form.
+    fields: servers decode this way, because entries in the Raft log are already in their decoded form.
     """
+
+    rejects_duplicates = True  # otherwise the last spelling of a field wins
+    keeps_nulls = False  # report top-level nulls as None
 
     def __init__(self, ignored: list[Path] | None = None) -> None:
         self.ignored = ignored
-        self.faults: list[Fault] = []
-        self.patterns: dict[str, Place] = {}
+        self.errors: list[FieldError] = []
+        self.patterns: dict[str, Cursor] = {}
+
+    def members(self, table: Table, raw: object, at: Cursor) -> Iterable[tuple[str, object]] | None:
+        """Return the keys and values of an object, or report an error and return None."""
+        pairs = _pairs(raw)
+        if pairs is None:
+            at.wrong_type("an object", raw)
+        return pairs
+
+    def find(self, table: Table, key: str) -> Field | None:
+        return table.find(key)
+
+    def unknown(self, table: Table, key: str, raw: object, at: Cursor) -> None:
+        """Report a key that `table` lacks, unless it is empty and not a misspelling of a field whose zero matters.
+
+        `NumRetries = 0` forbids retries, for example. Comparing names is slow, so it stops after many ignored fields.
+        """
+        path = (*at.path, key)
+        if self.ignored is not None:
+            if table.keep_zero and raw == 0 and len(self.ignored) < _COMPARED_MAX:
+                may_ignore = not difflib.get_close_matches(folded(key[:64]), table.keep_zero, n=1, cutoff=0.8)
+            else:
+                may_ignore = is_ignorable(key, raw)
+            if may_ignore:
+                self.ignored.append(path)
+                return
+        if len(self.errors) < ERRORS_MAX:
+            hint = did_you_mean(key, table.by_name)
+            at.note(FieldError(f'invalid config key "{dotted(path)}"{hint}', path, is_decoding=True))
+
+    def value(self, field: Field, raw: object, at: Cursor) -> object:
+        """Decode one field of the object at `at`, and apply the field's rule."""
+        here = at.below(field.name)
+        value = field.type.read(raw, here)
+        for message in field.rule(value) if field.rule and _is_set(field, value) else ():
+            here.reject(message)
+        return value
+
+    def finish(self, table: Table, decoded: Json, at: Cursor) -> Json:
+        """Return an object's decoded form, and apply the table's rules. In `decoded`, None is an unreadable value."""
+        found = {name: value for name, value in decoded.items() if _is_set(table.by_name[name], value)}
+        unreadable = [name for name, value in decoded.items() if value is None]
+        for field in table.required:
+            if field.name not in found and field.name not in unreadable:
+                at.below(field.name).reject(field.required)
+        # With an unreadable field missing, the rule would complain about something that the operator never wrote.
+        for message in table.rule(found) if table.rule and not unreadable else ():
+            at.reject(message)
+        return dict(sorted(found.items()))
+
+    def items(self, collection: Collection, raw: object, at: Cursor) -> Iterable[tuple[str | int, object]] | None:
+        """Return the indexes or keys of a list or map with their values, or report an error and return None."""
+        is_map = isinstance(collection, MapOf)
+        pairs = _pairs(raw) if is_map else list(enumerate(raw if isinstance(raw, list | tuple) else (raw,)))
+        if pairs is None:
+            at.wrong_type("an object", raw)
+        elif len(pairs) > collection.count_max:
+            at.reject(f"{at.path[-1]} exceeds maximum element count {collection.count_max}")
+        else:
+            for name in repeated(name for name, _ in pairs):
+                at.reject(f'"{name}" is given twice')
+            return sorted(dict[str | int, object](pairs).items())
+        return None
+
+    def collect(self, collection: Collection, decoded: dict[str | int, object]) -> object:
+        """Return the decoded form of a list or map."""
+        if None in decoded.values():
+            return None
+        return decoded if isinstance(collection, MapOf) else tuple(decoded.values())
 
     def compile_patterns(self) -> Iterator[None]:
         """Notes those that RE2 refuses, in steps: one can take milliseconds, so decoding itself compiles none."""
@@ -62,35 +138,36 @@ class Findings:
             try:
                 whole_pattern(text)
             except BadRequest as error:
-                at.breaks(f"{at.path[-1]} is not a valid RE2 regular expression: {error.message}")
+                at.reject(f"{at.path[-1]} is not a valid RE2 regular expression: {error.message}")
 
 
-class Place(NamedTuple):
+class Cursor(NamedTuple):
     """Where a value stands. `prefix` is how Consul's messages name that place, such as `Route[0] `."""
 
-    findings: Findings
+    decoder: Decoder
     path: Path = ()
     prefix: str = ""
 
-    def below(self, step: str | int, label: str = "") -> Place:
-        return Place(self.findings, (*self.path, step), self.prefix + label.format(step))
+    def below(self, step: str | int, label: str = "") -> Cursor:
+        return Cursor(self.decoder, (*self.path, step), self.prefix + label.format(step))
 
-    def breaks(self, message: str) -> None:
-        self.note(Fault(self.prefix + message, self.path))
+    def reject(self, message: str) -> None:
+        self.note(FieldError(self.prefix + message, self.path))
 
-    def is_not(self, wanted: str, given: Any) -> None:
+    def wrong_type(self, wanted: str, raw: object) -> None:
         containers: dict[type, str] = {dict: "an object", list: "a list", tuple: "a list"}
-        found = containers.get(type(given)) or repr(given)[:64]
-        self.note(Fault(f"{dotted(self.path)} must be {wanted}, not {found}", self.path, is_decoding=True))
+        found = containers.get(type(raw)) or repr(raw)[:64]
+        self.note(FieldError(f"{dotted(self.path)} must be {wanted}, not {found}", self.path, is_decoding=True))
 
-    def note(self, fault: Fault) -> None:
-        if len(self.findings.faults) < FAULTS_MAX:
-            self.findings.faults.append(fault)
+    def note(self, error: FieldError) -> None:
+        if len(self.decoder.errors) < ERRORS_MAX:
+            self.decoder.errors.append(error)
 
 
-def dotted(path: Path) -> str:
-    """`Routes[0].Match`."""
-    return "".join(f"[{step}]" if type(step) is int else f".{step!s:.128}" for step in path).removeprefix(".")
+def dotted(path: Path, chars_max: int | None = 128) -> str:
+    """Format a path like `Routes[0].Match`, truncating each name to `chars_max`."""
+    steps = (f"[{step}]" if type(step) is int else f".{str(step)[:chars_max]}" for step in path)
+    return "".join(steps).removeprefix(".")
 
 
 def folded(name: str) -> str:
@@ -98,7 +175,7 @@ def folded(name: str) -> str:
     return name.replace("_", "").lower()
 
 
-def says_nothing(name: str, value: Any) -> bool:
+def is_ignorable(name: str, value: Any) -> bool:
     """Whether an unknown field may be ignored: it names the only partition, or its value is empty.
 
     Empty values are null, 0, "", false, and lists and objects that hold only such values.
@@ -114,7 +191,7 @@ def says_nothing(name: str, value: Any) -> bool:
     return True
 
 
-def nearest(word: str, known: Iterable[str]) -> str:
+def did_you_mean(word: str, known: Iterable[str]) -> str:
     """`; did you mean "x"?` where something known is close, else nothing."""
     spelled = {folded(name): name for name in known}
     close = difflib.get_close_matches(folded(word[:64]), spelled, n=1)
@@ -128,9 +205,9 @@ class Type:
     """What a field holds."""
 
     #: Shown for an absent field that Consul always shows.
-    empty: ClassVar[Any] = None
+    empty: ClassVar[object] = None
 
-    def read(self, given: Any, at: Place) -> Any:
+    def read(self, raw: Any, at: Cursor) -> Any:
         """The decoded value; None where it is of another type. Faults are noted at `at`."""
         raise NotImplementedError
 
@@ -144,23 +221,23 @@ class Type:
 
 @dataclass(frozen=True)
 class Text(Type):
-    """`words`: the only values, with spaces between. `says`: Consul's sentence for another one, with `{}` for it."""
+    """`words`: the only values, with spaces between. `message`: Consul's sentence for another one, with `{}` for it."""
 
     words: str = ""
-    says: str = '"{}" is not supported'
+    message: str = '"{}" is not supported'
     case: Callable[[str], str] = str
     chars_max: int = 4096
-    empty: ClassVar[Any] = ""
+    empty: ClassVar[object] = ""
 
-    def read(self, given: Any, at: Place) -> Any:
-        if type(given) not in (str, int, float, bool):
-            return at.is_not("a text", given)
-        text = self.case(str(given).lower() if type(given) is bool else str(given))
+    def read(self, raw: Any, at: Cursor) -> Any:
+        if type(raw) not in (str, int, float, bool):
+            return at.wrong_type("a text", raw)
+        text = self.case(str(raw).lower() if type(raw) is bool else str(raw))
         if len(text) > self.chars_max:
-            return at.breaks(f"{at.path[-1]} exceeds maximum length {self.chars_max}")
+            return at.reject(f"{at.path[-1]} exceeds maximum length {self.chars_max}")
         # An empty field is one that is not set, but an empty item of a list is a value.
         if self.words and (text or type(at.path[-1]) is int) and text not in (words := self.words.split()):
-            at.breaks(f"{self.says.format(text[:64])}; it may be {', '.join(words)}")
+            at.reject(f"{self.message.format(text[:64])}; it may be {', '.join(words)}")
         return text
 
     def schema(self) -> Json:
@@ -170,10 +247,10 @@ class Text(Type):
 class Pattern(Text):
     """A regular expression in RE2's syntax, which has to fit the whole of a text."""
 
-    def read(self, given: Any, at: Place) -> Any:
-        text, seen = super().read(given, at), at.findings.patterns
+    def read(self, raw: Any, at: Cursor) -> Any:
+        text, seen = super().read(raw, at), at.decoder.patterns
         if text and text not in seen and len(seen) >= PATTERNS_MAX:
-            at.breaks(f"more than {PATTERNS_MAX} regular expressions")
+            at.reject(f"more than {PATTERNS_MAX} regular expressions")
         elif text:
             seen.setdefault(text, at)
         return text
@@ -184,23 +261,23 @@ class Pattern(Text):
 
 @dataclass(frozen=True)
 class Number(Type):
-    """`digits`: so many decimals are kept. `says`: Consul's sentence for one that is out of bounds."""
+    """`digits`: so many decimals are kept. `message`: Consul's sentence for one that is out of bounds."""
 
     low: int = 0
     high: int = 2**32 - 1
-    says: str = ""
+    message: str = ""
     digits: int = 0
-    empty: ClassVar[Any] = 0
+    empty: ClassVar[object] = 0
 
-    def read(self, given: Any, at: Place) -> Any:
-        is_spelled = type(given) is str and re.fullmatch(r"-?[0-9]{1,20}(\.[0-9]{1,20})?", given)
-        number = float(given) if is_spelled else given
+    def read(self, raw: Any, at: Cursor) -> Any:
+        is_spelled = type(raw) is str and re.fullmatch(r"-?[0-9]{1,20}(\.[0-9]{1,20})?", raw)
+        number = float(raw) if is_spelled else raw
         if not _is_number(number) or (not self.digits and number % 1):
-            return at.is_not("a number" if self.digits else "a whole number", given)
+            return at.wrong_type("a number" if self.digits else "a whole number", raw)
         number = round(number, self.digits)
         number = number if number % 1 else int(number)
         if not self.low <= number <= self.high:
-            at.breaks(self.says.format(number) or f"{number} is not between {self.low} and {self.high}")
+            at.reject(self.message.format(number) or f"{number} is not between {self.low} and {self.high}")
         return number
 
     def schema(self) -> Json:
@@ -208,12 +285,12 @@ class Number(Type):
 
 
 class Switch(Type):
-    empty: ClassVar[Any] = False
+    empty: ClassVar[object] = False
 
-    def read(self, given: Any, at: Place) -> Any:
-        word = str(given).lower() if type(given) in (bool, int, str) else "neither"
+    def read(self, raw: Any, at: Cursor) -> Any:
+        word = str(raw).lower() if type(raw) in (bool, int, str) else "neither"
         if word not in ("true", "t", "1", "false", "f", "0", ""):
-            return at.is_not("true or false", given)
+            return at.wrong_type("true or false", raw)
         return word in ("true", "t", "1")
 
     def schema(self) -> Json:
@@ -227,15 +304,15 @@ class Duration(Type):
     negative: str = "{} must not be negative"
     as_number: bool = False
 
-    def read(self, given: Any, at: Place) -> Any:
+    def read(self, raw: Any, at: Cursor) -> Any:
         try:
-            ns: Any = parse_duration(given or "0") if type(given) is str and len(given) < 64 else given
+            ns: Any = parse_duration(raw or "0") if type(raw) is str and len(raw) < 64 else raw
         except ValueError:
             ns = None
         if not _is_number(ns):
-            return at.is_not('a duration such as "5s"', given)
+            return at.wrong_type('a duration such as "5s"', raw)
         if int(ns) < 0 and self.negative:
-            at.breaks(self.negative.format(format_duration(int(ns))))
+            at.reject(self.negative.format(format_duration(int(ns))))
         return int(ns)
 
     def show(self, value: Any) -> Any:
@@ -248,14 +325,14 @@ class Duration(Type):
 class Opaque(Type):
     """An object whose keys are its reader's business."""
 
-    def read(self, given: Any, at: Place) -> Any:
-        pairs = _pairs(given)
+    def read(self, raw: Any, at: Cursor) -> Any:
+        pairs = _pairs(raw)
         if pairs is None:
-            return at.is_not("an object", given)
+            return at.wrong_type("an object", raw)
         try:
             return _plain(dict(pairs), _OPAQUE_DEPTH_MAX)
         except ValueError:
-            return at.is_not(f"JSON of at most {_OPAQUE_DEPTH_MAX} levels", given)
+            return at.wrong_type(f"JSON of at most {_OPAQUE_DEPTH_MAX} levels", raw)
 
     def schema(self) -> Json:
         return {"type": "object"}
@@ -264,7 +341,7 @@ class Opaque(Type):
 class Unread(Type):
     """What servers add to an entry, so that one that was read can be written again."""
 
-    def read(self, given: Any, at: Place) -> Any:
+    def read(self, raw: Any, at: Cursor) -> Any:
         return ""
 
     def schema(self) -> Json:
@@ -272,19 +349,22 @@ class Unread(Type):
 
 
 @dataclass(frozen=True)
-class Many(Type):
-    """A list. `label` begins Consul's sentences about an item, with `{}` for its position."""
+class Collection(Type):
+    """A list or map of `item`. `label` prefixes Consul's messages about an item, with `{}` for its position."""
 
     item: Type
     label: str = ""
-    count_max: int = 256
+    count_max: int = 256  # only configuration entries are limited
 
-    def read(self, given: Any, at: Place) -> Any:
-        items = given if type(given) in (list, tuple) else (given,)
-        if len(items) > self.count_max:
-            return at.breaks(f"{at.path[-1]} exceeds maximum element count {self.count_max}")
-        values = tuple(self.item.read(item, at.below(i, self.label)) for i, item in enumerate(items))
-        return None if None in values else values
+    def read(self, raw: object, at: Cursor) -> object:
+        items = at.decoder.items(self, raw, at)
+        if items is None:
+            return None
+        return at.decoder.collect(self, {key: self.item.read(item, at.below(key, self.label)) for key, item in items})
+
+
+class Many(Collection):
+    """A list."""
 
     def show(self, value: Any) -> Any:
         return [self.item.show(item) for item in value]
@@ -293,19 +373,8 @@ class Many(Type):
         return {"type": "array", "items": self.item.schema(), "maxItems": self.count_max}
 
 
-class ByName(Many):
-    """A map with names of the operator's choice."""
-
-    def read(self, given: Any, at: Place) -> Any:
-        pairs = _pairs(given)
-        if pairs is None:
-            return at.is_not("an object", given)
-        if len(pairs) > self.count_max:
-            return at.breaks(f"{at.path[-1]} exceeds maximum element count {self.count_max}")
-        for name in repeated(name for name, _ in pairs):
-            at.breaks(f'"{name}" is given twice')
-        values = {name: self.item.read(item, at.below(name, self.label)) for name, item in sorted(dict(pairs).items())}
-        return None if None in values.values() else values
+class MapOf(Collection):
+    """A map whose keys the user chooses."""
 
     def show(self, value: Any) -> Any:
         return {name: self.item.show(item) for name, item in value.items()}
@@ -320,7 +389,7 @@ class Field:
 
     name: str
     type: Type
-    help: str
+    help: str = ""
     #: The version of Consul that brought it, or "Rostra"; "" where it is as old as what it stands in.
     since: str = ""
     #: What holds where it is not set, as the API would show it.
@@ -334,70 +403,72 @@ class Field:
     keeps_zero: bool = False
     #: A former name.
     alias: str = ""
+    #: The name in the HTTP API, for fields whose `name` is in snake_case.
+    api: str = ""
+    #: False for fields that requests may copy from a response, and that configuration files do not have.
+    in_files: bool = True
 
 
-class Block(Type):
-    """An object with known fields. `rule` judges them together. `title` names one that stands in several places."""
+class Table(Type):
+    """An object with known fields, given singly or in groups.
 
-    def __init__(self, *fields: Field, rule: Rule | None = None, title: str = "") -> None:
-        self.fields, self.rule, self.title = fields, rule, title
-        self._spelled = {folded(name): field for field in fields for name in (field.name, field.alias) if name}
-        self._required = [field for field in fields if field.required]
-        self._keep_zero = [folded(field.name) for field in fields if field.keeps_zero]
+    `rule` validates the fields together. `title` names a table that is used in several places. Two options copy
+    Consul's handling of JSON bodies: `is_strict` refuses unknown fields, and `has_snake` also accepts the snake_case
+    names of strings and numbers.
+    """
 
-    def read(self, given: Any, at: Place) -> Any:
-        pairs = _pairs(given)
-        if pairs is None:
-            return at.is_not("an object", given)
-        found: Json = {}
-        seen: set[str] = set()
-        unreadable: set[str] = set()
-        for name, raw in pairs:
-            field = self._spelled.get(folded(name))
-            if field is None and (ignored := at.findings.ignored) is not None and self._may_ignore(name, raw, ignored):
-                ignored.append((*at.path, name))
-            elif field is None:
-                self._unknown(name, at.below(name))
-            elif field.name in seen:
-                at.note(Fault(f"{field.name} is given twice", (*at.path, field.name), is_decoding=True))
-            elif raw is not None:
-                seen.add(field.name)
-                here = at.below(field.name)
-                value = field.type.read(raw, here)
-                if value is None:
-                    unreadable.add(field.name)
-                elif _is_set(field, value):
-                    found[field.name] = value
-                    for message in field.rule(value) if field.rule else ():
-                        here.breaks(message)
-        for field in self._required:
-            if field.name not in found and field.name not in unreadable:
-                at.below(field.name).breaks(field.required)
-        # Without a field that could not be read, a rule would speak of what the operator never wrote.
-        for message in self.rule(found) if self.rule and not unreadable else ():
-            at.breaks(message)
-        return dict(sorted(found.items()))
+    def __init__(
+        self,
+        *fields: Field | tuple[Field, ...],
+        rule: Rule | None = None,
+        title: str = "",
+        is_strict: bool = True,
+        has_snake: bool = False,
+    ) -> None:
+        self.fields = tuple(field for group in fields for field in (group if isinstance(group, tuple) else (group,)))
+        self.rule, self.title, self.is_strict, self.has_snake = rule, title, is_strict, has_snake
+        self.by_name = {field.name: field for field in self.fields}
+        self.in_files = {field.name: field for field in self.fields if field.in_files}
+        self.required = [field for field in self.fields if field.required]
+        self.keep_zero = [folded(field.name) for field in self.fields if field.keeps_zero]
+        self._spelled = {folded(name): field for field in self.fields for name in (field.name, field.alias) if name}
+        self._by_api_name = {field.api.lower(): field for field in self.fields}
 
-    def _may_ignore(self, name: str, raw: Any, ignored: list[Path]) -> bool:
-        """Whether an unknown field is empty, and no misspelling of one whose zero or false has a meaning.
+    def find(self, key: str) -> Field | None:
+        """Look up a field by its name or alias, ignoring case and underscores."""
+        return self._spelled.get(folded(key))
 
-        `NumRetries = 0` forbids retries, for example. Comparing names is slow, so it stops after many ignored fields.
-        """
-        if self._keep_zero and raw == 0 and len(ignored) < _COMPARED_MAX:
-            return not difflib.get_close_matches(folded(name[:64]), self._keep_zero, n=1, cutoff=0.8)
-        return says_nothing(name, raw)
+    def in_json(self, key: str) -> Field | None:
+        """Look up a field by its API name, ignoring case."""
+        return self._by_api_name.get(key.lower())
 
-    def _unknown(self, name: str, at: Place) -> None:
-        if len(at.findings.faults) < FAULTS_MAX:
-            hint = nearest(name, (field.name for field in self.fields))
-            at.note(Fault(f'invalid config key "{dotted(at.path)}"{hint}', at.path, is_decoding=True))
+    def only(self, names: str) -> tuple[Field, ...]:
+        """Return the fields with these space-separated names."""
+        return tuple(self.by_name[name] for name in names.split())
+
+    def read(self, raw: object, at: Cursor) -> Any:
+        decoder, decoded = at.decoder, dict[str, object]()
+        members = decoder.members(self, raw, at)
+        if members is None:
+            return None
+        for key, value in members:
+            field = decoder.find(self, key)
+            if field is None:
+                decoder.unknown(self, key, value, at)
+            elif field.name in decoded and decoder.rejects_duplicates:
+                at.note(FieldError(f"{field.name} is given twice", (*at.path, field.name), is_decoding=True))
+            elif value is not None:
+                decoded[field.name] = decoder.value(field, value, at)
+            elif decoder.keeps_nulls and not at.path:
+                decoded[field.name] = None
+        return decoder.finish(self, decoded, at)
 
     def show(self, value: Any) -> Any:
         shown = {}
         for field in self.fields:
             if field.name in value:
                 shown[field.name] = field.type.show(value[field.name])
-            elif field.always and isinstance(field.type, Block):
+            elif field.always and isinstance(field.type, Table):
                 shown[field.name] = field.type.show({})
             elif field.always:
                 shown[field.name] = field.type.empty if field.default is None else field.default
@@ -407,12 +478,12 @@ class Block(Type):
     def schema(self) -> Json:
         properties = {field.name: _field_schema(field) for field in self.fields}
         schema: Json = {"type": "object", "properties": properties, "additionalProperties": False}
-        if self._required:
-            schema["required"] = [field.name for field in self._required]
+        if self.required:
+            schema["required"] = [field.name for field in self.required]
         return schema | ({"title": self.title} if self.title else {})
 
 
-def repeated(things: Iterable[Any]) -> Iterator[Any]:
+def repeated(things: Iterable[T]) -> Iterator[T]:
     """Each one that was there before."""
     seen = set()
     for thing in things:
@@ -421,23 +492,23 @@ def repeated(things: Iterable[Any]) -> Iterator[Any]:
         seen.add(thing)
 
 
-def _is_set(field: Field, value: Any) -> bool:
-    if field.always and value == field.default:
+def _is_set(field: Field, value: object) -> bool:
+    if value is None or (field.always and value == field.default):
         return False
-    return bool(value) or field.keeps_zero or (isinstance(field.type, Block) and not field.always)
+    return bool(value) or field.keeps_zero or (isinstance(field.type, Table) and not field.always)
 
 
 def _field_schema(field: Field) -> Json:
     schema = field.type.schema() | {"description": field.help}
-    if field.always and isinstance(field.type, Many | Opaque):
+    if field.always and isinstance(field.type, Collection | Opaque):
         schema["type"] = [schema["type"], "null"]
     more = {"default": field.default, "x-since": field.since or None}
     return schema | {name: value for name, value in more.items() if value is not None}
 
 
-def _pairs(given: Any) -> list[tuple[str, Any]] | None:
+def _pairs(raw: Any) -> list[tuple[str, Any]] | None:
     """The members of an object. HCL makes a list of a block that is written more than once."""
-    blocks = given if type(given) in (list, tuple) else (given,)
+    blocks = raw if type(raw) in (list, tuple) else (raw,)
     if not all(type(block) is dict and all(type(name) is str for name in block) for block in blocks):
         return None
     return [pair for block in blocks for pair in block.items()]

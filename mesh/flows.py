@@ -1,7 +1,7 @@
 """Flows: what proxies count, how counts add up, and the figures that people read.
 
 Both ends of a call count it. The source knows what its application saw, and how often it tried. The destination knows
-what the intentions decided. `figures` makes one row of both, so that nothing counts twice.
+what the intentions decided. `flow_stats` makes one row of both, so that nothing counts twice.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ _FAILURES = ("5xx", "failed")
 _BY_PATH = {"method", "route"}
 
 
-class Question(NamedTuple):
+class FlowQuery(NamedTuple):
     """`service`: at either end. `is_live`: the last single calls, in place of sums."""
 
     since_s: int = 300
@@ -92,7 +92,7 @@ class Question(NamedTuple):
     is_live: bool = False
 
     @classmethod
-    def read(cls, fields: Sequence[Any]) -> Question:
+    def read(cls, fields: Sequence[Any]) -> FlowQuery:
         """Raises BadRequest."""
         found = cls(*fields[: len(cls._fields)])
         if [*map(type, found)] != [*map(type, cls())] or max(map(len, found[2:5])) > NAME_CHARS_MAX:
@@ -141,7 +141,7 @@ def may_see(can: Authorizer, source: str, destination: str) -> bool:
     )
 
 
-def sees_all(can: Authorizer, question: Question) -> bool:
+def sees_all(can: Authorizer, question: FlowQuery) -> bool:
     """By its rights alone: whether anything was left out would tell of flows that it may not see."""
     source, destination = (name.strip("*") for name in (question.source, question.destination))
     of_all = can.service_read_all("")
@@ -233,7 +233,7 @@ class _Sum:
         self.denied_tries += own.denied_tries
 
 
-def figures(tallies: Tallies, question: Question, now_s: float) -> Iterator[dict[str, Any]]:
+def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[dict[str, Any]]:
     """The rows of `GET /v1/connect/flows`, in order; times are Unix milliseconds."""
     fields = [Flow._fields.index(DIMENSIONS[word][0]) for word in question.by]
     end, blocked = _end_for(question), _blocked_pairs(tallies)
@@ -357,7 +357,7 @@ def latency_ms(tally: Tally, quantile: float) -> float | None:
     return None
 
 
-def _end_for(question: Question) -> str:
+def _end_for(question: FlowQuery) -> str:
     """Where the ends would put one call into different rows, only one of them counts."""
     if question.is_live:
         return ""

@@ -23,7 +23,7 @@ ONLY_TCP = "only Envoy inspects requests: on a host without it, sources with Per
 _COMPARED_MAX = 32
 
 
-class Remark(NamedTuple):
+class LintWarning(NamedTuple):
     """`rule`: a stable name for programs."""
 
     rule: str
@@ -34,7 +34,7 @@ class Remark(NamedTuple):
         return f"{dotted(self.path)}: {self.message}" if self.path else self.message
 
 
-def remarks(entry: Json, find: Find, default_allow: bool | None = None) -> Iterator[Remark]:
+def remarks(entry: Json, find: Find, default_allow: bool | None = None) -> Iterator[LintWarning]:
     """About one entry. `find` knows at least what the chain of its name reads.
 
     `default_allow`: the cluster's default intention policy, or None if it is not known.
@@ -45,7 +45,9 @@ def remarks(entry: Json, find: Find, default_allow: bool | None = None) -> Itera
         yield from _left_to_default(entry, find, is_known=default_allow is not None)
 
 
-def remarks_among(entries: Mapping[EntryKey, Json], default_allow: bool | None = None) -> Iterator[tuple[Json, Remark]]:
+def remarks_among(
+    entries: Mapping[EntryKey, Json], default_allow: bool | None = None
+) -> Iterator[tuple[Json, LintWarning]]:
     """About all entries that there are, each with its entry."""
     named = {name for _, name in entries}
     for entry in entries.values():
@@ -53,16 +55,19 @@ def remarks_among(entries: Mapping[EntryKey, Json], default_allow: bool | None =
             yield entry, remark
         for service in services_of(entry):
             if service not in named:
-                yield entry, Remark("nowhere", f'it sends traffic to "{service}", which has no configuration entry')
+                yield (
+                    entry,
+                    LintWarning("nowhere", f'it sends traffic to "{service}", which has no configuration entry'),
+                )
 
 
-def unnameable(name: str, at: Path = ()) -> Iterator[Remark]:
+def unnameable(name: str, at: Path = ()) -> Iterator[LintWarning]:
     """About the source or the destination of an intention."""
     if name != ANY and not can_be_service(name):
-        yield Remark("never-matches", f'"{name}" is not a valid service name in a certificate', at)
+        yield LintWarning("never-matches", f'"{name}" is not a valid service name in a certificate', at)
 
 
-def _intentions(entry: Json, find: Find) -> Iterator[Remark]:
+def _intentions(entry: Json, find: Find) -> Iterator[LintWarning]:
     name, sources = entry["Name"], entry["Sources"]
     is_http = protocol_of(name, find)[0] in HTTP_PROTOCOLS
     general = (find((INTENTIONS, ANY)) or {}).get("Sources", ()) if name != ANY else ()
@@ -72,17 +77,17 @@ def _intentions(entry: Json, find: Find) -> Iterator[Remark]:
         at, permissions = ("Sources", i), source.get("Permissions", ())
         yield from unnameable(source["Name"], at)
         if source["Name"] == ANY and source.get("Action") == "allow" and "JWT" not in entry:
-            yield Remark("widening", f"every service may call {'every other' if name == ANY else name}", at)
+            yield LintWarning("widening", f"every service may call {'every other' if name == ANY else name}", at)
             for other in sorted(banned):
-                yield Remark("shadowed", f"it overrules {other} => * (deny)", at)
+                yield LintWarning("shadowed", f"it overrules {other} => * (deny)", at)
         if not is_http and source.get("Action") != "deny" and (permissions or "JWT" in entry):
-            yield Remark(
+            yield LintWarning(
                 "not-http",
                 f"all connections are denied because {name} uses tcp: set Protocol in its service-defaults",
                 at,
             )
         if "OpenConnections" in source and source.get("Action") == "allow":
-            yield Remark("never-matches", "OpenConnections applies only to a deny intention", at)
+            yield LintWarning("never-matches", "OpenConnections applies only to a deny intention", at)
         yield from _unreachable([*map(_match_of, permissions)], (*at, "Permissions"))
 
 
@@ -90,7 +95,7 @@ def _match_of(permission: Json) -> Json:
     return {**permission["HTTP"], **({"JWT": permission["JWT"]} if "JWT" in permission else {})}
 
 
-def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[Remark]:
+def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[LintWarning]:
     """A request that matches no permission gets the default policy, not the next intention.
 
     That is probably unintended if the permissions only allow, or if they overrule a deny. If the default is not known
@@ -111,7 +116,7 @@ def _left_to_default(entry: Json, find: Find, *, is_known: bool) -> Iterator[Rem
             despite = f" ({overruled} (deny) does not apply to it)" if overruled else ""
             fix = 'end the list with { Action = "deny", HTTP = { PathPrefix = "/" } }'
             message = f"{why} a request that matches no permission is allowed{despite}: {fix}"
-            yield Remark("default-allow", message, ("Sources", i, "Permissions"))
+            yield LintWarning("default-allow", message, ("Sources", i, "Permissions"))
 
 
 def _overruled_deny(source: str, destination: str, own: Json, general: Json) -> str:
@@ -128,7 +133,7 @@ def _overruled_deny(source: str, destination: str, own: Json, general: Json) -> 
     return ""
 
 
-def _router(entry: Json, find: Find) -> Iterator[Remark]:
+def _router(entry: Json, find: Find) -> Iterator[LintWarning]:
     routes = entry.get("Routes", ())
     yield from _unreachable([http_match(route) for route in routes], ("Routes",))
     for i, route in enumerate(routes):
@@ -138,44 +143,44 @@ def _router(entry: Json, find: Find) -> Iterator[Remark]:
         pauses_ns = (sum(25 << n for n in range(min(retries, 4))) + 250 * max(0, retries - 4)) * MILLISECOND
         if 0 < timeout_ns <= pauses_ns:
             took = f"{format_duration(pauses_ns)}, but the request times out after {format_duration(timeout_ns)}"
-            yield Remark("retries", f"the backoff for {retries} retries can take {took}", at)
+            yield LintWarning("retries", f"the backoff for {retries} retries can take {took}", at)
         if retries and not any(name.startswith(("RetryOn", "PerTry")) for name in to):
-            yield Remark("retries", "without RetryOn, only requests that reached no instance are retried", at)
+            yield LintWarning("retries", "without RetryOn, only requests that reached no instance are retried", at)
 
 
-def _resolver(entry: Json, find: Find) -> Iterator[Remark]:
+def _resolver(entry: Json, find: Find) -> Iterator[LintWarning]:
     balancer = entry.get("LoadBalancer", {})
     if balancer.get("Policy") in HASHING and "HashPolicies" not in balancer:
-        yield Remark("no-hash", "without HashPolicies, instances are chosen at random", ("LoadBalancer",))
+        yield LintWarning("no-hash", "without HashPolicies, instances are chosen at random", ("LoadBalancer",))
     if entry.get("Redirect", {}).get("Service", entry["Name"]).lower() != entry["Name"].lower():
         for field in sorted(entry.keys() - {"Kind", "Name", "Meta", "Redirect"}):
-            yield Remark("unreachable", "it has no effect, because Redirect takes precedence", (field,))
+            yield LintWarning("unreachable", "it has no effect, because Redirect takes precedence", (field,))
 
 
-def _terminating(entry: Json, find: Find) -> Iterator[Remark]:
+def _terminating(entry: Json, find: Find) -> Iterator[LintWarning]:
     for i, service in enumerate(entry.get("Services", ())):
         if "CAFile" in service and "SNI" not in service:
-            yield Remark("widening", "without SNI, any certificate of that CA is accepted", ("Services", i))
+            yield LintWarning("widening", "without SNI, any certificate of that CA is accepted", ("Services", i))
 
 
-def _proxy_defaults(entry: Json, find: Find) -> Iterator[Remark]:
-    return (Remark("ignored", text) for text in warnings({"config": entry.get("Config")}))
+def _proxy_defaults(entry: Json, find: Find) -> Iterator[LintWarning]:
+    return (LintWarning("ignored", text) for text in warnings({"config": entry.get("Config")}))
 
 
-def _service_defaults(entry: Json, find: Find) -> Iterator[Remark]:
+def _service_defaults(entry: Json, find: Find) -> Iterator[LintWarning]:
     given = entry.get("UpstreamConfig", {})
     for settings in (given.get("Defaults", {}), *given.get("Overrides", ())):
         hatches = {name: value for name, value in settings.items() if name.endswith("JSON")}
-        yield from (Remark("ignored", text) for text in warnings({"upstreams": [{"config": hatches}]}))
+        yield from (LintWarning("ignored", text) for text in warnings({"upstreams": [{"config": hatches}]}))
 
 
-def _of_requests(entry: Json, find: Find) -> Iterator[Remark]:
+def _of_requests(entry: Json, find: Find) -> Iterator[LintWarning]:
     if protocol_of(entry["Name"], find)[0] not in HTTP_PROTOCOLS:
         unless = ", unless it is a gateway" * (entry["Kind"] == "rate-limit")
-        yield Remark("not-http", f"it has no effect while {entry['Name']} uses tcp{unless}")
+        yield LintWarning("not-http", f"it has no effect while {entry['Name']} uses tcp{unless}")
 
 
-_OF_KIND: dict[str, Callable[[Json, Find], Iterator[Remark]]] = {
+_OF_KIND: dict[str, Callable[[Json, Find], Iterator[LintWarning]]] = {
     INTENTIONS: _intentions,
     "proxy-defaults": _proxy_defaults,
     "service-defaults": _service_defaults,
@@ -187,17 +192,17 @@ _OF_KIND: dict[str, Callable[[Json, Find], Iterator[Remark]]] = {
 }
 
 
-def _unreachable(matches: Sequence[Json], at: Path) -> Iterator[Remark]:
+def _unreachable(matches: Sequence[Json], at: Path) -> Iterator[LintWarning]:
     demands = [_Demands.of(match) for match in matches]
     catch_all = [i for i, one in enumerate(demands) if one.covers(_Demands.of({}))][:1]
     for i, match in enumerate(matches):
         if "?" in match.get("PathExact", "") + match.get("PathPrefix", ""):
-            yield Remark(
+            yield LintWarning(
                 "never-matches", "it never matches, because a path does not include the query string (`?`)", (*at, i)
             )
         for earlier in (*catch_all, *range(max(0, i - _COMPARED_MAX), i)):
             if earlier < i and demands[earlier].covers(demands[i]):
-                yield Remark("unreachable", f"{at[-1]}[{earlier}] already matches all of these requests", (*at, i))
+                yield LintWarning("unreachable", f"{at[-1]}[{earlier}] already matches all of these requests", (*at, i))
                 break
 
 

@@ -58,7 +58,7 @@ def extras(logs: Json) -> list[str]:
     return sorted(filter(_EXTRA.fullmatch, found))[:EXTRAS_MAX]
 
 
-def faults(logs: Json) -> Iterator[str]:
+def errors(logs: Json) -> Iterator[str]:
     known = {*KEY_OF, *extras(logs)}
     for match in _operators(logs):
         if match[1].upper() not in known:

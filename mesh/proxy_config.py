@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from rostra.mesh.fields import Block, Field, Findings, Json, Many, Number, Opaque, Place, Text, Type
+from rostra.mesh.fields import Cursor, Decoder, Field, Json, Many, Number, Opaque, Table, Text, Type
 from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, PORT, PROTOCOL, SWITCH, TEXT
 from rostra.mesh.merge import snake
@@ -19,7 +19,7 @@ from rostra.mesh.merge import snake
 class _Objects(Type):
     """A text with objects of JSON, and commas between. They are Envoy's own configuration: an *escape hatch*."""
 
-    def read(self, given: Any, at: Place) -> Any:
+    def read(self, given: Any, at: Cursor) -> Any:
         try:
             found = json.loads(f"[{LONG_TEXT.read(given, at) or ''}]")
         except (ValueError, RecursionError):
@@ -27,7 +27,7 @@ class _Objects(Type):
         return (
             tuple(found)
             if all(type(one) is dict for one in found)
-            else at.is_not("a string that contains JSON objects", given)
+            else at.wrong_type("a string that contains JSON objects", given)
         )
 
 
@@ -66,7 +66,7 @@ _AT_START = (
     *_fields(_OBJECTS, "envoy_extra_stats_sinks_json envoy_stats_config_json envoy_tracing_json"),
 )
 AT_START = frozenset(field.name for field in _AT_START)
-PROXY = Block(
+PROXY = Table(
     *_fields(PROTOCOL, "protocol"),
     *_fields(Text("builtin envoy"), "engine"),
     *_fields(NAME, "bind_address"),
@@ -80,34 +80,34 @@ PROXY = Block(
     *_fields(_OBJECTS, "envoy_public_listener_json envoy_listener_tracing_json envoy_local_cluster_json"),
     *_AT_START,
 )
-UPSTREAM = Block(
+UPSTREAM = Table(
     *_fields(PROTOCOL, "protocol"),
     *_fields(COUNT, "connect_timeout_ms"),
-    *_fields(Block(*parts.LIMITS), "limits"),
+    *_fields(Table(*parts.LIMITS), "limits"),
     *_fields(parts.PASSIVE_HEALTH.type, "passive_health_check"),
     *_fields(_BALANCE, "balance_outbound_connections"),
     *_fields(_OBJECTS, "envoy_listener_json envoy_cluster_json"),
 )
 
 
-def usable(table: Block, config: Json | None) -> Json:
+def usable(table: Table, config: Json | None) -> Json:
     """The keys that have no fault, decoded. All names are in snake_case."""
-    findings = Findings()
-    found = table.read(config or {}, Place(findings)) or {}
-    wrong = {fault.path[0] for fault in findings.faults if fault.path}
+    decoder = Decoder()
+    found = table.read(config or {}, Cursor(decoder)) or {}
+    wrong = {error.path[0] for error in decoder.errors if error.path}
     blocks = ("limits", "passive_health_check")
     return {key: snake(value) if key in blocks else value for key, value in found.items() if key not in wrong}
 
 
-def is_hatch(key: str) -> bool:
+def is_escape_hatch(key: str) -> bool:
     """Whether this key lets its writer make Envoy read files, or send to any socket."""
     return key.startswith("envoy_") and key.endswith(("_json", "_url"))
 
 
 def warnings(proxy: Json) -> Iterator[str]:
     """About the `proxy` of a registration."""
-    findings = Findings()
-    PROXY.read(proxy.get("config") or {}, Place(findings, ("Config",)))
+    decoder = Decoder()
+    PROXY.read(proxy.get("config") or {}, Cursor(decoder, ("Config",)))
     for i, upstream in enumerate(proxy.get("upstreams") or ()):
-        UPSTREAM.read(upstream.get("config") or {}, Place(findings, ("Upstreams", i, "Config")))
-    return (f"ignored: {fault}" for fault in findings.faults)
+        UPSTREAM.read(upstream.get("config") or {}, Cursor(decoder, ("Upstreams", i, "Config")))
+    return (f"ignored: {error}" for error in decoder.errors)

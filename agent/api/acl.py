@@ -22,12 +22,14 @@ from rostra.acl.rules import RESOURCES, BadRule, read_rules
 from rostra.acl.templates import DESCRIPTIONS, IDENTITIES, TEMPLATES, problem, rules_of
 from rostra.agent.api.ui import LOOK_EVERY_S, read_lists
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Many, Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import WARNING_HEADER, parameters, read_body, read_parameters
 from rostra.agent.http.permissions import May, anybody, at_servers, once_read
 from rostra.agent.http.reads import consistency_headers, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response, load_json
+from rostra.mesh.fields import Many, Table
 from rostra.server.state.acl import (
     ANONYMOUS,
     ANONYMOUS_SECRET,
@@ -72,35 +74,35 @@ _ONLY_HASHED = (
 )
 _QUESTIONS_MAX, _REMARKS_MAX = 64, 8
 
-_LINK = Table(fields(Type.TEXT, "id name"), is_strict=False)
+_LINK = Table(fields(types.TEXT, "id name"), is_strict=False)
 _LINKS = (
     fields(Many(_LINK), "policies"),
-    fields(Many(Table(fields(Type.TEXT, "service_name"), fields(Type.TEXTS, "datacenters"))), "service_identities"),
-    fields(Many(Table(fields(Type.TEXT, "node_name datacenter"))), "node_identities"),
+    fields(Many(Table(fields(types.TEXT, "service_name"), fields(types.TEXTS, "datacenters"))), "service_identities"),
+    fields(Many(Table(fields(types.TEXT, "node_name datacenter"))), "node_identities"),
     fields(
         Many(
             Table(
-                fields(Type.TEXT, "template_name"),
-                fields(Table(fields(Type.TEXT, "name")), "template_variables"),
-                fields(Type.TEXTS, "datacenters"),
+                fields(types.TEXT, "template_name"),
+                fields(Table(fields(types.TEXT, "name")), "template_variables"),
+                fields(types.TEXTS, "datacenters"),
             )
         ),
         "templated_policies",
     ),
 )
-_SHOWN = fields(Type.UNREAD, "hash create_index modify_index create_time expiration_time auth_method legacy namespace")
-_POLICY = Table(fields(Type.TEXT, "id name description rules"), fields(Type.TEXTS, "datacenters"), _SHOWN)
-_ROLE = Table(fields(Type.TEXT, "id name description"), *_LINKS, _SHOWN)
+_SHOWN = fields(types.UNREAD, "hash create_index modify_index create_time expiration_time auth_method legacy namespace")
+_POLICY = Table(fields(types.TEXT, "id name description rules"), fields(types.TEXTS, "datacenters"), _SHOWN)
+_ROLE = Table(fields(types.TEXT, "id name description"), *_LINKS, _SHOWN)
 _TOKEN = Table(
-    fields(Type.TEXT, "accessor_id secret_id name description"),
-    fields(Type.SWITCH, "local"),
-    fields(Type.DURATION, "expiration_ttl"),
+    fields(types.TEXT, "accessor_id secret_id name description"),
+    fields(types.SWITCH, "local"),
+    fields(types.DURATION, "expiration_ttl"),
     fields(Many(_LINK), "roles"),
     *_LINKS,
     tuple(field for field in _SHOWN if field.name != "expiration_time"),
-    fields(Type.TEXT, "expiration_time"),
+    fields(types.TEXT, "expiration_time"),
 )
-_QUESTION = Table(fields(Type.TEXT, "resource access segment"), is_strict=False)
+_QUESTION = Table(fields(types.TEXT, "resource access segment"), is_strict=False)
 
 Json = dict[str, Any]
 Handler = Callable[[Request, Agent], Awaitable[Response]]
@@ -709,7 +711,7 @@ async def delete_token(request: Request, agent: Agent) -> Response:
 
 async def bootstrap(request: Request, agent: Agent) -> Response:
     """Creates the initial management token. It works only once."""
-    secret = read_body(request, Table(fields(Type.TEXT, "bootstrap_secret")), empty=True)["bootstrap_secret"]
+    secret = read_body(request, Table(fields(types.TEXT, "bootstrap_secret")), empty=True)["bootstrap_secret"]
     _check_chosen_ids("", secret)
     command = BootstrapAcls(str(uuid.uuid4()), secret or str(uuid.uuid4()))
     row = await write(agent.servers, command, request.caller)
@@ -773,7 +775,7 @@ async def template(request: Request, agent: Agent) -> Response:
 async def preview_template(request: Request, agent: Agent) -> Response:
     """Renders a templated policy with the `Name` in the body."""
     template_name = request.params["name"]
-    name = read_body(request, Table(fields(Type.TEXT, "name")), empty=True)["name"]
+    name = read_body(request, Table(fields(types.TEXT, "name")), empty=True)["name"]
     if why := problem(template_name, name):
         raise BadRequest(f"Bad request: {why}")
     return json_response(_policy_json(_synthetic_policy(template_name, name)))

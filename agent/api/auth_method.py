@@ -8,11 +8,13 @@ from typing import Any
 
 from rostra.agent.api.acl import Json, as_declared, deleted, routes, row_of, rows_of, token_shown, uuid_in
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import read_body
 from rostra.agent.http.permissions import anybody, at_servers
 from rostra.agent.http.routing import Request, Response, json_response
+from rostra.mesh.fields import Table
 from rostra.runtime.filter import ByName, Fields, Kind, compiled
 from rostra.server.state.auth_method import (
     BindingRow,
@@ -30,21 +32,21 @@ from rostra.wire.durations import MILLISECOND, format_duration
 from rostra.wire.errors import BadRequest
 
 _MISSING_NAME = "Bad request: Missing auth method name"
-_SHOWN = fields(Type.UNREAD, "create_index modify_index namespace namespace_rules")
+_SHOWN = fields(types.UNREAD, "create_index modify_index namespace namespace_rules")
 _METHOD = Table(
-    fields(Type.TEXT, "name type description display_name token_locality token_name_format"),
-    fields(Type.DURATION, "max_token_ttl"),
-    fields(Type.MAP, "config"),
+    fields(types.TEXT, "name type description display_name token_locality token_name_format"),
+    fields(types.DURATION, "max_token_ttl"),
+    fields(types.MAP, "config"),
     _SHOWN,
 )
 _BINDING = Table(
-    fields(Type.TEXT, "id description auth_method selector bind_type bind_name"),
-    fields(Type.TEXT_MAP, "bind_vars"),
+    fields(types.TEXT, "id description auth_method selector bind_type bind_name"),
+    fields(types.TEXT_MAP, "bind_vars"),
     _SHOWN,
 )
-_LOGIN = Table(fields(Type.TEXT, "auth_method bearer_token"), fields(Type.TEXT_MAP, "meta"))
-_AUTH_URL = Table(fields(Type.TEXT, "auth_method redirect_uri client_nonce"), fields(Type.TEXT_MAP, "meta"))
-_CALLBACK = Table(fields(Type.TEXT, "auth_method state code client_nonce"))
+_LOGIN = Table(fields(types.TEXT, "auth_method bearer_token"), fields(types.TEXT_MAP, "meta"))
+_AUTH_URL = Table(fields(types.TEXT, "auth_method redirect_uri client_nonce"), fields(types.TEXT_MAP, "meta"))
+_CALLBACK = Table(fields(types.TEXT, "auth_method state code client_nonce"))
 #: As `server/methods/login.py` has it: a selector is read here, before the log.
 _SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
 

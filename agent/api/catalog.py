@@ -15,10 +15,11 @@ from rostra.agent.checks import kinds
 from rostra.agent.cluster.cache import Rendering
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
+from rostra.agent.definitions import types
 from rostra.agent.definitions.fields import stored
 from rostra.agent.definitions.location import locality_of, location_fields
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
-from rostra.agent.definitions.schema import CHECK, LOCALITY, PROXY, SERVICE, Many, Table, Type, api_name, fields
+from rostra.agent.definitions.schema import CHECK, LOCALITY, PROXY, SERVICE, api_name, fields
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import anybody, at_servers
@@ -39,6 +40,7 @@ from rostra.agent.views.api_json import (
     service_json,
 )
 from rostra.agent.views.row_filters import Among, Matching, NodeWith, pairs, rules_for
+from rostra.mesh.fields import Many, Table
 from rostra.server.state.catalog import NAME_RESERVED, Deregister, Nodes, NodeServices, Register, ServiceNames, Services
 from rostra.server.state.gateway import GatewayServices
 from rostra.server.state.health import ConnectInstances, ServiceInstances
@@ -201,51 +203,51 @@ async def datacenters(request: Request, agent: Agent) -> Response:
 
 
 #: What Consul's catalog knows of a definition: it stands there as an agent would have registered it.
-_PROXY = Table(tuple(field for name, field in PROXY.in_bodies.items() if name != "mode"), has_snake=True)
+_PROXY = Table(tuple(field for name, field in PROXY.by_name.items() if name != "mode"), has_snake=True)
 _DEFINITION = Table(
     CHECK.only(
         "http method body tcp grpc alias_node alias_service docker_container_id shell tls_skip_verify grpc_use_tls "
         "output_max_size script_args header ttl interval timeout deregister_critical_service_after "
         "tcp_use_tls udp os_service h2ping tls_server_name disable_redirects"
     ),
-    fields(Type.SWITCH, "h2ping_use_tls"),
-    fields(Type.TEXT, "session_name"),
+    fields(types.SWITCH, "h2ping_use_tls"),
+    fields(types.TEXT, "session_name"),
     is_strict=False,
 )
-INDEXES = fields(Type.UNREAD, "create_index modify_index")
+INDEXES = fields(types.UNREAD, "create_index modify_index")
 #: Current clients send these with every node, service and check.
-TENANCY = (*fields(Type.PARTITION, "partition"), *fields(Type.PEER, "peer_name"))
+TENANCY = (*fields(types.PARTITION, "partition"), *fields(types.PEER, "peer_name"))
 SERVICE_IN_CATALOG = Table(
     SERVICE.only("kind id service tags address meta port enable_tag_override tagged_addresses weights"),
     SERVICE.only("ports socket_path locality"),
-    fields(Type.UNREAD, "datacenter"),  # an agent shows its services with it
+    fields(types.UNREAD, "datacenter"),  # an agent shows its services with it
     TENANCY,
     fields(_PROXY, "proxy"),
-    fields(Table(fields(Type.SWITCH, "native"), is_strict=False), "connect"),
+    fields(Table(fields(types.SWITCH, "native"), is_strict=False), "connect"),
     INDEXES,
 )
 CHECK_IN_CATALOG = Table(
-    fields(Type.TEXT, "node check_id name status notes output service_id type interval timeout"),
-    fields(Type.WHOLE, "exposed_port"),
+    fields(types.TEXT, "node check_id name status notes output service_id type interval timeout"),
+    fields(types.WHOLE, "exposed_port"),
     TENANCY,
-    fields(Type.UNREAD, "service_name service_tags"),
+    fields(types.UNREAD, "service_name service_tags"),
     fields(_DEFINITION, "definition"),
     INDEXES,
 )
 _REGISTRATION = Table(
-    fields(Type.TEXT, "datacenter id node address"),
-    fields(Type.TEXT_MAP, "tagged_addresses node_meta"),
-    fields(Type.SWITCH, "skip_node_update"),
+    fields(types.TEXT, "datacenter id node address"),
+    fields(types.TEXT_MAP, "tagged_addresses node_meta"),
+    fields(types.SWITCH, "skip_node_update"),
     fields(LOCALITY, "locality"),
     TENANCY,
-    fields(Type.UNREAD, "token"),
+    fields(types.UNREAD, "token"),
     fields(SERVICE_IN_CATALOG, "service"),
     fields(CHECK_IN_CATALOG, "check"),
     fields(Many(CHECK_IN_CATALOG), "checks"),
     INDEXES,
 )
 _DEREGISTRATION = Table(
-    fields(Type.TEXT, "datacenter node service_id check_id"), fields(Type.UNREAD, "address token"), TENANCY
+    fields(types.TEXT, "datacenter node service_id check_id"), fields(types.UNREAD, "address token"), TENANCY
 )
 
 

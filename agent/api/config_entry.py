@@ -33,19 +33,19 @@ from rostra.mesh import entries
 from rostra.mesh.chain import CONNECT_TIMEOUT_NS, Options, compile_chain
 from rostra.mesh.entries import INTENTIONS, KINDS, Decoded, key_of, kind_named, lines, title
 from rostra.mesh.fields import (
-    FAULTS_MAX,
-    Block,
-    ByName,
+    ERRORS_MAX,
+    Cursor,
+    Decoder,
     Duration,
-    Fault,
     Field,
-    Findings,
+    FieldError,
     Json,
     Many,
+    MapOf,
     Number,
     Path,
-    Place,
     Switch,
+    Table,
     Text,
     Type,
     dotted,
@@ -88,11 +88,11 @@ def _show(key: Key, row: Row) -> Json:
 
 def _filter_field(of: Type) -> Any:
     """Describe a field of an entry for `?filter`; None if it has no fixed structure, as `Config`."""
-    if isinstance(of, Block):
+    if isinstance(of, Table):
         return Fields(**{field.name: found for field in of.fields if (found := _filter_field(field.type))})
     if isinstance(of, Many):
         item = _filter_field(of.item)
-        if isinstance(of, ByName):
+        if isinstance(of, MapOf):
             return item and filters.ByName(item)
         return filters.Each(item) if isinstance(item, Fields) else Kind.TEXTS if item is Kind.TEXT else None
     if isinstance(of, Duration):
@@ -150,9 +150,9 @@ async def delete(request: Request, agent: Agent) -> Response:
     return json_response(done if cas else {})
 
 
-_BESIDE_WRITES = Block(
+_BESIDE_WRITES = Table(
     Field("Delete", Many(TEXT, count_max=4096), "Each as KIND/NAME."),
-    Field("CAS", ByName(Number(0, 2**63), count_max=8192), "By KIND/NAME, the ModifyIndex that it must have."),
+    Field("CAS", MapOf(Number(0, 2**63), count_max=8192), "By KIND/NAME, the ModifyIndex that it must have."),
 )
 
 
@@ -172,12 +172,12 @@ async def changes_in(request: Request) -> ChangeEntries:
     """What a body for `apply` asks for. Raises BadRequest and HttpError."""
     body = _body(request)
     given = body.pop("Write", None) or []
-    rest, writes, faults = _read(request, _BESIDE_WRITES, body), [], list[Fault]()
+    rest, writes, faults = _read(request, _BESIDE_WRITES, body), [], list[FieldError]()
     for i, one in enumerate(given if isinstance(given, list) else [given]):
         entry, found = await entry_in(request, one)
         writes.append(entry)
         faults += [fault._replace(path=("Write", i, *fault.path)) for fault in found]
-    _refuse(faults[:FAULTS_MAX])
+    _refuse(faults[:ERRORS_MAX])
     return ChangeEntries(tuple(writes), rest.get("Delete", ()), rest.get("CAS"))
 
 
@@ -206,16 +206,16 @@ async def entry_in(request: Request, given: Any) -> Decoded:
     return decoded
 
 
-def _read(request: Request, table: Block, body: Json) -> Json:
+def _read(request: Request, table: Table, body: Json) -> Json:
     ignored: list[Path] = []
-    findings = Findings(ignored)
-    found: Json = table.read(body, Place(findings))
+    decoder = Decoder(ignored)
+    found: Json = table.read(body, Cursor(decoder))
     note_unknown(request, map(dotted, ignored))
-    _refuse([fault._replace(is_decoding=True) for fault in findings.faults])
+    _refuse([fault._replace(is_decoding=True) for fault in decoder.errors])
     return found
 
 
-def _refuse(faults: Sequence[Fault]) -> None:
+def _refuse(faults: Sequence[FieldError]) -> None:
     if any(fault.is_decoding for fault in faults):
         raise BadRequest(f"Bad request: Request decoding failed: {lines(faults)}")
     if faults:
@@ -246,14 +246,14 @@ def as_header(warnings: Sequence[str]) -> dict[str, str]:
 
 
 async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> list[str]:
-    idle = sorted({entry["Kind"] for entry in written if not KINDS[entry["Kind"]].is_obeyed})
+    idle = sorted({entry["Kind"] for entry in written if not KINDS[entry["Kind"]].has_effect})
     found = [f"{kind} is stored, but has no effect on proxies" for kind in idle]
     with suppress(TimeoutError, RostraError):
         async with asyncio.timeout(_WARNINGS_S):
             for entry in written:
                 await get_scheduler().wait_turn()
                 found += [f"{title(entry)}: {text}" async for text in _about(request, agent, entry)]
-    return found[:FAULTS_MAX]
+    return found[:ERRORS_MAX]
 
 
 def _idle(entry: Json) -> list[str]:
@@ -281,7 +281,7 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
         yield str(remark)
     if asks_http and not agent.proxies.has_envoy:
         yield ONLY_TCP
-    if KINDS[entry["Kind"]].is_obeyed and (idle := _idle(entry)):
+    if KINDS[entry["Kind"]].has_effect and (idle := _idle(entry)):
         yield f"{', '.join(idle)}: stored, but without effect on proxies"
     if foreign := sorted(datacenters_of(entry) - {agent.datacenter}):
         yield f"no connection can be made to {', '.join(foreign)}: there is only the datacenter {agent.datacenter}"
@@ -304,7 +304,7 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
 
 # -- discovery chains -------------------------------------------------------------------------------------------------
 
-_OVERRIDES = Block(
+_OVERRIDES = Table(
     Field("OverrideProtocol", PROTOCOL, "With tcp, routers and splitters are left out."),
     Field("OverrideConnectTimeout", DURATION, "In place of each resolver's."),
     Field("OverrideMeshGateway", MESH_GATEWAY, "In place of the defaults'."),

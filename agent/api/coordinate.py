@@ -6,7 +6,8 @@ from typing import Any
 
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import at_servers
@@ -14,6 +15,7 @@ from rostra.agent.http.reads import answer
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape
 from rostra.agent.views.near import node_of
+from rostra.mesh.fields import Table
 from rostra.server.state.coordinate import CoordinateRow, Coordinates
 from rostra.server.state.health import ServiceInstances
 from rostra.server.state.rows import read_row
@@ -53,8 +55,8 @@ async def datacenters(request: Request, agent: Agent) -> Response:
     return json_response([{"Datacenter": agent.datacenter, "AreaID": "wan", "Coordinates": shown}])
 
 
-_COORDINATE = Table(fields(Type.UNREAD, "vec error adjustment height"))
-_UPDATE = Table(fields(Type.TEXT, "datacenter node"), fields(Type.UNREAD, "segment"), fields(_COORDINATE, "coord"))
+_COORDINATE = Table(fields(types.UNREAD, "vec error adjustment height"))
+_UPDATE = Table(fields(types.TEXT, "datacenter node"), fields(types.UNREAD, "segment"), fields(_COORDINATE, "coord"))
 
 
 async def update(request: Request, agent: Agent) -> Response:

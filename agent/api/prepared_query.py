@@ -15,9 +15,9 @@ from typing import Any
 from rostra.agent.cluster.cache import RowSet
 from rostra.agent.cluster.interface import Barrier, Key, Row
 from rostra.agent.context import Agent
-from rostra.agent.definitions.fields import given
-from rostra.agent.definitions.schema import Many, Table, Type, fields
-from rostra.agent.definitions.unknown import drop_empty_unknown
+from rostra.agent.definitions import types
+from rostra.agent.definitions.fields import drop_empty_unknown, given
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import at_servers, row_by_row
@@ -33,6 +33,7 @@ from rostra.agent.http.routing import JSON_TYPE, TEXT_TYPE, Request, Response, R
 from rostra.agent.views.api_json import Shape, as_array, guard_header, instance_json
 from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, apart, nearest_first, nearness, pieces_in
 from rostra.agent.views.prepared_query import check, chooser, definitions_in
+from rostra.mesh.fields import Many, Table
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.health import ConnectInstances, ServiceInstances
@@ -43,21 +44,23 @@ from rostra.wire.errors import BadRequest
 _NOT_FOUND = "Query not found"
 _NAME, _ADDRESS = NodeRow._fields.index("name"), NodeRow._fields.index("address")
 
-_TARGET = Table(fields(Type.TEXT, "datacenter"), fields(Type.PEER, "peer"), fields(Type.PARTITION, "partition"))
-_FAILOVER = Table(fields(Type.WHOLE, "nearest_n"), fields(Type.TEXTS, "datacenters"), fields(Many(_TARGET), "targets"))
-_SERVICE = Table(
-    fields(Type.TEXT, "service near"),
-    fields(Type.SWITCH, "only_passing connect"),
-    fields(Type.TEXTS, "ignore_check_ids tags"),
-    fields(Type.TEXT_MAP, "node_meta service_meta"),
-    fields(Type.UNREAD, "failover"),
+_TARGET = Table(fields(types.TEXT, "datacenter"), fields(types.PEER, "peer"), fields(types.PARTITION, "partition"))
+_FAILOVER = Table(
+    fields(types.WHOLE, "nearest_n"), fields(types.TEXTS, "datacenters"), fields(Many(_TARGET), "targets")
 )
-_TEMPLATE = Table(fields(Type.TEXT, "type regexp"), fields(Type.SWITCH, "remove_empty_tags"))
+_SERVICE = Table(
+    fields(types.TEXT, "service near"),
+    fields(types.SWITCH, "only_passing connect"),
+    fields(types.TEXTS, "ignore_check_ids tags"),
+    fields(types.TEXT_MAP, "node_meta service_meta"),
+    fields(types.UNREAD, "failover"),
+)
+_TEMPLATE = Table(fields(types.TEXT, "type regexp"), fields(types.SWITCH, "remove_empty_tags"))
 _QUERY = Table(
-    fields(Type.TEXT, "id name session token"),
+    fields(types.TEXT, "id name session token"),
     fields(_TEMPLATE, "template"),
-    fields(Table(fields(Type.TEXT, "ttl")), "dns"),
-    fields(Type.UNREAD, "service create_index modify_index"),
+    fields(Table(fields(types.TEXT, "ttl")), "dns"),
+    fields(types.UNREAD, "service create_index modify_index"),
 )
 
 

@@ -6,14 +6,16 @@ import uuid
 from typing import Any
 
 from rostra.agent.context import Agent
+from rostra.agent.definitions import types
 from rostra.agent.definitions.fields import given
-from rostra.agent.definitions.schema import Many, Table, Type, fields
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import answer
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape, session_json, ttl_text
+from rostra.mesh.fields import Many, Table
 from rostra.server.state.catalog import SERF_HEALTH
 from rostra.server.state.session import (
     LOCK_DELAY_MS_MAX,
@@ -28,10 +30,10 @@ from rostra.wire.durations import HOUR, MILLISECOND, SECOND, format_duration, pa
 TTL_MAX_NS = 24 * HOUR
 
 _SESSION = Table(
-    fields(Type.TEXT, "name node behavior ttl datacenter"),
-    fields(Type.LOCK_DELAY, "lock_delay"),
-    fields(Type.TEXTS, "checks node_checks"),
-    fields(Many(Table(fields(Type.TEXT, "id"), is_strict=False)), "service_checks"),
+    fields(types.TEXT, "name node behavior ttl datacenter"),
+    fields(types.LOCK_DELAY, "lock_delay"),
+    fields(types.TEXTS, "checks node_checks"),
+    fields(Many(Table(fields(types.TEXT, "id"), is_strict=False)), "service_checks"),
     is_strict=False,
 )
 _SESSIONS = Shape(lambda key, row: session_json(row)).all

@@ -13,16 +13,17 @@ from typing import Any
 from rostra.agent.api.catalog import CHECK_IN_CATALOG, SERVICE_IN_CATALOG, TENANCY, check_map, service_map
 from rostra.agent.api.kv import given_session, locking_session
 from rostra.agent.context import Agent
-from rostra.agent.definitions.fields import quoted, read
+from rostra.agent.definitions import types
+from rostra.agent.definitions.fields import drop_empty_unknown, quoted, read
 from rostra.agent.definitions.location import locality_of
-from rostra.agent.definitions.schema import LOCALITY, Table, Type, fields
-from rostra.agent.definitions.unknown import drop_empty_unknown
+from rostra.agent.definitions.schema import LOCALITY, fields
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import note_unknown, parameters
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.reads import read_options
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, load_json
 from rostra.agent.views.api_json import as_array, check_json, dump_kv, node_json, service_json
+from rostra.mesh.fields import Table
 from rostra.server.state.catalog import Deregister, Register
 from rostra.server.state.kv import DeleteKey, DeleteTree, SetKey
 from rostra.server.state.txn import LOOKS, PARTS_MAX, LookAtCatalog, LookAtKey, LookAtTree, transact
@@ -31,25 +32,25 @@ from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError, TooLar
 
 Given = dict[str, Any]  # the fields of an operation, or of what it is about
 
-_VERSIONED = (*fields(Type.WHOLE, "modify_index"), *fields(Type.UNREAD, "create_index"))
-_ONE_NAMESPACE = fields(Type.NAMESPACE, "namespace")
-_KEY = Table(fields(Type.TEXT, "verb key value session"), fields(Type.WHOLE, "flags index"), _ONE_NAMESPACE)
+_VERSIONED = (*fields(types.WHOLE, "modify_index"), *fields(types.UNREAD, "create_index"))
+_ONE_NAMESPACE = fields(types.NAMESPACE, "namespace")
+_KEY = Table(fields(types.TEXT, "verb key value session"), fields(types.WHOLE, "flags index"), _ONE_NAMESPACE)
 _NODE = Table(
-    fields(Type.TEXT, "id node address datacenter"),
-    fields(Type.TEXT_MAP, "tagged_addresses meta"),
+    fields(types.TEXT, "id node address datacenter"),
+    fields(types.TEXT_MAP, "tagged_addresses meta"),
     fields(LOCALITY, "locality"),
     TENANCY,
     _VERSIONED,
 )
 _SERVICE = Table(
-    tuple(SERVICE_IN_CATALOG.in_bodies.values()), fields(Type.UNREAD, "content_hash"), _ONE_NAMESPACE, _VERSIONED
+    tuple(SERVICE_IN_CATALOG.by_name.values()), fields(types.UNREAD, "content_hash"), _ONE_NAMESPACE, _VERSIONED
 )
-_CHECK = Table(tuple(CHECK_IN_CATALOG.in_bodies.values()), _ONE_NAMESPACE, _VERSIONED)
+_CHECK = Table(tuple(CHECK_IN_CATALOG.by_name.values()), _ONE_NAMESPACE, _VERSIONED)
 _OPERATION = Table(
     fields(_KEY, "kv"),
-    fields(Table(fields(Type.TEXT, "verb"), fields(_NODE, "node")), "node"),
-    fields(Table(fields(Type.TEXT, "verb node"), fields(_SERVICE, "service")), "service"),
-    fields(Table(fields(Type.TEXT, "verb"), fields(_CHECK, "check")), "check"),
+    fields(Table(fields(types.TEXT, "verb"), fields(_NODE, "node")), "node"),
+    fields(Table(fields(types.TEXT, "verb node"), fields(_SERVICE, "service")), "service"),
+    fields(Table(fields(types.TEXT, "verb"), fields(_CHECK, "check")), "check"),
 )
 
 

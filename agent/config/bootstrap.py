@@ -11,30 +11,30 @@ import re
 from typing import Any
 
 from rostra.agent.config.check_entries import read_entry
-from rostra.agent.config.problems import Found
+from rostra.agent.config.problems import LoadState
 from rostra.agent.definitions.values import Secret
 from rostra.mesh.entries import key_of, title
-from rostra.mesh.fields import folded, nearest
+from rostra.mesh.fields import did_you_mean, folded
 from rostra.wire.errors import BadRequest
 
 
-def settle_founding(found: Found) -> None:
+def validate_bootstrap(found: LoadState) -> None:
     v = found.values
     if v["ca_config"] or v["ca_provider"] != "consul":
         _settle_ca(found)
     first_of_name: dict[tuple[str, str], dict[str, Any]] = {}
     blocks = _blocks(v["first_entries"])
     for n, block in enumerate(blocks):
-        entry, faults = read_entry(block)
-        for fault in faults:
-            found.complain("first_entries", f"{title(entry) if entry else f'entry {n + 1}'}: {fault}")
-        if not faults and first_of_name.setdefault(key_of(entry), block) is not block:
+        entry, errors = read_entry(block)
+        for error in errors:
+            found.reject_setting("first_entries", f"{title(entry) if entry else f'entry {n + 1}'}: {error}")
+        if not errors and first_of_name.setdefault(key_of(entry), block) is not block:
             found.concern(*found.origin("first_entries"), f"{title(entry)} is given twice; only the first is written")
     if len(first_of_name) < len(blocks):
         v["first_entries"] = Secret(json.dumps(list(first_of_name.values())))
 
 
-def _settle_ca(found: Found) -> None:
+def _settle_ca(found: LoadState) -> None:
     """Turn `ca_config` into a body of `set-config`, and its `cluster_id` into the trust domain."""
     from rostra.server.ca.settings import is_unencrypted, read_config, vault_credential
 
@@ -43,7 +43,7 @@ def _settle_ca(found: Found) -> None:
     given = {folded(name): (name, value) for block in _blocks(v["ca_config"]) for name, value in block.items()}
     if (cluster_id := given.pop("clusterid", ("", None))[1]) is not None:
         if not re.fullmatch(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}", str(cluster_id)):
-            found.complain("ca_config", "cluster_id was supplied but was not a valid UUID")
+            found.reject_setting("ca_config", "cluster_id was supplied but was not a valid UUID")
         v["trust_domain"] = f"{cluster_id}.consul".lower()
     config = {"Provider": v["ca_provider"], "Config": _usable_fields(found, given)}
     v["ca_config"] = Secret(json.dumps(config))
@@ -60,10 +60,10 @@ def _settle_ca(found: Found) -> None:
             )
     except BadRequest as error:
         for line in error.message.splitlines():
-            found.complain("ca_config", line)
+            found.reject_setting("ca_config", line)
 
 
-def _usable_fields(found: Found, given: dict[str, tuple[str, Any]]) -> dict[str, Any]:
+def _usable_fields(found: LoadState, given: dict[str, tuple[str, Any]]) -> dict[str, Any]:
     """Leave out, each with a warning, the keys that Consul passes over or that only Consul acts on."""
     from rostra.server.ca.settings import CONFIG, OF_A_VAULT
 
@@ -81,7 +81,7 @@ def _usable_fields(found: Found, given: dict[str, tuple[str, Any]]) -> dict[str,
         elif key in map(folded, names):
             fields[name] = value
         else:
-            found.concern(*origin, f"{name[:64]} is not supported, and is ignored{nearest(name, names)}")
+            found.concern(*origin, f"{name[:64]} is not supported, and is ignored{did_you_mean(name, names)}")
     return fields
 
 

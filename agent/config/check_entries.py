@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from rostra.agent.views.api_json import INSTANCE_FIELDS
 from rostra.mesh.entries import Decoded, decode
-from rostra.mesh.fields import FAULTS_MAX, Fault, Findings, Json, Path
+from rostra.mesh.fields import ERRORS_MAX, Decoder, FieldError, Json, Path
 from rostra.mesh.hosts import Host
 from rostra.runtime.filter import compiled
 from rostra.wire.errors import BadRequest
@@ -29,32 +29,32 @@ _OF_KEY = {"RSA": "ne", "EC": "xy", "OKP": "x", "oct": "k"}
 
 
 def read_entry(given: Any, ignored: list[Path] | None = None) -> Decoded:
-    """As `mesh.entries.decode`, with these faults, too. For `ignored`, see `Findings`."""
-    findings = Findings(ignored)
-    decoded = decode(given, findings)
-    for _ in _judge(decoded.entry, findings):
+    """As `mesh.entries.decode`, with these faults, too. For `ignored`, see `Decoder`."""
+    decoder = Decoder(ignored)
+    decoded = decode(given, decoder)
+    for _ in _judge(decoded.entry, decoder):
         pass
     return decoded
 
 
 async def read_entry_in_turns(given: Any, ignored: list[Path] | None = None) -> Decoded:
     """The same on an agent's loop."""
-    findings = Findings(ignored)
-    decoded = decode(given, findings)
-    for _ in _judge(decoded.entry, findings):
+    decoder = Decoder(ignored)
+    decoded = decode(given, decoder)
+    for _ in _judge(decoded.entry, decoder):
         await get_scheduler().wait_turn()
     return decoded
 
 
-def _judge(entry: Json, findings: Findings) -> Iterator[None]:
+def _judge(entry: Json, decoder: Decoder) -> Iterator[None]:
     yield
-    if entry.get("Kind") == "inline-certificate" and not findings.faults:
-        findings.faults += _of_certificate(entry)
-    if entry.get("Kind") == "jwt-provider" and not findings.faults:
-        findings.faults += _of_keys(entry["JSONWebKeySet"])
-    if entry.get("Kind") == "ingress-gateway" and not findings.faults:
-        findings.faults += islice(_shared_hosts(entry), FAULTS_MAX)
-    yield from findings.compile_patterns()
+    if entry.get("Kind") == "inline-certificate" and not decoder.errors:
+        decoder.errors += _of_certificate(entry)
+    if entry.get("Kind") == "jwt-provider" and not decoder.errors:
+        decoder.errors += _of_keys(entry["JSONWebKeySet"])
+    if entry.get("Kind") == "ingress-gateway" and not decoder.errors:
+        decoder.errors += islice(_shared_hosts(entry), ERRORS_MAX)
+    yield from decoder.compile_patterns()
     for name, subset in entry.get("Subsets", {}).items():
         yield
         try:
@@ -62,10 +62,10 @@ def _judge(entry: Json, findings: Findings) -> Iterator[None]:
                 compiled(subset["Filter"], INSTANCE_FIELDS)
         except BadRequest as error:
             message = f'Filter for subset "{name}" is not a valid expression: {error.message}'
-            findings.faults.append(Fault(message, ("Subsets", name, "Filter")))
+            decoder.errors.append(FieldError(message, ("Subsets", name, "Filter")))
 
 
-def _shared_hosts(ingress: Json) -> Iterator[Fault]:
+def _shared_hosts(ingress: Json) -> Iterator[FieldError]:
     """Find hosts that two services of one listener spell differently, such as `a.example` and `a.example.`."""
     for i, listener in enumerate(ingress.get("Listeners", ())):
         rule = f"Hosts must be unique within a specific listener (listener on port {listener['Port']})"
@@ -75,10 +75,10 @@ def _shared_hosts(ingress: Json) -> Iterator[Fault]:
                 owner, spelling = first_use.setdefault(host := Host.of(written), (service["Name"], written))
                 if owner != service["Name"]:
                     both = f'{owner} (as "{spelling}") and of {service["Name"]} (as "{written}")'
-                    yield Fault(f"{rule}: {host} is a host of {both}", ("Listeners", i, "Services", j, "Hosts"))
+                    yield FieldError(f"{rule}: {host} is a host of {both}", ("Listeners", i, "Services", j, "Hosts"))
 
 
-def _of_keys(keys: Json) -> list[Fault]:
+def _of_keys(keys: Json) -> list[FieldError]:
     """Envoy would refuse the listener of each service that names this provider."""
     try:
         if "Remote" in keys:
@@ -94,28 +94,28 @@ def _of_keys(keys: Json) -> list[Fault]:
         if "Remote" in keys
         else 'JWKS is no set of keys, {"keys": […]}, with a key in it'
     )
-    return [] if is_usable else [Fault(why, ("JSONWebKeySet",))]
+    return [] if is_usable else [FieldError(why, ("JSONWebKeySet",))]
 
 
-def _of_certificate(entry: Json) -> list[Fault]:
+def _of_certificate(entry: Json) -> list[FieldError]:
     from cryptography import x509
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
     if "PRIVATE KEY-----" in entry["Certificate"]:  # diffs and dumps hide only the field PrivateKey
-        return [Fault("Certificate holds a private key: give that in PrivateKey alone", ("Certificate",))]
+        return [FieldError("Certificate holds a private key: give that in PrivateKey alone", ("Certificate",))]
     try:
         public = x509.load_pem_x509_certificate(entry["Certificate"].encode()).public_key()
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
-        return [Fault("failed to parse certificate PEM", ("Certificate",))]
+        return [FieldError("failed to parse certificate PEM", ("Certificate",))]
     try:
         # Nothing is signed with it here, and to validate a large key of RSA takes seconds.
         key = load_pem_private_key(entry["PrivateKey"].encode(), None, unsafe_skip_rsa_key_validation=True)
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        return [Fault("failed to parse private key PEM; it must have no password", ("PrivateKey",))]
+        return [FieldError("failed to parse private key PEM; it must have no password", ("PrivateKey",))]
     if key.public_key() != public:
-        return [Fault("the private key is not that of the certificate", ("PrivateKey",))]
+        return [FieldError("the private key is not that of the certificate", ("PrivateKey",))]
     if isinstance(public, RSAPublicKey) and public.key_size < _RSA_BITS_MIN:
-        return [Fault(f"key length must be at least {_RSA_BITS_MIN} bits", ("PrivateKey",))]
+        return [FieldError(f"key length must be at least {_RSA_BITS_MIN} bits", ("PrivateKey",))]
     return []

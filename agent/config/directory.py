@@ -9,14 +9,14 @@ from __future__ import annotations
 import os
 import stat
 
-from rostra.agent.config.problems import Found, is_hidden_or_backup
+from rostra.agent.config.problems import LoadState, is_hidden_or_backup
 
 SUFFIXES = (".hcl", ".json")
 #: How many skipped entries one warning names.
 NAMED_MAX = 20
 
 
-def files_in(found: Found, directory: str, *, has_format: bool) -> list[str]:
+def files_in(found: LoadState, directory: str, *, has_format: bool) -> list[str]:
     """Return the files to read, sorted by name. With `-config-format` they need no suffix, as in Consul."""
     found.watch(directory)
     try:
@@ -56,7 +56,7 @@ def _is_from_init(path: str) -> bool:
     return is_data_directory or os.path.basename(path) == "recovery.key"
 
 
-def cannot_read(found: Found, what: str, path: str, reason: str) -> None:
+def cannot_read(found: LoadState, what: str, path: str, reason: str) -> None:
     found.is_incomplete = True
     found.problem("", "", f"cannot read the configuration {what} {path}: {reason}")
 

@@ -8,20 +8,22 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from rostra.agent.config.directory import SUFFIXES, files_in
 from rostra.agent.config.ignored import IGNORED_BY_NAME, UNUSED, UNUSED_FLAGS, UNUSED_SWITCHES
-from rostra.agent.config.problems import BAD, ConfigErrors, Found, Given, describe
+from rostra.agent.config.problems import BAD, ConfigErrors, Given, LoadState, describe
 from rostra.agent.config.rules import settle, settle_definitions
 from rostra.agent.config.secret_sources import resolve, resolve_blocks, resolve_headers
 from rostra.agent.config.tls import GRPC, HTTPS
-from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH, Form, Many, MapOf, Table, Type
-from rostra.agent.definitions.values import DEFINED, SECRET_BLOCKS, SECRET_KEY, SWITCH, TEXT, TOKEN, Kind, update
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH
+from rostra.agent.definitions.values import SECRET_BLOCKS, SECRET_KEY, SWITCH, TEXT, TOKEN, Kind, update
 from rostra.agent.settings.table import DEFAULTS, GRPC_PORT, SETTINGS, Config, Definition
 from rostra.agent.settings.writers import common, writer_of
+from rostra.mesh.fields import Collection, Cursor, Decoder, Field, Json, MapOf, Path, Table, dotted
 from rostra.runtime import inputs
 from rostra.runtime.flags import take_flags
 
@@ -108,7 +110,7 @@ def _default_for_help(name: str) -> str:
     return f" Default: {' '.join(default) if isinstance(default, tuple) else default}."
 
 
-class Loading(Found):
+class Loading(LoadState):
     """Reads flags and files into what is found."""
 
     # -- flags
@@ -198,8 +200,8 @@ class Loading(Found):
         self.take_settings(document, document.value, _tree(), "")
 
     def known(
-        self, document: hcl.Document, value: dict[str, Any], names: Mapping[str, Any], prefix: str
-    ) -> Iterator[tuple[str, str, Any, str]]:
+        self, document: hcl.Document, value: Json, names: Mapping[str, object], prefix: str
+    ) -> Iterator[tuple[str, str, object, str]]:
         """Of each key that is known: its name, as it is written, its value, and where. The others are problems."""
         for raw, item in value.items():
             name = _find(raw, names)
@@ -209,7 +211,7 @@ class Loading(Found):
             elif item is not None:
                 yield name, raw, item, document.where(value, raw)
 
-    def take_settings(self, document: hcl.Document, value: dict[str, Any], tree: dict[str, Any], prefix: str) -> None:
+    def take_settings(self, document: hcl.Document, value: Json, tree: Json, prefix: str) -> None:
         for name, raw, item, where in self.known(document, value, tree, prefix):
             node, key = tree[name], prefix + name
             if node == _UNUSED_LEAF:
@@ -223,7 +225,7 @@ class Loading(Found):
             else:
                 self.take_setting(SETTINGS[node].kind, item, where, key)
 
-    def take_setting(self, kind: Kind, item: Any, where: str, key: str) -> None:
+    def take_setting(self, kind: Kind, item: object, where: str, key: str) -> None:
         value = self.written(kind, item, where, key)
         if value is BAD:
             return
@@ -232,31 +234,31 @@ class Loading(Found):
             self.warnings.append(f"{where}: {key}: given more than once; the last one applies")
         self.put(key, kind, Given(value, where, key))
 
-    def blocks(self, item: Any, where: str, key: str) -> list[dict[str, Any]]:
-        blocks = [b for b in item if b is not None] if isinstance(item, list) else [item]
-        if all(isinstance(block, dict) for block in blocks):
+    def blocks(self, item: object, where: str, key: str) -> list[Json]:
+        items = [one for one in item if one is not None] if isinstance(item, list) else [item]
+        if len(blocks := [one for one in items if isinstance(one, dict)]) == len(items):
             return blocks
         self.malformed(where, key, f"must be a block, not {describe(item)}")
         return []
 
-    def written(self, kind: Kind, item: Any, where: str, key: str) -> Any:
+    def written(self, kind: Kind, item: object, where: str, key: str) -> object:
         if kind.combine is update and isinstance(item, list) and item and all(isinstance(v, dict) for v in item):
             item = {k: v for block in item for k, v in block.items()}
         if kind in (TOKEN, SECRET_KEY) or (kind is TEXT and key.endswith(".token")):
             item = resolve(self, item, where, key)
         elif kind is SECRET_BLOCKS:
             item = resolve_blocks(self, item, where, key)
-        elif kind is DEFINED[Type.HEADER]:
+        elif kind is types.HEADER.in_file:
             item = resolve_headers(self, item, where, key)
         return BAD if item is BAD else self.convert(kind.read, kind, item, where, key)
 
     # -- definitions
 
     def take_definitions(
-        self, document: hcl.Document, container: dict[str, Any], raw: str, item: Any, node: _Definitions
+        self, document: hcl.Document, container: Json, raw: str, item: object, node: _Definitions
     ) -> None:
         many = isinstance(item, list)
-        for i, one in enumerate(item if many else [item]):
+        for i, one in enumerate(item if isinstance(item, list) else [item]):
             if one is None:
                 continue
             where = document.where(item, i) if many else document.where(container, raw)
@@ -265,7 +267,7 @@ class Loading(Found):
                 self.problem(where, key, f"must be a block, not {describe(one)}")
                 continue
             before = len(self.problems)
-            value = self.shaped(document, one, node.table, key)
+            value = node.table.read(one, Cursor(_FileDecoder(self, document, where), prefix=key))
             if node.table is not WATCH and not str(value.get("name", "")).strip() and len(self.problems) == before:
                 what = "check" if node.table is CHECK else "service"
                 named = what == "check" and (value.get("id") or value.get("check_id"))
@@ -275,41 +277,6 @@ class Loading(Found):
                 {CHECK: self.checks, WATCH: self.watches}.get(node.table, self.services).append(
                     Definition(value, where)
                 )
-
-    def shaped(self, document: hcl.Document, value: dict[str, Any], table: Table, key: str) -> dict[str, Any]:
-        """The object with canonical keys and checked values."""
-        found: dict[str, Any] = {}
-        for name, _raw, item, where in self.known(document, value, table.in_files, f"{key}."):
-            form = table.in_files[name].form
-            result = self.shaped_value(document, item, form, f"{key}.{name}", where)
-            if result is not BAD:
-                found[name] = result
-        return found
-
-    def shaped_value(self, document: hcl.Document, item: Any, form: Form, key: str, where: str) -> Any:
-        if isinstance(form, Type):
-            return self.written(DEFINED[form], item, where, key)
-        if isinstance(form, Many):
-            items = item if isinstance(item, list) else [item]
-            return [
-                self.shaped_value(
-                    document, one, form.table, f"{key}[{i}]",
-                    document.where(item, i) if isinstance(item, list) else where,
-                )
-                for i, one in enumerate(items)
-                if one is not None
-            ]  # fmt: skip
-        blocks = self.blocks(item, where, key)
-        if isinstance(form, MapOf):
-            return {
-                name: self.shaped_value(document, one or {}, form.table, f"{key}.{name}", where)
-                for block in blocks
-                for name, one in block.items()
-            }
-        if len(blocks) > 1:
-            self.problem(where, key, f"given {len(blocks)} times; only one is possible")
-            return BAD
-        return self.shaped(document, blocks[0] if blocks else {}, form, key)
 
     # -- the whole
 
@@ -371,6 +338,56 @@ class Loading(Found):
         return changed
 
 
+class _FileDecoder(Decoder):
+    """The decoding rules for a definition in a file: report every problem with its position, keep values as written."""
+
+    rejects_duplicates = False
+
+    def __init__(self, loading: Loading, document: hcl.Document, where: str) -> None:
+        super().__init__()
+        self._loading, self._document = loading, document
+        self._positions: dict[Path, str] = {(): where}
+
+    def members(self, table: Table, raw: object, at: Cursor) -> Iterator[tuple[str, object]]:
+        where, key = self._locate(at)
+        blocks = self._loading.blocks(raw, where, key)
+        if len(blocks) > 1:
+            self._loading.problem(where, key, f"given {len(blocks)} times; only one is possible")
+        elif blocks:
+            for name, _raw, item, where in self._loading.known(self._document, blocks[0], table.in_files, f"{key}."):
+                self._positions[*at.path, name] = where
+                yield name, item
+
+    def value(self, field: Field, raw: object, at: Cursor) -> object:
+        here = at.below(field.name)
+        if isinstance(field.type, types.Scalar):
+            return self._loading.written(field.type.in_file, raw, *self._locate(here))
+        return field.type.read(raw, here)
+
+    def finish(self, table: Table, decoded: Json, at: Cursor) -> Json:
+        return {name: value for name, value in decoded.items() if value is not BAD}
+
+    def items(self, collection: Collection, raw: object, at: Cursor) -> Iterable[tuple[str | int, object]]:
+        where, key = self._locate(at)
+        if isinstance(collection, MapOf):
+            for block in self._loading.blocks(raw, where, key):
+                for name, one in block.items():
+                    self._positions[*at.path, name] = where
+                    yield name, one or {}
+            return
+        for i, one in enumerate(raw if isinstance(raw, list) else [raw]):
+            if one is not None:
+                self._positions[*at.path, i] = self._document.where(raw, i) if isinstance(raw, list) else where
+                yield i, one
+
+    def collect(self, collection: Collection, decoded: dict[str | int, object]) -> object:
+        return decoded if isinstance(collection, MapOf) else list(decoded.values())
+
+    def _locate(self, at: Cursor) -> tuple[str, str]:
+        """Return the file position and the dotted key of a value."""
+        return self._positions[at.path], dotted((at.prefix, *at.path), None)
+
+
 class _Definitions(NamedTuple):
     key: str
     table: Table
@@ -388,13 +405,13 @@ _FLAGS: dict[str, Kind] = {
 
 
 @cache
-def _tree() -> dict[str, Any]:
+def _tree() -> Json:
     """All known keys: nested dicts down to a field's name, `_UNUSED_LEAF` or `_Definitions`."""
-    leaves: dict[str, Any] = dict.fromkeys(UNUSED, _UNUSED_LEAF)
+    leaves: Json = dict.fromkeys(UNUSED, _UNUSED_LEAF)
     leaves |= {key: name for name, setting in SETTINGS.items() for key in setting.keys}
     tables = {"service": SERVICE, "services": SERVICE, "check": CHECK, "checks": CHECK, "watches": WATCH}
     leaves |= {key: _Definitions(key, table) for key, table in tables.items()}
-    tree: dict[str, Any] = {}
+    tree: Json = {}
     for path, leaf in leaves.items():
         *blocks, last = re.split(r"\.(?!\d)", path)  # one key is named disable_compat_1.9
         here = tree
@@ -409,7 +426,7 @@ def _may_be_directory(path: str) -> bool:
     return os.path.isdir(path) or (os.path.islink(path) and not os.path.exists(path) and not path.endswith(SUFFIXES))
 
 
-def _find(raw: str, known: Mapping[str, Any]) -> str | None:
+def _find(raw: str, known: Mapping[str, object]) -> str | None:
     """The known key that is meant: case does not count, and CamelCase is snake_case."""
     if raw in known:
         return raw
@@ -425,7 +442,7 @@ def _file_of(where: str) -> str:
     return where.rsplit(":", 2)[0]
 
 
-def _did_you_mean(word: str, known: Mapping[str, Any], prefix: str = "") -> str:
+def _did_you_mean(word: str, known: Mapping[str, object], prefix: str = "") -> str:
     import difflib
 
     close = difflib.get_close_matches(word.lower(), list(known), n=1, cutoff=0.7) or sorted(

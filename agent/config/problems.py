@@ -44,7 +44,7 @@ class Given(NamedTuple):
     key: str
 
 
-class Found:
+class LoadState:
     """Of one load."""
 
     def __init__(self) -> None:
@@ -132,7 +132,7 @@ class Found:
         else:
             self.problem(where, key, message)
 
-    def complain(self, field_name: str, message: str) -> None:
+    def reject_setting(self, field_name: str, message: str) -> None:
         """A problem with a setting's value, told where it was set."""
         self.problem(*self.origin(field_name), message)
 

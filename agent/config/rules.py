@@ -13,7 +13,7 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 
-from rostra.agent.config.problems import BAD, Found
+from rostra.agent.config.problems import BAD, LoadState
 from rostra.agent.config.secret_sources import resolve
 from rostra.agent.config.tls import settle_tls
 from rostra.agent.definitions.values import ANY_ADDRESS, Secret
@@ -30,7 +30,7 @@ TAGGED_ADDRESSES_MAX, TAGGED_CHARS_MAX = 64, 255
 _HEADER = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+: [\t -~\xa0-\xff]*")
 
 
-def settle(found: Found) -> None:
+def settle(found: LoadState) -> None:
     _settle_names(found)
     _settle_servers(found)
     _settle_addresses(found)
@@ -43,62 +43,64 @@ def settle(found: Found) -> None:
     if found.watches or not found.values["disable_remote_exec"]:
         _settle_watches(found)
     if given := [name for name in ("ca_provider", "ca_config", "first_entries") if name in found.origins]:
-        _settle_founding(found, given)
+        _settle_bootstrap(found, given)
     if not found.values["server"]:
         found.unused |= {key: None for key in found.given if key.startswith("autopilot.")}
 
 
-def _settle_founding(found: Found, given: Sequence[str]) -> None:
+def _settle_bootstrap(found: LoadState, given: Sequence[str]) -> None:
     if found.values["server"]:
-        from rostra.agent.config.bootstrap import settle_founding
+        from rostra.agent.config.bootstrap import validate_bootstrap
 
-        settle_founding(found)
+        validate_bootstrap(found)
     else:
         found.unused |= {found.origins[name][1]: None for name in given}
 
 
-def _settle_names(found: Found) -> None:
+def _settle_names(found: LoadState) -> None:
     v = found.values
     from rostra.wire.bounds import DATACENTER_CHARS_MAX, NODE_NAME_RULE, is_node_name
 
     v["node_name"] = str(v["node_name"]).strip() or socket.gethostname()
     if not is_node_name(v["node_name"]):
-        found.complain("node_name", f'"{v["node_name"]}" is not a valid node name: {NODE_NAME_RULE}')
+        found.reject_setting("node_name", f'"{v["node_name"]}" is not a valid node name: {NODE_NAME_RULE}')
     elif not re.fullmatch(r"[A-Za-z0-9-]+", v["node_name"]):
         found.warnings.append(
             f'node name "{v["node_name"]}" will not be found by DNS: it has other characters than a-z, 0-9 and -'
         )
     v["node_id"] = str(v["node_id"]).lower()
     if v["node_id"] and not _UUID.fullmatch(v["node_id"]):
-        found.complain("node_id", f'"{v["node_id"]}" is not a UUID')
+        found.reject_setting("node_id", f'"{v["node_id"]}" is not a UUID')
     v["datacenter"] = str(v["datacenter"]).lower()
     if not re.fullmatch(rf"[a-z0-9_-]{{1,{DATACENTER_CHARS_MAX}}}", v["datacenter"]):
-        found.complain(
+        found.reject_setting(
             "datacenter",
             f'datacenter cannot be "{v["datacenter"]}": use only a-z, 0-9, - and _, {DATACENTER_CHARS_MAX} at most',
         )
     for name in ("domain", "alt_domain"):
         v[name] = str(v[name]).strip().strip(".").lower()
         if (v[name] or name == "domain") and not _is_domain(v[name]):
-            found.complain(name, f'"{v[name]}" is not a DNS domain')
+            found.reject_setting(name, f'"{v[name]}" is not a DNS domain')
     if v["node_meta"]:
         from rostra.agent.definitions.definition import meta_problem
 
         problem = meta_problem(v["node_meta"])
         if problem:
-            found.complain("node_meta", problem)
+            found.reject_setting("node_meta", problem)
 
 
-def _settle_servers(found: Found) -> None:
+def _settle_servers(found: LoadState) -> None:
     v = found.values
     n = v["bootstrap_expect"]
     if v["dev"] and n > 1:
-        found.complain("bootstrap_expect", "'bootstrap_expect > 0' not allowed in dev mode")
+        found.reject_setting("bootstrap_expect", "'bootstrap_expect > 0' not allowed in dev mode")
     elif n > 0:
         if n > 1 and v["bootstrap"]:
-            found.complain("bootstrap_expect", "'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive")
+            found.reject_setting(
+                "bootstrap_expect", "'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive"
+            )
         if not v["server"]:
-            found.complain("bootstrap_expect", "'bootstrap_expect > 0' requires 'server = true'")
+            found.reject_setting("bootstrap_expect", "'bootstrap_expect > 0' requires 'server = true'")
         if n == 1:
             v["bootstrap"] = True
             if v["dev"]:
@@ -107,14 +109,14 @@ def _settle_servers(found: Found) -> None:
             survived = f"{n // 2 - 1}, as one of {n - 1}" if n > 2 else "none"
             found.warnings.append(f"bootstrap_expect = {n}: a cluster of {n} servers survives the loss of {survived}")
     elif v["bootstrap_expect"] < 0:
-        found.complain("bootstrap_expect", f"cannot be {n}")
+        found.reject_setting("bootstrap_expect", f"cannot be {n}")
     elif v["bootstrap"] and not v["server"]:
-        found.complain("bootstrap", "'bootstrap = true' requires 'server = true'")
+        found.reject_setting("bootstrap", "'bootstrap = true' requires 'server = true'")
     if v["non_voting_server"]:
         if not v["server"]:
-            found.complain("non_voting_server", "'non_voting_server = true' requires 'server = true'")
+            found.reject_setting("non_voting_server", "'non_voting_server = true' requires 'server = true'")
         elif v["dev"] or v["bootstrap"]:
-            found.complain("non_voting_server", "a server that never votes cannot form a cluster by itself")
+            found.reject_setting("non_voting_server", "a server that never votes cannot form a cluster by itself")
         elif v["bootstrap_expect"] > 0:
             found.warnings.append("bootstrap_expect has no effect: a non-voting server does not bootstrap a cluster")
     if v["dev"] and v["data_dir"]:
@@ -124,27 +126,27 @@ def _settle_servers(found: Found) -> None:
     if v["data_dir"]:
         v["data_dir"] = os.path.abspath(v["data_dir"])
         if os.path.exists(v["data_dir"]) and not os.path.isdir(v["data_dir"]):
-            found.complain("data_dir", f"{v['data_dir']} is not a directory")
+            found.reject_setting("data_dir", f"{v['data_dir']} is not a directory")
 
 
-def _settle_addresses(found: Found) -> None:
+def _settle_addresses(found: LoadState) -> None:
     v = found.values
     v["bind_addr"] = v["bind_addr"] or "0.0.0.0"
     v["node_networks"] = tuple(part.strip() for text in v["node_networks"] for part in text.split(","))
     if v["advertise_addr"] in ANY_ADDRESS:
-        found.complain("advertise_addr", "advertise address cannot be 0.0.0.0, :: or [::]")
+        found.reject_setting("advertise_addr", "advertise address cannot be 0.0.0.0, :: or [::]")
     elif not v["advertise_addr"] and v["bind_addr"] not in ANY_ADDRESS:
         v["advertise_addr"] = v["bind_addr"]
     elif not v["advertise_addr"] and not found.problems:
         try:
             v["advertise_addr"] = pick_address(host_addresses(), ipv6=v["bind_addr"] == "::")
         except ValueError as e:
-            found.complain("bind_addr", str(e))
+            found.reject_setting("bind_addr", str(e))
     v["client_addrs"] = v["client_addrs"] or ("127.0.0.1",)
     v["http_addrs"] = v["http_addrs"] or v["client_addrs"]
     v["dns_addrs"] = v["dns_addrs"] or tuple(a for a in v["client_addrs"] if not a.startswith("unix://"))
     if any(a.startswith("unix://") for a in v["dns_addrs"]):
-        found.complain("dns_addrs", "DNS is not served on unix sockets")
+        found.reject_setting("dns_addrs", "DNS is not served on unix sockets")
     for name in ("https_addrs", "grpc_addrs", "grpc_tls_addrs"):
         v[name] = v[name] or tuple(a for a in v["client_addrs"] if not a.startswith("unix://"))
     if any(a.startswith("unix://") for a in v["https_addrs"]):
@@ -152,10 +154,10 @@ def _settle_addresses(found: Found) -> None:
         v["https_addrs"] = tuple(a for a in v["https_addrs"] if not a.startswith("unix://"))
     settle_tls(found)
     if v["sidecar_min_port"] > v["sidecar_max_port"]:
-        found.complain("sidecar_min_port", f"{v['sidecar_min_port']} is above ports.sidecar_max_port")
+        found.reject_setting("sidecar_min_port", f"{v['sidecar_min_port']} is above ports.sidecar_max_port")
     for field_name, is_wanted in (("join_port", True), ("server_port", v["server"])):
         if is_wanted and v[field_name] < 1 and not (v["dev"] and field_name == "server_port" and not v[field_name]):
-            found.complain(field_name, f"invalid port {v[field_name]}: other nodes have to know it; 1 to 65535")
+            found.reject_setting(field_name, f"invalid port {v[field_name]}: other nodes have to know it; 1 to 65535")
     _refuse_shared_ports(found)
     exposed = [a for a in dict.fromkeys((v["bind_addr"], *v["http_addrs"])) if not _is_local(a)]
     if v["dev"] and exposed:
@@ -164,7 +166,7 @@ def _settle_addresses(found: Found) -> None:
         )
 
 
-def _settle_tagged_addresses(found: Found) -> None:
+def _settle_tagged_addresses(found: LoadState) -> None:
     given = found.values["tagged_addresses"]
     texts = [*given, *given.values()]
     if len(given) > TAGGED_ADDRESSES_MAX or not all(
@@ -175,17 +177,19 @@ def _settle_tagged_addresses(found: Found) -> None:
         found.malformed(*found.origin("tagged_addresses"), f"may have at most {limits}")
 
 
-def _settle_joins(found: Found) -> None:
+def _settle_joins(found: LoadState) -> None:
     """Separate the entries of `retry_join` that are looked up from its addresses."""
     v = found.values
     sources = list(dict.fromkeys(entry for entry in v["retry_join"] if isinstance(entry, JoinSource)))
     v["retry_join"] = tuple(entry for entry in v["retry_join"] if isinstance(entry, str))
     if len(sources) > SOURCES_MAX:
-        found.complain("retry_join", f"has {len(sources)} entries with provider= or exec=; the limit is {SOURCES_MAX}")
+        found.reject_setting(
+            "retry_join", f"has {len(sources)} entries with provider= or exec=; the limit is {SOURCES_MAX}"
+        )
     v["join_sources"] = tuple(_settle_cloud(found, one) if one.provider else one for one in sources)
 
 
-def _settle_cloud(found: Found, source: JoinSource) -> JoinSource:
+def _settle_cloud(found: LoadState, source: JoinSource) -> JoinSource:
     import json
 
     keys, (where, key) = json.loads(source.details.reveal()), found.origin("retry_join")
@@ -208,7 +212,7 @@ def _settle_cloud(found: Found, source: JoinSource) -> JoinSource:
     return source
 
 
-def _settle_recursor(found: Found, recursor: str) -> list[str]:
+def _settle_recursor(found: LoadState, recursor: str) -> list[str]:
     """Return the recursor, or the addresses of its host name.
 
     A name is resolved now and not for each query, because the host's resolver may forward to this agent.
@@ -219,7 +223,7 @@ def _settle_recursor(found: Found, recursor: str) -> list[str]:
         host, port = "", 0
     is_name = bool(_HOST_NAME.fullmatch(host)) and "[" not in recursor
     if not (is_name or is_address(host)) or not 0 < port < 65536:
-        found.complain("recursors", f'"{recursor}" is not an address or a host name, with an optional port')
+        found.reject_setting("recursors", f'"{recursor}" is not an address or a host name, with an optional port')
         return []
     hosts = [host]
     if is_name:
@@ -232,13 +236,15 @@ def _settle_recursor(found: Found, recursor: str) -> list[str]:
         hosts = list(dict.fromkeys(str(answer[4][0]) for answer in answers))[:RECURSORS_PER_NAME_MAX]
     addresses = [host_port(one, port) for one in hosts] if is_name else [recursor]
     if set(hosts) & set(ANY_ADDRESS):
-        found.complain("recursors", f'"{recursor}" is not the address of a server: it cannot be 0.0.0.0, :: or [::]')
+        found.reject_setting(
+            "recursors", f'"{recursor}" is not the address of a server: it cannot be 0.0.0.0, :: or [::]'
+        )
     elif any(_is_own_dns(one, found.values["dns_addrs"], found.values["dns_port"]) for one in addresses):
-        found.complain("recursors", f'"{recursor}" is this agent\'s own DNS: name an upstream DNS server')
+        found.reject_setting("recursors", f'"{recursor}" is this agent\'s own DNS: name an upstream DNS server')
     return addresses
 
 
-def _settle_acls(found: Found) -> None:
+def _settle_acls(found: LoadState) -> None:
     v = found.values
     is_explicit, legacy = "acl_enabled" in found.origins, found.given.get("acl_datacenter")
     if legacy is not None and not is_explicit:
@@ -264,7 +270,7 @@ def _settle_acls(found: Found) -> None:
         )
 
 
-def _refuse_shared_ports(found: Found) -> None:
+def _refuse_shared_ports(found: LoadState) -> None:
     v = found.values
     taken: list[tuple[str, str, int]] = []
     listeners = [("DNS", "dns_port", v["dns_addrs"]), ("HTTP", "http_port", v["http_addrs"])]
@@ -278,27 +284,29 @@ def _refuse_shared_ports(found: Found) -> None:
             for other, other_address, other_port in taken:
                 same = address == other_address or {address, other_address} & set(ANY_ADDRESS)
                 if port > 0 and port == other_port and same and other != label:
-                    found.complain(field_name, f"{label} address {address}:{port} already configured for {other}")
+                    found.reject_setting(field_name, f"{label} address {address}:{port} already configured for {other}")
             taken.append((label, address, port))
 
 
-def _settle_rest(found: Found) -> None:
+def _settle_rest(found: LoadState) -> None:
     v = found.values
     for name in ("http_max_conns_per_client", "kv_max_value_bytes", "txn_max_bytes", "retry_max"):
         if v[name] < 0:
-            found.complain(name, f"cannot be {v[name]}")
+            found.reject_setting(name, f"cannot be {v[name]}")
     if v["rpc_rate"] > 0 and not 1 <= v["rpc_max_burst"] < 2**63:
         burst, v["rpc_max_burst"] = v["rpc_max_burst"], min(max(1, v["rpc_max_burst"]), 2**63 - 1)
         found.concern(
             *found.origin("rpc_max_burst"), f"cannot be {burst} with limits.rpc_rate; {v['rpc_max_burst']} applies"
         )
     if v["check_output_bytes_max"] < 1:
-        found.complain("check_output_bytes_max", f"cannot be {v['check_output_bytes_max']}; it must be at least 1")
+        found.reject_setting(
+            "check_output_bytes_max", f"cannot be {v['check_output_bytes_max']}; it must be at least 1"
+        )
     _settle_unix_mode(found)
     if v["retry_interval_s"] == 0:
-        found.complain("retry_interval_s", "cannot be 0")
+        found.reject_setting("retry_interval_s", "cannot be 0")
     if len(v["check_targets"]) > 256:
-        found.complain("check_targets", f"has {len(v['check_targets'])} networks; the limit is 256")
+        found.reject_setting("check_targets", f"has {len(v['check_targets'])} networks; the limit is 256")
     for name in ("allow_write_http_from", "check_targets", "dns_trusted_networks", "node_networks"):
         for network in v[name]:
             import ipaddress
@@ -306,20 +314,20 @@ def _settle_rest(found: Found) -> None:
             try:
                 ipaddress.ip_network(network, strict=False)
             except ValueError:
-                found.complain(name, f'"{network}" is not a network such as 10.0.0.0/8')
+                found.reject_setting(name, f'"{network}" is not a network such as 10.0.0.0/8')
     for name in ("dns_udp_answer_limit", "dns_a_record_limit", "dns_rate_limit"):
         if v[name] < 0:
-            found.complain(name, f"cannot be {v[name]}; 0 or more")
+            found.reject_setting(name, f"cannot be {v[name]}; 0 or more")
     for name in ("dns_soa_refresh_s", "dns_soa_retry_s", "dns_soa_expire_s", "dns_soa_min_ttl_s"):
         if not 0 <= v[name] < 2**32:
-            found.complain(name, f"cannot be {v[name]}; 0 to 4294967295 seconds")
+            found.reject_setting(name, f"cannot be {v[name]}; 0 to 4294967295 seconds")
     v["recursors"] = tuple(one for given in v["recursors"] for one in _settle_recursor(found, given))
     for name, value in v["http_response_headers"].items():
         if not _HEADER.fullmatch(f"{name}: {value}"):
-            found.complain("http_response_headers", f"{name!a} and its value are not a valid HTTP header")
+            found.reject_setting("http_response_headers", f"{name!a} and its value are not a valid HTTP header")
 
 
-def _check_own_network(found: Found) -> None:
+def _check_own_network(found: LoadState) -> None:
     from rostra.runtime.networks import Networks
 
     address = found.values["advertise_addr"]
@@ -330,14 +338,14 @@ def _check_own_network(found: Found) -> None:
         )
 
 
-def _settle_unix_mode(found: Found) -> None:
+def _settle_unix_mode(found: LoadState) -> None:
     v = found.values
     v["unix_mode"] = v["unix_mode"] or DEFAULTS["unix_mode"]
     if re.fullmatch(r"0*[0-7]{1,4}", v["unix_mode"]):
         return
     message = f'"{v["unix_mode"]}" is not a file mode such as 0660'
     if any(a.startswith("unix://") for name in ("http_addrs", "grpc_addrs", "grpc_tls_addrs") for a in v[name]):
-        found.complain("unix_mode", message)
+        found.reject_setting("unix_mode", message)
     else:  # Consul, too, reads it only for a socket
         found.concern(*found.origin("unix_mode"), message)
 
@@ -360,7 +368,7 @@ def _is_domain(text: str) -> bool:
         return False
 
 
-def settle_definitions(found: Found) -> None:
+def settle_definitions(found: LoadState) -> None:
     if not found.services and not found.checks:
         return
     from rostra.agent.config.check_definitions import problems
@@ -385,7 +393,7 @@ def settle_definitions(found: Found) -> None:
         found.problem(where, what, message)
 
 
-def _drop_servers_service(found: Found) -> None:
+def _drop_servers_service(found: LoadState) -> None:
     """Consul starts with a definition that has the ID of the servers' own service, which its leader overwrites."""
     from rostra.agent.registration.bounds import SERVERS_SERVICE
 
@@ -396,7 +404,7 @@ def _drop_servers_service(found: Found) -> None:
             found.concern(definition.where, "service", why)
 
 
-def _settle_watches(found: Found) -> None:
+def _settle_watches(found: LoadState) -> None:
     from rostra.agent.definitions.watch import handler_problem, read_watch
 
     for definition in found.watches:

@@ -10,7 +10,7 @@ import os
 import stat
 from typing import Any
 
-from rostra.agent.config.problems import BAD, Found
+from rostra.agent.config.problems import BAD, LoadState
 from rostra.agent.settings.writers import acting_as
 from rostra.runtime import inputs
 
@@ -29,7 +29,7 @@ def is_reference(value: Any) -> bool:
     return isinstance(value, dict) or (isinstance(value, list) and len(value) == 1 and isinstance(value[0], dict))
 
 
-def resolve(found: Found, value: Any, where: str, key: str, *, is_pem: bool = False) -> Any:
+def resolve(found: LoadState, value: Any, where: str, key: str, *, is_pem: bool = False) -> Any:
     """Return the secret that a block refers to, and any other value as it is. After a problem, return BAD."""
     if not is_reference(value):
         return value
@@ -55,7 +55,7 @@ def resolve(found: Found, value: Any, where: str, key: str, *, is_pem: bool = Fa
     return BAD
 
 
-def _from_file(found: Found, path: str, where: str, key: str, is_pem: bool) -> str:
+def _from_file(found: LoadState, path: str, where: str, key: str, is_pem: bool) -> str:
     found.watch(path)
     mode = os.stat(path).st_mode
     if not stat.S_ISREG(mode):
@@ -71,7 +71,7 @@ def _from_file(found: Found, path: str, where: str, key: str, is_pem: bool) -> s
     return secret
 
 
-def resolve_headers(found: Found, headers: Any, where: str, key: str) -> Any:
+def resolve_headers(found: LoadState, headers: Any, where: str, key: str) -> Any:
     """Resolve the values of a check's or a watch handler's `header`."""
     if not isinstance(headers, dict):
         return headers
@@ -83,7 +83,7 @@ def resolve_headers(found: Found, headers: Any, where: str, key: str) -> Any:
     return BAD if any(BAD in each for each in resolved.values()) else headers | resolved
 
 
-def resolve_blocks(found: Found, blocks: Any, where: str, key: str) -> Any:
+def resolve_blocks(found: LoadState, blocks: Any, where: str, key: str) -> Any:
     """Resolve the credentials at any depth of `connect.ca_config` or `config_entries.bootstrap`."""
 
     def walk(value: Any, path: str) -> Any:

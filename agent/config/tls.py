@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rostra.agent.config.problems import Found
+from rostra.agent.config.problems import LoadState
 from rostra.agent.definitions.values import Secret
 from rostra.wire.address import SANS_MAX, is_address, is_dns_name
 
@@ -41,7 +41,7 @@ HTTPS = Listener("HTTPS", "https", "https_port", "tls_min_version")
 GRPC = Listener("gRPC with TLS", "grpc", "grpc_tls_port", "grpc_min_version")
 
 
-def settle_tls(found: Found) -> None:
+def settle_tls(found: LoadState) -> None:
     v = found.values
     for listener in (HTTPS, GRPC):
         if v[listener.port] >= 0:
@@ -63,7 +63,7 @@ def settle_tls(found: Found) -> None:
         )
 
 
-def _settle_check_tls(found: Found) -> None:
+def _settle_check_tls(found: LoadState) -> None:
     """Read the files for checks now, so that a reload applies all of them or none."""
     v = found.values
     if not v["check_tls"]:
@@ -84,12 +84,12 @@ def _settle_check_tls(found: Found) -> None:
         v["check_anchors"] = files.anchors()
     except (ValueError, OSError) as e:
         if found.had_check_tls:
-            found.complain("check_tls", str(e))
+            found.reject_setting("check_tls", str(e))
         else:  # earlier releases started without reading these files
             found.concern(*found.origin("check_tls"), f"{e}; checks run without the agent's certificate and CAs")
 
 
-def _settle_auto_encrypt(found: Found) -> None:
+def _settle_auto_encrypt(found: LoadState) -> None:
     v = found.values
     of_other_role = ("tls", "dns_san", "ip_san") if v["server"] else ("allow_tls",)
     found.unused |= {key: None for name in of_other_role if (key := f"auto_encrypt.{name}") in found.given}
@@ -102,7 +102,7 @@ def _settle_auto_encrypt(found: Found) -> None:
             found.concern(*found.origin(field), why)
 
 
-def _check_plain_grpc(found: Found) -> None:
+def _check_plain_grpc(found: LoadState) -> None:
     """Warn if the files seem to expect TLS on `ports.grpc`, where Consul served it before 1.14."""
     of_grpc = [given for key, given in sorted(found.given.items()) if key.startswith("tls.grpc.") and given.value]
     inherits_certificate = found.values["grpc_cert_file"] and found.origin("grpc_cert_file")[1] != "tls.https.cert_file"
@@ -117,16 +117,18 @@ def _check_plain_grpc(found: Found) -> None:
         )
 
 
-def _check(found: Found, listener: Listener) -> None:
+def _check(found: LoadState, listener: Listener) -> None:
     v, prefix = found.values, listener.prefix
     files = listener.files(v.__getitem__)
     if not files.cert and not files.key and v["dev"] and not files.verify:
         found.concern(*found.origin(listener.port), "this port stays closed: with -dev it needs cert_file and key_file")
         v[listener.port] = -1
     elif bool(files.cert) != bool(files.key) or (v["dev"] and not files.cert):
-        found.complain(listener.port, f"{listener.label} needs a certificate: give cert_file and key_file")
+        found.reject_setting(listener.port, f"{listener.label} needs a certificate: give cert_file and key_file")
     elif files.cert and files.verify and not files.ca and not files.ca_path:
-        found.complain(f"{prefix}_verify", f"{listener.label} needs the CA of its clients: give ca_file or ca_path")
+        found.reject_setting(
+            f"{prefix}_verify", f"{listener.label} needs the CA of its clients: give ca_file or ca_path"
+        )
     elif _can_read_cas(found, prefix, files) and files.cert:  # without one, it serves the node's own
         _check_certificate(found, prefix, files)
     if files.ca and files.ca_path:
@@ -134,7 +136,7 @@ def _check(found: Found, listener: Listener) -> None:
     _check_ciphers(found, prefix, files)
 
 
-def _can_read_cas(found: Found, prefix: str, files: HttpsFiles) -> bool:
+def _can_read_cas(found: LoadState, prefix: str, files: HttpsFiles) -> bool:
     if not files.cert and not files.verify:
         return True
     try:
@@ -151,7 +153,7 @@ def _can_read_cas(found: Found, prefix: str, files: HttpsFiles) -> bool:
     return True
 
 
-def _check_certificate(found: Found, prefix: str, files: HttpsFiles) -> None:
+def _check_certificate(found: LoadState, prefix: str, files: HttpsFiles) -> None:
     """An expired certificate must not keep DNS and the mesh from starting, but a reload does not switch to one."""
     from datetime import UTC, datetime
 
@@ -174,7 +176,7 @@ def _check_certificate(found: Found, prefix: str, files: HttpsFiles) -> None:
         )
 
 
-def _check_ciphers(found: Found, prefix: str, files: HttpsFiles) -> None:
+def _check_ciphers(found: LoadState, prefix: str, files: HttpsFiles) -> None:
     from rostra.runtime.tls.contexts import cipher_suites
 
     suites = cipher_suites(files.ciphers)
@@ -185,7 +187,7 @@ def _check_ciphers(found: Found, prefix: str, files: HttpsFiles) -> None:
         )
 
 
-def _complain_once(found: Found, field_name: str, message: str) -> None:
+def _complain_once(found: LoadState, field_name: str, message: str) -> None:
     """Both ports may have the same file from `tls.defaults`."""
     if (*found.origin(field_name), message) not in found.problems:
-        found.complain(field_name, message)
+        found.reject_setting(field_name, message)

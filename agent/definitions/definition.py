@@ -16,10 +16,11 @@ from typing import Any
 
 from rostra.agent.checks import kinds
 from rostra.agent.checks.spec import OUTPUT_BYTES_MAX, SIDECAR_LISTENING, CheckSpec
+from rostra.agent.definitions import types
 from rostra.agent.definitions.fields import listed, read, stored
 from rostra.agent.definitions.location import location_fields
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
-from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE, Type
+from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE
 from rostra.mesh.merge import has_listener
 from rostra.server.state.normalize import STATUSES
 from rostra.server.state.rows import ServiceRow
@@ -31,8 +32,8 @@ INTERVAL_MIN_S = 1.0
 DEREGISTER_AFTER_MIN_S = 60.0
 SIDECAR_SUFFIX = "-sidecar-proxy"
 
-_SAME = tuple(f.name for f in fields(CheckSpec) if f.name in CHECK.in_bodies)  # in a definition and in a spec
-_DURATIONS = tuple(f.name for f in CHECK.in_bodies.values() if f.form is Type.DURATION)
+_SAME = tuple(f.name for f in fields(CheckSpec) if f.name in CHECK.by_name)  # in a definition and in a spec
+_DURATIONS = tuple(f.name for f in CHECK.by_name.values() if f.type is types.DURATION)
 #: A duration of a definition -> the seconds of a spec.
 _SECONDS = {name: f"{name}_s" for name in _DURATIONS if f"{name}_s" in CheckSpec.__slots__}
 _COUNTS = ("success_before_passing", "failures_before_critical", "failures_before_warning")

@@ -1,73 +1,122 @@
-"""Reads an object by its table (`agent/definitions/schema.py`): the body of a request, or a definition.
+"""Decode request bodies and definitions by their table. The first error raises DecodeError.
 
-Called by `agent/definitions/definition.py` and, for bodies of JSON, `agent/http/parameters.py`. What was HCL has lists
-of one object for an object, and 80.0 is a whole number there.
+A definition may have been converted from HCL, so a list of one object counts as that object, and 80.0 is a whole
+number. Other request bodies are plain JSON, which allows neither.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
-from functools import cache, partial
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
+from typing import Any
 
-from rostra.agent.definitions.schema import UNSUPPORTED, Form, Many, MapOf, Table, Type
-from rostra.agent.definitions.values import DEFINED, MAP, SWITCH, TEXT, TEXT_MAP, TEXTS, WHOLE
-from rostra.wire.bounds import DEPTH_MAX
-from rostra.wire.durations import SECOND, parse_duration
-from rostra.wire.errors import BadRequest
+from rostra.agent.definitions import types
+from rostra.agent.definitions.types import ENTERPRISE, DecodeError, Scalar, must_be, single_block
+from rostra.mesh.fields import Collection, Cursor, Decoder, Field, Json, Many, MapOf, Table, is_ignorable
 
-ENTERPRISE = "Namespaces are a Consul Enterprise feature"
-#: A lock-delay given as a number below this is seconds, else nanoseconds.
-_SECONDS_BELOW = 1000
 _NAME_CHARS_MAX = 64
-_MAPS = (Type.MAP, Type.TEXT_MAP, Type.HEADER)
+_MAPS = (types.MAP, types.TEXT_MAP, types.HEADER)
 
 
-class DecodeError(BadRequest):
-    """An unknown field, or a value of the wrong type. HTTP adds `Request decode failed: `."""
+class _BodyDecoder(Decoder):
+    """The decoding rules for request bodies and definitions. See `read` for `unread`."""
+
+    rejects_duplicates = False
+
+    def __init__(self, unread: list[str] | None, *, keeps_nulls: bool = False) -> None:
+        super().__init__()
+        self._unread, self._is_json, self.keeps_nulls = unread, unread is not None, keeps_nulls
+
+    def members(self, table: Table, raw: object, at: Cursor) -> Iterable[tuple[str, object]]:
+        raw = raw if self._is_json else single_block(raw)
+        if not isinstance(raw, (dict, Mapping)):  # the check for dict is three times as fast
+            raise must_be("an object", at)
+        return raw.items()
+
+    def find(self, table: Table, key: str) -> Field | None:
+        if not self._is_json:
+            return table.find(str(key))
+        snake = table.by_name.get(key.lower()) if table.has_snake else None
+        return snake if snake and snake.type in (types.TEXT, types.WHOLE) else table.in_json(key)
+
+    def unknown(self, table: Table, key: str, raw: object, at: Cursor) -> None:
+        if self._unread is None or table.is_strict:
+            why = f" - {ENTERPRISE}" if str(key).lower() == "namespace" else ""
+            raise DecodeError(f"json: unknown field {quoted(str(key))}{why}")
+        self._unread.append(key)
+
+    def value(self, field: Field, raw: object, at: Cursor) -> object:
+        kind = field.type
+        if kind is types.TEXT and type(raw) is str:  # fast path for most fields
+            return raw
+        here = Cursor(self, (*at.path, field.api), at.prefix)
+        if not self._is_json:
+            return None if raw == [] and isinstance(kind, Table) else kind.read(raw, here)
+        is_hcl_only = isinstance(raw, float) if kind is types.WHOLE else isinstance(raw, list) and kind in _MAPS
+        if is_hcl_only and isinstance(kind, Scalar):
+            raise must_be(kind.expects, here)
+        return kind.read(raw, here)
+
+    def finish(self, table: Table, decoded: Json, at: Cursor) -> Json:
+        if self.keeps_nulls and not at.path:
+            return decoded
+        absent, maps = _absent_values(table)
+        return absent | {name: {} for name in maps} | decoded  # new maps, because they become part of rows
+
+    def items(self, collection: Collection, raw: object, at: Cursor) -> Iterable[tuple[str | int, object]]:
+        if isinstance(collection, MapOf):
+            if self._is_json and isinstance(raw, list):
+                raise must_be(types.MAP.expects, at)
+            return [(name, {} if one is None else one) for name, one in types.MAP.read(raw, at).items()]
+        many = [raw] if isinstance(raw, Mapping) and not self._is_json else raw
+        if not isinstance(many, list | tuple):
+            raise must_be("a list of objects", at)
+        return [(i, one) for i, one in enumerate(many) if one is not None]
+
+    def collect(self, collection: Collection, decoded: dict[str | int, object]) -> object:
+        return decoded if isinstance(collection, MapOf) else list(decoded.values())
 
 
-def read(table: Table, raw: Any, path: str = "", *, unread: list[str] | None = None) -> dict[str, Any]:
-    """The value of every field by its name: empty where nothing or null was given. `unread` as below."""
-    empty, maps = _empties(table)
-    found = empty.copy()
-    for name in maps:
-        found[name] = {}  # anew: they become part of rows
-    _take(found, table, raw, path, unread, has_null=False)
-    return found
+def read(table: Table, raw: object, path: str = "", *, unread: list[str] | None = None) -> Json:
+    """Return the value of every field by name, empty if it is missing or null. Durations are in nanoseconds.
 
-
-def given(table: Table, raw: Any, path: str = "", *, unread: list[str] | None = None) -> dict[str, Any]:
-    """The value of each field that was given; None for null. Durations are in nanoseconds.
-
-    `unread`: `raw` is JSON, and never was HCL. It gets the names of unknown fields, where the table lets them pass.
+    Pass `unread` for plain JSON: it receives the names of the unknown fields that the table tolerates. `path` prefixes
+    the field names in errors.
     """
-    found: dict[str, Any] = {}
-    _take(found, table, raw, path, unread, has_null=True)
+    found: Json = table.read(raw, Cursor(_BodyDecoder(unread), prefix=path))
     return found
 
 
-def _take(
-    found: dict[str, Any], table: Table, raw: Any, path: str, unread: list[str] | None, *, has_null: bool
-) -> None:
-    raw = _block(raw) if unread is None else raw
-    if not isinstance(raw, (dict, Mapping)):  # the first is three times as quick to find
-        raise _wrong(path.rstrip(".") or "a definition", "an object")
-    for name, value in raw.items():
-        field = table.in_body(str(name)) if unread is None else table.in_json(name)
-        if field is None:
-            if unread is None or table.is_strict:
-                why = f" - {ENTERPRISE}" if str(name).lower() == "namespace" else ""
-                raise DecodeError(f"json: unknown field {quoted(str(name))}{why}")
-            unread.append(name)
-        elif value is None:
-            if has_null:
-                found[field.name] = None
-        elif field.form is Type.TEXT and type(value) is str:  # most are: no detour
-            found[field.name] = value
-        else:
-            found[field.name] = _value(field.form, value, path + field.api, unread)
+def given(table: Table, raw: object, path: str = "", *, unread: list[str] | None = None) -> Json:
+    """Decode like `read`, but return only the top-level fields that are present, with None for null."""
+    found: Json = table.read(raw, Cursor(_BodyDecoder(unread, keeps_nulls=True), prefix=path))
+    return found
+
+
+def drop_empty_unknown(table: Table, raw: Any, *, is_json: bool = True) -> list[str]:
+    """Remove unknown fields with an empty value from `raw` in place, at every depth, and return their names.
+
+    Consul's Go client sends many fields even when they are not set, and each release adds some. Unknown fields with a
+    value, and values of the wrong type, are left for `read` to report. With `is_json`, fields have only their API
+    names; otherwise they are spelled as in a definition.
+    """
+    dropped: list[str] = []
+    decoder = _BodyDecoder([] if is_json else None)
+    for block in raw if type(raw) is list else (raw,):
+        for name, value in list(block.items()) if type(block) is dict else ():
+            field = decoder.find(table, name)
+            if field is None:
+                if is_ignorable(name, value):
+                    dropped.append(name)
+                    del block[name]
+                continue
+            kind = field.type
+            if isinstance(kind, MapOf):
+                value = list(value.values()) if type(value) is dict else None
+            if isinstance(inner := kind.item if isinstance(kind, Collection) else kind, Table):
+                dropped += drop_empty_unknown(inner, value, is_json=is_json)
+    return dropped
 
 
 def quoted(name: str) -> str:
@@ -81,17 +130,17 @@ def listed(problems: Sequence[str]) -> str:
     return "\n".join([head, *(f"\t* {problem}" for problem in problems)]) + "\n\n"
 
 
-def stored(given: Mapping[str, Any], table: Table) -> dict[str, Any]:
+def stored(given: Json, table: Table) -> Json:
     """What is set of an object that was read, as rows keep it."""
-    kept: dict[str, Any] = {}
+    kept: Json = {}
     for name, value in given.items():
-        form = table.in_bodies[name].form
-        if form is Type.MAP:
+        form = table.by_name[name].type
+        if form is types.MAP:
             kept[name] = frozen(value)
         elif isinstance(form, Table) and value is not None:
             kept[name] = stored(value, form)
-        elif isinstance(form, Many):
-            kept[name] = tuple(stored(one, form.table) for one in value or ())
+        elif isinstance(form, Many) and isinstance(form.item, Table):
+            kept[name] = tuple(stored(one, form.item) for one in value or ())
         else:
             kept[name] = value
     return {name: value for name, value in kept.items() if value}
@@ -108,140 +157,11 @@ def frozen(value: Any) -> Any:
     return value
 
 
-def _value(form: Form, value: Any, where: str, unread: list[str] | None) -> Any:
-    is_json = unread is not None
-    if isinstance(form, Type):
-        return _plain(form, value, where, is_json)
-    if isinstance(form, Table):
-        return None if value == [] and not is_json else read(form, value, f"{where}.", unread=unread)
-    if isinstance(form, MapOf):
-        return {
-            name: read(form.table, {} if one is None else one, f"{where}.{name}.", unread=unread)
-            for name, one in _plain(Type.MAP, value, where, is_json).items()
-        }
-    many = [value] if isinstance(value, Mapping) and not is_json else value
-    if not isinstance(many, list | tuple):
-        raise _wrong(where, "a list of objects")
-    return [read(form.table, one, f"{where}[{i}].", unread=unread) for i, one in enumerate(many) if one is not None]
-
-
-def _plain(form: Type, value: Any, where: str, is_json: bool) -> Any:
-    reading = _READ[form]
-    if is_json and (isinstance(value, float) if form is Type.WHOLE else isinstance(value, list) and form in _MAPS):
-        raise _wrong(where, reading.expects)
-    try:
-        return reading.read(value)
-    except TypeError:
-        raise _wrong(where, reading.expects) from None
-    except ValueError as error:
-        raise DecodeError(where.join(error.args)) from None
-
-
 @cache
-def _empties(table: Table) -> tuple[dict[str, Any], list[str]]:
-    """What stands for the fields that are not given, and which of them are maps."""
-    empty = {
-        name: _READ[field.form].empty if isinstance(field.form, Type) else {} if isinstance(field.form, MapOf) else None
-        for name, field in table.in_bodies.items()
+def _absent_values(table: Table) -> tuple[Json, list[str]]:
+    """Return the value of each field when it is absent, and the names of the fields that are maps."""
+    absent = {
+        name: field.type.absent if isinstance(field.type, Scalar) else {} if isinstance(field.type, MapOf) else None
+        for name, field in table.by_name.items()
     }
-    return empty, [name for name, value in empty.items() if value == {}]
-
-
-def _block(raw: Any) -> Any:
-    return raw[0] if isinstance(raw, list | tuple) and len(raw) == 1 else raw
-
-
-def _whole(value: Any) -> int:
-    number: int = WHOLE.read(value)
-    if not -(2**63) <= number < 2**64:
-        raise TypeError
-    return number
-
-
-def _nanoseconds(value: Any) -> int:
-    """Of a Go duration, or a number of them."""
-    if isinstance(value, str):
-        return parse_duration(value)
-    if isinstance(value, bool) or not isinstance(value, int | float) or not -(2**63) <= value < 2**63:
-        raise TypeError
-    return int(value)
-
-
-def _duration(value: Any) -> int | None:
-    """0s is given, and 0 and "" are not."""
-    return None if value == "" else _nanoseconds(value) if isinstance(value, str) else _nanoseconds(value) or None
-
-
-def _lock_delay(value: Any) -> int:
-    is_seconds = isinstance(value, int | float) and abs(value) < _SECONDS_BELOW
-    return _nanoseconds(value) * (SECOND if is_seconds else 1)
-
-
-def _free_map(value: Any) -> dict[str, Any]:
-    value = _block(value)
-    if not isinstance(value, Mapping):
-        raise TypeError
-    if _is_deeper(value, DEPTH_MAX):
-        raise ValueError("json: ", f" is nested more than {DEPTH_MAX} deep")
-    return {str(k): v for k, v in value.items()}
-
-
-def _header(value: Any) -> dict[str, tuple[str, ...]]:
-    given = _free_map(value).items()
-    header = {key: TEXTS.read((v,) if isinstance(v, str) else () if v is None else v) for key, v in given}
-    if any(c in text for key, values in header.items() for text in (key, *values) for c in "\r\n"):
-        raise ValueError("json: a line break in ", "")
-    return header
-
-
-def _namespace(value: Any) -> str:
-    """There is one, which an empty name and its own stand for."""
-    if TEXT.read(value) not in ("", "default"):
-        raise ValueError('json: unknown field "', f'" - {ENTERPRISE}')
-    return ""
-
-
-def _unsupported(form: Type, value: Any) -> None:
-    try:
-        DEFINED[form].read(value)
-    except ValueError as error:
-        raise ValueError("", f" is {error}") from None
-
-
-def _is_deeper(value: Any, levels: int) -> bool:
-    """Whether maps and lists in `value` are nested deeper: recursion could not follow them."""
-    level = [value]
-    while level and levels >= 0:
-        holders = [v for v in level if isinstance(v, Mapping | list | tuple)]
-        level = [v for holder in holders for v in (holder.values() if isinstance(holder, Mapping) else holder)]
-        levels -= 1
-    return bool(level)
-
-
-def _wrong(where: str, expected: str) -> DecodeError:
-    return DecodeError(f"{where} must be {expected}")
-
-
-class _Reading(NamedTuple):
-    expects: str
-    read: Callable[[Any], Any]  # raises TypeError, or ValueError with what comes before and after the field
-    empty: Any
-
-
-_READ = {
-    Type.TEXT: _Reading(TEXT.expects, TEXT.read, ""),
-    Type.STATUS: _Reading(TEXT.expects, TEXT.read, ""),
-    Type.NAMESPACE: _Reading(TEXT.expects, _namespace, ""),
-    Type.WHOLE: _Reading(WHOLE.expects, _whole, 0),
-    Type.SWITCH: _Reading(SWITCH.expects, SWITCH.read, False),
-    Type.ON_SWITCH: _Reading(SWITCH.expects, SWITCH.read, True),
-    Type.DURATION: _Reading("a duration such as 10s", _duration, None),
-    Type.NANOSECONDS: _Reading("a duration such as 10s", _nanoseconds, None),
-    Type.LOCK_DELAY: _Reading("a duration such as 10s", _lock_delay, None),
-    Type.TEXTS: _Reading(TEXTS.expects, TEXTS.read, ()),
-    Type.TEXT_MAP: _Reading(TEXT_MAP.expects, lambda value: TEXT_MAP.read(_block(value)), {}),
-    Type.HEADER: _Reading("a map of lists of strings", _header, {}),
-    Type.MAP: _Reading(MAP.expects, _free_map, {}),
-    Type.UNREAD: _Reading("", lambda value: value, None),
-    **{form: _Reading("empty", partial(_unsupported, form), None) for form in UNSUPPORTED},
-}
+    return absent, [name for name, value in absent.items() if value == {}]

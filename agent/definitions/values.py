@@ -1,8 +1,7 @@
-"""Kinds of values: how each is read from a file or body and from a flag, and how two of them combine.
+"""Value parsers (`Kind`) for settings (`agent/settings/table.py`) and for the fields of definitions (`types.py`).
 
-A kind raises TypeError for a value of another type and ValueError, with a text, for one that is wrong; the reader says
-where. Settings (`agent/settings/table.py`), fields of definitions in files (`DEFINED`) and of bodies (`fields.py`)
-have one each. Pure, and of the standard library only.
+A parser raises TypeError for a value of the wrong type, and ValueError with a message for an invalid value. The caller
+adds the position.
 """
 
 from __future__ import annotations
@@ -10,9 +9,8 @@ from __future__ import annotations
 import binascii
 import re
 from collections.abc import Callable
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
-from rostra.agent.definitions.schema import UNSUPPORTED, Type
 from rostra.runtime.flags import BOOLEANS
 from rostra.wire.address import is_address
 from rostra.wire.durations import SECOND, parse_duration
@@ -69,14 +67,14 @@ class Kind(NamedTuple):
     """How a value is read from a file (`read`) and from a flag (`parse`), and how two of them combine."""
 
     expects: str
-    read: Callable[[Any], Any]
+    read: Callable[[object], Any]
     parse: Callable[[str], Any]
     combine: Callable[[Any, Any], Any] | None = None  # None: the later one replaces the earlier one
     is_switch: bool = False
 
 
-def _only(*types: type) -> Callable[[Any], Any]:
-    def read(value: Any) -> Any:
+def _only(*types: type) -> Callable[[object], Any]:
+    def read(value: object) -> Any:
         if type(value) not in types:
             raise TypeError
         return value
@@ -84,11 +82,11 @@ def _only(*types: type) -> Callable[[Any], Any]:
     return read
 
 
-def _integer(value: Any) -> int:
+def _integer(value: object) -> int:
     # 80.0 and 1e2 come from programs that know floats only.
-    if type(value) is not int and not (type(value) is float and value.is_integer()):
-        raise TypeError
-    return int(value)
+    if type(value) is int or (type(value) is float and value.is_integer()):
+        return int(value)
+    raise TypeError
 
 
 def _number(value: Any) -> float:
@@ -110,39 +108,39 @@ def _switch(text: str) -> bool:
     return BOOLEANS[text]
 
 
-def _texts(value: Any) -> tuple[str, ...]:
+def _texts(value: object) -> tuple[str, ...]:
     if not isinstance(value, list | tuple) or not all(isinstance(v, str | None) for v in value):
         raise TypeError
     return tuple(v or "" for v in value)
 
 
-def _text_map(value: Any) -> dict[str, str]:
+def _text_map(value: object) -> dict[str, str]:
     if not isinstance(value, dict) or not all(isinstance(v, str | None) for v in value.values()):
         raise TypeError
     return {k: v or "" for k, v in value.items()}
 
 
-def _map(value: Any) -> dict[str, Any]:
+def _map(value: object) -> dict[str, object]:
     if not isinstance(value, dict):
         raise TypeError
     return dict(value)
 
 
-def _duration(value: Any) -> float:
-    seconds = _seconds(cast(str, _only(str)(value)))
+def _duration(value: object) -> float:
+    seconds = _seconds(_only(str)(value))
     if seconds < 0:
         raise ValueError("a duration cannot be negative")
     return seconds
 
 
-def _port(value: Any) -> int:
+def _port(value: object) -> int:
     port = _integer(value)
     if not -1 <= port <= 65535:
         raise ValueError(f"invalid port {port}: use 1 to 65535, or -1 to disable it")
     return port
 
 
-def _log_level(value: Any) -> str:
+def _log_level(value: object) -> str:
     level = str(_only(str)(value)).lower()
     level = _LOG_LEVEL_ALIASES.get(level, level)
     if level not in LOG_LEVELS:
@@ -150,7 +148,7 @@ def _log_level(value: Any) -> str:
     return level
 
 
-def _address(value: Any) -> str:
+def _address(value: object) -> str:
     text = str(_only(str)(value)).strip()
     text = text[1:-1] if text.startswith("[") and text.endswith("]") else text
     if " " in text:
@@ -160,7 +158,7 @@ def _address(value: Any) -> str:
     return text
 
 
-def _addresses(value: Any) -> tuple[str, ...]:
+def _addresses(value: object) -> tuple[str, ...]:
     """Consul's space-separated list of addresses to listen on; a unix socket is written unix:///path."""
     text = str(_only(str)(value))
     found = tuple(a[1:-1] if a.startswith("[") and a.endswith("]") else a for a in text.split())
@@ -170,7 +168,7 @@ def _addresses(value: Any) -> tuple[str, ...]:
     return found
 
 
-def _secret_key(value: Any) -> Secret:
+def _secret_key(value: object) -> Secret:
     """The cluster secret, or the new and the old one with a comma between; nothing of it may appear in the message."""
     text = str(_only(str)(value))
     secrets = text.split(",") if text else []
@@ -196,7 +194,7 @@ def _meta_pair(text: str) -> dict[str, str]:
 
 
 def one_of(*choices: str) -> Kind:
-    def read(value: Any) -> str:
+    def read(value: object) -> str:
         if _only(str)(value) not in choices:
             raise ValueError(f'"{value}" must be one of {", ".join(choices)}')
         return str(value)
@@ -207,7 +205,7 @@ def one_of(*choices: str) -> Kind:
 def shaped(kind: Kind, pattern: str, example: str) -> Kind:
     """A text, or each text of a list, must match."""
 
-    def read(value: Any) -> Any:
+    def read(value: object) -> Any:
         found = kind.read(value)
         for text in (found,) if isinstance(found, str) else found:
             if not re.fullmatch(pattern, text, re.ASCII):
@@ -218,7 +216,7 @@ def shaped(kind: Kind, pattern: str, example: str) -> Kind:
 
 
 def between(low: int, high: int) -> Kind:
-    def read(value: Any) -> int:
+    def read(value: object) -> int:
         number = _integer(value)
         if not low <= number <= high:
             raise ValueError(f"cannot be {number}; it must be between {low} and {high}")
@@ -227,19 +225,19 @@ def between(low: int, high: int) -> Kind:
     return Kind("a whole number", read, lambda text: read(_whole(text)))
 
 
-def _durations(value: Any) -> dict[str, float]:
+def _durations(value: object) -> dict[str, float]:
     return {key: _seconds(text) if text else 0.0 for key, text in _text_map(value).items()}
 
 
-def _append(old: tuple[Any, ...], new: tuple[Any, ...]) -> tuple[Any, ...]:
+def _append(old: tuple[object, ...], new: tuple[object, ...]) -> tuple[object, ...]:
     return (*old, *new)
 
 
-def update(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+def update(old: dict[str, object], new: dict[str, object]) -> dict[str, object]:
     return {**old, **new}
 
 
-def _secret_blocks(value: Any) -> Secret:
+def _secret_blocks(value: object) -> Secret:
     import json
 
     blocks = value if isinstance(value, list) else [value]
@@ -271,64 +269,3 @@ TEXTS = Kind("a list of strings", _texts, lambda text: (text,), _append)
 TEXT_MAP = Kind("a map of strings", _text_map, _meta_pair, update)
 DURATIONS = Kind("a map of durations in quotes", _durations, str, update)
 MAP = Kind("a map", _map, str, update)
-
-
-def _keep_list(value: Any) -> list[str]:
-    return list(_texts(value))
-
-
-def _listed(value: Any) -> Any:
-    return [value] if isinstance(value, str) else value
-
-
-def _headers(value: Any) -> dict[str, list[str]]:
-    return {key: _keep_list(_listed(v or [])) for key, v in _only(dict)(value).items()}
-
-
-def _duration_text(value: Any) -> str:
-    _duration(value)
-    return str(value)
-
-
-def is_empty(value: Any) -> bool:
-    """Whether `value` is null, 0, "", false, or a list or object of only such values."""
-    pending = [value]
-    while pending:
-        one = pending.pop()
-        if isinstance(one, dict | list | tuple):
-            pending += one.values() if isinstance(one, dict) else one
-        elif one:
-            return False
-    return True
-
-
-def _unsupported(form: Type) -> Kind:
-    def read(value: Any) -> None:
-        if not (is_empty(value) or (form is Type.PARTITION and value == "default")):
-            raise ValueError(f"not supported: {UNSUPPORTED[form]}")
-
-    return Kind("empty", read, read)
-
-
-def _namespace(value: Any) -> str:
-    if TEXT.read(value) not in ("", "default"):
-        raise ValueError('Namespaces are a Consul Enterprise feature; remove the field or set it to "default"')
-    return str(value)
-
-
-#: The fields of definitions. They are handed on as they are written, so that an agent that is asked reads them itself.
-DEFINED = {
-    Type.TEXT: TEXT,
-    Type.NAMESPACE: TEXT._replace(read=_namespace),
-    Type.WHOLE: WHOLE,
-    Type.SWITCH: SWITCH,
-    Type.ON_SWITCH: SWITCH,
-    Type.DURATION: Kind('a duration in quotes, such as "10s"', _duration_text, str),
-    Type.TEXTS: Kind("a list of strings", _keep_list, str),
-    Type.A_FEW: Kind("a string or a list of strings", lambda value: _keep_list(_listed(value)), str),
-    Type.MAP: MAP,
-    Type.TEXT_MAP: TEXT_MAP,
-    Type.HEADER: Kind("a map of lists of strings", _headers, str),
-    Type.STATUS: one_of("passing", "warning", "critical"),
-    **{form: _unsupported(form) for form in UNSUPPORTED},
-}

@@ -92,7 +92,7 @@ async def report_problems(envoys: Envoys) -> None:
                 log.warn("proxy configuration is not fully applied", proxy=proxy_id, problem=text)
             seen |= {proxy_id: looks} if looks else {}
             lasting = [text for text in status["Problems"] if looks[text] >= LOOKS_MIN]
-            envoys.local.remark_on_proxy(proxy_id, "\n".join(lasting))
+            envoys.local.report_proxy_problem(proxy_id, "\n".join(lasting))
 
 
 def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:

@@ -30,7 +30,7 @@ from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.proxycfg.upstreams import with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.registration.proxy_choice import Division, divide, service_of, settings_of, wants_supervision
+from rostra.agent.registration.proxy_choice import ProxyChoice, divide, service_of, settings_of, wants_supervision
 from rostra.agent.settings.table import Config
 from rostra.agent.xds.program import find_envoy, unusable
 from rostra.mesh.fields import Json
@@ -56,7 +56,7 @@ class _Divided:
 
     def __init__(self, owner: Envoys, row: ServiceRow, token: str, former: _Divided | None) -> None:
         self._owner, self.row, self.token = owner, row, token
-        self.division: Division | None = former.division if former else None
+        self.division: ProxyChoice | None = former.division if former else None
         self.handover: Handover = former.handover if former else Handover(owner, row.id, partial(owner.moved, row.id))
         self.wanted: Placement = former.wanted if former else {}
         self._watched = WatchSet(owner.configs.results, self._changed, token=token)
@@ -225,7 +225,7 @@ class Envoys:
         division = self._division(proxy_id)
         return division is not None and division.has_envoy
 
-    def _division(self, proxy_id: str) -> Division | None:
+    def _division(self, proxy_id: str) -> ProxyChoice | None:
         one = self._divided.get(proxy_id)
         return one.division if one is not None else None
 
@@ -289,7 +289,7 @@ class Envoys:
             return "127.0.0.1", "::1"
         return ("127.0.0.1",)
 
-    def _name(self, proxy_id: str, division: Division) -> str:
+    def _name(self, proxy_id: str, division: ProxyChoice) -> str:
         """Return the name of a proxy's Envoy. Sidecars with equal bootstrap settings share one."""
         is_apart = division.is_apart or self.config().proxy_shared is False
         mark = blake2b((proxy_id if is_apart else json.dumps(division.at_start)).encode(), digest_size=10).hexdigest()

@@ -23,7 +23,7 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.flows.flow_log import Answer, FlowLog
 from rostra.agent.flows.lines import Lines, Served
 from rostra.agent.flows.pipes import Pipes
-from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, Counts, Flow, Question
+from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, Counts, Flow, FlowQuery
 from rostra.runtime import log as logging
 from rostra.runtime.metrics import Metrics
 from rostra.runtime.tasks import Tasks
@@ -86,7 +86,7 @@ class FlowCollector:
             self._calls += calls
             self._has_news.set()
 
-    async def answer(self, question: Question) -> Answer:
+    async def answer(self, question: FlowQuery) -> Answer:
         """Query this host's flow log. Raises Timeout if too many queries are pending."""
         ends = time.monotonic() + READ_S
         return await self._asked(lambda: self._flow_log.answer(question, time.time(), lambda: time.monotonic() > ends))
@@ -174,7 +174,7 @@ class FlowCollector:
 
     async def _tell(self, number: int, fields: Any) -> None:
         with suppress(RostraError):
-            told = await self._run(packed, await self.answer(Question.read(fields)))
+            told = await self._run(packed, await self.answer(FlowQuery.read(fields)))
             await self._servers.call(
                 "flows.answer", told | {"id": number, "now_ms": int(time.time() * 1000)}, once=True
             )

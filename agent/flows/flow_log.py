@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from rostra.agent.flows.files import FlowLogFiles
 from rostra.mesh import flows, paths
-from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, OTHERS, SOURCE, Counts, Flow, Question, Tallies, count, joined
+from rostra.mesh.flows import DAY, FLOWS_MAX, MINUTE, OTHERS, SOURCE, Counts, Flow, FlowQuery, Tallies, count, joined
 from rostra.runtime.metrics import Metrics
 
 #: Per pair of services and day: how many path classes are kept as they are, and how many more in a widened form.
@@ -91,7 +91,7 @@ class FlowLog:
         except OSError as error:
             self._warn("old flows cannot be removed", error=str(error))
 
-    def answer(self, question: Question, now_s: float, is_late: Callable[[], bool] = lambda: False) -> Answer:
+    def answer(self, question: FlowQuery, now_s: float, is_late: Callable[[], bool] = lambda: False) -> Answer:
         """Run a query. Slots are read newest first; once `is_late()` is true, a partial result is returned."""
         self.take((), now_s)
         if question.is_live:
@@ -139,7 +139,7 @@ class FlowLog:
             found.count(f"ledger.{name}_total", n)
         return found
 
-    def _last_calls(self, question: Question, now_s: float) -> Answer:
+    def _last_calls(self, question: FlowQuery, now_s: float) -> Answer:
         found: Tallies = {}
         begin_ms = (now_s - question.since_s) * 1000
         for at_ms, flow, counts in self._live:

@@ -320,7 +320,7 @@ class HttpServer:
         self._access.check(method, path, remote)
         match = self._router.find(raw_path)
         if match is None:
-            if method == "GET" and path.split("/")[1] in ("", "ui") and self._agent.config.has_page:
+            if method == "GET" and path.split("/")[1] in ("", "ui") and self._agent.config.has_web_ui:
                 return await self._static_files.answer(path, base.headers), "ui"
             return no_endpoint(method, path), "unknown"
         if match.redirect:

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from rostra.agent.definitions.fields import ENTERPRISE, DecodeError, quoted, read
-from rostra.agent.definitions.schema import Table
-from rostra.agent.definitions.unknown import drop_empty_unknown
+from rostra.agent.definitions.fields import drop_empty_unknown, quoted, read
+from rostra.agent.definitions.types import ENTERPRISE, DecodeError
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request, Route
+from rostra.mesh.fields import Table
 from rostra.wire.errors import BadRequest
 
 WARNING_HEADER = "X-Rostra-Warning"

@@ -36,7 +36,7 @@ from rostra.agent.proxycfg.upstreams import (
 )
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.bounds import ports_of
-from rostra.agent.registration.proxy_choice import is_envoys, settings_of
+from rostra.agent.registration.proxy_choice import settings_of, uses_envoy
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.xds.clusters import targets_of
 from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Priorities, Traffic
@@ -44,7 +44,7 @@ from rostra.connect_proxy.snapshot import UPSTREAMS_MAX, Address, Endpoint, Prox
 from rostra.mesh import gateways, proxy_config
 from rostra.mesh.chain import Options, protocol_of
 from rostra.mesh.entries import GLOBAL
-from rostra.mesh.fields import Block, Json
+from rostra.mesh.fields import Json, Table
 from rostra.mesh.kinds.parts import LIMITS, can_be_service
 from rostra.mesh.merge import snake
 from rostra.mesh.virtual import OUTBOUND_PORT, virtual_address
@@ -194,9 +194,9 @@ class EnvoyProxy(FollowedProxy):
             self._problems.append(f"it leads nowhere: write the entry {kind}/{self.row.name}")
         return Resolved(config, [], True, traffic._replace(problems=tuple(self._problems)), self._telemetry())
 
-    def _usable(self, table: Block, holder: Json) -> Json:
+    def _usable(self, table: Table, holder: Json) -> Json:
         config = proxy_config.usable(table, holder.get("config"))
-        for key in [] if self.setting.takes_hatches else list(filter(proxy_config.is_hatch, config)):
+        for key in [] if self.setting.takes_hatches else list(filter(proxy_config.is_escape_hatch, config)):
             self._problems.append(f"{key} is ignored: it requires proxy.escape_hatches in the agent's configuration")
             del config[key]
         return config
@@ -210,7 +210,7 @@ class EnvoyProxy(FollowedProxy):
             return Step.ENVOY if self.setting.is_whole else step_of(placement, proxy, listener)
 
         def is_leaving(listener: Json) -> bool:
-            return not self.setting.is_whole and not is_envoys(proxy, listener)
+            return not self.setting.is_whole and not uses_envoy(proxy, listener)
 
         # A listener that moves to the built-in proxy keeps its protocol and chain. With new ones, Envoy's open
         # connections would be left with routes that are no longer updated, and so with outdated intentions.

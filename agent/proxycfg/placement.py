@@ -13,7 +13,7 @@ from __future__ import annotations
 from enum import Enum
 
 from rostra.agent.proxycfg.upstreams import bind_of, upstreams_of
-from rostra.agent.registration.proxy_choice import is_envoys
+from rostra.agent.registration.proxy_choice import uses_envoy
 from rostra.connect_proxy.hot_restart import JOIN, RELEASE, SHARE
 from rostra.mesh.fields import Json
 
@@ -92,4 +92,4 @@ def step_of(placement: Placement, proxy: Json, listener: Json) -> Step:
 
 
 def _wanted(proxy: Json, listener: Json) -> Step:
-    return Step.ENVOY if is_envoys(proxy, listener) else Step.BUILTIN
+    return Step.ENVOY if uses_envoy(proxy, listener) else Step.BUILTIN

@@ -1,6 +1,6 @@
 """Anti-entropy: makes the catalog's picture of this node agree with the agent's.
 
-`plan` is pure: what is here, what the catalog says, and out come commands. `Sync` runs it at once after a change here,
+`plan` is pure: it turns differences into commands. `AntiEntropy` runs it at once after a change here,
 when the servers come back, and fully every minute. A watch tells it within a moment when this node's rows in the
 catalog change: a service that somebody deregisters there comes back. A caller that changed something here waits with
 `settled` until a round that began after the change is through. Rounds follow each other, and each takes all that has
@@ -69,7 +69,7 @@ class NodeIdentity:
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
+class NodeView:
     """The services and checks of one node, as somebody sees them. `node` is None where it is not registered."""
 
     node: NodeRow | None
@@ -77,7 +77,7 @@ class Picture:
     checks: Mapping[str, CheckRow]
 
     @classmethod
-    def of(cls, node_rows: Mapping[Key, Row], check_rows: Mapping[Key, Row]) -> Picture:
+    def of(cls, node_rows: Mapping[Key, Row], check_rows: Mapping[Key, Row]) -> NodeView:
         """From the answers of `catalog.node` and `health.node`."""
         node = node_rows.get(("",))
         services = (read_row(ServiceRow, row) for key, row in node_rows.items() if key[0] == "s")
@@ -126,7 +126,7 @@ def plan(
     identity: NodeIdentity,
     services: Mapping[str, ServiceRow],
     checks: Mapping[str, CheckRow],
-    catalog: Picture,
+    catalog: NodeView,
     *,
     is_server: bool = False,
     deferred: frozenset[str] = frozenset(),
@@ -170,7 +170,7 @@ def _of_each_id(
     return services, {**checks, **respelled} if respelled else checks
 
 
-def tags_to_adopt(services: Mapping[str, ServiceRow], catalog: Picture) -> dict[str, tuple[str, ...]]:
+def tags_to_adopt(services: Mapping[str, ServiceRow], catalog: NodeView) -> dict[str, tuple[str, ...]]:
     """Tags that others gave to services which allow it (EnableTagOverride): the catalog's are the truth for those."""
     return {
         service_id: catalog.services[service_id].tags
@@ -185,7 +185,7 @@ def _removals(
     identity: NodeIdentity,
     services: Mapping[str, ServiceRow],
     checks: Mapping[str, CheckRow],
-    catalog: Picture,
+    catalog: NodeView,
     is_server: bool,
 ) -> Iterable[Step]:
     # A service that is here in another spelling is registered in it, and the catalog takes that over.
@@ -277,11 +277,11 @@ class _Watches:
     async def ready(self, timeout_s: float) -> bool:
         return await self._services.ready(timeout_s) and await self._checks.ready(timeout_s)
 
-    def picture(self, scope: Scope) -> Picture:
+    def picture(self, scope: Scope) -> NodeView:
         """The node, and the services and checks in `scope`."""
         node_rows, check_rows = self._services.rows, self._checks.rows
         keys = [("",), *(("s", i) for folded in scope.services for i in self._service_ids[folded])]
-        return Picture.of(
+        return NodeView.of(
             {key: node_rows[key] for key in keys if key in node_rows},
             {i: check_rows[i] for folded in scope.checks for i in self._check_ids[folded]},
         )
@@ -310,7 +310,7 @@ class _Written:
         self._rows: dict[tuple[str, str], _Write] = {}  # by "node", "service" or "check", and the ID in lower case
         self._due: list[tuple[float, tuple[str, str]]] = []  # a heap; an entry is stale if its row has another time
 
-    def note(self, step: Step, ours: Picture) -> None:
+    def note(self, step: Step, ours: NodeView) -> None:
         """`ours` is what the command was made of."""
         command = step.command
         if isinstance(command, Register):
@@ -355,7 +355,7 @@ class _Written:
             heapq.heappop(self._due)
         return True
 
-    def laid_over(self, seen: Picture, scope: Scope | None = None) -> Picture:
+    def laid_over(self, seen: NodeView, scope: Scope | None = None) -> NodeView:
         """`seen`, corrected by the writes in `scope`, or by all."""
         if scope is None:
             scope = Scope(*({i for its, i in self._rows if its == what} for what in ("service", "check")))
@@ -366,13 +366,13 @@ class _Written:
             return others | {write.id: write.row for write in writes.values() if write.row is not None}
 
         node = self._rows.get(("node", ""))
-        return Picture(
+        return NodeView(
             node.row if node is not None else seen.node,
             corrected("service", seen.services, scope.services),
             corrected("check", seen.checks, scope.checks),
         )
 
-    def confirm(self, read: Picture, hidden_s: float | None) -> None:
+    def confirm(self, read: NodeView, hidden_s: float | None) -> None:
         """The watches get more time for what a read has shown. The rest holds no longer.
 
         `hidden_s`: the read has left out rows that the token may not see. A missing one counts as there for so long.
@@ -390,7 +390,7 @@ class _Written:
         return self._due[0][0] if self._due else None
 
 
-def _by_folded_id(picture: Picture) -> dict[tuple[str, str], Any]:
+def _by_folded_id(picture: NodeView) -> dict[tuple[str, str], Any]:
     """The rows, keyed as `_Written` keys them: a write hides a row in any other spelling, too."""
     rows: dict[tuple[str, str], Any] = {("node", ""): picture.node} if picture.node is not None else {}
     rows |= {("service", i.lower()): row for i, row in picture.services.items()}
@@ -404,7 +404,7 @@ def _shows(there: Any, row: Any) -> bool:
 
 
 @dataclass(eq=False, repr=False)
-class Sync:
+class AntiEntropy:
     """Runs `plan` whenever it may have something to say, and writes what it says."""
 
     local: LocalAgent
@@ -550,7 +550,7 @@ class Sync:
         elif is_full or self._retry_at is None:
             self._retry_at = time.monotonic() + self._retry_pause_s()
 
-    def _complete(self, scope: Scope, watches: _Watches) -> Picture:
+    def _complete(self, scope: Scope, watches: _Watches) -> NodeView:
         """Add to `scope` what `plan` needs beside the changed rows, and return the catalog's rows for all of it.
 
         That is the node, the checks of each changed service, and the service of each check. Checks that were refused
@@ -583,16 +583,16 @@ class Sync:
             if awaited <= change and not waiter.done():
                 waiter.set_result(None)
 
-    async def _read(self, is_full: bool) -> Picture:
+    async def _read(self, is_full: bool) -> NodeView:
         """Only a full round writes again what the token may not see. Soon after it, a round removes what has to go."""
         token = self.tokens.agent
         services = await self.results.fetch(NodeServices(self.identity.name), token=token)
         checks = await self.results.fetch(NodeChecks(self.identity.name), token=token)
-        read, hidden_s = Picture.of(services.rows, checks.rows), WATCH_LAG_S if is_full else self.full_every_s
+        read, hidden_s = NodeView.of(services.rows, checks.rows), WATCH_LAG_S if is_full else self.full_every_s
         self._written.confirm(read, hidden_s if services.hides or checks.hides else None)
         return read if is_full else self._written.laid_over(read)
 
-    async def _compare(self, catalog: Picture, *, scope: Scope, is_full: bool) -> bool:
+    async def _compare(self, catalog: NodeView, *, scope: Scope, is_full: bool) -> bool:
         """Write the differences within `scope`. False while anything is refused: others must not wait for that."""
         local = self.local
         services = {one.row.id: one for i in sorted(scope.services) for one in local.inventory.services_like(i)}
@@ -604,7 +604,7 @@ class Sync:
             if is_full or not services[service_id].is_new:
                 local.adopt_tags(service_id, tags)
         change = self._changes
-        ours = Picture(catalog.node, _rows(services), _rows(checks))
+        ours = NodeView(catalog.node, _rows(services), _rows(checks))
         self._omits_locality &= not is_full
         if self._omits_locality:
             ours = replace(ours, services={i: row._replace(locality={}) for i, row in ours.services.items()})

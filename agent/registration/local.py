@@ -46,8 +46,8 @@ from rostra.agent.registration.alias_check import alias_result, follow
 from rostra.agent.registration.bounds import check_bytes, refuse_reserved, refuse_taken_ports, refuse_too_large, renamed
 from rostra.agent.registration.inventory import Inventory, upstream_listeners
 from rostra.agent.registration.local_files import STATES, Files, read_kept
-from rostra.agent.registration.registered import Change, LocalCheck, LocalService, maintenance_row, remark_check
-from rostra.agent.registration.rights import ask
+from rostra.agent.registration.registered import Change, LocalCheck, LocalService, maintenance_row, proxy_problem_check
+from rostra.agent.registration.rights import authorize_registration
 from rostra.agent.registration.sidecar_ports import SidecarPorts, port_is_busy_here
 from rostra.agent.registration.sockets import refuse_sockets
 from rostra.runtime import log as _log
@@ -260,7 +260,7 @@ class LocalAgent:
             refuse_beyond_limits(part.row, bind_address=self.bind_address)
         parts = [(replace(part, checks=tuple(map(_renamed, part.checks))), of) for part, of in parts]
         specs = [spec for part, _ in parts for spec in part.checks]
-        ask(can, self.node, self.inventory, [part.row for part, _ in parts], specs)
+        authorize_registration(can, self.node, self.inventory, [part.row for part, _ in parts], specs)
         for spec in specs:
             self.scripts.allow(spec, from_file)
         replaced = {part.row.id for part, _ in parts}
@@ -311,12 +311,12 @@ class LocalAgent:
     async def node_maintenance(self, enable: bool, reason: str = "", *, token: str = "") -> None:
         await self._maintenance(maintenance_row(self.node, "node", NODE_MAINTENANCE, reason), enable, token)
 
-    def remark_on_proxy(self, proxy_id: str, output: str) -> None:
+    def report_proxy_problem(self, proxy_id: str, output: str) -> None:
         """Shows a problem of a proxy among the checks of its service; "" takes it away."""
         check_id, proxy = PROXY_PROBLEM + proxy_id, self.services.get(proxy_id)
         before = self.checks.get(check_id)
         if proxy is not None and output:
-            check = remark_check(self.node, check_id, self.services.get(proxy.sidecar_of, proxy), output)
+            check = proxy_problem_check(self.node, check_id, self.services.get(proxy.sidecar_of, proxy), output)
             self._add_check(check)
             if before is None or before.row != check.row:
                 self._changed()
@@ -365,7 +365,7 @@ class LocalAgent:
         refuse_reserved("", (spec,), is_server=self.is_server, from_file=from_file)
         spec = _renamed(spec)
         async with self._change(f"check {spec.id}", f"service {spec.service_id}"):
-            ask(can, self.node, self.inventory, (), (spec,))
+            authorize_registration(can, self.node, self.inventory, (), (spec,))
             self.scripts.allow(spec, from_file)
             if spec.service_id and spec.service_id not in self.services:
                 raise NotFound(f'ServiceID "{spec.service_id}" does not exist')

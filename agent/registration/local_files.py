@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 import orjson
 
 from rostra.agent.definitions.fields import frozen
-from rostra.agent.registration.wal import Recent, write_whole
+from rostra.agent.registration.wal import WriteAheadLog, write_whole
 from rostra.runtime import log as _log
 from rostra.wire.errors import Internal
 
@@ -47,7 +47,7 @@ class Files:
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
         self._thread = ThreadPoolExecutor(1, "files") if directory is not None else None
-        self._recent = Recent(directory) if directory is not None else None
+        self._recent = WriteAheadLog(directory) if directory is not None else None
         self._soon: dict[Path, bytes] = {}
         self._soon_lock = threading.Lock()
         self._wanted: list[_Wanted] = []

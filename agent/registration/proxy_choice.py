@@ -13,14 +13,14 @@ from rostra.agent.registration.registered import LocalService
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import GATEWAYS
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
-from rostra.mesh.proxy_config import AT_START, PROXY, is_hatch, usable
+from rostra.mesh.proxy_config import AT_START, PROXY, is_escape_hatch, usable
 from rostra.server.state.rows import ServiceRow
 
 #: Begins the ID of each service that Nomad registers.
 NOMAD_PREFIX = "_nomad-"
 
 
-class Division(NamedTuple):
+class ProxyChoice(NamedTuple):
     """`is_apart`: it cannot share an Envoy. `at_start`: its keys for the bootstrap."""
 
     has_builtin: bool = True
@@ -49,29 +49,31 @@ def settings_of(proxy: ServiceRow) -> Json:
     return given if proxy.kind == SIDECAR else {"destination_service_name": proxy.name, "config": _config(given)}
 
 
-def is_envoys(proxy: Json, listener: Json) -> bool:
+def uses_envoy(proxy: Json, listener: Json) -> bool:
     """`proxy` is merged. `listener`: one of its upstreams, or itself for the public one."""
     if (engine := _config(proxy).get("engine")) in ("builtin", "envoy"):
         return bool(engine == "envoy")
     return proxy.get("mode") == "transparent" or str(_config(listener).get("protocol")).lower() in HTTP_PROTOCOLS
 
 
-def divide(kind: str, proxy: Json, takes_hatches: bool, can_run_envoy: bool = True) -> Division:
+def divide(kind: str, proxy: Json, takes_hatches: bool, can_run_envoy: bool = True) -> ProxyChoice:
     """An escape hatch needs the names that Consul gives, and strangers can overload a gateway: both stay apart.
 
     `Expose.Checks` does not require Envoy: on a host without it, checks connect directly.
     """
     listeners = (proxy, *(proxy.get("upstreams") or ()))
-    envoys = [kind != SIDECAR or is_envoys(proxy, listener) for listener in listeners]
+    envoys = [kind != SIDECAR or uses_envoy(proxy, listener) for listener in listeners]
     expose = proxy.get("expose", {})
     exposes = (
         bool(expose.get("paths") or (expose.get("checks") and can_run_envoy))
         and _config(proxy).get("engine") != "builtin"
     )
-    has_hatch = takes_hatches and any(is_hatch(key) for listener in listeners for key in _config(listener))
+    has_hatch = takes_hatches and any(is_escape_hatch(key) for listener in listeners for key in _config(listener))
     config = usable(PROXY, _config(proxy))
-    at_start = {key: config[key] for key in sorted(AT_START & config.keys()) if takes_hatches or not is_hatch(key)}
-    return Division(not all(envoys), any(envoys) or exposes, kind != SIDECAR or has_hatch, at_start)
+    at_start = {
+        key: config[key] for key in sorted(AT_START & config.keys()) if takes_hatches or not is_escape_hatch(key)
+    }
+    return ProxyChoice(not all(envoys), any(envoys) or exposes, kind != SIDECAR or has_hatch, at_start)
 
 
 def _config(holder: Json) -> Json:

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from rostra.agent.registration.anti_entropy import Sync
+from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.wire.errors import RostraError
 from rostra.wire.refusals import OF_NODE_MAX, REPORT_EVERY_S, TEXT_CHARS_MAX, Row
 
 
-def refused_rows(sync: Sync) -> list[Row]:
+def refused_rows(sync: AntiEntropy) -> list[Row]:
     """Return the refused services of this node, cut to the limits of a report."""
     end = TEXT_CHARS_MAX
     return [(row.id[:end], row.name[:end], why[:end]) for row, why in sync.refused_services()[:OF_NODE_MAX]]
 
 
-async def report_refusals(sync: Sync) -> None:
+async def report_refusals(sync: AntiEntropy) -> None:
     """Report each change, and repeat the report while anything is refused. Ends only by cancellation."""
     while True:
         await sync.refusals_changed.wait()

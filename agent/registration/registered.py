@@ -109,7 +109,7 @@ def maintenance_row(node: str, what: str, check_id: str, reason: str) -> CheckRo
     return CheckRow(node, check_id, name, CRITICAL, notes, type="maintenance")
 
 
-def remark_check(node: str, check_id: str, service: LocalService, output: str) -> LocalCheck:
+def proxy_problem_check(node: str, check_id: str, service: LocalService, output: str) -> LocalCheck:
     """The check that shows the problems of a proxy among the checks of `service`."""
     row = CheckRow(node, check_id, "Envoy has a problem", PASSING, output=output[:1024], service_id=service.row.id)
     row = row._replace(service_name=service.row.name, service_tags=service.row.tags)

@@ -13,7 +13,7 @@ from rostra.server.state.rows import ServiceRow
 from rostra.wire.errors import Denied
 
 
-def ask(
+def authorize_registration(
     can: Authorizer,
     node: str,
     present: Inventory,

@@ -30,7 +30,7 @@ END_S = 0.3
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
-class Recent:
+class WriteAheadLog:
     """`directory` has the files that it stands for, one folder deep."""
 
     def __init__(self, directory: Path, *, boot_id: str = "") -> None:

@@ -506,7 +506,7 @@ class Config:
         return dict(sorted(tagged.items()))
 
     @property
-    def has_page(self) -> bool:
+    def has_web_ui(self) -> bool:
         return (self.server or self.dev) if self.ui is None else self.ui
 
     @property

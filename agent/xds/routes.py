@@ -13,7 +13,7 @@ from rostra.agent.xds import flows, shapes
 from rostra.agent.xds.clusters import CHOICES, add_resolver, healthy
 from rostra.agent.xds.shapes import REASON, UNSENT, Made, duration, header, header_changes, some, typed
 from rostra.agent.xds.traffic import Outbound
-from rostra.mesh.fields import Findings, Json, Place
+from rostra.mesh.fields import Cursor, Decoder, Json
 from rostra.mesh.kinds.parts import REQUEST_TIMEOUT_NS, RETRIES
 from rostra.mesh.kinds.routing import ROUTE, http_match
 from rostra.wire.durations import SECOND
@@ -57,7 +57,7 @@ def steps_of(outbound: Outbound) -> list[Step]:
     start = outbound.chain["StartNode"]
     found = []
     for route in outbound.chain["Nodes"][start].get("Routes", ()):
-        given = ROUTE.read(route["Definition"], Place(Findings()))
+        given = ROUTE.read(route["Definition"], Cursor(Decoder()))
         found.append(Step(http_match(given), given.get("Destination", {}), route["NextNode"], route.get("MirrorNode")))
     return found or [Step({}, {}, start)]
 

@@ -35,7 +35,7 @@ from rostra.connect_proxy.flows import Flows
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.session import Edge
 from rostra.mesh import replay
-from rostra.mesh.flows import DAY, Counts, Flow, Question
+from rostra.mesh.flows import DAY, Counts, Flow, FlowQuery
 from rostra.runtime import log
 from rostra.runtime.tasks import Tasks
 from rostra.runtime.tls.contexts import client_context, peer_key_hash
@@ -134,7 +134,7 @@ async def many(fleet: Fleet, verdicts: Verdicts) -> None:
         async for data in session.download("flows.questions", {}):
             number, fields = unpack(data)
             async with one_at_a_time:  # else this process would send no pings for seconds
-                told = packed(flow_logs[i % 50].answer(Question.read(fields), time.time()))
+                told = packed(flow_logs[i % 50].answer(FlowQuery.read(fields), time.time()))
                 await asyncio.sleep(0)
             await session.call("flows.answer", told | {"id": number, "now_ms": int(time.time() * 1000)})
 
@@ -170,7 +170,7 @@ def sizes(verdicts: Verdicts) -> None:
             "14 days of 2,000 flows in each minute, from one hour", f"{(1441 * minute + 64 * summed) >> 20} MB"
         )
         began = time.monotonic()
-        flow_log.answer(Question(14 * DAY, replay.BY), time.time() + 3540)
+        flow_log.answer(FlowQuery(14 * DAY, replay.BY), time.time() + 3540)
         verdicts.add("  reading them", f"{time.monotonic() - began:.2f} s")
 
 

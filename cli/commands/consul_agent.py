@@ -175,21 +175,22 @@ def _of_directory(told: Json) -> Json:
 
 def in_file(value: Mapping[str, Any], table: Any) -> Json:
     """What is set of an object of the API, as files spell it. Tokens stay behind: our agent has its own."""
-    from rostra.agent.definitions.schema import Many, MapOf, Table, Type
+    from rostra.agent.definitions import types
+    from rostra.mesh.fields import Many, MapOf, Table
     from rostra.wire.durations import format_duration
 
     found: Json = {}
     for name, one in value.items():
-        field = table.in_body(name)
+        field = table.find(name)
         if field is None or not one or one == "0s" or field.name == "token":
             continue
-        if isinstance(field.form, Table):
-            one = in_file(one, field.form)
-        elif isinstance(field.form, Many):
-            one = [in_file(each, field.form.table) for each in one]
-        elif isinstance(field.form, MapOf):
-            one = {key: in_file(each, field.form.table) for key, each in one.items()}
-        elif field.form is Type.DURATION and isinstance(one, int):
+        if isinstance(field.type, Table):
+            one = in_file(one, field.type)
+        elif isinstance(field.type, Many):
+            one = [in_file(each, field.type.item) for each in one]
+        elif isinstance(field.type, MapOf):
+            one = {key: in_file(each, field.type.item) for key, each in one.items()}
+        elif field.type is types.DURATION and isinstance(one, int):
             one = format_duration(one)
         if one:
             found[field.name] = one

@@ -150,18 +150,18 @@ def _from_files(files: list[str]) -> list[dict[str, Any]]:
 
 def api_form(value: Mapping[str, Any], table: Any) -> dict[str, Any]:
     """A definition with the API's names; what is inside meta, config and header stays as written."""
-    return {table.in_files[name].api: _api_value(one, table.in_files[name].form) for name, one in value.items()}
+    return {table.in_files[name].api: _api_value(one, table.in_files[name].type) for name, one in value.items()}
 
 
 def _api_value(value: Any, form: Any) -> Any:
-    from rostra.agent.definitions import schema
+    from rostra.mesh.fields import Many, MapOf, Table
 
-    if isinstance(form, schema.Table):
+    if isinstance(form, Table):
         return api_form(value, form)
-    if isinstance(form, schema.Many):
-        return [api_form(one, form.table) for one in value]
-    if isinstance(form, schema.MapOf):
-        return {name: api_form(one, form.table) for name, one in value.items()}
+    if isinstance(form, Many):
+        return [api_form(one, form.item) for one in value]
+    if isinstance(form, MapOf):
+        return {name: api_form(one, form.item) for name, one in value.items()}
     return value
 
 

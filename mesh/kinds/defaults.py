@@ -6,29 +6,29 @@ import json
 import re
 from collections.abc import Iterator
 
-from rostra.mesh.fields import Block, Field, Json, Many, Number, Opaque, Text, repeated
+from rostra.mesh.fields import Field, Json, Many, Number, Opaque, Table, Text, repeated
 from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.kind import OF_MESH, OF_SERVICE, PUBLIC, Kind
 from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, PORT, PROTOCOL, SWITCH, TEXT, needed
 
-_EXPOSED = Block(
+_EXPOSED = Table(
     Field("ListenerPort", PORT, "Port on which the path is served without TLS."),
     Field("Path", TEXT, "The exact path.", rule=parts.absolute("Path")),
     Field("LocalPathPort", PORT, "Port on which the application serves the path."),
     Field("Protocol", Text("http http2", case=str.lower), "Protocol of the listener.", default="http"),
     Field("ParsedFromCheck", SWITCH, "The path was generated from a check.", always=True),
 )
-_EXPOSE = Block(
+_EXPOSE = Table(
     Field("Checks", SWITCH, "Expose the paths of the service's HTTP and gRPC checks."),
     Field("Paths", Many(_EXPOSED), "Other paths to expose."),
     title="Exposed paths",
 )
-_TRANSPARENT = Block(
+_TRANSPARENT = Table(
     Field("OutboundListenerPort", PORT, "Port to which outbound connections are redirected.", default=15001),
     Field("DialedDirectly", SWITCH, "Callers may dial individual instances. Rostra does not support this."),
     title="Transparent proxy",
 )
-_EXTENSION = Block(
+_EXTENSION = Table(
     needed("Name", NAME, "Such as `builtin/lua`."),
     Field("Required", SWITCH, "Withhold a proxy's update if the extension cannot be applied."),
     Field("Arguments", Opaque(), "Settings of the extension."),
@@ -67,14 +67,14 @@ def _balance(name: str) -> Text:
     return Text("exact_balance", f"invalid value for balance_{name}_connections: {{}}")
 
 
-UPSTREAM = Block(
+UPSTREAM = Table(
     Field("Name", NAME, "Name of the upstream. Only in Overrides."),
     *parts.ELSEWHERE,
     Field("EnvoyListenerJSON", LONG_TEXT, "Replaces Envoy's listener."),
     Field("EnvoyClusterJSON", LONG_TEXT, "Replaces Envoy's cluster."),
     Field("Protocol", PROTOCOL, "Overrides the upstream's protocol."),
     Field("ConnectTimeoutMs", COUNT, "Overrides the resolver's ConnectTimeout."),
-    Field("Limits", Block(*parts.LIMITS), "Traffic over these limits is refused."),
+    Field("Limits", Table(*parts.LIMITS), "Traffic over these limits is refused."),
     parts.PASSIVE_HEALTH,
     Field(
         "MeshGateway",
@@ -112,13 +112,13 @@ def _service_defaults(entry: Json) -> Iterator[str]:
         yield "UpstreamConfig and Destination are mutually exclusive for service defaults"
 
 
-_UPSTREAMS = Block(
+_UPSTREAMS = Table(
     Field("Overrides", Many(UPSTREAM), "Settings for individual upstreams."),
     Field("Defaults", UPSTREAM, "Settings for all upstreams."),
     rule=_upstreams,
 )
 _NO_ADDRESS = "Destination must contain at least one valid address"
-_DESTINATION = Block(
+_DESTINATION = Table(
     Field("Addresses", Many(NAME), "IP addresses or host names.", rule=_addresses, required=_NO_ADDRESS),
     Field(
         "Port", Number(0, 65535, "Invalid Port number {}"), "Port of the destination.", required="Invalid Port number 0"
@@ -141,16 +141,16 @@ SERVICE_DEFAULTS = Kind(
     Field(
         "BalanceInboundConnections", _balance("inbound"), "Balance connections evenly across Envoy's threads.", "1.14"
     ),
-    Field("RateLimits", Block(parts.INSTANCE_LEVEL), "Rate limits. See also the kind rate-limit.", "1.17"),
+    Field("RateLimits", Table(parts.INSTANCE_LEVEL), "Rate limits. See also the kind rate-limit.", "1.17"),
     since="1.5",
-    rights=OF_SERVICE,
+    permissions=OF_SERVICE,
     rule=_service_defaults,
 )
 
 # -- proxy-defaults ---------------------------------------------------------------------------------------------------
 
 
-def access_log_faults(logs: Json) -> Iterator[str]:
+def access_log_errors(logs: Json) -> Iterator[str]:
     if logs.get("Type") == "file" and "Path" not in logs:
         yield "path must be specified when using file type access logs"
     if logs.get("Type") != "file" and "Path" in logs:
@@ -173,7 +173,7 @@ def _config(config: Json) -> Iterator[str]:
         yield f'protocol "{protocol!s:.64}" is not supported; it may be tcp, http, http2, grpc'
 
 
-ACCESS_LOGS = Block(
+ACCESS_LOGS = Table(
     Field("Enabled", SWITCH, "Log a line for each request or connection."),
     Field("DisableListenerLogs", SWITCH, "Do not log connections that the listener refuses immediately."),
     Field(
@@ -182,7 +182,7 @@ ACCESS_LOGS = Block(
     Field("Path", TEXT, "Log file. Only its base name is used, inside the agent's `access_log_dir`."),
     Field("JSONFormat", TEXT, "A JSON object of Envoy format strings."),
     Field("TextFormat", TEXT, "An Envoy format string."),
-    rule=access_log_faults,
+    rule=access_log_errors,
     title="Access logs",
 )
 PROXY_DEFAULTS = Kind(
@@ -194,7 +194,7 @@ PROXY_DEFAULTS = Kind(
     Field("FailoverPolicy", parts.FAILOVER_POLICY, "Default for resolvers that set none.", "1.17"),
     parts.LOCALITY,
     since="1.5",
-    rights=PUBLIC,
+    permissions=PUBLIC,
     only_name="global",
 )
 
@@ -205,7 +205,7 @@ _TLS = parts.tls_block(
     title="TLS of the mesh",
 )
 _SLASHES = "IMPLEMENTATION_SPECIFIC_DEFAULT KEEP_UNCHANGED REJECT_REQUEST UNESCAPE_AND_REDIRECT UNESCAPE_AND_FORWARD"
-_NORMALIZATION = Block(
+_NORMALIZATION = Table(
     Field("InsecureDisablePathNormalization", SWITCH, "Pass paths to the application without normalizing them."),
     Field("MergeSlashes", SWITCH, "`//` becomes `/`."),
     Field("PathWithEscapedSlashesAction", Text(_SLASHES), "How to handle `%2F` and `%5C` in paths."),
@@ -213,11 +213,11 @@ _NORMALIZATION = Block(
         "HeadersWithUnderscoresAction", Text("ALLOW REJECT_REQUEST DROP_HEADER"), "How to handle header names with `_`."
     ),
 )
-_HTTP = Block(
+_HTTP = Table(
     Field("SanitizeXForwardedClientCert", SWITCH, "Do not send `x-forwarded-client-cert` to applications."),
     Field(
         "Incoming",
-        Block(Field("RequestNormalization", _NORMALIZATION, "Normalization of paths and headers.")),
+        Table(Field("RequestNormalization", _NORMALIZATION, "Normalization of paths and headers.")),
         "For inbound traffic.",
         "1.20",
     ),
@@ -227,7 +227,7 @@ MESH = Kind(
     "Mesh-wide settings that no service can override.",
     Field(
         "TransparentProxy",
-        Block(
+        Table(
             Field("MeshDestinationsOnly", SWITCH, "Block connections to destinations outside the mesh.", always=True)
         ),
         "For proxies in the mode `transparent`.",
@@ -237,18 +237,18 @@ MESH = Kind(
     Field("ValidateClusters", SWITCH, "Envoy refuses routes to clusters that it does not know.", "1.17"),
     Field(
         "TLS",
-        Block(Field("Incoming", _TLS, "For inbound traffic."), Field("Outgoing", _TLS, "For outbound traffic.")),
+        Table(Field("Incoming", _TLS, "For inbound traffic."), Field("Outgoing", _TLS, "For outbound traffic.")),
         "TLS settings of the proxies.",
     ),
     Field("HTTP", _HTTP, "Settings for HTTP services.", "1.12"),
     Field(
         "Peering",
-        Block(Field("PeerThroughMeshGateways", SWITCH, "Route server traffic through mesh gateways.")),
+        Table(Field("PeerThroughMeshGateways", SWITCH, "Route server traffic through mesh gateways.")),
         "Cluster peering settings. They have no effect.",
         "1.14",
     ),
     since="1.10",
-    rights=PUBLIC,
+    permissions=PUBLIC,
     only_name="mesh",
 )
 
@@ -259,13 +259,13 @@ def _consumer(consumer: Json) -> Iterator[str]:
         yield "a wildcard consumer is not supported: name each consumer"
 
 
-_CONSUMER = Block(
+_CONSUMER = Table(
     Field("Peer", NAME, "Another cluster.", alias="PeerName"),
     Field("Partition", NAME, "Consul Enterprise only."),
     Field("SamenessGroup", NAME, "Consul Enterprise only."),
     rule=_consumer,
 )
-_EXPORTED = Block(
+_EXPORTED = Table(
     needed("Name", NAME, "A service, or `*`."),
     *parts.TENANCY,
     needed("Consumers", Many(_CONSUMER), "Who may see the service."),
@@ -275,7 +275,7 @@ EXPORTED_SERVICES = Kind(
     "Which services other clusters may see.",
     Field("Services", Many(_EXPORTED, count_max=1024), "The exported services."),
     since="1.13",
-    rights=OF_MESH,
+    permissions=OF_MESH,
     only_name="default",
-    is_obeyed=False,
+    has_effect=False,
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from rostra.mesh.fields import Block, Field, Json, Many, Number, Pattern, Place, Text, repeated
+from rostra.mesh.fields import Cursor, Field, Json, Many, Number, Pattern, Table, Text, repeated
 from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.intentions import JWT
 from rostra.mesh.kinds.kind import OF_GATEWAY, OF_MESH, Kind
@@ -14,14 +14,14 @@ from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, PORT, SWITCH, TENANC
 _LABEL = re.compile(r"[A-Za-z0-9_-]{1,63}")
 _SDS = Field(
     "SDS",
-    Block(
+    Table(
         Field("ClusterName", NAME, "Envoy cluster of the SDS server."),
         Field("CertResource", NAME, "Name of the certificate on that server."),
         title="Secret discovery",
     ),
     "A certificate from your own SDS server.",
 )
-_SERVICE_TLS = Field("TLS", Block(_SDS), "A certificate for the service's host names.")
+_SERVICE_TLS = Field("TLS", Table(_SDS), "A certificate for the service's host names.")
 
 
 def _host(host: str) -> Iterator[str]:
@@ -85,7 +85,7 @@ _INGRESS_TLS = parts.tls_block(
     _SDS,
     title="TLS of an ingress",
 )
-_INGRESS_SERVICE = Block(
+_INGRESS_SERVICE = Table(
     Field("Name", NAME, "A service, or `*` for all services with that protocol."),
     Field(
         "Hosts",
@@ -101,7 +101,7 @@ _INGRESS_SERVICE = Block(
     parts.PASSIVE_HEALTH,
 )
 _UNSUPPORTED = "protocol must be 'tcp', 'http', 'http2', or 'grpc'. '{}' is an unsupported protocol"
-_INGRESS_LISTENER = Block(
+_INGRESS_LISTENER = Table(
     needed("Port", PORT, "Port to listen on."),
     Field(
         "Protocol",
@@ -119,10 +119,10 @@ INGRESS = Kind(
     "ingress-gateway",
     "Lets clients outside the mesh reach services in it.",
     Field("TLS", _INGRESS_TLS, "TLS settings for all listeners.", always=True),
-    Field("Defaults", Block(*parts.LIMITS, parts.PASSIVE_HEALTH), "Default limits for all services.", "1.13"),
+    Field("Defaults", Table(*parts.LIMITS, parts.PASSIVE_HEALTH), "Default limits for all services.", "1.13"),
     Field("Listeners", Many(_INGRESS_LISTENER), "One listener for each port.", always=True),
     since="1.8",
-    rights=OF_GATEWAY,
+    permissions=OF_GATEWAY,
     rule=_ingress,
     services=lambda entry: (s["Name"] for listener in entry.get("Listeners", ()) for s in listener["Services"]),
 )
@@ -140,7 +140,7 @@ def _linked_once(services: tuple[Json, ...]) -> Iterator[str]:
         yield f'Service "{name}" was specified more than once within a namespace'
 
 
-_LINKED = Block(
+_LINKED = Table(
     Field("Name", NAME, "A service, or `*`.", required="Service name cannot be blank."),
     *TENANCY,
     Field("CAFile", TEXT, "CA file that verifies the service. Setting it enables TLS."),
@@ -155,7 +155,7 @@ TERMINATING = Kind(
     "Lets services in the mesh reach services that have no proxy.",
     Field("Services", Many(_LINKED), "Services behind the gateway.", rule=_linked_once, always=True),
     since="1.8",
-    rights=OF_GATEWAY,
+    permissions=OF_GATEWAY,
 )
 
 # -- api-gateway and what belongs to it -------------------------------------------------------------------------------
@@ -196,9 +196,9 @@ def _api_listeners(listeners: tuple[Json, ...]) -> Iterator[str]:
             yield f'listeners "{first.get("Name")}" and "{listener.get("Name")}" cannot be merged'
 
 
-def _reference(kinds: str, what: str) -> Block:
+def _reference(kinds: str, what: str) -> Table:
     kind = Text(kinds, f'unsupported {what} kind: "{{}}"')
-    return Block(
+    return Table(
         Field("Kind", kind, "Kind of the referenced entry.", default=kinds.split()[0], always=True),
         Field("Name", NAME, "Name of the referenced entry.", required=f"{what} reference must have a name"),
         Field("SectionName", NAME, "Name of one listener of a gateway. Default: all."),
@@ -207,8 +207,8 @@ def _reference(kinds: str, what: str) -> Block:
 
 
 _CERTIFICATES = Many(_reference("inline-certificate file-system-certificate", "certificate"))
-_POLICY = Block(Field("JWT", JWT, "Requests need such a JWT."))
-_API_LISTENER = Block(
+_POLICY = Table(Field("JWT", JWT, "Requests need such a JWT."))
+_API_LISTENER = Table(
     Field("Name", NAME, "Name by which routes refer to the listener."),
     Field("Hostname", NAME, "Only requests for this host; it may begin with `*.`.", rule=_host),
     needed("Port", Number(0, 65535, "listener port {} not in the range 1-65535"), "Port to listen on."),
@@ -228,7 +228,7 @@ _API_LISTENER = Block(
     rule=_api_listener,
 )
 _API_TLS = parts.tls_block(Field("Enabled", SWITCH, "Refuse a listener that has no certificate."), _SDS)
-_LIMITS = Block(*parts.LIMITS, parts.PASSIVE_HEALTH)
+_LIMITS = Table(*parts.LIMITS, parts.PASSIVE_HEALTH)
 _NO_LISTENER = "api gateway must have at least one listener"
 API_GATEWAY = Kind(
     "api-gateway",
@@ -237,12 +237,12 @@ API_GATEWAY = Kind(
     Field("TLS", _API_TLS, "Defaults for all listeners. With an `SDS.CertResource`, all of them use TLS.", "2.0"),
     Field("Defaults", _LIMITS, "Limits of each service, unless its route sets them.", "2.0"),
     since="1.15",
-    rights=OF_GATEWAY,
+    permissions=OF_GATEWAY,
     rule=_api_gateway,
 )
 
 
-class _Test(Block):
+class _Test(Table):
     """`Match` says how `Value` is meant."""
 
     def __init__(self, ways: str, *more: Field) -> None:
@@ -250,16 +250,16 @@ class _Test(Block):
         super().__init__(way, *more, Field("Value", TEXT, "Value to compare with."))
         self._is_of_path = not more
 
-    def read(self, given: object, at: Place) -> Json | None:
+    def read(self, given: object, at: Cursor) -> Json | None:
         test: Json | None = super().read(given, at)
         if test:
             way, value = test.get("Match"), test.get("Value", "")
             if way is None:
-                at.breaks("Match is required")
+                at.reject("Match is required")
             elif way == "regex":
                 Pattern().read(value, at.below("Value"))
             elif self._is_of_path and not value.startswith("/"):
-                at.breaks(f"Path, {way} type match doesn't start with '/': \"{value}\"")
+                at.reject(f"Path, {way} type match doesn't start with '/': \"{value}\"")
         return test
 
 
@@ -277,7 +277,7 @@ _PARENTS = Field(
 _HEADER = _Test(
     "present exact prefix suffix regex", parts.NAMED, Field("Invert", SWITCH, "Invert the condition.", "2.1")
 )
-_MATCH = Block(
+_MATCH = Table(
     Field(
         "Method",
         Text(parts.METHODS, 'Method contains an invalid method "{}"', str.upper),
@@ -290,25 +290,25 @@ _MATCH = Block(
     ),
 )
 _HEADER_FILTERS = Field("Headers", Many(parts.HEADER_CHANGES), "Header changes, applied in order.")
-_REQUEST_FILTERS = Block(
+_REQUEST_FILTERS = Table(
     _HEADER_FILTERS,
     Field(
         "URLRewrite",
-        Block(Field("Path", TEXT, "Replaces the matched prefix.", rule=parts.new_path)),
+        Table(Field("Path", TEXT, "Replaces the matched prefix.", rule=parts.new_path)),
         "Rewrites the path.",
     ),
-    Field("RetryFilter", Block(*parts.RETRIES), "Retries.", "1.17"),
-    Field("TimeoutFilter", Block(*parts.TIMEOUTS), "Timeouts.", "1.17"),
+    Field("RetryFilter", Table(*parts.RETRIES), "Retries.", "1.17"),
+    Field("TimeoutFilter", Table(*parts.TIMEOUTS), "Timeouts.", "1.17"),
     Field("JWT", JWT, "Requests need such a JWT.", "1.17"),
     rule=lambda filters: parts.tries_fit(filters.get("RetryFilter", {}), filters.get("TimeoutFilter", {})),
     title="Request filters",
 )
 _FILTERS = (
     Field("Filters", _REQUEST_FILTERS, "Filters for requests."),
-    Field("ResponseFilters", Block(_HEADER_FILTERS), "Filters for responses.", "1.18"),
+    Field("ResponseFilters", Table(_HEADER_FILTERS), "Filters for responses.", "1.18"),
 )
 _BACKEND = (needed("Name", NAME, "A service."), *TENANCY)
-_HTTP_BACKEND = Block(
+_HTTP_BACKEND = Table(
     *_BACKEND,
     Field("Weight", COUNT, "Weight relative to the rule's other services.", default=1, always=True, keeps_zero=True),
     *_FILTERS,
@@ -323,7 +323,7 @@ def _backends(services: tuple[Json, ...]) -> Iterator[str]:
         yield "with several services, URLRewrite, RetryFilter and TimeoutFilter must be set in the rule's Filters"
 
 
-_RULE = Block(
+_RULE = Table(
     Field("Matches", Many(_MATCH, "Match[{}], "), "The rule applies if any of these matches. Default: all requests."),
     *_FILTERS,
     Field("Services", Many(_HTTP_BACKEND), "Where matching requests are sent.", rule=_backends),
@@ -335,13 +335,13 @@ HTTP_ROUTE = Kind(
     Field("Hostnames", Many(NAME), "Host names to match. Default: the listener's.", rule=_hostnames),
     Field("Rules", Many(_RULE, "Rule[{}], "), "Routing rules."),
     since="1.15",
-    rights=OF_MESH,
+    permissions=OF_MESH,
     services=lambda entry: (service["Name"] for rule in entry.get("Rules", ()) for service in rule.get("Services", ())),
 )
-_TCP_BACKEND = Block(
+_TCP_BACKEND = Table(
     *_BACKEND,
     Field("Limits", _LIMITS, "They override the gateway's `Defaults`.", "2.0"),
-    Field("TLS", Block(_SDS), "The listener uses TLS with this certificate instead of its own.", "2.0"),
+    Field("TLS", Table(_SDS), "The listener uses TLS with this certificate instead of its own.", "2.0"),
 )
 TCP_ROUTE = Kind(
     "tcp-route",
@@ -349,7 +349,7 @@ TCP_ROUTE = Kind(
     _PARENTS,
     Field("Services", Many(_TCP_BACKEND, count_max=1), "The destination service. At most one is allowed."),
     since="1.15",
-    rights=OF_MESH,
+    permissions=OF_MESH,
     services=lambda entry: (service["Name"] for service in entry.get("Services", ())),
 )
 INLINE_CERTIFICATE = Kind(
@@ -359,7 +359,7 @@ INLINE_CERTIFICATE = Kind(
     needed("Certificate", LONG_TEXT, "In PEM format, followed by its chain."),
     needed("PrivateKey", LONG_TEXT, "In PEM format."),
     since="1.15",
-    rights=(OF_MESH[1], OF_MESH[1]),  # a reader has the key
+    permissions=(OF_MESH[1], OF_MESH[1]),  # a reader has the key
 )
 FILE_CERTIFICATE = Kind(
     "file-system-certificate",
@@ -367,5 +367,5 @@ FILE_CERTIFICATE = Kind(
     needed("Certificate", TEXT, "The path of the certificate."),
     needed("PrivateKey", TEXT, "The path of its key."),
     since="1.19",
-    rights=OF_MESH,
+    permissions=OF_MESH,
 )

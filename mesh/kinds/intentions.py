@@ -9,7 +9,7 @@ from typing import Any
 
 from rostra.acl.intention import ANY, KEEP, precedence
 from rostra.acl.permission import HttpIntention, connection_action
-from rostra.mesh.fields import Block, Duration, Field, Json, Many, Place, Text, Unread
+from rostra.mesh.fields import Cursor, Duration, Field, Json, Many, Table, Text, Unread
 from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.kind import OF_MESH, Kind
 from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, SWITCH, TEXT, exactly_one, how_many, needed
@@ -54,11 +54,11 @@ def open_connections(ms: int) -> str:
 
 
 class _OpenConnections(Text):
-    def read(self, given: Any, at: Place) -> Any:
+    def read(self, given: Any, at: Cursor) -> Any:
         try:
             return open_connections(drain_ms(super().read(given, at) or ""))
         except ValueError:
-            return at.is_not('"close", "keep", or a duration of up to "24h"', given)
+            return at.wrong_type('"close", "keep", or a duration of up to "24h"', given)
 
 
 def _header(test: Json) -> Iterator[str]:
@@ -97,34 +97,34 @@ def _intentions(entry: Json) -> Iterator[str]:
         yield f"JWT exceeds maximum length {most} for {len(seen)} sources"
 
 
-_CLAIM = Block(
+_CLAIM = Table(
     needed("Path", Many(TEXT, count_max=16), "Path of the claim within the payload."),
     Field("Value", TEXT, "The claim must equal this value, or be a list that contains it."),
 )
-_PROVIDER = Block(
+_PROVIDER = Table(
     Field("Name", NAME, "Name of a jwt-provider entry.", required="JWT provider name is required"),
     Field("VerifyClaims", Many(_CLAIM, count_max=16), "Required claims. All must match."),
 )
-JWT = Block(
+JWT = Table(
     needed("Providers", Many(_PROVIDER, count_max=16), "A JWT from any one of these providers is accepted."),
     title="JWT requirement",
 )
-_HEADER = Block(
+_HEADER = Table(
     *parts.HEADER_TESTS,
     Field("Contains", TEXT, "A substring of the value.", "1.20"),
     Field("IgnoreCase", SWITCH, "Compare the value case-insensitively.", "1.20"),
     rule=_header,
 )
-_HTTP = Block(
+_HTTP = Table(
     *parts.PATHS, Field("Header", Many(_HEADER), "All of these conditions must match."), parts.METHOD_LIST, rule=_http
 )
-_PERMISSION = Block(
+_PERMISSION = Table(
     Field("Action", _ACTION, "Allow or deny matching requests.", required=_NO_ACTION),
     needed("HTTP", _HTTP, "Conditions on the request. All must match."),
     Field("JWT", JWT, "Match only requests with such a JWT.", "1.16"),
 )
 _LEGACY = ("LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
-SOURCE = Block(
+SOURCE = Table(
     needed("Name", NAME, "A service, or `*`."),
     *parts.ELSEWHERE,
     Field("Action", _ACTION, "Allow or deny all traffic from this source."),
@@ -153,7 +153,7 @@ INTENTIONS = Kind(
     ),
     Field("JWT", JWT, "Every request from the listed sources needs such a JWT.", "1.16"),
     since="1.9",
-    rights=(lambda can, name: can.intention_read(name), lambda can, name: can.intention_write(name)),
+    permissions=(lambda can, name: can.intention_read(name), lambda can, name: can.intention_write(name)),
     rule=_intentions,
     takes_wildcard=True,
 )
@@ -186,43 +186,43 @@ def _back_off(times: Json) -> Iterator[str]:
 
 
 _NS = Duration(as_number=True)
-_LOCAL = Block(
+_LOCAL = Table(
     Field("JWKS", LONG_TEXT, "The key set, base64-encoded.", rule=_base64),
     Field("Filename", TEXT, "A file on each proxy's host."),
     rule=exactly_one("JWKS Filename", "must specify exactly one of String or filename for local keyset"),
 )
-_BACK_OFF = Block(
+_BACK_OFF = Table(
     Field("BaseInterval", _NS, "Initial backoff.", default="1s"),
     Field("MaxInterval", _NS, "Maximum backoff. Default: ten times BaseInterval."),
     rule=_back_off,
 )
-_TRUSTED = Block(
+_TRUSTED = Table(
     Field("Filename", TEXT, "A file on each proxy's host."),
     Field("EnvironmentVariable", TEXT, "An environment variable of each proxy."),
     Field("InlineString", LONG_TEXT, "In PEM format."),
     Field("InlineBytes", LONG_TEXT, "In PEM format, base64-encoded."),
     rule=exactly_one("Filename EnvironmentVariable InlineString InlineBytes"),
 )
-_INSTANCE = Block(
+_INSTANCE = Table(
     Field("InstanceName", TEXT, "Name of the provider instance."),
     Field("CertificateName", TEXT, "Name of the certificate."),
 )
-_CERTIFICATES = Block(
+_CERTIFICATES = Table(
     Field("CaCertificateProviderInstance", _INSTANCE, "CAs from an Envoy certificate provider."),
     Field("TrustedCA", _TRUSTED, "CAs from one of these sources."),
     rule=exactly_one("CaCertificateProviderInstance TrustedCA"),
 )
 _DISCOVERY = Text("STRICT_DNS STATIC LOGICAL_DNS EDS ORIGINAL_DST", 'unsupported jwks cluster discovery type: "{}"')
-_CLUSTER = Block(
+_CLUSTER = Table(
     Field("DiscoveryType", _DISCOVERY, "Envoy's discovery type for the key server.", default="STRICT_DNS"),
     Field("ConnectTimeout", _NS, "Timeout for connecting to the key server.", default="5s"),
     Field("TLSCertificates", _CERTIFICATES, "CAs that verify the key server."),
 )
-_RETRY = Block(
+_RETRY = Table(
     Field("NumRetries", COUNT, "Maximum number of retries."),
     Field("RetryPolicyBackOff", _BACK_OFF, "Backoff between retries."),
 )
-_REMOTE = Block(
+_REMOTE = Table(
     Field("URI", TEXT, "URL of the key set.", rule=_uri, required="Remote JWKS URI is required"),
     Field("RequestTimeoutMs", COUNT, "Timeout of one fetch."),
     Field("CacheDuration", _NS, "How long the key set is cached.", default="10m"),
@@ -231,24 +231,24 @@ _REMOTE = Block(
     Field("RetryPolicy", _RETRY, "Retries of failed fetches."),
     Field("JWKSCluster", _CLUSTER, "Settings for connecting to the key server."),
 )
-_KEYS = Block(
+_KEYS = Table(
     Field("Local", _LOCAL, "A key set that is given inline or in a file."),
     Field("Remote", _REMOTE, "A key set that is fetched from a URL."),
     rule=exactly_one("Local Remote"),
 )
 _NAMED = Field("Name", TEXT, "Name to look for.", rule=parts.one_line, required="Name is required")
-_IN_HEADER = Block(
+_IN_HEADER = Table(
     _NAMED,
     Field("ValuePrefix", TEXT, "Text before the JWT, such as `Bearer `.", rule=parts.one_line),
     Field("Forward", SWITCH, "Also forward the header to the application."),
 )
-_LOCATION = Block(
+_LOCATION = Table(
     Field("Header", _IN_HEADER, "In a header."),
-    Field("QueryParam", Block(_NAMED), "In a query parameter."),
-    Field("Cookie", Block(_NAMED), "In a cookie."),
+    Field("QueryParam", Table(_NAMED), "In a query parameter."),
+    Field("Cookie", Table(_NAMED), "In a cookie."),
     rule=exactly_one("Header QueryParam Cookie", "must set exactly one of: JWT location header, query param or cookie"),
 )
-_FORWARDING = Block(
+_FORWARDING = Table(
     Field(
         "HeaderName",
         TEXT,
@@ -267,7 +267,7 @@ JWT_PROVIDER = Kind(
     Field("Locations", Many(_LOCATION), "Where to find the JWT. Default: `Authorization` or `access_token`."),
     Field("Forwarding", _FORWARDING, "Forward the verified payload to the application."),
     Field("ClockSkewSeconds", COUNT, "Tolerated clock skew, in seconds.", default=30),
-    Field("CacheConfig", Block(Field("Size", COUNT, "Maximum number of cached JWTs.")), "Cache of verified JWTs."),
+    Field("CacheConfig", Table(Field("Size", COUNT, "Maximum number of cached JWTs.")), "Cache of verified JWTs."),
     since="1.16",
-    rights=OF_MESH,
+    permissions=OF_MESH,
 )

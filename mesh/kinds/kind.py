@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 
 from rostra.acl.authorizer import Authorizer
-from rostra.mesh.fields import Block, ByName, Field, Json, Rule, Text, Unread
+from rostra.mesh.fields import Field, Json, MapOf, Rule, Table, Text, Unread
 from rostra.mesh.kinds.parts import NAME, TENANCY
 
 #: Asked with the entry's name.
@@ -29,7 +29,7 @@ def _meta(meta: Json) -> Iterator[str]:
 
 #: What every entry may have besides its own fields.
 EVERY_ENTRY = (
-    Field("Meta", ByName(Text(), count_max=64), "Notes for people and tools.", rule=_meta),
+    Field("Meta", MapOf(Text(), count_max=64), "Notes for people and tools.", rule=_meta),
     *TENANCY,
     *(Field(name, Unread(), "Set by the servers.") for name in ("Hash", "Status", "CreateIndex", "ModifyIndex")),
 )
@@ -38,7 +38,7 @@ EVERY_ENTRY = (
 class Kind:
     """`only_name`: there is one such entry, of this name. `services(entry)`: those to which it sends traffic.
 
-    `is_obeyed`: whether any proxy of today acts on it. The answer to a write says so where none does.
+    `has_effect`: whether any proxy of today acts on it. The answer to a write says so where none does.
     """
 
     def __init__(
@@ -47,18 +47,18 @@ class Kind:
         help: str,
         *fields: Field,
         since: str,
-        rights: tuple[May, May],
+        permissions: tuple[May, May],
         rule: Rule | None = None,
         only_name: str = "",
         takes_wildcard: bool = False,
         services: Callable[[Json], Iterable[str]] = lambda _: (),
-        is_obeyed: bool = True,
+        has_effect: bool = True,
     ) -> None:
         self.name, self.help, self.fields, self.since = name, help, fields, since
-        self.may_read, self.may_write = rights
+        self.may_read, self.may_write = permissions
         self.only_name, self.takes_wildcard = only_name, takes_wildcard
-        self.services, self.is_obeyed = services, is_obeyed
-        self.table = Block(
+        self.services, self.has_effect = services, has_effect
+        self.table = Table(
             Field("Kind", Text(name), "The kind of this entry.", required="Kind is required"),
             Field("Name", NAME, "What it is about.", rule=self._name, required="" if only_name else "Name is required"),
             *fields,

@@ -8,17 +8,17 @@ from typing import Any
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.mesh.fields import (
-    Block,
-    ByName,
+    Cursor,
     Duration,
     Field,
     Json,
     Many,
+    MapOf,
     Number,
     Pattern,
-    Place,
     Rule,
     Switch,
+    Table,
     Text,
     repeated,
 )
@@ -31,17 +31,17 @@ METHODS = "GET HEAD POST PUT PATCH DELETE CONNECT OPTIONS TRACE"
 class _Name(Text):
     """Names get into logs, certificates and terminals."""
 
-    def read(self, given: Any, at: Place) -> Any:
+    def read(self, given: Any, at: Cursor) -> Any:
         name = super().read(given, at)
-        return at.is_not("a printable name", name) if name and not name.isprintable() else name
+        return at.wrong_type("a printable name", name) if name and not name.isprintable() else name
 
 
 class _Default(Text):
     """Clients send "default" where they mean nothing."""
 
-    def read(self, given: Any, at: Place) -> Any:
+    def read(self, given: Any, at: Cursor) -> Any:
         if given not in ("", "default"):
-            at.is_not(f'"default" ({str(at.path[-1]).lower()}s are a consul enterprise feature)', given)
+            at.wrong_type(f'"default" ({str(at.path[-1]).lower()}s are a consul enterprise feature)', given)
         return ""
 
 
@@ -79,8 +79,8 @@ def how_many(value: Json, names: str) -> int:
     return sum(name in value for name in names.split())
 
 
-def exactly_one(names: str, says: str = "") -> Rule:
-    message = says or f"must set exactly one of: {', '.join(names.split())}"
+def exactly_one(names: str, message: str = "") -> Rule:
+    message = message or f"must set exactly one of: {', '.join(names.split())}"
     return lambda value: () if how_many(value, names) == 1 else (message,)
 
 
@@ -93,7 +93,7 @@ def _alone(name: str) -> Field:
 
 ELSEWHERE = (*TENANCY, _alone("Peer"), _alone("SamenessGroup"))
 
-MESH_GATEWAY = Block(
+MESH_GATEWAY = Table(
     Field(
         "Mode", Text("none local remote", 'Invalid Mesh Gateway Mode: "{}"'), "Which datacenter's mesh gateway to use."
     ),
@@ -101,11 +101,11 @@ MESH_GATEWAY = Block(
 )
 LOCALITY = Field(
     "PrioritizeByLocality",
-    Block(Field("Mode", Text("none failover"), "`failover` prefers the nearest healthy instances.")),
+    Table(Field("Mode", Text("none failover"), "`failover` prefers the nearest healthy instances.")),
     "Whether callers prefer instances in their own zone and region.",
     "1.17",
 )
-FAILOVER_POLICY = Block(
+FAILOVER_POLICY = Table(
     Field("Mode", Text("sequential order-by-locality"), "The order of targets.", default="sequential"),
     Field("Regions", Many(NAME), "Regions, the preferred one first."),
     title="Failover policy",
@@ -155,9 +155,9 @@ def tries_fit(retries: Json, timeouts: Json) -> Iterator[str]:
         )
 
 
-HEADER_CHANGES = Block(
-    Field("Add", ByName(TEXT), "Headers to append, keeping existing values.", rule=_changeable),
-    Field("Set", ByName(TEXT), "Headers to set, replacing existing values.", rule=_changeable),
+HEADER_CHANGES = Table(
+    Field("Add", MapOf(TEXT), "Headers to append, keeping existing values.", rule=_changeable),
+    Field("Set", MapOf(TEXT), "Headers to set, replacing existing values.", rule=_changeable),
     Field("Remove", Many(TEXT), "Names of headers to remove.", rule=_changeable),
     title="Header changes",
 )
@@ -225,17 +225,17 @@ def one_path(match: Json) -> Iterator[str]:
         yield "should only contain at most one of PathExact, PathPrefix, or PathRegex"
 
 
-_HEADER = Block(
+_HEADER = Table(
     *HEADER_TESTS,
     rule=exactly_one(
         "Present Exact Prefix Suffix Regex", "should only contain one of Present, Exact, Prefix, Suffix, or Regex"
     ),
 )
-_PARAMETER = Block(
+_PARAMETER = Table(
     *(NAMED, _PRESENT, _EXACT, _REGEX),
     rule=exactly_one("Present Exact Regex", "should only contain one of Present, Exact, or Regex"),
 )
-_HTTP_MATCH = Block(
+_HTTP_MATCH = Table(
     *PATHS,
     Field("CaseInsensitive", SWITCH, "PathExact and PathPrefix ignore case.", "1.17"),
     Field("Header", Many(_HEADER, "Header[{}] "), "All of these conditions must match."),
@@ -246,7 +246,7 @@ _HTTP_MATCH = Block(
 )
 MATCH = Field(
     "Match",
-    Block(Field("HTTP", _HTTP_MATCH, "Conditions on the request. All must match.")),
+    Table(Field("HTTP", _HTTP_MATCH, "Conditions on the request. All must match.")),
     "The requests to match. Default: all.",
 )
 
@@ -254,12 +254,12 @@ MATCH = Field(
 
 
 def _limit(name: str, words: str, help: str) -> Field:
-    return Field(name, Number(says=f"max {words} cannot be negative, nor above 4294967295"), help, keeps_zero=True)
+    return Field(name, Number(message=f"max {words} cannot be negative, nor above 4294967295"), help, keeps_zero=True)
 
 
 def _percentage(name: str, spelled: str, help: str, default: int) -> Field:
-    says = f"passive health check {spelled} must be a percentage between 0 and 100"
-    return Field(name, Number(0, 100, says), help, default=default, keeps_zero=True)
+    message = f"passive health check {spelled} must be a percentage between 0 and 100"
+    return Field(name, Number(0, 100, message), help, default=default, keeps_zero=True)
 
 
 def _time(spelled: str) -> Duration:
@@ -281,7 +281,7 @@ LIMITS = (
 )
 PASSIVE_HEALTH = Field(
     "PassiveHealthCheck",
-    Block(
+    Table(
         Field("Interval", _time("interval"), "Interval between ejection checks.", default="10s"),
         Field("MaxFailures", COUNT, "Consecutive failures that eject an instance.", default=5),
         _percentage(
@@ -318,7 +318,7 @@ PASSIVE_HEALTH = Field(
     "When to eject a failing instance temporarily.",
 )
 _BURST = Field("RequestsMaxBurst", COUNT, "Maximum burst. Default: RequestsPerSecond.")
-_RATED_ROUTE = Block(
+_RATED_ROUTE = Table(
     *PATHS,
     Field("Header", Many(_HEADER, "Header[{}] ", 8), "All of these conditions must match.", "Rostra"),
     needed("RequestsPerSecond", COUNT, "Maximum rate per instance."),
@@ -331,7 +331,7 @@ RATE = (
     _BURST,
     Field("Routes", Many(_RATED_ROUTE, count_max=32), "Limits for specific paths. The first match applies."),
 )
-INSTANCE_LEVEL = Field("InstanceLevel", Block(*RATE, title="Rate"), "Limit for all callers together.")
+INSTANCE_LEVEL = Field("InstanceLevel", Table(*RATE, title="Rate"), "Limit for all callers together.")
 
 # -- TLS --------------------------------------------------------------------------------------------------------------
 
@@ -351,7 +351,7 @@ CIPHERS = {
 _TLS_VERSION = Text("TLS_AUTO TLSv1_0 TLSv1_1 TLSv1_2 TLSv1_3")
 
 
-def tls_block(*more: Field, prefix: str = "TLS", title: str = "") -> Block:
+def tls_block(*more: Field, prefix: str = "TLS", title: str = "") -> Table:
     """Versions and ciphers; the names of the versions begin with `prefix`."""
 
     def rule(tls: Json) -> Iterator[str]:
@@ -362,7 +362,7 @@ def tls_block(*more: Field, prefix: str = "TLS", title: str = "") -> Block:
         if low == "TLSv1_3" and "CipherSuites" in tls:
             yield "configuring CipherSuites is only applicable to connections negotiated with TLS 1.2 or earlier"
 
-    return Block(
+    return Table(
         *more,
         Field(prefix + "MinVersion", _TLS_VERSION, "Minimum TLS version."),
         Field(prefix + "MaxVersion", _TLS_VERSION, "Maximum TLS version."),

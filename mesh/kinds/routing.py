@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 
-from rostra.mesh.fields import Block, ByName, Duration, Field, Json, Many, Number, Text, nearest, repeated
+from rostra.mesh.fields import Duration, Field, Json, Many, MapOf, Number, Table, Text, did_you_mean, repeated
 from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.kind import OF_SERVICE, Kind
 from rostra.mesh.kinds.parts import COUNT, NAME, SWITCH, TEXT, how_many
@@ -46,10 +46,10 @@ def _routed_to(router: Json) -> list[Json]:
     return [*destinations, *(one.get("Mirror", {}) for one in destinations)]
 
 
-_MIRROR = Block(
+_MIRROR = Table(
     *_WHERE_TO, Field("Percentage", parts.SHARE, "Percentage of the requests to mirror.", default=100, keeps_zero=True)
 )
-_DESTINATION = Block(
+_DESTINATION = Table(
     *_WHERE_TO,
     *parts.TENANCY,
     Field("PrefixRewrite", TEXT, "Replaces the matched part of the path.", rule=parts.new_path),
@@ -60,7 +60,7 @@ _DESTINATION = Block(
 )
 
 
-class _Route(Block):
+class _Route(Table):
     def show(self, value: Json) -> Json:
         shown: Json = super().show(value)
         if "Methods" in http_match(value) and "Destination" in value:  # only then does Consul 1.8 say it
@@ -79,7 +79,7 @@ ROUTER = Kind(
         always=True,
     ),
     since="1.6",
-    rights=OF_SERVICE,
+    permissions=OF_SERVICE,
     services=lambda entry: _services(_routed_to(entry)),
 )
 
@@ -103,7 +103,7 @@ def subsets_named(entry: Json) -> list[tuple[str, str]]:
 
 
 _WEIGHT = Number(0, 100, "weight must be between 0 and 100, not {}", digits=2)
-_SPLIT = Block(
+_SPLIT = Table(
     Field("Weight", _WEIGHT, "Percentage of the requests, in steps of 0.01.", always=True),
     *_WHERE_TO,
     *parts.TENANCY,
@@ -126,7 +126,7 @@ SPLITTER = Kind(
         required="no splits configured",
     ),
     since="1.6",
-    rights=OF_SERVICE,
+    permissions=OF_SERVICE,
     rule=_splitter,
     services=lambda entry: _services(entry["Splits"]),
 )
@@ -154,7 +154,7 @@ def _resolver(entry: Json) -> Iterator[str]:
             yield f'{label}.ServiceSubset "{subset}" is not a valid subset of "{name}"'
 
     if (default := entry.get("DefaultSubset")) and default not in subsets:
-        yield f'DefaultSubset "{default}" is not a valid subset{nearest(default, subsets)}'
+        yield f'DefaultSubset "{default}" is not a valid subset{did_you_mean(default, subsets)}'
     if (redirect := entry.get("Redirect")) is not None:
         if "Failover" in entry:
             yield "Redirect and Failover cannot both be set"
@@ -234,12 +234,12 @@ def ring_sizes(balancer: Json) -> tuple[int, int]:
 #: Each caller's Envoy builds the ring anew when an instance comes or goes.
 _RING_MAX = 1 << 18
 HASHING = ("ring_hash", "maglev")
-_COOKIE = Block(
+_COOKIE = Table(
     Field("Session", SWITCH, "Generate a session cookie, without an expiry time."),
     Field("TTL", Duration(as_number=True), "Lifetime of the generated cookie."),
     Field("Path", TEXT, "Path of the generated cookie.", rule=parts.one_line),
 )
-_HASH_POLICY = Block(
+_HASH_POLICY = Table(
     Field(
         "Field",
         Text("header cookie query_parameter", '"{}" is not a supported field'),
@@ -252,12 +252,12 @@ _HASH_POLICY = Block(
     rule=_hash_policy,
 )
 _POLICY = Text("random round_robin least_request ring_hash maglev", 'Bad LoadBalancer policy: "{}" is not supported')
-_RING = Block(
+_RING = Table(
     Field("MinimumRingSize", COUNT, "Minimum entries in the hash ring.", default=1024),
     Field("MaximumRingSize", COUNT, "Maximum entries in the hash ring.", default=8192),
 )
-_LEAST = Block(Field("ChoiceCount", Number(0, 64), "Number of random instances to compare.", default=2))
-_BALANCER = Block(
+_LEAST = Table(Field("ChoiceCount", Number(0, 64), "Number of random instances to compare.", default=2))
+_BALANCER = Table(
     Field("Policy", _POLICY, "Load balancing algorithm.", default="least_request"),
     Field("RingHashConfig", _RING, "Settings for `ring_hash`."),
     Field("LeastRequestConfig", _LEAST, "Settings for `least_request`."),
@@ -268,14 +268,14 @@ _BALANCER = Block(
     ),
     rule=_balancer,
 )
-_SUBSET = Block(
+_SUBSET = Table(
     Field("Filter", TEXT, "A filter as for `/v1/health/connect`, such as `Service.Meta.version == v2`."),
     Field("OnlyPassing", SWITCH, "Also exclude instances with the status `warning`."),
 )
-_TARGET = Block(
+_TARGET = Table(
     *_WHERE_TO, *parts.ELSEWHERE, Field("Datacenter", NAME, "Default: the caller's datacenter."), title="Target"
 )
-_FAILOVER = Block(
+_FAILOVER = Table(
     *_WHERE_TO,
     *parts.ELSEWHERE,
     Field("Datacenters", Many(NAME, count_max=16), "Datacenters to try, in order."),
@@ -286,10 +286,10 @@ RESOLVER = Kind(
     "service-resolver",
     "Defines a service's subsets, redirects, failover and load balancing.",
     Field("DefaultSubset", NAME, "Subset for requests that select none. Default: all instances."),
-    Field("Subsets", ByName(_SUBSET, count_max=64), "Named groups of instances.", rule=_subset_names),
+    Field("Subsets", MapOf(_SUBSET, count_max=64), "Named groups of instances.", rule=_subset_names),
     Field("Redirect", _TARGET, "Send all traffic to this target instead."),
     Field(
-        "Failover", ByName(_FAILOVER, count_max=65), "By subset name or `*`: the target while no instance is healthy."
+        "Failover", MapOf(_FAILOVER, count_max=65), "By subset name or `*`: the target while no instance is healthy."
     ),
     Field(
         "ConnectTimeout",
@@ -301,7 +301,7 @@ RESOLVER = Kind(
     Field("LoadBalancer", _BALANCER, "How connections and requests are distributed among instances.", "1.9"),
     parts.LOCALITY,
     since="1.6",
-    rights=OF_SERVICE,
+    permissions=OF_SERVICE,
     rule=_resolver,
     services=lambda entry: _services(_resolved_to(entry)),
 )

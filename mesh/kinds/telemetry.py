@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from rostra.mesh import log_format
-from rostra.mesh.fields import Block, ByName, Field, Json, Many, Number, Text
-from rostra.mesh.kinds.defaults import ACCESS_LOGS, access_log_faults
+from rostra.mesh.fields import Field, Json, Many, MapOf, Number, Table, Text
+from rostra.mesh.kinds.defaults import ACCESS_LOGS, access_log_errors
 from rostra.mesh.kinds.kind import Kind
 from rostra.mesh.kinds.parts import DURATION, LONG_TEXT, METHODS, NAME, SHARE, SWITCH, TEXT, absolute
 from rostra.wire.durations import SECOND
@@ -53,8 +53,8 @@ def _url(text: str) -> Iterator[str]:
 
 
 def _logs(logs: Json) -> Iterator[str]:
-    yield from access_log_faults(logs)
-    yield from log_format.faults(logs)
+    yield from access_log_errors(logs)
+    yield from log_format.errors(logs)
     if not re.fullmatch(r"\w[\w.-]{0,127}", logs.get("Path", "none")):
         yield "Path must be the name of a file in each agent's access_log_dir, such as access.log"
 
@@ -83,13 +83,13 @@ def _tags(tags: Json) -> Iterator[str]:
         yield "a tag name must consist of 1 to 64 letters, digits and . / _ -"
 
 
-_BACKEND = Block(
+_BACKEND = Table(
     Field("OTLP", TEXT, "URL of an OTLP/HTTP collector, without `/v1/…`.", rule=_url),
     Field("Zipkin", TEXT, "Send spans to this Zipkin URL instead.", rule=_url),
     Field("Datadog", TEXT, "Send spans to this Datadog agent URL instead.", rule=_url),
     Field("CACert", LONG_TEXT, "CA certificates for HTTPS, as PEM. Default: the host's."),
 )
-_ROUTE = Block(
+_ROUTE = Table(
     Field("PathPrefix", NAME, "A prefix of the path.", rule=absolute("PathPrefix")),
     Field("Methods", Many(Text(METHODS), count_max=16), "HTTP methods to match. Default: all."),
     Field(
@@ -100,14 +100,14 @@ _ROUTE = Block(
         keeps_zero=True,
     ),
 )
-_TRACING = Block(
+_TRACING = Table(
     Field("Enabled", SWITCH, "Proxies and agents create spans.", keeps_zero=True),
     Field("Sampling", SHARE, "Percentage of the traces that start here to keep.", default=1, keeps_zero=True),
     Field("Routes", Many(_ROUTE, count_max=32), "Sampling rates for specific requests. The first match applies."),
     Field(
         "Slow", DURATION, "Always keep requests that take this long. 0 disables this.", default="1s", keeps_zero=True
     ),
-    Field("Tags", ByName(NAME, count_max=16), "Added to each span.", rule=_tags),
+    Field("Tags", MapOf(NAME, count_max=16), "Added to each span.", rule=_tags),
     Field(
         "Propagation",
         Many(Text("w3c b3 b3multi datadog"), count_max=4),
@@ -118,7 +118,7 @@ _TRACING = Block(
     ),
     Field("ControlPlane", SHARE, "Percentage of writes and xDS pushes to trace. Default: `Sampling`.", keeps_zero=True),
 )
-_ACCESS_LOGS = Block(
+_ACCESS_LOGS = Table(
     Field("Enabled", SWITCH, "Log a line for each request or connection.", keeps_zero=True),
     Field("Type", Text("stdout stderr file otlp"), "Destination of the log.", default="stdout"),
     Field("Format", Text("json text"), "Built-in format, used unless you set a custom one.", default="json"),
@@ -146,11 +146,11 @@ _ACCESS_LOGS = Block(
     Field("RotateFiles", Number(1, 32), "Number of rotated files to keep.", default=4),
     rule=_logs,
 )
-_METRICS = Block(
+_METRICS = Table(
     Field("Enabled", SWITCH, "Each agent pushes its metrics."),
     Field("Interval", DURATION, "Interval between pushes.", default="30s"),
 )
-_LOGS = Block(
+_LOGS = Table(
     Field("Enabled", SWITCH, "Agents and servers send their process logs."),
     Field("Level", Text("info warn error"), "Minimum level to send.", default="info"),
 )
@@ -168,7 +168,7 @@ TELEMETRY = Kind(
     Field("Metrics", _METRICS, "Only in `global`."),
     Field("Logs", _LOGS, "Only in `global`."),
     since="Rostra",
-    rights=(
+    permissions=(
         lambda can, name: name.lower() == "global" or can.service_read(name),
         lambda can, name: can.mesh_write() if name.lower() == "global" else can.service_write(name),
     ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 
-from rostra.mesh.fields import Block, Field, Json, Many, Number, repeated
+from rostra.mesh.fields import Field, Json, Many, Number, Table, repeated
 from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.kind import OF_SERVICE, Kind
 from rostra.mesh.kinds.parts import DURATION, NAME, SHARE, TEXT, how_many, needed
@@ -20,7 +20,7 @@ def _time(text: str) -> Iterator[str]:
         yield f'Until must be a time with its zone, such as "2030-01-31T18:00:00Z", not "{text[:64]}"'
 
 
-_FAULT = Block(
+_FAULT = Table(
     Field("Sources", Many(NAME), "Only requests from these services. Default: all."),
     parts.MATCH,
     Field("Delay", DURATION, "Delay the requests by this duration."),
@@ -40,7 +40,7 @@ FAULT_INJECTION = Kind(
         required="Until is required: every fault has to end",
     ),
     since="Rostra",
-    rights=OF_SERVICE,
+    permissions=OF_SERVICE,
 )
 
 
@@ -59,10 +59,10 @@ RATE_LIMIT = Kind(
     parts.INSTANCE_LEVEL,
     Field(
         "Sources",
-        Many(Block(needed("Name", NAME, "A service, or `*`."), *parts.RATE)),
+        Many(Table(needed("Name", NAME, "A service, or `*`."), *parts.RATE)),
         "Limits for individual callers.",
     ),
     since="Rostra",
-    rights=OF_SERVICE,
+    permissions=OF_SERVICE,
     rule=_rate_limit,
 )

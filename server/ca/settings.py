@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from rostra.mesh.entries import lines
-from rostra.mesh.fields import Block, Duration, Field, Findings, Json, Number, Opaque, Place, Switch, Text, Unread
+from rostra.mesh.fields import Cursor, Decoder, Duration, Field, Json, Number, Opaque, Switch, Table, Text, Unread
 from rostra.runtime.tls.secret import is_loopback
 from rostra.server.ca.vault_login import METHODS, credential_files, params_problems
 from rostra.wire.durations import parse_duration
@@ -64,10 +64,10 @@ def read_config(given: Any) -> tuple[Json, dict[str, str]]:
 
     Among the secrets, `Params` is that of the `AuthMethod`, as JSON.
     """
-    findings = Findings()
-    config = _TABLE.read(given, Place(findings))
-    if findings.faults:
-        raise BadRequest(lines(findings.faults))
+    decoder = Decoder()
+    config = _TABLE.read(given, Cursor(decoder))
+    if decoder.errors:
+        raise BadRequest(lines(decoder.errors))
     fields = config.get("Config", {})
     handed = {name: fields.pop(name) for name in _HANDED if name in fields}
     if params := fields.get("AuthMethod", {}).pop("Params", None):
@@ -115,10 +115,10 @@ def with_cluster_id(config: Json, cluster_id: str) -> Json:
 class _Lifetime(Duration):
     """Keeps its spelling: tools compare what they read with what they have written."""
 
-    def read(self, given: Any, at: Place) -> Any:
+    def read(self, given: Any, at: Cursor) -> Any:
         ns = super().read(given, at)
         if ns and abs(ns) > 100 * _YEAR_S * 10**9:
-            return at.breaks(f"{at.path[-1]} must be less than 100 years")
+            return at.reject(f"{at.path[-1]} must be less than 100 years")
         return None if ns is None else given if type(given) is str else self.show(ns)
 
 
@@ -172,11 +172,11 @@ def _has_type(auth_method: Json) -> Iterator[str]:
 class _Ignored(Text):
     """A text that is checked and not stored."""
 
-    def read(self, given: Any, at: Place) -> Any:
+    def read(self, given: Any, at: Cursor) -> Any:
         return None if super().read(given, at) is None else ""
 
 
-_AUTH_METHOD = Block(
+_AUTH_METHOD = Table(
     Field(
         "Type",
         Text(" ".join(METHODS), 'the auth method "{}" is not supported (use Token, or another type)'),
@@ -187,7 +187,7 @@ _AUTH_METHOD = Block(
     rule=_has_type,
 )
 _PEM = Text(chars_max=16 << 10)
-CONFIG = Block(
+CONFIG = Table(
     Field("LeafCertTTL", _Lifetime(), "Life of a service's certificate."),
     Field("IntermediateCertTTL", _Lifetime(), "Life of the certificate that signs leaves."),
     Field("RootCertTTL", _Lifetime(), "Life of the next root."),
@@ -214,7 +214,7 @@ CONFIG = Block(
     Field("RotationPeriod", _Lifetime(), "Without effect, as in Consul."),
     Field("cluster_id", Text(), "Shown if a server's files chose the trust domain. It cannot be changed."),
 )
-_TABLE = Block(
+_TABLE = Table(
     Field("Provider", Text("consul vault external", 'unknown CA provider "{}"'), "Who has the root's key."),
     Field("Config", CONFIG, "The rest."),
     *(Field(name, Unread(), "") for name in ("State", "ForceWithoutCrossSigning", "CreateIndex", "ModifyIndex")),

@@ -14,7 +14,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
-from rostra.mesh.flows import FIRST, FLOWS_MAX, LAST, Question, Tallies, joined, may_see, read_row, sees_all
+from rostra.mesh.flows import FIRST, FLOWS_MAX, LAST, FlowQuery, Tallies, joined, may_see, read_row, sees_all
 from rostra.server.node.forwarding import on_behalf_of
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -45,7 +45,7 @@ def _row_by_row(can: Authorizer, tables: Tables, args: dict[str, Any]) -> bool:
 class _Merged:
     """`hosts`: those that have answered, each with the milliseconds by which its clock is ahead."""
 
-    question: Question
+    question: FlowQuery
     can: Authorizer
     tallies: Tallies = field(default_factory=dict)
     hosts: dict[str, int] = field(default_factory=dict)
@@ -119,7 +119,7 @@ class Flows:
 
         Another server gets only the first three, of the agents that are connected here.
         """
-        merged = _Merged(Question.read(args["question"]), can := self._node.can(caller))
+        merged = _Merged(FlowQuery.read(args["question"]), can := self._node.can(caller))
         if peer.role == "server":
             await self._ask_hosts(merged)
             return await merged.packed() | {"hosts": merged.hosts}
@@ -146,7 +146,7 @@ class Flows:
         finally:
             self._waiting -= 1
 
-    async def _hosts_of_the_mesh(self, can: Authorizer, question: Question) -> tuple[set[str], bool]:
+    async def _hosts_of_the_mesh(self, can: Authorizer, question: FlowQuery) -> tuple[set[str], bool]:
         """The nodes with proxies of services that the caller may read, and whether it may read any."""
         tables, found, sees_any = self._node.store.tables, set[str](), can.service_read("")
         # Only the hosts of a destination know what was decided about it.

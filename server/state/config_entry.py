@@ -16,7 +16,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.acl.permission import written_action
 from rostra.mesh.chain import chain_part, entries_read
 from rostra.mesh.entries import GLOBAL, INTENTIONS, KINDS, EntryKey, decode, key_of, kind_named, lines, may_write
-from rostra.mesh.fields import FAULTS_MAX, Json, repeated
+from rostra.mesh.fields import ERRORS_MAX, Json, repeated
 from rostra.mesh.gateways import API, GATEWAYS, OF_GATEWAYS, ROUTES, conditions, field_of_level_4, parents, references
 from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
@@ -86,7 +86,7 @@ class ChangeEntries:
                 changes.append((before, entry))
                 (_set_intentions if key[0] == INTENTIONS else _set)(tx, key, entry)
         found = contradictions(changes, partial(find_entry, tables), partial(_users, tables), _datacenter(tables))
-        if problems := lines(islice(found, FAULTS_MAX)):
+        if problems := lines(islice(found, ERRORS_MAX)):
             raise BadRequest(problems)
         return True
 

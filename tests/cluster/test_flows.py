@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from rostra.agent.cluster.server_link import ServerLink
-from rostra.mesh.flows import COUNT, LAST, Flow, Question, read_row
+from rostra.mesh.flows import COUNT, LAST, Flow, FlowQuery, read_row
 from rostra.runtime.tasks import Tasks
 from rostra.wire.blocks import blocks_of, rows_in
 from rostra.wire.frames import unpack
@@ -47,7 +47,7 @@ async def test_a_wrong_clock_is_corrected_and_a_broken_answer_spoils_no_other(tm
         while answered != names:
             await asyncio.sleep(POLL_S)
             answered.clear()
-            told = await cluster.call("flows.gather", {"question": Question()})
+            told = await cluster.call("flows.gather", {"question": FlowQuery()})
         ((flow, tally),) = (read_row(row) for block in told["blocks"] for row in rows_in(block))
         assert (told["answered"], flow, tally[COUNT]) == (2, FLOW, 6)
         assert {name: round(skew_ms / HOUR_MS, 1) for name, skew_ms in told["hosts"].items()} == {"ahead": 1}

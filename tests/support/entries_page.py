@@ -7,7 +7,7 @@ from pathlib import Path
 
 from rostra.mesh import fields
 from rostra.mesh.entries import KINDS
-from rostra.mesh.fields import Block, ByName, Field, Many, Type
+from rostra.mesh.fields import Collection, Field, MapOf, Table, Type
 from rostra.mesh.kinds.parts import ELSEWHERE
 from tests.support.api_page import table
 
@@ -26,12 +26,12 @@ _NAMES: dict[type, str] = {
 
 def tables() -> str:
     """All that follows BEGIN."""
-    shared: list[Block] = []
+    shared: list[Table] = []
     parts = ["## Kinds"]
     for kind in KINDS.values():
         facts = [f"Since Consul {kind.since}." if kind.since != "Rostra" else "Only in Rostra."]
         facts += [f"Its name must be `{kind.only_name}`."] if kind.only_name else []
-        facts += [] if kind.is_obeyed else ["**It is validated and stored, but has no effect.**"]
+        facts += [] if kind.has_effect else ["**It is validated and stored, but has no effect.**"]
         parts += [f"### {kind.name}", " ".join([kind.help, *facts]), table(_HEAD, list(_rows(kind.fields, "", shared)))]
     parts.append("## Shared blocks")
     for block in shared:
@@ -39,23 +39,23 @@ def tables() -> str:
     return "\n" + "\n\n".join(parts) + "\n"
 
 
-def _rows(those: Iterable[Field], prefix: str, shared: list[Block]) -> Iterator[tuple[str, ...]]:
+def _rows(those: Iterable[Field], prefix: str, shared: list[Table]) -> Iterator[tuple[str, ...]]:
     for field in those:
         if field in ELSEWHERE or isinstance(field.type, fields.Unread):
             continue
         name, kind = prefix + field.name, field.type
-        if isinstance(kind, Many):
-            name, kind = name + ("[name]" if isinstance(kind, ByName) else "[]"), kind.item
+        if isinstance(kind, Collection):
+            name, kind = name + ("[name]" if isinstance(kind, MapOf) else "[]"), kind.item
         default = "required" if field.required else "" if field.default is None else f"`{field.default}`"
         yield f"`{name}`", _named(kind), default, field.since, field.help
-        if isinstance(kind, Block) and not kind.title:
+        if isinstance(kind, Table) and not kind.title:
             yield from _rows(kind.fields, name + ".", shared)
-        elif isinstance(kind, Block) and kind not in shared:
+        elif isinstance(kind, Table) and kind not in shared:
             shared.append(kind)
 
 
 def _named(kind: Type) -> str:
-    if isinstance(kind, Block) and kind.title:
+    if isinstance(kind, Table) and kind.title:
         return f"[{kind.title}](#{kind.title.lower().replace(' ', '-')})"
     if isinstance(kind, fields.Text) and kind.words:
         return " ".join(f"`{word}`" for word in kind.words.split())

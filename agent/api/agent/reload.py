@@ -5,11 +5,13 @@ from __future__ import annotations
 from rostra.agent.api.agent.services import settled
 from rostra.agent.cluster.tokens import NAMES
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import agent_write
 from rostra.agent.http.routing import Request, Response, Route
+from rostra.mesh.fields import Table
 from rostra.wire.errors import RostraError
 
 
@@ -23,7 +25,7 @@ async def reload(request: Request, agent: Agent) -> Response:
     return await settled(agent, "")
 
 
-_TOKEN = Table(fields(Type.TEXT, "token"))
+_TOKEN = Table(fields(types.TEXT, "token"))
 
 
 async def set_token(request: Request, agent: Agent) -> Response:

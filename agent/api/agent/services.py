@@ -20,10 +20,11 @@ from rostra.acl.authorizer import DENIED
 from rostra.agent.api.config_entry import as_header
 from rostra.agent.checks.check import CRITICAL, MAINTENANCE, PASSING, WARNING, aggregate
 from rostra.agent.context import Agent
+from rostra.agent.definitions import types
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX, ScriptsDisabled, parse_service
-from rostra.agent.definitions.fields import DecodeError
 from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
-from rostra.agent.definitions.schema import CHECK, SERVICE, Table, Type, fields
+from rostra.agent.definitions.schema import CHECK, SERVICE, fields
+from rostra.agent.definitions.types import DecodeError
 from rostra.agent.http import permissions
 from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.parameters import definition_in, parameters, read_body
@@ -35,6 +36,7 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import settings_of
 from rostra.agent.registration.service_token import ServiceToken
 from rostra.agent.views.api_json import CHECK_FIELDS, SERVICE_FIELDS, check_json, location_json, proxy_json, tagged_json
+from rostra.mesh.fields import Table
 from rostra.mesh.proxy_config import warnings
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.normalize import STATUSES
@@ -154,7 +156,7 @@ async def report_check(status: str, request: Request, agent: Agent) -> Response:
     return await _set_ttl(agent, request.params["id"], status, request.query.get("note"))
 
 
-_UPDATE = Table(fields(Type.TEXT, "status output"))
+_UPDATE = Table(fields(types.TEXT, "status output"))
 
 
 async def update_check(request: Request, agent: Agent) -> Response:

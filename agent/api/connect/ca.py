@@ -7,15 +7,17 @@ from typing import Any
 
 from rostra.agent.api.config_entry import WARNINGS_HEADER
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.mesh.fields import Table
 
 #: A server may have to make RSA keys, and to ask a provider.
 CHANGE_S = 55.0
 _STATUSES = {"passing": 200, "warning": 429, "critical": 503}
-_CHAIN = Table(fields(Type.TEXT, "chain"))
+_CHAIN = Table(fields(types.TEXT, "chain"))
 
 
 async def status(request: Request, agent: Agent) -> Response:

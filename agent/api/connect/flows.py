@@ -22,7 +22,7 @@ from rostra.connect_proxy.snapshot import REPORT_ROWS_MAX
 from rostra.mesh import flows, replay
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
 from rostra.mesh.fields import Json
-from rostra.mesh.flows import DESTINATION, NAME_CHARS_MAX, SOURCE, Counts, Flow, Question, Tallies
+from rostra.mesh.flows import DESTINATION, NAME_CHARS_MAX, SOURCE, Counts, Flow, FlowQuery, Tallies
 from rostra.mesh.plan import Policy
 from rostra.server.state.config_entry import ConfigEntries
 from rostra.wire.blocks import rows_in
@@ -51,11 +51,11 @@ async def read(request: Request, agent: Agent) -> Response:
     query = request.query
     by = tuple(dict.fromkeys(query.get("by", "source,destination").split(",")))
     names = (query.get(name) for name in ("source", "destination", "service"))
-    question = Question.read((_since_s(request, "5m"), by, *names, query.flag("denied"), query.flag("live")))
+    question = FlowQuery.read((_since_s(request, "5m"), by, *names, query.flag("denied"), query.flag("live")))
     # Counting a denied request once takes the source's flows too, and those have no decision.
     asked = question if question.is_live else question._replace(only_denied=False)
     found = await (_of_this_host if query.flag("local") else _of_all_hosts)(request, agent, asked)
-    return await _answer(request, found, "Flows", flows.figures(found.tallies, question, found.now_s))
+    return await _answer(request, found, "Flows", flows.flow_stats(found.tallies, question, found.now_s))
 
 
 async def simulate(request: Request, agent: Agent) -> Response:
@@ -63,7 +63,7 @@ async def simulate(request: Request, agent: Agent) -> Response:
 
     Better: Consul has no equivalent.
     """
-    question, command = Question.read((_since_s(request, "14d"), replay.BY)), await changes_in(request)
+    question, command = FlowQuery.read((_since_s(request, "14d"), replay.BY)), await changes_in(request)
     kinds = INTENTIONS, "service-defaults", GLOBAL[0]
     stored = [dict((await agent.results.fetch(ConfigEntries(kind), token=request.token)).rows) for kind in kinds]
     found = await _of_all_hosts(request, agent, question)
@@ -121,7 +121,7 @@ def _since_s(request: Request, usual: str) -> int:
         raise BadRequest(f'since is "{text}"; it must be a time such as 90s, 1h or 14d') from None
 
 
-async def _of_all_hosts(request: Request, agent: Agent, question: Question) -> _Gathered:
+async def _of_all_hosts(request: Request, agent: Agent, question: FlowQuery) -> _Gathered:
     try:
         told = await agent.servers.call(
             "flows.gather", {"question": question}, caller=request.caller, timeout_s=GATHER_S
@@ -136,7 +136,7 @@ async def _of_all_hosts(request: Request, agent: Agent, question: Question) -> _
     return _Gathered(tallies, now_s, {"Seconds": round(now_s - question.begins(now_s))} | about, told["hides"])
 
 
-async def _of_this_host(request: Request, agent: Agent, question: Question) -> _Gathered:
+async def _of_this_host(request: Request, agent: Agent, question: FlowQuery) -> _Gathered:
     can, own = request.can, {service_of(one.row) for one in agent.local.services.values()}
     sees_any = any(map(can.service_read, {question.destination, *own}))  # else anybody could keep the ledger busy
     answer, now_s = await agent.flows.answer(question) if sees_any else Answer({}), time.time()

@@ -11,7 +11,7 @@ from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.proxycfg.upstreams import entries_in
 from rostra.mesh.entries import INTENTIONS, EntryKey, key_of, lines
 from rostra.mesh.explain import explain_call
-from rostra.mesh.fields import FAULTS_MAX, Json
+from rostra.mesh.fields import ERRORS_MAX, Json
 from rostra.mesh.lint import remarks
 from rostra.mesh.plan import Policy
 from rostra.server.state.config_entry import ChainEntries, ConfigEntries
@@ -46,7 +46,7 @@ async def lint(request: Request, agent: Agent) -> Response:
     """Reports unreachable or overly permissive rules in a draft service-intentions entry. An invalid draft gets 400."""
     draft = await _draft(request)
     entries = await _entries(request, agent, draft["Name"])
-    found = zip(range(FAULTS_MAX), remarks(draft, entries.get, agent.config.intentions_default_allow))
+    found = zip(range(ERRORS_MAX), remarks(draft, entries.get, agent.config.intentions_default_allow))
     return json_response([{"Rule": remark.rule, "Text": str(remark)} for _, remark in found])
 
 

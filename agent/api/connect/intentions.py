@@ -18,8 +18,10 @@ from rostra.agent.api.config_entry import as_header, entry_in, warnings_header
 from rostra.agent.cluster.cache import Rendering
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
-from rostra.agent.definitions.fields import ENTERPRISE, listed
-from rostra.agent.definitions.schema import Table, Type, api_name, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.fields import listed
+from rostra.agent.definitions.schema import api_name, fields
+from rostra.agent.definitions.types import ENTERPRISE
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.permissions import at_servers, check_permissions
@@ -27,6 +29,7 @@ from rostra.agent.http.reads import answer, read_options
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
 from rostra.mesh.entries import INTENTIONS, decode
+from rostra.mesh.fields import Table
 from rostra.mesh.kinds.intentions import drain_ms
 from rostra.mesh.lint import unnameable
 from rostra.server.state.ca import CaConfig, Roots
@@ -344,13 +347,13 @@ def _intention_id(request: Request) -> str:
 
 
 _INTENTION = Table(
-    fields(Type.TEXT, "id description source_ns source_name destination_ns destination_name source_type action"),
-    fields(Type.TEXT, "open_connections"),
-    fields(Type.PEER, "source_peer"),
-    fields(Type.PARTITION, "source_partition destination_partition"),
-    fields(Type.TEXT_MAP, "meta"),
-    fields(Type.UNREAD, "permissions jwt"),
-    fields(Type.UNREAD, "default_addr default_port precedence created_at updated_at hash create_index modify_index"),
+    fields(types.TEXT, "id description source_ns source_name destination_ns destination_name source_type action"),
+    fields(types.TEXT, "open_connections"),
+    fields(types.PEER, "source_peer"),
+    fields(types.PARTITION, "source_partition destination_partition"),
+    fields(types.TEXT_MAP, "meta"),
+    fields(types.UNREAD, "permissions jwt"),
+    fields(types.UNREAD, "default_addr default_port precedence created_at updated_at hash create_index modify_index"),
 )
 _NAME_CHARS_MAX, _VALUE_CHARS_MAX, _META_MAX = 128, 512, 64
 

@@ -11,13 +11,15 @@ from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
 from rostra.acl.intention import Intention, decide
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Many, Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import holds_key_of_proxy, holds_key_of_service, once_read
 from rostra.agent.http.reads import blocking_wait_s, seen_index
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.proxycfg.closed_snapshot import CLOSED_HASH, closed_snapshot
 from rostra.agent.views.api_json import rfc3339
+from rostra.mesh.fields import Many, Table
 from rostra.server.state.ca import Roots
 from rostra.server.state.intention import IntentionsFor
 from rostra.server.state.rows import IntentionRow, read_row
@@ -43,7 +45,7 @@ async def leaf(request: Request, agent: Agent) -> Response:
     return json_response(shown, headers={"X-Consul-Index": str(held.index)})
 
 
-_AUTHORIZE = Table(fields(Type.TEXT, "target client_cert_uri"), fields(Type.UNREAD, "client_cert_serial"))
+_AUTHORIZE = Table(fields(types.TEXT, "target client_cert_uri"), fields(types.UNREAD, "client_cert_serial"))
 
 
 async def authorize(request: Request, agent: Agent) -> Response:
@@ -112,9 +114,9 @@ async def close_proxy(request: Request, agent: Agent) -> Response | None:
 
 
 _CONNECTIONS = Table(
-    fields(Type.TEXT, "direction source destination peer"), fields(Type.WHOLE, "open bytes_sent bytes_received")
+    fields(types.TEXT, "direction source destination peer"), fields(types.WHOLE, "open bytes_sent bytes_received")
 )
-_REPORT = Table(fields(Many(_CONNECTIONS), "connections"), fields(Type.TEXT, "numbers"))
+_REPORT = Table(fields(Many(_CONNECTIONS), "connections"), fields(types.TEXT, "numbers"))
 
 
 async def report(request: Request, agent: Agent) -> Response:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from rostra.agent.api.ui import in_turns
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import write
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.mesh.fields import Table
 from rostra.server.state.health_guard import SETTINGS_KEY, GuardState, ReleaseGuard, SetGuard
 from rostra.server.state.health_guard_decision import GuardRow, LossRow
 from rostra.server.state.rows import read_row
 from rostra.wire.durations import MILLISECOND, format_duration
 from rostra.wire.errors import BadRequest
 
-_SETTINGS = Table(fields(Type.WHOLE, "percent at_least"), fields(Type.DURATION, "window"))
+_SETTINGS = Table(fields(types.WHOLE, "percent at_least"), fields(types.DURATION, "window"))
 
 
 async def status(request: Request, agent: Agent) -> Response:

@@ -6,11 +6,13 @@ Rostra's own: Consul's nodes share one secret.
 from __future__ import annotations
 
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import write
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.mesh.fields import Table
 from rostra.runtime.wall_clock import show_time
 from rostra.server.state.join_token import JoinTokenRow, JoinTokens, RevokeJoinToken
 from rostra.server.state.rows import read_row
@@ -18,9 +20,9 @@ from rostra.wire.durations import MILLISECOND
 
 TTL_MS = 3_600_000
 _WANTED = Table(
-    fields(Type.TEXT, "role node"),
-    fields(Type.DURATION, "ttl"),
-    fields(Type.WHOLE, "uses"),
+    fields(types.TEXT, "role node"),
+    fields(types.DURATION, "ttl"),
+    fields(types.WHOLE, "uses"),
 )
 
 

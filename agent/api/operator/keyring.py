@@ -10,11 +10,13 @@ import binascii
 import re
 
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import operator_read, operator_write
 from rostra.agent.http.routing import Request, Response, Route
+from rostra.mesh.fields import Table
 from rostra.runtime.flags import BOOLEANS
 from rostra.server.state.cluster import Members
 from rostra.server.state.rows import MemberRow, read_row
@@ -23,7 +25,7 @@ from rostra.wire.errors import BadRequest
 RELAYS_MAX = 5
 #: The others have nothing else to say.
 NODES_SHOWN_MAX = 8
-_KEY = Table(fields(Type.TEXT, "key"))
+_KEY = Table(fields(types.TEXT, "key"))
 
 
 async def keys(request: Request, agent: Agent) -> Response:

@@ -13,13 +13,15 @@ from contextlib import suppress
 from typing import Any
 
 from rostra.agent.context import Agent
+from rostra.agent.definitions import types
 from rostra.agent.definitions.fields import given
-from rostra.agent.definitions.schema import Table, Type, api_name, fields
+from rostra.agent.definitions.schema import api_name, fields
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers, operator_read, operator_write
 from rostra.agent.http.reads import read_options
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.mesh.fields import Table
 from rostra.runtime.wall_clock import show_time
 from rostra.server.state.catalog import Nodes
 from rostra.server.state.operator import COUNT_MAX, MILLISECONDS_MAX, Autopilot, SetAutopilot
@@ -305,11 +307,11 @@ async def set_configuration(request: Request, agent: Agent) -> Response:
 #: Settings of Consul's Enterprise edition that its API always shows.
 _WITHOUT_USE: dict[str, Any] = {"RedundancyZoneTag": "", "DisableUpgradeMigration": False, "UpgradeVersionTag": ""}
 _CONFIGURATION = Table(
-    fields(Type.SWITCH, "cleanup_dead_servers auto_admit_servers disable_upgrade_migration"),
-    fields(Type.NANOSECONDS, "last_contact_threshold server_stabilization_time"),
-    fields(Type.WHOLE, "max_trailing_logs min_quorum"),
-    fields(Type.TEXT, "redundancy_zone_tag upgrade_version_tag"),
-    fields(Type.UNREAD, "create_index modify_index"),
+    fields(types.SWITCH, "cleanup_dead_servers auto_admit_servers disable_upgrade_migration"),
+    fields(types.NANOSECONDS, "last_contact_threshold server_stabilization_time"),
+    fields(types.WHOLE, "max_trailing_logs min_quorum"),
+    fields(types.TEXT, "redundancy_zone_tag upgrade_version_tag"),
+    fields(types.UNREAD, "create_index modify_index"),
 )
 
 

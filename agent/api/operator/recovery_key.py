@@ -6,14 +6,16 @@ import base64
 from typing import Any
 
 from rostra.agent.context import Agent
-from rostra.agent.definitions.schema import Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.schema import fields
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.permissions import at_servers
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.mesh.fields import Table
 from rostra.runtime.wall_clock import show_time
 
-_KEY = Table(fields(Type.TEXT, "public_key replaces"))
+_KEY = Table(fields(types.TEXT, "public_key replaces"))
 
 
 async def status(request: Request, agent: Agent) -> Response:

@@ -775,7 +775,7 @@ def test_the_page_on_configuration_has_every_field_of_a_definition_with_its_mean
     for title, table in EXPLAINED.items():
         part = told.split(f"### `{title}`\n")[1].split("\n### ")[0]
         rows = re.findall(r"^\| `(\w+)` \| (.+) \|$", part, re.MULTILINE)
-        assert dict(rows) == {name: table.in_bodies[name].help for name in table.in_files if name in table.in_bodies}
+        assert dict(rows) == {name: table.by_name[name].help for name in table.in_files if name in table.by_name}
         assert all(help for _, help in rows)
 
 

@@ -21,7 +21,7 @@ from tests.support.mesh_entries import entry
 
 
 def faults(kind: str, **given: Any) -> list[str]:
-    return [str(fault) for fault in read_entry({"Kind": kind, "Name": "web", **given}).faults]
+    return [str(fault) for fault in read_entry({"Kind": kind, "Name": "web", **given}).errors]
 
 
 def test_hcl_with_blocks_snake_case_and_weak_types_means_the_same_as_json() -> None:
@@ -105,12 +105,12 @@ ODD: tuple[Any, ...] = (None, "", "\n", -1, 2**70, 0.5, float("nan"), True, [], 
 def _something(of: fields.Type, chance: Random, odd: float) -> Any:
     if chance.random() < odd:
         return chance.choice(ODD)
-    if isinstance(of, fields.Block):
+    if isinstance(of, fields.Table):
         those = [field for field in of.fields if field.required or chance.random() < 0.4]
         return {f.name: _something(f.type, chance, odd) for f in those if f.name not in ("Peer", "SamenessGroup")}
     if isinstance(of, fields.Many):
         items = [_something(of.item, chance, odd) for _ in range(chance.choice((1, 1, 2)))]
-        return dict(zip(("a", "b"), items)) if isinstance(of, fields.ByName) else items
+        return dict(zip(("a", "b"), items)) if isinstance(of, fields.MapOf) else items
     if isinstance(of, fields.Text):
         return chance.choice(of.words.split() or ("a", "keep", "/a", "2030-01-01T00:00:00Z"))
     if isinstance(of, fields.Number):

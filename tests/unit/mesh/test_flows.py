@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, SOURCE, Flow, Question, Tallies, count, figures
+from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, SOURCE, Flow, FlowQuery, Tallies, count, flow_stats
 
 SENT, GOT = Flow(SOURCE, "reports", "api", "http"), Flow(DESTINATION, "reports", "api", "http")
 EXPORT = {"method": "GET", "route": "/export"}
@@ -17,10 +17,10 @@ UNAVAILABLE = SENT._replace(outcome="5xx", subset="v2", **EXPORT)
 
 def rows(*calls: tuple[Flow, int, int], by: str = "source,destination", denied: bool = False) -> list[dict[str, Any]]:
     """Each call is a flow, its requests and its tries. They happen in this order."""
-    question, tallies = Question(60, tuple(by.split(","))), Tallies()
+    question, tallies = FlowQuery(60, tuple(by.split(","))), Tallies()
     for at_ms, (flow, requests, tries) in enumerate(calls, 1000):
         count(tallies, question.reduced(flow) or flow, (requests, tries, 0, 0, 1000 * requests), at_ms)
-    return list(figures(tallies, question._replace(only_denied=denied), 60.0))
+    return list(flow_stats(tallies, question._replace(only_denied=denied), 60.0))
 
 
 def counts(row: dict[str, Any]) -> tuple[Any, ...]:

@@ -35,5 +35,5 @@ RING = {"Policy": "ring_hash", "RingHashConfig": {"MinimumRingSize": 9, "Maximum
     ],
 )
 def test_it_is_refused_with_its_reason(given: Any, told: str) -> None:
-    (fault,) = read_entry(given | {"Name": "api"}).faults
+    (fault,) = read_entry(given | {"Name": "api"}).errors
     assert told in fault.message

@@ -6,8 +6,8 @@ import pytest
 
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.definitions.definition import parse_check, parse_service
-from rostra.agent.definitions.fields import DecodeError
 from rostra.agent.definitions.schema import CHECK
+from rostra.agent.definitions.types import DecodeError
 from rostra.wire.errors import BadRequest
 
 
@@ -241,5 +241,5 @@ def test_no_field_of_a_check_is_lost_on_its_way_to_the_running_check() -> None:
     settled = {"check_id", "script_args", "output_max_size", "deregister_critical_service_after"}  # under other names
     without_effect = {"partition", "namespace", "output", "proxy_http", "proxy_grpc", "shell"}
     kept = set(CheckSpec.__slots__)
-    lost = {name for name in CHECK.in_bodies if name not in kept and f"{name}_s" not in kept}
+    lost = {name for name in CHECK.by_name if name not in kept and f"{name}_s" not in kept}
     assert lost == settled | without_effect

@@ -5,8 +5,10 @@ import re
 import pytest
 
 from rostra.agent.checks import kinds
-from rostra.agent.definitions.fields import DecodeError, read
-from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE, Table, api_name
+from rostra.agent.definitions.fields import read
+from rostra.agent.definitions.schema import CHECK, PROXY, SERVICE, api_name
+from rostra.agent.definitions.types import DecodeError
+from rostra.mesh.fields import Table
 
 
 @pytest.mark.parametrize(
@@ -21,19 +23,19 @@ def test_the_api_s_spelling_follows_from_that_of_files(api: str) -> None:
 
 def test_every_field_that_asks_for_a_kind_is_one_of_a_check() -> None:
     for kind in kinds.KINDS:
-        assert {*kind.asked_by, *kind.needs} <= set(CHECK.in_bodies), kind.name
+        assert {*kind.asked_by, *kind.needs} <= set(CHECK.by_name), kind.name
 
 
 def test_every_check_field_of_a_file_is_accepted_over_http() -> None:
-    assert set(CHECK.in_files) <= set(CHECK.in_bodies)
+    assert set(CHECK.in_files) <= set(CHECK.by_name)
 
 
 @pytest.mark.parametrize("table", [SERVICE, CHECK, PROXY])
 def test_every_spelling_names_the_field_and_null_and_nothing_are_the_same(table: Table) -> None:
-    for name, field in table.in_bodies.items():
+    for name, field in table.by_name.items():
         for spelling in (name, field.api, field.api.lower(), field.api.upper()):
-            assert table.in_body(spelling) is field
-    assert read(table, dict.fromkeys(table.in_bodies)) == read(table, {})
+            assert table.find(spelling) is field
+    assert read(table, dict.fromkeys(table.by_name)) == read(table, {})
 
 
 def test_durations_of_bodies_are_text_or_nanoseconds() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 from rostra.agent.flows import flow_log as module
 from rostra.agent.flows.collector import packed
 from rostra.agent.flows.flow_log import FlowLog
-from rostra.mesh.flows import COUNT, DAY, HOUR, OTHERS, Flow, Question, read_row
+from rostra.mesh.flows import COUNT, DAY, HOUR, OTHERS, Flow, FlowQuery, read_row
 from rostra.wire.blocks import rows_in
 
 NOON = 20_000 * DAY + 12 * HOUR
@@ -24,7 +24,7 @@ def opened(directory: Path | None, bytes_max: int = 1 << 20) -> tuple[FlowLog, l
 
 
 def total(flow_log: FlowLog, since_s: int, now_s: int) -> tuple[int, bool]:
-    tallies, is_partial = flow_log.answer(Question(since_s), now_s)
+    tallies, is_partial = flow_log.answer(FlowQuery(since_s), now_s)
     return sum(tally[COUNT] for tally in tallies.values()), is_partial
 
 
@@ -87,10 +87,10 @@ def test_neither_paths_nor_peers_make_flows_without_end(monkeypatch: Any) -> Non
     monkeypatch.setattr(module, "OF_SERVICE_MAX", 200)
     flow_log, _ = opened(None)
     flow_log.take([(FLOW._replace(route=f"/{i}/x"), ONE) for i in range(1000)], NOON)
-    assert len(flow_log.answer(Question(by=("route",)), NOON).tallies) == module.ROUTES_MAX + module.WIDER_MAX + 1
+    assert len(flow_log.answer(FlowQuery(by=("route",)), NOON).tallies) == module.ROUTES_MAX + module.WIDER_MAX + 1
     flow_log.take([(FLOW._replace(source=str(i)), ONE) for i in range(1000)], NOON)
     flow_log.take([(other := FLOW._replace(destination="db"), ONE)], NOON)
-    found = flow_log.answer(Question(by=("route",)), NOON).tallies
+    found = flow_log.answer(FlowQuery(by=("route",)), NOON).tallies
     assert (len(found), other in found, FLOW._replace(source=OTHERS) in found) == (202, True, True)
     assert total(flow_log, 60, NOON + 60) == (2001, False)
 
@@ -100,7 +100,7 @@ def test_a_service_that_claims_too_much_spoils_no_flow_of_another(tmp_path: Path
     flow_log.take([(FLOW, (1, 1, 2**70, 0, 0))], NOON)
     flow_log.take([(FLOW._replace(rule=os.urandom(600).hex()), ONE) for _ in range(2000)], NOON)
     flow_log.take([(other := FLOW._replace(destination="db"), ONE)], NOON)
-    told = packed(flow_log.answer(Question(), NOON + 60))
+    told = packed(flow_log.answer(FlowQuery(), NOON + 60))
     assert told["is_partial"]
     assert {FLOW, other} < {read_row(row)[0] for block in told["blocks"] for row in rows_in(block)}
 

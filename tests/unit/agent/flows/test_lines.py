@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rostra.agent.flows.lines import Lines
-from rostra.mesh.flows import Question, Tallies, count, figures
+from rostra.mesh.flows import FlowQuery, Tallies, count, flow_stats
 
 URI = "spiffe://11111111-2222-3333-4444-555555555555.consul/ns/default/dc/dc1/svc/"
 
@@ -17,5 +17,5 @@ def test_a_denied_grpc_request_counts_once() -> None:
     tallies = Tallies()
     for flow, counts in Lines({}).calls(log.encode()):
         count(tallies, flow, counts, 1000)
-    (row,) = figures(tallies, Question(60, ("source", "destination")), 60.0)
+    (row,) = flow_stats(tallies, FlowQuery(60, ("source", "destination")), 60.0)
     assert (row["Requests"], row["Denied"], row["Success"], row["CountedBy"]) == (1, 1, None, "both")

@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 
 from rostra.agent.cluster.cache import Results
-from rostra.agent.registration.anti_entropy import NodeIdentity, Sync
+from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity
 from rostra.agent.registration.local import LocalAgent
 from rostra.wire.errors import NotFound
 from tests.support.real_consul import Asked, needs_consul
@@ -58,7 +58,7 @@ async def ours() -> AsyncIterator[Api]:
     servers = StoreServers()
     results = Results(servers)
     local = LocalAgent(node="o", random=lambda: 0.0, port_is_busy=lambda address, port: False)
-    sync = Sync(local, servers, results, NodeIdentity("o", str(uuid4()), "127.0.0.1", "dc1"))
+    sync = AntiEntropy(local, servers, results, NodeIdentity("o", str(uuid4()), "127.0.0.1", "dc1"))
     api = await make_api(
         servers=servers, results=results, node_name="o", local=local, sync=sync, force_leave=_nobody_leaves
     )

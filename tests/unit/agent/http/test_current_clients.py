@@ -7,8 +7,8 @@ from uuid import uuid4
 
 import pytest
 
+from rostra.agent.definitions.fields import drop_empty_unknown
 from rostra.agent.definitions.schema import SERVICE
-from rostra.agent.definitions.unknown import drop_empty_unknown
 from rostra.cli.entry_files import read_files
 from rostra.mesh.entries import decode
 from rostra.server.state.ca import SetRoot
@@ -93,7 +93,7 @@ def test_entry_file_with_an_empty_unknown_field_is_read_with_a_warning(tmp_path,
 
 
 def test_servers_still_refuse_every_unknown_field_of_an_entry():
-    assert decode({"Kind": "service-defaults", "Name": "s", "Later": False}).faults
+    assert decode({"Kind": "service-defaults", "Name": "s", "Later": False}).errors
 
 
 async def test_responses_have_the_headers_of_current_consul(api):

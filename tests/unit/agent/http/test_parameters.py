@@ -6,9 +6,12 @@ import re
 
 import pytest
 
-from rostra.agent.definitions.fields import DecodeError, given
-from rostra.agent.definitions.schema import Many, MapOf, Table, Type, fields
+from rostra.agent.definitions import types
+from rostra.agent.definitions.fields import given
+from rostra.agent.definitions.schema import fields
+from rostra.agent.definitions.types import DecodeError
 from rostra.agent.routes import all_routes
+from rostra.mesh.fields import Many, MapOf, Table
 
 NODE = {"Node": "n9", "Address": "10.9.0.1"}
 INTENTION = {"SourceName": "a", "DestinationName": "b", "Action": "deny"}
@@ -141,11 +144,11 @@ def test_every_route_says_which_parameters_it_reads(route):
 
 
 def test_a_body_finds_its_fields_in_lists_and_maps_and_whatever_their_case():
-    inner = Table(fields(Type.WHOLE, "c"), is_strict=False)
+    inner = Table(fields(types.WHOLE, "c"), is_strict=False)
     body = Table(
-        fields(Type.UNREAD, "a"),
+        fields(types.UNREAD, "a"),
         fields(Many(inner), "b"),
-        fields(MapOf(Table(fields(Type.WHOLE, "two_words"))), "d"),
+        fields(MapOf(Table(fields(types.WHOLE, "two_words"))), "d"),
     )
     unread: list[str] = []
     value = {"A": {"x": 1}, "b": [{"C": 1, "z": 1}, None], "D": {"any": {"twowords": 1}, "other": None}}

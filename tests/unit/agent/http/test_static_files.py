@@ -14,7 +14,7 @@ from tests.support.processes import REPO
 
 def test_the_page_is_on_for_servers_unless_the_setting_says_otherwise() -> None:
     configs = (Config(), Config(ui=True), Config(dev=True), Config(server=True), Config(server=True, ui=False))
-    assert [config.has_page for config in configs] == [False, True, True, True, False]
+    assert [config.has_web_ui for config in configs] == [False, True, True, True, False]
 
 
 async def test_every_view_is_the_same_file_which_may_load_nothing_foreign_or_inline() -> None:

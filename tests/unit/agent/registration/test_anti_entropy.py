@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rostra.agent.cluster.cache import Results
-from rostra.agent.registration.anti_entropy import NodeIdentity, Picture, Sync, plan, tags_to_adopt
+from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity, NodeView, plan, tags_to_adopt
 from rostra.agent.registration.local import LocalAgent
 from rostra.runtime import log
 from rostra.server.state.catalog import Deregister, NodeServices, Register
@@ -28,11 +28,11 @@ KNOWN = NodeRow("n", NODE_ID, "127.0.0.1", "dc1", {"lan": "127.0.0.1"}, {"rack":
 
 def picture(
     node: NodeRow | None = KNOWN, services: tuple[ServiceRow, ...] = (), checks: tuple[CheckRow, ...] = ()
-) -> Picture:
-    return Picture(node, {s.id: s for s in services}, {c.id: c for c in checks})
+) -> NodeView:
+    return NodeView(node, {s.id: s for s in services}, {c.id: c for c in checks})
 
 
-def commands(services: Any = (), checks: Any = (), catalog: Picture | None = None, **options: Any) -> list[Any]:
+def commands(services: Any = (), checks: Any = (), catalog: NodeView | None = None, **options: Any) -> list[Any]:
     of_services, of_checks = {s.id: s for s in services}, {c.id: c for c in checks}
     return [step.command for step in plan(IDENTITY, of_services, of_checks, catalog or picture(), **options)]
 
@@ -116,7 +116,7 @@ class World:
         self.servers = LocalServers()
         self.local = LocalAgent(node="n", random=lambda: 0.0)
         self.results = Results(self.servers)
-        self.sync = Sync(self.local, self.servers, self.results, IDENTITY, retry_s=0.05, random=lambda: 0.0)
+        self.sync = AntiEntropy(self.local, self.servers, self.results, IDENTITY, retry_s=0.05, random=lambda: 0.0)
 
     def services(self) -> dict[str, ServiceRow]:
         rows = self.servers.rows(NodeServices("n"))
@@ -369,7 +369,7 @@ async def test_changes_that_come_while_a_round_is_under_way_share_the_next_one()
         rounds = 0
         compare = w.sync._compare
 
-        async def counted(catalog: Picture, **options: Any) -> bool:
+        async def counted(catalog: NodeView, **options: Any) -> bool:
             nonlocal rounds
             rounds += 1
             return await compare(catalog, **options)
@@ -538,7 +538,7 @@ async def test_catalog_converges_after_random_changes_without_a_full_round(
                 await asyncio.sleep(0)
 
         def agrees() -> bool:
-            catalog = Picture.of(w.servers.rows(NodeServices("n")), w.servers.rows(NodeChecks("n")))
+            catalog = NodeView.of(w.servers.rows(NodeServices("n")), w.servers.rows(NodeChecks("n")))
             ours = ({i: one.row for i, one in kind.items()} for kind in (local.services, local.checks))
             return not plan(IDENTITY, *ours, catalog)
 

@@ -8,7 +8,7 @@ import pytest
 
 from rostra.agent.definitions.definition import parse_check, parse_service
 from rostra.agent.registration import bounds
-from rostra.agent.registration.anti_entropy import NodeIdentity, Picture, Step, plan
+from rostra.agent.registration.anti_entropy import NodeIdentity, NodeView, Step, plan
 from rostra.agent.registration.bounds import in_commands, refuse_reserved, refuse_too_large
 from rostra.server.state.rows import CheckRow
 from rostra.wire.bounds import ITEMS_MAX, check_arguments
@@ -37,7 +37,7 @@ def steps(definition: dict[str, Any], output: str = "") -> list[Step]:
         )
         for spec in wanted.checks
     }
-    return plan(IDENTITY, {wanted.row.id: wanted.row}, checks, Picture(None, {}, {}))
+    return plan(IDENTITY, {wanted.row.id: wanted.row}, checks, NodeView(None, {}, {}))
 
 
 def nested(depth: int) -> Any:

@@ -16,7 +16,7 @@ from rostra.agent.proxies.sidecars import Sidecars
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration import local as local_module
-from rostra.agent.registration.anti_entropy import NodeIdentity, Sync
+from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity
 from rostra.agent.registration.local import LocalAgent
 from rostra.server.state.catalog import Deregister, Register
 from rostra.wire.errors import Denied
@@ -72,7 +72,7 @@ class Host:
         self.servers = Servers()
         self.results = results = Results(self.servers)
         self.local = local = LocalAgent(node="n", results=results, port_is_busy=lambda address, port: False)
-        self.sync = Sync(local, self.servers, results, NodeIdentity("n", "", "127.0.0.1", "dc1"), retry_s=1e9)
+        self.sync = AntiEntropy(local, self.servers, results, NodeIdentity("n", "", "127.0.0.1", "dc1"), retry_s=1e9)
         self.leaves = Leaves(self.servers, results, datacenter="dc1")
         self.configs = ProxyConfigs(local, self.leaves, results, datacenter="dc1", bind_address="127.0.0.1")
         self.envoys = Envoys(local, self.configs)

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from rostra.agent.registration import wal
-from rostra.agent.registration.wal import Recent
+from rostra.agent.registration.wal import WriteAheadLog
 
 
-def change(directory: Path, log: Recent, **files: int | None) -> None:
+def change(directory: Path, log: WriteAheadLog, **files: int | None) -> None:
     """As `agent/registration/local_files.py` does it: the files first."""
     changed = {directory / "services" / f"{name}.json": value for name, value in files.items()}
     for path, value in changed.items():
@@ -35,7 +35,7 @@ def test_what_was_noted_is_there_after_the_machine_lost_any_of_its_files(
     chance = random.Random(seed)
     expected: dict[str, int | None] = {}
     for boot in range(4):
-        log = Recent(tmp_path, boot_id=str(boot))
+        log = WriteAheadLog(tmp_path, boot_id=str(boot))
         log.replay()
         if boot:
             assert kept(tmp_path) == expected
@@ -58,51 +58,51 @@ def test_what_was_noted_is_there_after_the_machine_lost_any_of_its_files(
 
 
 def test_what_another_version_changed_since_in_the_same_boot_stays(tmp_path: Path) -> None:
-    log = Recent(tmp_path, boot_id="one")
+    log = WriteAheadLog(tmp_path, boot_id="one")
     change(tmp_path, log, a=1, b=2)
     log.close()
     (tmp_path / "services" / "a.json").write_text("3")
     (tmp_path / "services" / "b.json").unlink()
-    again = Recent(tmp_path, boot_id="one")
+    again = WriteAheadLog(tmp_path, boot_id="one")
     again.replay()
     assert kept(tmp_path) == {"a": 3}
     change(tmp_path, again, c=4)
     again.close()
-    Recent(tmp_path, boot_id="two").replay()
+    WriteAheadLog(tmp_path, boot_id="two").replay()
     assert kept(tmp_path) == {"a": 3, "c": 4}
 
 
 def test_after_an_orderly_stop_nobody_needs_it_and_what_others_change_stays(tmp_path: Path) -> None:
-    log = Recent(tmp_path, boot_id="one")
+    log = WriteAheadLog(tmp_path, boot_id="one")
     log.replay()
     change(tmp_path, log, a=1, b=2)
     log.end()
     (tmp_path / "services" / "a.json").write_text("3")
     (tmp_path / "services" / "b.json").unlink()
-    Recent(tmp_path, boot_id="two").replay()
+    WriteAheadLog(tmp_path, boot_id="two").replay()
     assert kept(tmp_path) == {"a": 3}
 
 
 def test_a_replay_waits_for_no_disk_and_counts_again_until_the_next_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log = Recent(tmp_path, boot_id="one")
+    log = WriteAheadLog(tmp_path, boot_id="one")
     change(tmp_path, log, a=1, b=2)
     log.close()
     with monkeypatch.context() as without_disk:
         without_disk.setattr(os, "fsync", lambda fd: pytest.fail("it waits for the disk"))
         for boot in ("two", "three"):
             (tmp_path / "services" / "a.json").unlink()
-            Recent(tmp_path, boot_id=boot).replay()
+            WriteAheadLog(tmp_path, boot_id=boot).replay()
             assert kept(tmp_path) == {"a": 1, "b": 2}
 
 
 def test_a_folder_that_somebody_has_removed_stands_in_nobodys_way(tmp_path: Path) -> None:
-    log = Recent(tmp_path, boot_id="one")
+    log = WriteAheadLog(tmp_path, boot_id="one")
     change(tmp_path, log, a=1)
     log.close()
     shutil.rmtree(tmp_path / "services")
-    again = Recent(tmp_path, boot_id="one")
+    again = WriteAheadLog(tmp_path, boot_id="one")
     again.replay()
     other = tmp_path / "checks" / "c.json"
     other.parent.mkdir()
@@ -113,7 +113,7 @@ def test_a_folder_that_somebody_has_removed_stands_in_nobodys_way(tmp_path: Path
 
 def test_it_stays_small_however_often_files_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal, "BYTES_MAX", 1000)
-    log = Recent(tmp_path)
+    log = WriteAheadLog(tmp_path)
     for i in range(300):
         change(tmp_path, log, **{f"s{i}": i, f"s{i - 1}": None})
     assert (tmp_path / "recent").stat().st_size < 1500
